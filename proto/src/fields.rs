@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::array::{ArrayProgress, ArraySpec, TaskId};
 use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
 use crate::check::CheckResult;
@@ -19,6 +20,7 @@ use crate::customer::member::Membership;
 use crate::customer::payment::OnlinePayment;
 use crate::customer::sign_up::{Application, Storefront};
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
+use crate::gate::{GateChange, GateFailure, LeaseInput};
 use crate::host::{HostFeature, HostReport};
 use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
 use crate::image::Variant;
@@ -233,9 +235,57 @@ fields! {
     mail: Box<Mail> = version::SELF_SERVICE;
     /// Mail: the event removes the entity.
     removed: bool = version::SELF_SERVICE;
+    /// Lease: it runs nothing itself, and makes a lease for each of these tasks.
+    array: Box<ArraySpec> = version::ARRAYS;
+    /// Lease: it repeats the tasks of this array that did not succeed.
+    rerun: LeaseId = version::ARRAYS;
+    /// Lease: the task that it runs.
+    task: TaskId = version::ARRAYS;
+    /// Lease: it waits until these have succeeded.
+    after: Vec<LeaseId> = version::ARRAYS;
+    /// Lease: it waits until these have ended.
+    after_any: Vec<LeaseId> = version::ARRAYS;
+    /// Lease: the outputs of other leases that it reads.
+    lease_inputs: Vec<LeaseInput> = version::ARRAYS;
+    /// Lease: it waits while its tenant's quota is in use.
+    wait_for_quota: bool = version::ARRAYS;
+    /// Lease: the latest change of its gate or its array.
+    gate: GateChange = version::ARRAYS;
+    /// Lease: why it ended at its gate.
+    gate_failure: Box<GateFailure> = version::ARRAYS;
+    /// Lease: the totals of its array when it ended.
+    array_result: Box<ArrayProgress> = version::ARRAYS;
 }
 
 impl Fields {
+    /// Whether a lease with these fields starts behind a [gate](crate::gate).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_gated(&self) -> bool {
+        self.task.is_none()
+            && (self.array.is_some() || self.wait_for_quota == Some(true) || self.dependencies().next().is_some())
+    }
+
+    /// The leases that a lease waits for or reads.
+    #[doc(hidden)]
+    pub fn dependencies(&self) -> impl Iterator<Item = LeaseId> {
+        let inputs = self.lease_inputs.iter().flatten().map(|input| input.lease);
+        self.after
+            .iter()
+            .chain(&self.after_any)
+            .flatten()
+            .copied()
+            .chain(inputs)
+    }
+
+    /// The lease from which it resumes, if that is a dependency: its last checkpoint is known only when the gate opens.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn late_resume(&self) -> Option<LeaseId> {
+        self.resume_from
+            .filter(|source| self.dependencies().any(|id| id == *source))
+    }
+
     /// The cluster version that knows everything that is set.
     pub(crate) fn version(&self) -> u32 {
         let versions = self.present().map(|(_, version)| version);

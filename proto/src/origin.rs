@@ -6,6 +6,7 @@ use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
 use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
+use crate::gate::GateAction;
 use crate::id::{NodeId, TenantId};
 use crate::service::ServiceAction;
 use crate::setting::Setting;
@@ -145,7 +146,8 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
         Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
         Setting::Customer(action) => of_customer(action),
-        Setting::Progress { .. } => Allowed::LeaseOwner,
+        Setting::Progress { .. } | Setting::Gate(GateAction::ReleaseTask(_)) => Allowed::LeaseOwner,
+        Setting::Gate(GateAction::Advance(_) | GateAction::Forget(_)) => Allowed::Voter,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
         Setting::Downloads(node, _) | Setting::Checks(node, _) | Setting::Fleet(FleetAction::ReportQuiet(node, _)) => {
             Allowed::Node(*node)

@@ -12,6 +12,7 @@ pub(crate) mod codes;
 
 use crate::billing::account::Cause;
 use crate::customer::CustomerProblem;
+use crate::gate::GateProblem;
 use crate::id::{
     Attempt, Cursor, Epoch, Era, Generation, Incarnation, LeaseId, Name, NodeId, ReservationId, TenantId, TokenId,
 };
@@ -551,6 +552,20 @@ pub enum Rejection {
         /// Why.
         problem: Box<CustomerProblem>,
     },
+    /// A request about an array or a dependency is not possible.
+    #[error("{problem}")]
+    Gate {
+        /// Why.
+        problem: Box<GateProblem>,
+    },
+}
+
+impl From<GateProblem> for Rejection {
+    fn from(problem: GateProblem) -> Self {
+        Self::Gate {
+            problem: Box::new(problem),
+        }
+    }
 }
 
 impl From<CustomerProblem> for Rejection {

@@ -8,6 +8,7 @@ use crate::billing::account::Cause;
 use crate::check::CheckResult;
 use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
+use crate::gate::GateAction;
 use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::json_archive::{self, archive_as_json};
@@ -103,6 +104,8 @@ pub enum Setting {
     SshKey(TenantId, Name, Option<String>),
     /// A self-service command.
     Customer(Box<CustomerAction>),
+    /// A command about a gated lease or an array.
+    Gate(GateAction),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -47,8 +47,10 @@ pub const WORKSPACES: u32 = 20;
 pub const UNATTENDED: u32 = 21;
 /// Sign-up, members, owners, online payments and email.
 pub const SELF_SERVICE: u32 = 22;
+/// Arrays, dependencies, inputs from other leases, and waiting for quota.
+pub const ARRAYS: u32 = 23;
 /// The newest version that this build supports.
-pub const LATEST: u32 = SELF_SERVICE;
+pub const LATEST: u32 = ARRAYS;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

@@ -4,6 +4,7 @@
 //! state, the same events and the same answers on every replica, for ever: nothing here reads a clock, a random
 //! source, a file or a socket, and nothing depends on the order of a hash map.
 
+pub mod array;
 pub mod billing;
 pub mod calendar;
 mod check;
@@ -18,6 +19,7 @@ mod encode;
 mod evolve;
 mod fields;
 mod fleet;
+pub mod gate;
 mod hash;
 pub mod invariant;
 mod job;

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::problem::{Problem, code};
 use holdfast_consensus::ReadError;
 use holdfast_proto::customer::CustomerProblem;
+use holdfast_proto::gate::GateProblem;
 use holdfast_proto::id::{ParseIdError, RequestId};
 use holdfast_proto::limits::TEXT_BYTES_MAX;
 use holdfast_proto::rejection::Rejection;
@@ -55,6 +56,7 @@ impl Failure {
     pub fn refused(rejection: Rejection, index: Option<u64>) -> Self {
         let code = match &rejection {
             Rejection::Customer { problem } => problem.code(),
+            Rejection::Gate { problem } => problem.code(),
             other => other.code(),
         };
         let mut failure = Self::new(status_of(&rejection), code, rejection.to_string());
@@ -214,6 +216,10 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
             | CustomerProblem::InvitationsOff
             | CustomerProblem::AdministratorOnly
             | CustomerProblem::OwnerOnly => StatusCode::FORBIDDEN,
+            _ => StatusCode::CONFLICT,
+        },
+        Rejection::Gate { problem } => match **problem {
+            GateProblem::NoArray(_) | GateProblem::NoTask(_) => StatusCode::NOT_FOUND,
             _ => StatusCode::CONFLICT,
         },
         Rejection::OriginNotAllowed { .. } => StatusCode::FORBIDDEN,

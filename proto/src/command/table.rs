@@ -5,6 +5,7 @@ use crate::checkpoint::CheckpointChange;
 use crate::condition::Condition;
 use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
+use crate::gate::GateAction;
 use crate::id::Name;
 use crate::lease::EndReason;
 use crate::service::{Finding, ServiceAction};
@@ -164,6 +165,7 @@ impl Command {
             Self::CreateAccessToken(token) if token.role == Role::Member => Some(SELF_SERVICE),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
             Self::Set { setting } => match &**setting {
+                Setting::Gate(_) => Some(crate::version::ARRAYS),
                 Setting::Customer(_) => Some(SELF_SERVICE),
                 Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => {
                     Some(SELF_SERVICE)
@@ -193,6 +195,13 @@ impl From<FleetAction> for Command {
 impl From<CustomerAction> for Command {
     fn from(action: CustomerAction) -> Self {
         let setting = Box::new(Setting::Customer(Box::new(action)));
+        Self::Set { setting }
+    }
+}
+
+impl From<GateAction> for Command {
+    fn from(action: GateAction) -> Self {
+        let setting = Box::new(Setting::Gate(action));
         Self::Set { setting }
     }
 }

@@ -85,6 +85,7 @@ rejection_table! {
     VolumeUnknown "volume-unknown";
     VolumeConflict "volume-conflict";
     Customer "customer";
+    Gate "gate";
 }
 
 /// Returns the version that a reader needs to decode a rejection.
@@ -98,6 +99,7 @@ pub(crate) fn reader_version(code: &str) -> u32 {
         Some(62) => ACCOUNTING,
         Some(63..65) => WORKSPACES,
         Some(65) => crate::version::SELF_SERVICE,
-        Some(66..) | None => u32::MAX,
+        Some(66) => crate::version::ARRAYS,
+        Some(67..) | None => u32::MAX,
     }
 }

@@ -130,6 +130,8 @@ pub struct Books {
     pub(super) user_usage: Map<(TenantId, String), Usage>,
     /// The payments less payouts of tenants that signed up, by currency. Trial credit is not among them.
     pub(super) deposits: Map<(TenantId, String), i64>,
+    /// Here because callers construct the state itself, which therefore cannot have a private field.
+    pub(super) gates: super::gate::Gates,
 }
 
 stored! {

@@ -40,6 +40,16 @@ impl State {
             });
         best.map(|one| one.made.reservation)
     }
+
+    /// Returns the state without any claims. A gated lease chooses its reservation there: it waits for the leases that fill it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_claims(&self) -> Self {
+        Self {
+            conditions: super::map::Map::new(),
+            ..self.clone()
+        }
+    }
 }
 
 /// Whether a request fits beside the leases that claim the reservation, waiting ones included.
@@ -71,7 +81,9 @@ fn has_room(state: &State, reserved: &Reserved, request: &ResourceRequest, condi
         allocations.iter().map(|part| u64::from(part.memory_mib)).sum(),
     ];
     // A lease that is ending frees its GPUs within its grace period, which is better waited for than paid as overage.
-    let staying = state.claimants(reserved.made.reservation);
+    let staying = state
+        .claimants(reserved.made.reservation)
+        .filter(|lease| state.gate(lease).is_none());
     let staying = staying.filter(|lease| lease.end_reason().is_none()).map(|lease| {
         let request = &lease.requested.request;
         let devices = lease.devices_now().max(request.devices_min);

@@ -202,7 +202,7 @@ impl State {
     }
 
     /// Checks that a tenant may hold one more lease without GPUs.
-    pub(super) fn check_cpu_quota(&self, tenant: &TenantId) -> Result<(), Rejection> {
+    pub(super) fn check_cpu_quota(&self, tenant: &TenantId, is_gated: bool) -> Result<(), Rejection> {
         // A quota of zero is how an operator keeps a tenant off the nodes.
         if self.tenants.get(tenant).is_some_and(|own| own.quota.devices_max == 0) {
             let allowed = "at least 1, also for a lease without GPUs; ask an operator";
@@ -212,6 +212,7 @@ impl State {
         let held = self
             .live_leases()
             .filter(|lease| lease.requested.request.is_cpu_only() && lease.requested.tenant == *tenant)
+            .filter(|lease| !is_gated && self.gate(lease).is_none())
             .count();
         if held < most as usize {
             return Ok(());

@@ -6,6 +6,7 @@
 mod access;
 mod account;
 mod admission;
+mod array;
 mod attempt;
 mod billing;
 mod check;
@@ -19,6 +20,7 @@ mod fees;
 mod fields;
 mod fleet;
 mod gang;
+mod gate;
 mod job;
 mod lease;
 mod link;
@@ -141,6 +143,7 @@ fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> R
     let (who, project) = (&envelope.principal, envelope.project.as_ref());
     match setting {
         Setting::Customer(action) => customer::decide(draft, who, action),
+        Setting::Gate(action) => gate::decide(draft, who, *action),
         Setting::Fleet(action) => fleet::decide(draft, action),
         Setting::Volume(name, action) => volume::decide(draft, project, name, action),
         _ => job::set(draft, who, setting),

@@ -16,6 +16,7 @@ use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 
 use super::billing::{SEGMENT_KIND, book_maps};
+use super::gate::gate_maps;
 use super::map::Map;
 use super::state::{ClusterState, Position, State};
 
@@ -46,6 +47,8 @@ mod kind {
     pub(super) const RESERVED_WITH: u16 = DISK + 0x125;
     pub(super) const FIELDS: u16 = DISK + 0x126;
     pub(super) const SERVICES: u16 = DISK + 0x127;
+    /// The first map of the gates; up to seven follow.
+    pub(super) const GATES: u16 = DISK + 0x128;
     /// The head of the books; their maps follow, up to [`super::SEGMENT_KIND`].
     pub(super) const BOOKS: u16 = DISK + 0x130;
     pub(super) const END: u16 = DISK + 0x10f;
@@ -207,6 +210,12 @@ impl State {
                 &vec![(name.clone(), (**service).clone())],
             ))?;
         }
+        macro_rules! write {
+            ($offset:literal, $map:ident) => {
+                put(out, kind::GATES + $offset, &self.books.gates.$map, Clone::clone)?;
+            };
+        }
+        gate_maps!(write);
         put(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())
     }
 
@@ -279,6 +288,14 @@ impl State {
                     };
                 }
                 book_maps!(read);
+                macro_rules! read_gates {
+                    ($offset:literal, $map:ident) => {
+                        if kind == kind::GATES + $offset {
+                            return take(&mut self.books.gates.$map, payload, |value| value).map(|()| true);
+                        }
+                    };
+                }
+                gate_maps!(read_gates);
                 return Ok(false);
             }
         }

@@ -7,6 +7,7 @@
 mod billing;
 mod cluster;
 mod coverage;
+mod gate;
 mod index;
 mod lease;
 mod node;
@@ -40,6 +41,7 @@ impl State {
         coverage::close(self, record);
         billing::fold(self, record);
         self.evolve(record);
+        gate::fold(self, record);
         runtime::fold(self, record);
         volume::fold(self, record);
         coverage::fold(self, record);

@@ -13,6 +13,7 @@ use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 
 use super::billing::book_maps;
+use super::gate::gate_maps;
 use super::map::{Map, Sum};
 use super::state::State;
 
@@ -99,6 +100,17 @@ impl State {
             }));
         }
         self.hash_books(&desk, &mut hasher);
+        macro_rules! add {
+            ($offset:literal, $map:ident) => {
+                if !self.books.gates.$map.is_empty() {
+                    hasher.update(&[b'g', $offset]);
+                    hasher.update(&sum(&self.books.gates.$map, |key, value| {
+                        desk.digest(&owned(key, value))
+                    }));
+                }
+            };
+        }
+        gate_maps!(add);
         Digest(*hasher.finalize().as_bytes())
     }
 

@@ -3,6 +3,7 @@
 //! Tests run them after every entry; the simulator and a replica that has loaded a snapshot may run them too. A
 //! violation is a defect of the rules, never an input error. The numbers are those of the design's list.
 
+mod gate;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +91,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     for lease in state.leases.values() {
         attempts(lease, &mut found);
         gang(lease, &mut found);
-        status(lease, &mut found);
+        status(state, lease, &mut found);
         money(lease, &mut found);
     }
     books(state, &mut found);
@@ -102,6 +103,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     webhooks(state, &mut found);
     indexes(state, &mut found);
     services(state, &mut found);
+    gate::check(state, &mut found);
     volume::check(state, &mut found);
     found.0
 }
@@ -215,14 +217,15 @@ fn gang(lease: &Lease, found: &mut Found) {
 }
 
 /// The one status of a lease and the facts below it agree.
-fn status(lease: &Lease, found: &mut Found) {
+fn status(state: &State, lease: &Lease, found: &mut Found) {
     let id = lease.id();
     let placement = lease.placement.as_ref();
     let runs = placement.is_some_and(Placement::attempt_runs);
     let activated = placement.is_some_and(|placement| placement.activated);
-    let owes = lease
-        .placements()
-        .any(|placement| placement.members.iter().any(|member| !member.released));
+    let owes = lease.holds_gpus()
+        || state
+            .array(id)
+            .is_some_and(|array| array.run() == id && !array.live.is_empty());
     let agrees = match lease.status {
         LeaseStatus::Pending => placement.is_none(),
         LeaseStatus::Placed => placement.is_some_and(|placement| !placement.given_up) && !runs,

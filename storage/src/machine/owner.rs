@@ -75,9 +75,12 @@ impl State {
         })
     }
 
-    /// Returns the workspace or service whose sharing a lease follows.
+    /// Returns the workspace, service or array whose sharing a lease follows.
     #[must_use]
     pub fn parent_resource(&self, id: LeaseId) -> Option<Entity> {
+        if let Some(array) = self.enclosing_array(id) {
+            return (array.id != id).then_some(Entity::Lease(array.id));
+        }
         let tenant = &self.leases.get(&id)?.requested.tenant;
         // A later workspace may have taken the name of a deleted one.
         if let Some(workspace) = self.workspace_of(id).filter(|workspace| workspace.id() < id) {

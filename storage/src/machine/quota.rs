@@ -132,6 +132,13 @@ impl State {
     /// claims a reservation counts for nothing beside that.
     #[must_use]
     pub fn used(&self, lease: &Lease) -> Used {
+        match self.gate(lease) {
+            Some(_) => Used::default(),
+            None => self.used_once_admitted(lease),
+        }
+    }
+
+    pub(super) fn used_once_admitted(&self, lease: &Lease) -> Used {
         if self.claim_of(lease.id()).is_some() {
             return Used::default();
         }

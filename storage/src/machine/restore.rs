@@ -124,6 +124,9 @@ impl State {
             self.ended.insert(self.cluster.cursor, id);
         }
         self.leases.insert(id, Arc::new(waiting));
+        if lease.end_reason().is_some() {
+            self.record_end(id);
+        }
     }
 }
 

@@ -296,7 +296,9 @@ impl State {
     /// Returns by when a lease has to start, while it goes on and has not.
     #[must_use]
     pub fn start_by(&self, lease: &Lease) -> Option<Timestamp> {
-        let waits = lease.expires.is_none() && lease.end_reason().is_none();
+        let waits = lease.expires.is_none()
+            && lease.end_reason().is_none()
+            && self.array(lease.id()).is_none_or(|array| !array.has_started);
         waits
             .then(|| condition::start_by(self.conditions_of(lease.id())))
             .flatten()

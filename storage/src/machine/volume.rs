@@ -163,11 +163,13 @@ impl State {
         (!lease.status.is_ended()).then_some(lease)
     }
 
-    /// Returns the leases that read a volume, each with its snapshot. It looks at every lease.
+    /// Returns the leases that read a volume, or wait at a gate to write it, each with its snapshot. It looks at every lease.
     pub fn readers_of<'a>(&'a self, name: &'a VolumeName) -> impl Iterator<Item = (LeaseId, Option<u64>)> {
         let own = self.live_leases().filter(|lease| lease.requested.tenant == name.tenant);
         own.filter_map(|lease| {
-            let reads = |mount: &&Mount| !mount.writable && (mount.kind, &mount.name) == (name.kind, &name.name);
+            let reads = |mount: &&Mount| {
+                (!mount.writable || self.gate(lease).is_some()) && (mount.kind, &mount.name) == (name.kind, &name.name)
+            };
             Some((lease.id(), self.mounts_of(lease.id()).iter().find(reads)?.snapshot))
         })
     }

@@ -5,6 +5,7 @@ use holdfast_proto::checkpoint::{
 };
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::gate::GateProblem;
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
 use holdfast_proto::job::Job;
 use holdfast_proto::node::NodeStatus;
@@ -76,34 +77,45 @@ pub(super) fn decide(
             evict(draft, lease, *fence, *node, NO_FETCH)
         }
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
+        (CheckpointChange::Purge, _) if draft.state().array(lease).is_some() => super::array::purge(draft, who, lease),
         // Its nodes may still have its scratch.
         (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
             shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
             let is_ended = draft.own_lease(lease, who)?.status.is_ended();
             is_ended.then_some(()).ok_or(Rejection::CheckpointsInUse { lease })
         }
-        (CheckpointChange::Purge, _) if owns(who, &set_of(draft, lease)?.tenant) => {
-            shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
-            set_of(draft, lease)?
-                .expires
-                .ok_or(Rejection::CheckpointsInUse { lease })?;
-            remove_all(draft, lease);
-            Ok(())
-        }
+        (CheckpointChange::Purge, _) if owns(who, &set_of(draft, lease)?.tenant) => purge(draft, lease),
         (CheckpointChange::Expire, _) => expire(draft, lease),
         _ => Err(Rejection::CheckpointUnknown { lease }),
     }
 }
 
+fn purge(draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
+    shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
+    set_of(draft, lease)?
+        .expires
+        .ok_or(Rejection::CheckpointsInUse { lease })?;
+    check_unread(draft, lease)?;
+    remove_all(draft, lease);
+    Ok(())
+}
+
+pub(super) fn check_unread(draft: &Draft, lease: LeaseId) -> Result<(), Rejection> {
+    let reader = draft.state().reader_of(lease);
+    reader.map_or(Ok(()), |reader| Err(GateProblem::InUse { lease, reader }.into()))
+}
+
 fn expire(draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
-    match set_of(draft, lease)?.expires {
-        Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
-        None => Err(Rejection::CheckpointsInUse { lease }),
-        Some(_) => {
-            remove_all(draft, lease);
-            Ok(())
-        }
+    let set = set_of(draft, lease)?;
+    let due = set.expires.ok_or(Rejection::CheckpointsInUse { lease })?;
+    if !draft.state().has_expired(lease, &set, draft.at()) {
+        return Err(Rejection::NotDue { lease, due });
     }
+    if draft.state().keeps_outputs(lease, draft.at()) {
+        return delete(draft, lease, None);
+    }
+    remove_all(draft, lease);
+    Ok(())
 }
 
 /// Deletes the checkpoints, uploads and outputs of an ended lease, or a volume that no lease uses.
@@ -467,13 +479,10 @@ pub(super) fn inheritance(draft: &Draft, tenant: &TenantId, source: LeaseId) -> 
     }
 }
 
-/// Gives the lease of this entry its inheritance, which has been checked.
-pub(super) fn inherit(draft: &mut Draft, source: LeaseId) {
-    let lease = LeaseId::from_index(draft.index());
-    if let Ok(set) = draft
-        .lease(lease)
-        .and_then(|new| inheritance(draft, &new.requested.tenant, source))
-    {
-        store(draft, lease, set);
-    }
+/// Gives a lease its inheritance, if there is one.
+pub(super) fn inherit(draft: &mut Draft, lease: LeaseId, source: LeaseId) -> Option<()> {
+    let CheckpointSet { tenant, uploads, .. } = set_or_empty(draft, lease).ok()?;
+    let set = inheritance(draft, &tenant, source).ok()?;
+    store(draft, lease, CheckpointSet { uploads, ..set });
+    Some(())
 }

@@ -129,6 +129,9 @@ pub(super) fn resize(draft: &mut Draft, who: &Principal, id: LeaseId, devices: u
     shape::level(draft.state().cluster.level, LEVEL, "resizing")?;
     let found = draft.own_lease(id, who)?;
     lease::goes_on(&found)?;
+    if draft.state().array(id).is_some() {
+        return Err(holdfast_proto::gate::GateProblem::Fixed.into());
+    }
     elastic(&found, devices)?;
     draft.emit(Event::LeaseResized { lease: id, devices });
     Ok(())

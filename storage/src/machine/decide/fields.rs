@@ -53,6 +53,12 @@ const LEASE_FIELDS: &[&str] = &[
     "mounts",
     "ports",
     "notify",
+    "array",
+    "rerun",
+    "after",
+    "after_any",
+    "lease_inputs",
+    "wait_for_quota",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -137,6 +143,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         job::check(draft, create, job)?;
     }
     job::check_entrypoint(create, fields)?;
+    super::gate::check(draft, create, fields)?;
     mount::check(draft, create, fields)?;
     super::link::check_ports(fields.ports.as_deref().unwrap_or_default())?;
     if fields.rdma == Some(true) {
@@ -159,7 +166,7 @@ fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(
         fields.keep_checkpoints.unwrap_or(Span(0)),
         Span(0)..=RETENTION_MAX,
     )?;
-    fields.resume_from.map_or(Ok(()), |source| {
+    fields.resume_from.xor(fields.late_resume()).map_or(Ok(()), |source| {
         checkpoint::inheritance(draft, tenant, source).map(drop)
     })
 }
@@ -211,16 +218,20 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         if let Some(host) = &fields.host {
             note_lapses(draft, &entity, host);
         }
+        let has_dependencies = fields.dependencies().next().is_some();
         if let Some((mounts, lease)) = fields.mounts.as_mut().zip(draft.state().leases.get(&lease)) {
-            mount::resolve(draft.state(), &lease.requested.tenant, mounts);
+            // Its dependencies may still write its volumes.
+            for mount in mounts.iter_mut().filter(|mount| mount.is_root() || !has_dependencies) {
+                mount::resolve(draft.state(), &lease.requested.tenant, std::slice::from_mut(mount));
+            }
         }
         set(draft, entity, fields);
     }
-    if fields.mounts.is_some() {
+    if fields.mounts.is_some() && !fields.is_gated() {
         mount::requested(draft, lease);
     }
-    if let Some(source) = fields.resume_from {
-        checkpoint::inherit(draft, source);
+    if let Some(source) = fields.resume_from.xor(fields.late_resume()) {
+        checkpoint::inherit(draft, lease, source);
     }
     if let Some(job) = &fields.job {
         checkpoint::keep_uploads(draft, job);

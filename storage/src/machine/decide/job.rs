@@ -38,6 +38,11 @@ fn require(valid: bool, field: &str, given: &str, allowed: &str) -> Result<(), R
         .ok_or_else(|| shape::out_of_range(field, given, allowed))
 }
 
+pub(super) fn check_path(path: &str) -> Result<(), Rejection> {
+    let valid = !path.is_empty() && relative_parts(path).is_some();
+    require(valid, "path", path, "relative to the working directory, without `..`")
+}
+
 pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<(), Rejection> {
     shape::within("number of inputs", job.inputs.len(), 0..=PATHS_MAX)?;
     shape::within("number of outputs", job.outputs.len(), 0..=PATHS_MAX)?;
@@ -49,8 +54,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
     check_secrets(draft, create, job)?;
     let inputs = job.inputs.iter().map(|input| &input.path).chain(&job.bitstream);
     for path in inputs.chain(job.outputs.iter().map(|output| &output.path)) {
-        let valid = !path.is_empty() && relative_parts(path).is_some();
-        require(valid, "path", path, "relative to the working directory, without `..`")?;
+        check_path(path)?;
     }
     for url in job.urls() {
         require(split_url(url).is_some(), "URL", url, "s3://BUCKET/KEY")?;
@@ -180,7 +184,7 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked, None),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
-        Setting::Fleet(_) | Setting::Volume(..) | Setting::Customer(_) => {
+        Setting::Fleet(_) | Setting::Volume(..) | Setting::Customer(_) | Setting::Gate(_) => {
             unreachable!("decide.rs routes these to their own rules")
         }
     };

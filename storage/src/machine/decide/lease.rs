@@ -7,6 +7,7 @@ use holdfast_proto::condition::{self, Claim, Condition};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, LeaseRequested};
 use holdfast_proto::fields::{Entity, Fields};
+use holdfast_proto::gate::GateProblem;
 use holdfast_proto::id::{Fence, LeaseId, ProjectId, ReservationId};
 use holdfast_proto::lease::{EndReason, LeaseStatus, Plan, ResourceRequest};
 use holdfast_proto::limits::DEVICE_MILLI;
@@ -18,7 +19,9 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 use holdfast_proto::workload::Checkpoint;
 
+use super::super::array::Array;
 use super::super::draft::Draft;
+use super::super::quota::Used;
 use super::super::state::Lease;
 use super::attempt::wrong_state;
 use super::fields::set;
@@ -31,9 +34,12 @@ const HOLDERS_MAX: usize = 64;
 pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> Result<(), Rejection> {
     match command {
         Command::ReleaseLease { lease } => {
-            let found = draft.own_lease(*lease, who)?;
+            let latest = draft.state().array(*lease).map_or(*lease, Array::run);
+            let found = draft
+                .own_lease(latest, who)
+                .map_err(|_| Rejection::LeaseUnknown { lease: *lease })?;
             goes_on(&found)?;
-            end(draft, *lease, EndReason::Released);
+            end(draft, latest, EndReason::Released);
             Ok(())
         }
         Command::RenewLease { lease, more } => renew(draft, who, *lease, *more),
@@ -96,15 +102,20 @@ fn conditioned(
     if create.request.is_cpu_only() && draft.level() >= version::WORKSPACES {
         let state = draft.state();
         state.check_cpu_only(&create.tenant, (&create.request, &conditions), terms.plan, fields)?;
-        state.check_cpu_quota(&create.tenant)?;
+        state.check_cpu_quota(&create.tenant, fields.is_gated())?;
     }
     if draft.level() >= version::ACCOUNTING && terms.plan == Plan::Reserved && condition::claimed(&conditions).is_none()
     {
         shape::request(draft.level(), &create.request)?;
         let lengths = (terms.duration, terms.grace);
-        let found = draft
-            .state()
-            .reservation_for(&create.tenant, &create.request, &conditions, lengths, draft.at());
+        let idle = fields.is_gated().then(|| draft.state().without_claims());
+        let found = idle.as_ref().unwrap_or(draft.state()).reservation_for(
+            &create.tenant,
+            &create.request,
+            &conditions,
+            lengths,
+            draft.at(),
+        );
         conditions.extend(found.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
     }
     request(draft, project, create, &conditions, fields)?;
@@ -146,7 +157,7 @@ fn request(
     if fields.notify == Some(true) {
         mail::check_reachable(draft, &create.tenant)?;
     }
-    quota(draft, create, conditions)?;
+    quota(draft, create, conditions, fields.is_gated())?;
     if !create.request.is_cpu_only() {
         models(draft, create)?;
         fits(draft, create, conditions)?;
@@ -161,7 +172,7 @@ fn request(
     derived.billed_milli_max = Some(billed_milli).filter(|billed| *billed > condition::milli(conditions).into());
     match condition::claimed(conditions) {
         Some(reservation) => claim(draft, create, reservation)?,
-        None => limits(draft, create, billed_milli)?,
+        None => limits(draft, create, billed_milli, fields.is_gated())?,
     }
     if billed {
         admission::admit_lease(draft, project, create, conditions, fields.unbilled == Some(true))?;
@@ -273,13 +284,18 @@ fn priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     )
 }
 
-fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition]) -> Result<(), Rejection> {
+/// A gated lease need only fit the quota by itself.
+fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition], is_gated: bool) -> Result<(), Rejection> {
     let Some(tenant) = draft.state().tenants.get(&create.tenant) else {
         return Ok(());
     };
     let claimed = condition::claimed(conditions);
     let reserved = draft.state().unclaimed(&create.tenant, claimed, draft.at());
-    let held = tenant.held.saturating_add(reserved);
+    let held = if is_gated {
+        0
+    } else {
+        tenant.held.saturating_add(reserved)
+    };
     let left = tenant.quota.devices_max.saturating_sub(held);
     let asked = create.request.devices_min;
     match asked > left {
@@ -318,12 +334,17 @@ fn models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
 }
 
 /// Checks the tenant's limits: one accepted model must be left for all devices, and the least that they cost.
-fn limits(draft: &Draft, create: &CreateLease, billed_milli: u32) -> Result<(), Rejection> {
+fn limits(draft: &Draft, create: &CreateLease, billed_milli: u32, is_gated: bool) -> Result<(), Rejection> {
     let (state, tenant, request) = (draft.state(), &create.tenant, &create.request);
     if state.limits_of(tenant).is_empty() {
         return Ok(());
     }
-    let left = state.left(tenant, &state.used_by(tenant), None);
+    let used = if is_gated {
+        Used::default()
+    } else {
+        state.used_by(tenant)
+    };
+    let left = state.left(tenant, &used, None);
     let present = state.models();
     let accepts = |model: &&ModelName| request.models.is_empty() || request.models.contains(model);
     let models: Vec<ModelName> = present.iter().filter(accepts).cloned().collect();
@@ -359,6 +380,14 @@ fn fits(draft: &Draft, create: &CreateLease, conditions: &[Condition]) -> Result
 
 fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<(), Rejection> {
     let lease = draft.own_lease(id, who)?;
+    let is_capped_task = draft
+        .state()
+        .task_id(id)
+        .and(lease.requested.terms.cap_micros)
+        .is_some();
+    if is_capped_task || draft.state().array(id).is_some() {
+        return Err(GateProblem::Fixed.into());
+    }
     draft
         .state()
         .check_fraction(&lease.requested.tenant, draft.state().milli_of(id))?;

@@ -5,6 +5,7 @@ use holdfast_proto::customer::member::{Resource, split_secret};
 use holdfast_proto::customer::{CustomerAction, CustomerProblem};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::gate::GateAction;
 use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::{ServiceAction, ServiceName};
@@ -25,7 +26,7 @@ pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Re
     }
     let (state, (command, fields)) = (draft.state(), envelope.command.split());
     let user = user_of(state, &envelope.principal);
-    // The leases of a workspace or service are its owner's, whoever starts them. Otherwise its stored request could name the
+    // The leases of a workspace, service or array are its owner's, whoever starts them. Otherwise its stored request could name the
     // starter's secrets and volumes.
     let owner = parent(state, command, fields).map_or(user, |parent| state.ownership(&parent).owner);
     if let Principal::Bearer {
@@ -65,6 +66,9 @@ fn parent(state: &State, command: &Command, fields: &Fields) -> Option<Entity> {
         Command::CreateLeaseWith(create) => &create.lease.tenant,
         _ => return None,
     };
+    if let Some(array) = fields.rerun {
+        return Some(Entity::Lease(array));
+    }
     let root = fields
         .mounts
         .iter()
@@ -79,7 +83,11 @@ pub(super) fn check_lease(draft: &Draft, create: &CreateLease, fields: &Fields) 
     if let Some(user) = owner.filter(|user| state.is_restricted(tenant, user)) {
         Member { state, tenant, user }.may_launch(fields, owner)?;
     }
-    match (create.request.devices_min, state.devices_left_for(tenant, owner)) {
+    let left = match fields.is_gated() {
+        true => owner.and_then(|user| state.membership(tenant, user)?.devices_max),
+        false => state.devices_left_for(tenant, owner),
+    };
+    match (create.request.devices_min, left) {
         (asked, Some(left)) if asked > left => Err(CustomerProblem::MemberQuota(asked, left).into()),
         _ => Ok(()),
     }
@@ -153,6 +161,7 @@ impl Member<'_> {
 
     fn may_set(&self, setting: &Setting) -> Result<(), Rejection> {
         match setting {
+            Setting::Gate(GateAction::ReleaseTask(task)) => self.may_use(&Entity::Lease(task.array)),
             Setting::OwnToken(_) | Setting::RevokeOwn(_) => Ok(()),
             Setting::Secret { name, .. } if split_secret(name).1 == Some(self.user) => Ok(()),
             Setting::SshKey(tenant, name, _) => match self.state.ssh_key(tenant, name) {
@@ -196,7 +205,13 @@ impl Member<'_> {
             .flatten()
             .map(|mount| Entity::Volume(mount.of(self.tenant)));
         volumes
-            .chain(fields.resume_from.map(Entity::Lease))
+            .chain(
+                fields
+                    .dependencies()
+                    .chain(fields.resume_from)
+                    .chain(fields.rerun)
+                    .map(Entity::Lease),
+            )
             .try_for_each(|entity| self.may_use(&entity))?;
         let Some(job) = fields.job.as_ref().filter(|_| owner != Some(self.user)) else {
             return Ok(());
@@ -249,6 +264,10 @@ pub(super) fn share(
     resource: &Resource,
     is_shared: bool,
 ) -> Result<(), Rejection> {
+    let resource = match resource {
+        Resource::Lease(id) if let Some(array) = draft.state().array(*id) => &Resource::Lease(array.id),
+        other => other,
+    };
     let (state, entity) = (draft.state(), entity_of(tenant, resource));
     let exists = match resource {
         Resource::Lease(id) => tenant_of(state, *id) == Some(tenant),
@@ -261,11 +280,11 @@ pub(super) fn share(
     if let Resource::Lease(id) = resource
         && state.parent_resource(*id).is_some()
     {
-        return Err(shape::out_of_range(
-            "lease",
-            id,
+        let allowed = state.task_id(*id).map_or(
             "shared through its workspace or service",
-        ));
+            |_| "shared through its array",
+        );
+        return Err(shape::out_of_range("lease", id, allowed));
     }
     if state.ownership(&entity).is_shared != is_shared {
         let mut fields = Fields::default();
@@ -275,13 +294,14 @@ pub(super) fn share(
     Ok(())
 }
 
-fn tenant_of(state: &State, id: LeaseId) -> Option<&TenantId> {
+pub(super) fn tenant_of(state: &State, id: LeaseId) -> Option<&TenantId> {
     let files = state.checkpoints_of(id).filter(|_| state.volume_by_id(id).is_none());
     state
         .leases
         .get(&id)
         .map(|lease| &lease.requested.tenant)
         .or(files.map(|files| &files.tenant))
+        .or_else(|| Some(&state.enclosing_array(id)?.template.requested.tenant))
 }
 
 pub(super) fn record(draft: &mut Draft, entity: Entity) {

@@ -279,7 +279,7 @@ impl Unsettled {
         }
     }
 
-    /// Returns the most that a lease can be charged under its cap, its service's cap, and its tenant's funds and budgets.
+    /// Returns the most that a lease can be charged under its cap, its service's or array's cap, and its tenant's funds and budgets.
     fn budget(&self, state: &State, lease: &Lease, at: Timestamp) -> Option<u64> {
         let tenant = &lease.requested.tenant;
         // A workload that continues needs what is held back for its stop.
@@ -302,7 +302,13 @@ impl Unsettled {
                     .saturating_sub(state.service_cost(service, at).0),
             )
         });
-        [funds, service, State::cap_left(lease, at)].into_iter().flatten().min()
+        // An ended task has returned the rest of its cap to its array.
+        let array = state.enclosing_array(lease.id()).filter(|_| lease.status.is_ended());
+        let array = array.and_then(|array| state.uncommitted(array));
+        [funds, service, array, State::cap_left(lease, at)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the time that a lease paid for because it ended between its node's failure and the detection.

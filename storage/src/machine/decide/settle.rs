@@ -62,10 +62,13 @@ fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
     };
-    let owes = lease
-        .placements()
-        .any(|placement| placement.members.iter().any(|member| !member.released));
-    if !owes {
+    let array = draft.state().array(id);
+    if !lease.holds_gpus() && array.is_none_or(|array| array.live.is_empty()) {
+        if let Some(result) = array.map(|array| draft.state().array_progress(array, draft.at())) {
+            fields::change(draft, Entity::Lease(id), |fields| {
+                fields.array_result = Some(Box::new(result))
+            });
+        }
         fees::finish(draft, &lease);
         if let Some(retention) = draft.state().retention(id, draft.at()) {
             draft.emit(Event::FieldsSet(Box::new(retention)));
@@ -75,6 +78,9 @@ fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
             reason,
             exit_code: lease.exit_code,
         });
+        if let Some(array) = draft.state().enclosing_array(id) {
+            settle(draft, array.run());
+        }
     }
 }
 
@@ -119,8 +125,20 @@ pub(super) fn end(draft: &mut Draft, id: LeaseId, reason: EndReason) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
     };
+    // The same decision may have ended a task through its array.
+    if lease.end_reason().is_some() && draft.state().task_id(id).is_some() {
+        return;
+    }
     charge(draft, &lease);
     draft.emit(Event::LeaseEnding { lease: id, reason });
+    for task in draft
+        .state()
+        .array(id)
+        .map(|array| array.live.clone())
+        .unwrap_or_default()
+    {
+        end(draft, task, EndReason::Released);
+    }
     settle(draft, id);
 }
 

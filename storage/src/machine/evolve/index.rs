@@ -14,7 +14,7 @@ impl State {
     pub(in super::super) fn reindex(&mut self) {
         let mut index = Index::default();
         for (id, lease) in &self.leases {
-            if let Some(key) = lease.queue_key() {
+            if let Some(key) = lease.queue_key().filter(|_| self.gate(lease).is_none()) {
                 index.enter(self.inherited_key(key), &lease.requested.tenant);
             }
             index.share(self.milli_of(*id), lease);

@@ -166,6 +166,7 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
         lease.enter(LeaseStatus::Ended(reason), record.at);
         lease.earlier.clear();
     });
+    state.record_end(lease);
     state.displaced.remove(&lease);
     state.sizes.remove(&lease);
     state.ended.insert(record.cursor, lease);

@@ -30,6 +30,7 @@ pub(super) fn fold(state: &mut State, set: &FieldsSet) {
 fn subject<'a>(state: &'a State, entity: &'a Entity) -> Option<(u64, &'a TenantId)> {
     Some(match entity {
         Entity::Lease(id) if let Some(lease) = state.leases.get(id) => (id.index, &lease.requested.tenant),
+        Entity::Lease(id) if let Some(array) = state.array(*id) => (id.index, &array.template.requested.tenant),
         Entity::Lease(id) => (id.index, &state.checkpoints_of(*id)?.tenant),
         Entity::Volume(name) => (state.volume(name).ok()?.id().index, &name.tenant),
         Entity::Reservation(id) => (id.0, &state.reservations.get(id)?.made.tenant),
@@ -58,6 +59,7 @@ pub(super) fn close_month(state: &mut State, month: Month) {
         }
         let id = LeaseId::from_index(index);
         let remains = state.has_entity(&Entity::Checkpoints(id))
+            || state.array(id).is_some()
             || state.books.stores.contains_key(&id)
             || state.reservations.contains_key(&ReservationId(index));
         if !remains {

@@ -47,6 +47,9 @@ pub(super) fn fold(state: &mut State, at: Timestamp, to: Timestamp) {
     rewind.access(state);
     each_shared(&mut state.services, |service| rewind.service(service));
     each_shared(&mut state.fields, |fields| rewind.fields(fields));
+    each_shared(&mut state.books.gates.arrays, |array| {
+        rewind.clamp(array.ended.iter_mut().map(|(_, at)| at))
+    });
     each(&mut state.books.spot, |spot| {
         back(spot.next.iter_mut().map(|next| &mut next.from), rewind.by)
     });

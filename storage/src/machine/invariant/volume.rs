@@ -48,7 +48,10 @@ fn mounts(state: &State, lease: &Lease, found: &mut Found) {
     let id = lease.id();
     let exist = state.mounted_by(id).count() == state.mounts_of(id).len();
     found.unless(exist, 2, || format!("{id} mounts a deleted volume"));
-    for (_, volume) in state.mounted_by(id).filter(|(mount, _)| mount.writable) {
+    for (_, volume) in state
+        .mounted_by(id)
+        .filter(|(mount, _)| mount.writable && state.gate(lease).is_none())
+    {
         let status = volume.status;
         let is_fenced = !lease.stays() || status.dirty.is_none_or(|copy| lease.nodes().eq([copy.node]));
         found.unless(status.writer == Some(id) && is_fenced, 2, || {

@@ -179,6 +179,13 @@ pub(super) fn request(draft: &mut Draft, project: Option<&ProjectId>, command: &
         let field = "unbilled".to_owned();
         return Err(Rejection::FieldUnexpected { field });
     }
+    if command.split().1.is_gated() {
+        return Err(shape::out_of_range(
+            "an instance",
+            "told to wait",
+            "requested without an array, dependencies or a wait for quota",
+        ));
+    }
     fields::check(draft, command)?;
     let (base, extra) = command.split();
     match base {

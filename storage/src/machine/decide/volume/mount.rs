@@ -49,7 +49,7 @@ pub(in crate::machine::decide) fn check(draft: &Draft, create: &CreateLease, fie
             )?;
         }
         if mount.writable {
-            check_writer(state, volume, create, mounts)?;
+            check_writer(state, volume, create, fields)?;
         } else {
             shape::within("number of snapshots in use", volume.files.list.len(), 0..=SNAPSHOTS_MAX)?;
         }
@@ -112,7 +112,7 @@ fn check_root(volume: VolumeRef<'_>, mount: &Mount, create: &CreateLease, job: &
     )
 }
 
-fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, mounts: &[Mount]) -> Result<(), Rejection> {
+fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     require(volume.name.kind != VolumeKind::Image, volume, "writable", "read-only")?;
     let is_alone = create.request.single_node || create.request.devices_max <= 1;
     require(
@@ -129,14 +129,18 @@ fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, moun
         "written by a service or with --isolation keep",
         "mounted with :ro",
     )?;
-    check_no_writer(state, volume)?;
+    if !fields.is_gated() {
+        check_no_writer(state, volume)?;
+    }
     let blocks = |other: &VolumeRef<'_>| {
         other.status.over_limit && other.name.tenant == create.tenant && !volume.status.over_limit
     };
     // A workspace may be the means of repairing a volume that it mounts.
     if let Some(other) = state.volumes().filter(blocks).find(|other| {
-        mounts
+        fields
+            .mounts
             .iter()
+            .flatten()
             .all(|mount| !mount.writable || mount.name != other.name.name)
     }) {
         return Err(other.conflict(VolumeProblem::OverLimit));

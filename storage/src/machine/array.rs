@@ -1,0 +1,267 @@
+//! The records of arrays and their tasks, which outlive their leases.
+//!
+//! An array is known by the lease that first requested it. A rerun is another gated lease that continues the same record.
+#![doc(hidden)]
+
+use std::sync::Arc;
+
+use holdfast_proto::array::{ArrayProgress, ArraySpec, TaskId};
+use holdfast_proto::checkpoint::{CheckpointSet, RETENTION_DEFAULT, Shard};
+use holdfast_proto::condition::Condition;
+use holdfast_proto::event::LeaseRequested;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::time::{Span, Timestamp};
+use rkyv::with::Unshare;
+
+use super::State;
+use super::state::Lease;
+
+/// The shortest life of an ended array's record: long enough to check it against the month's invoice.
+const RECORD_KEPT: Span = Span::seconds(45 * 86_400);
+
+/// Sorts before every lease.
+pub(super) const FIRST: LeaseId = LeaseId { cell: 0, index: 0 };
+
+/// The request of an array's latest run.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Template {
+    pub requested: LeaseRequested,
+    pub conditions: Vec<Condition>,
+    /// As its command had them.
+    pub fields: Fields,
+    pub currency: String,
+}
+
+/// An array.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Array {
+    pub id: LeaseId,
+    #[rkyv(with = Unshare)]
+    pub template: Arc<Template>,
+    /// The lease of each run, oldest first.
+    pub runs: Vec<LeaseId>,
+    /// How and when the latest run ended.
+    pub ended: Option<(EndReason, Timestamp)>,
+    /// Its owner has deleted its files.
+    pub is_purged: bool,
+    /// The leases of the tasks that have not ended.
+    pub live: Vec<LeaseId>,
+    /// The charges of ended tasks: in all runs, and in the latest, whose cap they count against.
+    pub(super) charged_micros: u64,
+    pub(super) run_micros: u64,
+    /// The index of the next task to get a lease.
+    pub(super) next: Option<u32>,
+    pub(super) succeeded: u32,
+    /// These two count the latest run.
+    pub(super) failed: u32,
+    pub(super) cancelled: u32,
+    /// A task of the latest run has started.
+    pub(super) has_started: bool,
+    /// Roughly the memory that it and its tasks' records take.
+    pub(super) bytes: u64,
+}
+
+/// One lease of a task. A task that was released without one has its run's lease here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Task {
+    pub index: u32,
+    pub lease: LeaseId,
+    /// These three are set when it has ended.
+    pub end_reason: Option<EndReason>,
+    pub exit_code: Option<i32>,
+    pub charged_micros: u64,
+}
+
+impl Task {
+    #[must_use]
+    pub fn has_succeeded(&self) -> bool {
+        self.end_reason == Some(EndReason::Completed)
+    }
+}
+
+impl Array {
+    /// The lease of the latest run.
+    #[must_use]
+    pub fn run(&self) -> LeaseId {
+        self.template.requested.lease
+    }
+
+    /// # Panics
+    /// Never: a record is made only from a request for an array.
+    #[must_use]
+    pub fn spec(&self) -> &ArraySpec {
+        self.template
+            .fields
+            .array
+            .as_deref()
+            .expect("an array's request has its tasks")
+    }
+
+    /// The tasks that the latest run has yet to give a lease.
+    pub(super) fn unstarted(&self) -> u32 {
+        let known = self.succeeded + self.failed + self.cancelled + self.live.len() as u32;
+        self.spec().count().saturating_sub(known)
+    }
+
+    fn retention(&self) -> Span {
+        self.template.fields.keep_checkpoints.unwrap_or(RETENTION_DEFAULT)
+    }
+
+    /// When the outputs of its tasks expire; unset while it runs.
+    #[must_use]
+    pub fn expires(&self) -> Option<Timestamp> {
+        self.ended.map(|(_, at)| at.plus(self.retention()))
+    }
+}
+
+#[doc(hidden)]
+impl State {
+    /// Returns all arrays on record, oldest first.
+    pub fn arrays(&self) -> impl Iterator<Item = &Array> {
+        self.books.gates.arrays.values().map(|array| &**array)
+    }
+
+    /// Returns the array of which a lease is a run.
+    #[must_use]
+    pub fn array(&self, run: LeaseId) -> Option<&Array> {
+        self.enclosing_array(run).filter(|_| self.task_id(run).is_none())
+    }
+
+    /// Returns the array of which a lease is a run or a task.
+    #[must_use]
+    pub fn enclosing_array(&self, lease: LeaseId) -> Option<&Array> {
+        let (id, _) = self.books.gates.members.get(&lease)?;
+        Some(self.books.gates.arrays.get(id)?)
+    }
+
+    /// Returns the task that a lease runs or has run.
+    #[must_use]
+    pub fn task_id(&self, lease: LeaseId) -> Option<TaskId> {
+        let (array, index) = *self.books.gates.members.get(&lease)?;
+        Some(TaskId::new(array, index?))
+    }
+
+    /// Returns the records of all runs from an index on, by index and then by age.
+    pub fn task_history(&self, array: LeaseId, from: u32) -> impl Iterator<Item = &Task> {
+        let records = self.books.gates.tasks.iter_from(&(array, from, FIRST));
+        records.map_while(move |((of, ..), task)| (*of == array).then_some(task))
+    }
+
+    /// Returns a task's current record; `None` if the latest run has not reached it.
+    #[must_use]
+    pub fn task(&self, array: &Array, index: u32) -> Option<&Task> {
+        let history = self
+            .task_history(array.id, index)
+            .take_while(|task| task.index == index);
+        history
+            .last()
+            .filter(|task| task.has_succeeded() || task.lease >= array.run())
+    }
+
+    /// Returns the last ended lease of each task that has one, in index order. These have the array's outputs.
+    #[must_use]
+    pub fn ended_tasks(&self, array: &Array) -> Vec<&Task> {
+        let mut latest: Vec<&Task> = Vec::new();
+        for task in self.task_history(array.id, 0) {
+            let is_first = latest.last().is_none_or(|last| last.index != task.index);
+            // A rerun that was released in the queue must not hide what an earlier one saved.
+            let counts = is_first || task.has_succeeded() || self.checkpoints_of(task.lease).is_some();
+            if counts && task.end_reason.is_some() && !array.runs.contains(&task.lease) {
+                latest.pop_if(|_| !is_first);
+                latest.push(task);
+            }
+        }
+        latest
+    }
+
+    pub(super) fn live_tasks<'a>(&'a self, array: &'a Array) -> impl Iterator<Item = &'a Lease> {
+        array.live.iter().filter_map(|id| Some(&**self.leases.get(id)?))
+    }
+
+    /// Counts an array's tasks and their cost.
+    #[must_use]
+    pub fn array_progress(&self, array: &Array, now: Timestamp) -> ArrayProgress {
+        let mut progress = ArrayProgress::default();
+        (progress.tasks, progress.cost_micros) = (array.spec().count(), array.charged_micros);
+        (progress.succeeded, progress.failed, progress.cancelled) = (array.succeeded, array.failed, array.cancelled);
+        match self
+            .leases
+            .get(&array.run())
+            .is_some_and(|run| run.end_reason().is_none())
+        {
+            true => progress.waiting += array.unstarted(),
+            false => progress.cancelled += array.unstarted(),
+        }
+        for task in self.live_tasks(array) {
+            progress.cost_micros = progress.cost_micros.saturating_add(self.bill(task, now).total_micros);
+            match task.queue_key() {
+                Some(_) => progress.waiting += 1,
+                None => progress.running += 1,
+            }
+        }
+        progress
+    }
+
+    /// Returns what an array's cap leaves beside the caps of its live tasks.
+    pub(super) fn uncommitted(&self, array: &Array) -> Option<u64> {
+        let left = array
+            .template
+            .requested
+            .terms
+            .cap_micros?
+            .saturating_sub(array.run_micros);
+        let caps = self
+            .live_tasks(array)
+            .filter_map(|task| task.requested.terms.cap_micros);
+        Some(caps.fold(left, u64::saturating_sub))
+    }
+
+    /// Returns a lease's uploads, and the lease that stores them. Tasks share those of their run.
+    #[must_use]
+    pub fn uploads_of(&self, lease: LeaseId) -> (LeaseId, &[Shard]) {
+        let holder = self.enclosing_array(lease).map_or(lease, Array::run);
+        (holder, self.checkpoints_of(holder).map_or(&[], |set| &set.uploads))
+    }
+
+    fn direct_reader(&self, source: LeaseId) -> Option<LeaseId> {
+        let ((read, reader), ()) = self.books.gates.readers.iter_from(&(source, FIRST)).next()?;
+        (*read == source).then_some(*reader)
+    }
+
+    /// Returns a live lease that reads the files of a lease, or of its array.
+    #[must_use]
+    pub fn reader_of(&self, source: LeaseId) -> Option<LeaseId> {
+        self.direct_reader(source)
+            .or_else(|| self.direct_reader(self.enclosing_array(source)?.id))
+    }
+
+    /// Whether a lease's uploads and outputs are kept past its retention, for a reader or for the rest of its array.
+    #[must_use]
+    pub fn keeps_outputs(&self, lease: LeaseId, now: Timestamp) -> bool {
+        let keeps = |array: &Array| !array.is_purged && array.expires().is_none_or(|at| now < at);
+        self.reader_of(lease).is_some() || self.enclosing_array(lease).is_some_and(keeps)
+    }
+
+    /// Whether any of an ended lease's files are due for deletion.
+    #[must_use]
+    pub fn has_expired(&self, lease: LeaseId, set: &CheckpointSet, now: Timestamp) -> bool {
+        let is_purged = || self.enclosing_array(lease).is_some_and(|array| array.is_purged);
+        set.expires.is_some_and(|at| at <= now || is_purged())
+            && self.direct_reader(lease).is_none()
+            && !(set.list.is_empty() && self.keeps_outputs(lease, now))
+    }
+
+    /// Whether an array's record is due for removal. Its files go first, because the record tells whose they are.
+    #[must_use]
+    pub fn is_forgettable(&self, array: &Array, now: Timestamp) -> bool {
+        let tasks = self.task_history(array.id, 0).map(|task| task.lease);
+        let mut leases = array.runs.iter().copied().chain(tasks);
+        array
+            .ended
+            .is_some_and(|(_, at)| array.is_purged || at.plus(RECORD_KEPT.max(array.retention())) <= now)
+            && self.direct_reader(array.id).is_none()
+            && leases.all(|lease| self.checkpoints_of(lease).is_none())
+    }
+}

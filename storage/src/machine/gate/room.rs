@@ -1,0 +1,121 @@
+//! What a tenant's quota and limits leave for its gated leases.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::billing::cpu::LEASES_DEFAULT;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::limits::DEVICE_MILLI;
+
+use super::Wait;
+use crate::machine::State;
+use crate::machine::quota::Used;
+use crate::machine::state::Lease;
+
+/// What a tenant's leases take, counted once for all its gates.
+#[derive(Debug)]
+pub struct Room<'a> {
+    state: &'a State,
+    tenant: &'a TenantId,
+    devices: u32,
+    /// The part of `devices` that has passed a gate.
+    admitted: u32,
+    by_owner: BTreeMap<&'a str, u32>,
+    cpu_only: u32,
+    used: Used,
+    /// Reserved GPUs that no lease claims.
+    unclaimed: u32,
+}
+
+impl<'a> Room<'a> {
+    #[must_use]
+    pub fn of(state: &'a State, tenant: &'a TenantId) -> Self {
+        let mut room = Self {
+            state,
+            tenant,
+            devices: 0,
+            admitted: 0,
+            by_owner: BTreeMap::new(),
+            cpu_only: 0,
+            used: state.reserved_by(tenant),
+            unclaimed: state.unclaimed(tenant, None, state.applied.stamp),
+        };
+        let own = state.live_leases().filter(|lease| lease.requested.tenant == *tenant);
+        own.filter(|lease| state.gate(lease).is_none())
+            .for_each(|lease| room.take(lease));
+        room
+    }
+
+    /// Counts a lease, or one more task of an array.
+    pub fn take(&mut self, lease: &Lease) {
+        let (state, request) = (self.state, &lease.requested.request);
+        let (devices, fields) = (lease.devices.max(request.devices_min), state.lease_fields(lease.id()));
+        self.devices = self.devices.saturating_add(devices);
+        if fields.is_gated() || fields.task.is_some() {
+            self.admitted = self.admitted.saturating_add(devices);
+        }
+        self.cpu_only += u32::from(request.is_cpu_only());
+        if let Some(owner) = state.owner_of(lease.id().index) {
+            let own = self.by_owner.entry(owner).or_default();
+            *own = own.saturating_add(devices);
+        }
+        if !state.limits_of(self.tenant).is_empty() {
+            self.used.add(&state.used_once_admitted(lease));
+        }
+    }
+
+    /// Whether a lease would fit the quota once the leases that passed a gate have ended. Later ones must not overtake it then.
+    #[must_use]
+    pub fn is_crowded_out(&self, lease: &Lease) -> bool {
+        !lease.requested.request.is_cpu_only() && self.fits(lease, self.devices - self.admitted)
+    }
+
+    fn fits(&self, lease: &Lease, beside: u32) -> bool {
+        let quota = self
+            .state
+            .tenants
+            .get(self.tenant)
+            .map_or(0, |own| own.quota.devices_max);
+        let reserved = match self.state.claim_of(lease.id()) {
+            None => self.unclaimed,
+            claimed => self.state.unclaimed(self.tenant, claimed, self.state.applied.stamp),
+        };
+        quota > 0 && lease.requested.request.devices_min <= quota.saturating_sub(beside).saturating_sub(reserved)
+    }
+
+    pub(super) fn obstacle(&self, lease: &Lease) -> Option<Wait> {
+        let (state, request) = (self.state, &lease.requested.request);
+        let owner_left = state.owner_of(lease.id().index).and_then(|owner| {
+            let most = state.membership(self.tenant, owner)?.devices_max?;
+            Some(most.saturating_sub(self.by_owner.get(owner).copied().unwrap_or(0)))
+        });
+        if owner_left.is_some_and(|left| left < request.devices_min) {
+            return Some(Wait::Owner);
+        }
+        let cpu_max = state.current_policy().cpu.leases_max.unwrap_or(LEASES_DEFAULT);
+        if (request.is_cpu_only() && self.cpu_only >= cpu_max)
+            || state.check_fraction(self.tenant, state.milli_of(lease.id())).is_err()
+            || !self.is_within_limits(lease)
+        {
+            return Some(Wait::Limit);
+        }
+        (!self.fits(lease, self.devices)).then_some(Wait::Quota)
+    }
+
+    fn is_within_limits(&self, lease: &Lease) -> bool {
+        let (state, requested) = (self.state, &lease.requested);
+        if state.limits_of(self.tenant).is_empty() || state.claim_of(lease.id()).is_some() {
+            return true;
+        }
+        let (left, request) = (state.left(self.tenant, &self.used, None), &requested.request);
+        let models = state.models();
+        let accepted = models
+            .iter()
+            .filter(|model| request.models.is_empty() || request.models.contains(model));
+        let whole = state.least_rate(request, requested.terms.plan, requested.tariff, DEVICE_MILLI);
+        accepted
+            .map(|model| left.of(model))
+            .max()
+            .is_none_or(|most| request.devices_min <= most)
+            && left.pays(state.billed_rate(requested.tariff, self.tenant, whole, state.billed_milli_max(lease)))
+    }
+}
