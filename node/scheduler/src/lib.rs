@@ -22,6 +22,8 @@ mod fit;
 mod fleet;
 pub mod forecast;
 pub mod gang;
+#[doc(hidden)]
+pub mod gates;
 mod holds;
 mod limits;
 pub mod pack;
@@ -140,6 +142,7 @@ pub struct Scheduler {
     bookings: Bookings,
     elastic: Elastic,
     retention: Retention,
+    gates: gates::Gates,
     holds: holds::Holds,
     billing: Billing,
     services: Services,
@@ -175,6 +178,7 @@ impl Scheduler {
         commands.extend(self.retention.step(now_ms, stamp, state));
         commands.extend(self.holds.step(now_ms, state));
         commands.extend(self.services.step(now_ms, stamp, state));
+        commands.extend(self.gates.step(now_ms, state));
         let kept = self.reserved.values().filter_map(|(_, place)| place.as_ref());
         commands.extend(self.rebalancer.step(now_ms, stamp, state, kept));
         commands.extend(self.fleet.step(now_ms, stamp, state));

@@ -5,6 +5,7 @@
 
 use holdfast_device::catalog;
 use holdfast_proto::billing::account::Cause;
+use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::condition::{Condition, labels, milli, only, preferred};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId};
@@ -113,16 +114,16 @@ pub(crate) fn ready<'a>(
             holders: holders.into_iter().map(label).collect(),
         });
     }
-    let mut uploads = state
-        .checkpoints_of(lease.id())
-        .into_iter()
-        .flat_map(|set| &set.uploads);
+    let mut uploads = state.uploads_of(lease.id()).1.iter();
     let is_away = |holders: &[NodeId]| {
         let any = |wanted: fn(NodeStatus) -> bool| holders.iter().any(|node| wanted(state.status_of(*node)));
         !any(|status| status == NodeStatus::Ready) && any(|status| status != NodeStatus::Removed)
     };
     if let Some(upload) = uploads.find(|upload| is_away(&upload.holders)) {
         return Err(Reason::UploadAway(upload.holders.iter().copied().map(label).collect()));
+    }
+    if let Some(input) = inputs_at_risk(state, lease).find(|input| is_away(&input.holders)) {
+        return Err(Reason::InputAway(input.holders.iter().copied().map(label).collect()));
     }
     if let Some(cause) = state.account_hold(lease) {
         return Err(Reason::Billing(cause));
@@ -136,6 +137,19 @@ pub(crate) fn ready<'a>(
         limits.narrow(state, lease, &mut ask)?;
     }
     Ok(ask)
+}
+
+/// The outputs that a lease reads, while any node is unreachable.
+fn inputs_at_risk<'a>(state: &'a State, lease: &Lease) -> impl Iterator<Item = &'a Shard> {
+    let inputs = state.lease_fields(lease.id()).lease_inputs.iter();
+    let inputs = inputs.filter(|_| state.present_nodes().any(|node| node.status != NodeStatus::Ready));
+    let sources = inputs.flatten().flat_map(|input| match state.array(input.lease) {
+        Some(array) => state.ended_tasks(array).iter().map(|task| task.lease).collect(),
+        None => vec![input.lease],
+    });
+    sources
+        .filter_map(|id| state.checkpoints_of(id))
+        .flat_map(|set| &set.outputs)
 }
 
 /// The lease that this one made room for, while that one still waits for it.

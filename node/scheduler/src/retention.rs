@@ -1,7 +1,8 @@
-//! Expires the checkpoints of ended leases.
+//! Expires the checkpoints of ended leases, and the records of ended arrays.
 
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::Command;
+use holdfast_proto::gate::GateAction;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
@@ -23,11 +24,13 @@ impl Retention {
         self.next_ms = now_ms + FLIGHT_MS;
         let due = state
             .checkpoint_sets()
-            .filter(|(_, set)| set.expires.is_some_and(|at| at <= stamp));
+            .filter(|(lease, set)| state.has_expired(*lease, set, stamp));
         let expire = |(lease, _)| Command::ChangeCheckpoints {
             lease,
             change: Box::new(CheckpointChange::Expire),
         };
-        due.take(EXPIRED_MAX).map(expire).collect()
+        let records = state.arrays().filter(|array| state.is_forgettable(array, stamp));
+        let forget = records.map(|array| GateAction::Forget(array.id).into());
+        due.map(expire).chain(forget).take(EXPIRED_MAX).collect()
     }
 }
