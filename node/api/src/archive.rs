@@ -124,6 +124,12 @@ impl Archived {
         LeaseView {
             owner: ownership.owner.map(str::to_owned),
             shared: ownership.is_shared,
+            array: None,
+            task: state.task_id(ended.lease),
+            after: Vec::new(),
+            after_any: Vec::new(),
+            lease_inputs: Vec::new(),
+            ended_because: None,
             id: ended.lease,
             tenant: ended.tenant.clone(),
             project: ended.project.clone(),

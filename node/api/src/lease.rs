@@ -297,9 +297,16 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let requested = &lease.requested;
     let placement = lease.placement.as_ref();
     let ownership = state.ownership(&Entity::Lease(lease.id()));
+    let fields = state.lease_fields(lease.id());
     LeaseView {
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,
+        array: None,
+        task: fields.task,
+        after: fields.after.clone().unwrap_or_default(),
+        after_any: fields.after_any.clone().unwrap_or_default(),
+        lease_inputs: fields.lease_inputs.clone().unwrap_or_default(),
+        ended_because: fields.gate_failure.as_ref().map(ToString::to_string),
         id: lease.id(),
         tenant: requested.tenant.clone(),
         project: requested.project.clone(),

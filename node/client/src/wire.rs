@@ -7,6 +7,7 @@
 //! The Rust types of requests are frozen. Their new fields go into [`options`].
 
 pub mod account;
+pub mod array;
 pub mod audit;
 pub mod bill;
 pub mod checkpoint;

@@ -3,12 +3,14 @@
 use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::fleet::StepPhase;
+use holdfast_proto::gate::GateChange;
 
 /// `node` is the name of the entity, if that is a node.
 pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
     let fields = &set.fields;
     match &set.entity {
         _ if let Some(text) = super::customer::describe(set) => text,
+        _ if let Some(text) = of_gate(fields) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
             Some(cause) => format!("new leases of {tenant} wait: {cause}"),
             None => format!("new leases of {tenant} may start again"),
@@ -52,6 +54,22 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(name) = &fields.snapshots_of => super::volume::told(name, fields),
         _ => of_node_or_lease(fields, node),
     }
+}
+
+fn of_gate(fields: &Fields) -> Option<String> {
+    Some(match fields.gate {
+        Some(GateChange::Admitted) => "the lease has entered the queue".to_owned(),
+        Some(GateChange::Skipped(index)) => format!("task {index} was released before it started"),
+        Some(GateChange::Purged) => "the array's files are being deleted".to_owned(),
+        Some(GateChange::Forgotten) => "the array's record was removed".to_owned(),
+        _ if let Some(task) = fields.task => format!("it is task {} of {}", task.index, task.array),
+        _ if let Some(array) = fields.rerun => format!("it reruns the failed tasks of {array}"),
+        _ if let Some(spec) = &fields.array => format!("it is an array of {} tasks", spec.count()),
+        _ if let Some(result) = &fields.array_result => {
+            format!("{} of {} tasks succeeded", result.succeeded, result.tasks)
+        }
+        _ => fields.gate_failure.as_ref()?.to_string(),
+    })
 }
 
 fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {

@@ -411,6 +411,24 @@ pub struct LeaseView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub shared: bool,
+    /// Set if it is an array. Its status and cost then stand for all tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub array: Option<Box<super::array::ArrayView>>,
+    /// Set if it is a task of an array.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<holdfast_proto::array::TaskId>,
+    /// The leases that must succeed first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<LeaseId>,
+    /// The leases that must end first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after_any: Vec<LeaseId>,
+    /// The outputs of other leases that it reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lease_inputs: Vec<holdfast_proto::gate::LeaseInput>,
+    /// Why it could not start, such as `its dependency lr (lease-7) failed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_because: Option<String>,
 }
 
 /// One member of a lease's placement.

@@ -74,6 +74,18 @@ options! {
         templates: Vec<holdfast_proto::id::Name>;
         /// Sends its owner an email when it ends.
         notify: bool => notify;
+        /// Makes it an array, with Slurm's notation: `0-99`, `1,3,7`, `0-20:5`, `0-99%8`. With `matrix`, only the limit: `%8`.
+        array: String;
+        /// Makes it an array with a task for each combination of these variables.
+        matrix: Vec<holdfast_proto::array::MatrixAxis>;
+        /// Waits until these leases or arrays have succeeded, and then for quota.
+        after: Vec<holdfast_proto::id::LeaseId> => after;
+        /// Waits until these leases or arrays have ended, and then for quota.
+        after_any: Vec<holdfast_proto::id::LeaseId> => after_any;
+        /// Saved outputs to read. A source that has not ended must succeed, unless it is in `after_any`.
+        lease_inputs: Vec<holdfast_proto::gate::LeaseInput> => lease_inputs;
+        /// Waits while the quota is in use, instead of being rejected.
+        wait_for_quota: bool => wait_for_quota;
     }
 }
 
