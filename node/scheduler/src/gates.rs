@@ -1,5 +1,6 @@
 //! Proposes the steps of gated leases. A tenant's gates take turns at its quota, so a large array starves no other.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_proto::command::Command;
@@ -14,22 +15,33 @@ use crate::FLIGHT_MS;
 /// Most proposals for one tenant at a time, so that its backlog does not crowd the log.
 const BATCH_MAX: usize = 64;
 
-/// What was last proposed for each lease: the gate's turn then, the command, and the time.
+/// A lease, and for an array the number of tasks that it still has to start. This tells one task's proposal from the next.
+type Key = (LeaseId, u32);
+
 #[derive(Debug, Default)]
-pub(crate) struct Gates(BTreeMap<LeaseId, (u64, Command, u64)>);
+pub(crate) struct Gates {
+    /// What was proposed and has not shown in the state, and when.
+    flights: BTreeMap<Key, (Command, u64)>,
+    /// The log index of the last state that was looked at.
+    seen: u64,
+}
 
 impl Gates {
     pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Vec<Command> {
-        let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
+        let is_same = std::mem::replace(&mut self.seen, state.applied.index) == state.applied.index;
+        if is_same && self.flights.values().all(|(_, at)| now_ms < at + FLIGHT_MS) {
+            return Vec::new();
+        }
+        let (before, mut commands) = (std::mem::take(&mut self.flights), Vec::new());
         let mut gates = Vec::from_iter(state.gates());
         for own in gates.chunk_by_mut(|(one, _), (next, _)| one.requested.tenant == next.requested.tenant) {
             own.sort_by_key(|(_, gate)| gate.turn);
-            for (lease, turn, command) in plan(state, own) {
+            for (key, command) in plan(state, own) {
                 let flying = before
-                    .get(&lease)
-                    .filter(|(then, sent, at)| (*then, sent) == (turn, &command) && now_ms < at + FLIGHT_MS);
-                self.0
-                    .insert(lease, (turn, command.clone(), flying.map_or(now_ms, |(.., at)| *at)));
+                    .get(&key)
+                    .filter(|(sent, at)| *sent == command && now_ms < at + FLIGHT_MS);
+                self.flights
+                    .insert(key, (command.clone(), flying.map_or(now_ms, |(_, at)| *at)));
                 commands.extend(flying.is_none().then_some(command));
             }
         }
@@ -37,21 +49,38 @@ impl Gates {
     }
 }
 
+/// Whether `later` would take room that `first` waits for.
+fn competes(state: &State, (first, wait): &(&Lease, Wait), later: &Lease) -> bool {
+    let [one, other] = [first, later].map(|lease| &lease.requested.request);
+    one.is_cpu_only() == other.is_cpu_only()
+        && state.claim_of(first.id()) == state.claim_of(later.id())
+        && match wait {
+            Wait::Owner => state.owner_of(first.id().index) == state.owner_of(later.id().index),
+            Wait::Limit => one.models == other.models,
+            _ => true,
+        }
+}
+
 /// Goes round one tenant's gates until none can take another step.
-fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(LeaseId, u64, Command)> {
-    let mut room = Room::of(state, &gates[0].0.requested.tenant);
+fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(Key, Command)> {
+    let tenant = &gates[0].0.requested.tenant;
+    let (mut room, eventual) = (Room::of(state, tenant), LazyCell::new(|| Room::eventual(state, tenant)));
     let mut turns = VecDeque::from_iter(gates.iter().map(|&(lease, gate)| (lease, gate, 0)));
-    // The reservations, or `None` for the rest of the quota, in which a lease is saving up GPUs.
-    let (mut saved, mut commands) = (Vec::new(), Vec::new());
+    // Leases that will fit if no smaller ones overtake them.
+    let (mut ahead, mut commands) = (Vec::new(), Vec::new());
     while let Some((lease, gate, planned)) = turns.pop_front().filter(|_| commands.len() < BATCH_MAX) {
-        let (id, claim) = (lease.id(), state.claim_of(lease.id()));
-        let would_overtake = saved.contains(&claim) && !lease.requested.request.is_cpu_only();
-        let wait = match state.gate_step(lease, &room, planned) {
-            None => continue,
-            Some(Step::Wait(wait)) => wait,
-            Some(Step::Admit | Step::Spawn(_)) if would_overtake => Wait::Quota,
-            Some(step) => {
-                commands.push((id, gate.turn, GateAction::Advance(id).into()));
+        let id = lease.id();
+        let key = (id, state.array(id).map_or(0, |array| array.unstarted() - planned));
+        let behind = ahead
+            .iter()
+            .find(|first| competes(state, first, lease))
+            .map(|(_, wait)| wait.clone());
+        let wait = match (state.gate_step(lease, &room, planned), &behind) {
+            (None, _) => continue,
+            (Some(Step::Wait(wait)), _) => wait,
+            (Some(Step::Admit | Step::Spawn(_)), Some(wait)) => wait.clone(),
+            (Some(step), _) => {
+                commands.push((key, GateAction::Advance(id).into()));
                 if !matches!(step, Step::End(..)) {
                     room.take(lease);
                 }
@@ -59,15 +88,18 @@ fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(LeaseId, u64, Command)
                 continue;
             }
         };
-        if wait == Wait::Quota && !would_overtake && room.is_crowded_out(lease) {
-            saved.push(claim);
+        if matches!(wait, Wait::Quota | Wait::Owner | Wait::Limit)
+            && behind.is_none()
+            && eventual.obstacle(lease).is_none()
+        {
+            ahead.push((lease, wait.clone()));
         }
         // A busy array's reason changes with every task, and stays out of the log.
         if planned == 0
             && state.array(id).is_none_or(|array| array.live.is_empty())
             && let Some(reason) = describe(state, gate, &wait).filter(|reason| lease.reason.as_ref() != Some(reason))
         {
-            commands.push((id, gate.turn, Command::DeferPlacement { lease: id, reason }));
+            commands.push((key, Command::DeferPlacement { lease: id, reason }));
         }
     }
     commands
@@ -108,6 +140,8 @@ fn describe(state: &State, gate: &Gate, wait: &Wait) -> Option<String> {
             )
         }
         Wait::Volume(name) => format!("volume {name} is being written or saved"),
+        Wait::Account(cause) => cause.to_string(),
+        Wait::Reservation => "its reservation has not begun".to_owned(),
         Wait::Quota => "the tenant's GPU quota has no room for it".to_owned(),
         Wait::Limit => "the tenant's limits have no room for it".to_owned(),
         Wait::Owner => "its owner's GPU limit has no room for it".to_owned(),

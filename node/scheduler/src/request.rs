@@ -23,6 +23,8 @@ use crate::reason::{Reason, why};
 
 /// How long after its grace a lease that made room for another one lets that one go first, 1 min.
 const YIELD_MS: u64 = 60_000;
+/// Tasks of an input whose holders are checked before a placement. The node waits for the rest while it prepares.
+const INPUT_TASKS_MAX: usize = 1_024;
 
 /// What a lease asks for. Its tenant's limits are not looked at.
 pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
@@ -139,12 +141,17 @@ pub(crate) fn ready<'a>(
     Ok(ask)
 }
 
-/// The outputs that a lease reads, while any node is unreachable.
+/// The outputs that a lease reads, while any node is unreachable. Of a large array only the first, to bound a plan's work.
 fn inputs_at_risk<'a>(state: &'a State, lease: &Lease) -> impl Iterator<Item = &'a Shard> {
     let inputs = state.lease_fields(lease.id()).lease_inputs.iter();
     let inputs = inputs.filter(|_| state.present_nodes().any(|node| node.status != NodeStatus::Ready));
     let sources = inputs.flatten().flat_map(|input| match state.array(input.lease) {
-        Some(array) => state.ended_tasks(array).iter().map(|task| task.lease).collect(),
+        Some(array) => state
+            .task_history(array.id, 0)
+            .take(INPUT_TASKS_MAX)
+            .filter(|task| task.has_succeeded())
+            .map(|task| task.lease)
+            .collect(),
         None => vec![input.lease],
     });
     sources

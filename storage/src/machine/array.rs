@@ -59,7 +59,7 @@ pub struct Array {
     pub(super) cancelled: u32,
     /// A task of the latest run has started.
     pub(super) has_started: bool,
-    /// Roughly the memory that it and its tasks' records take.
+    /// Roughly the memory that it and its tasks' records take or will take.
     pub(super) bytes: u64,
 }
 
@@ -68,10 +68,11 @@ pub struct Array {
 pub struct Task {
     pub index: u32,
     pub lease: LeaseId,
-    /// These three are set when it has ended.
+    /// These four are set when it has ended.
     pub end_reason: Option<EndReason>,
     pub exit_code: Option<i32>,
     pub charged_micros: u64,
+    pub has_outputs: bool,
 }
 
 impl Task {
@@ -100,7 +101,8 @@ impl Array {
     }
 
     /// The tasks that the latest run has yet to give a lease.
-    pub(super) fn unstarted(&self) -> u32 {
+    #[must_use]
+    pub fn unstarted(&self) -> u32 {
         let known = self.succeeded + self.failed + self.cancelled + self.live.len() as u32;
         self.spec().count().saturating_sub(known)
     }
@@ -167,7 +169,7 @@ impl State {
         for task in self.task_history(array.id, 0) {
             let is_first = latest.last().is_none_or(|last| last.index != task.index);
             // A rerun that was released in the queue must not hide what an earlier one saved.
-            let counts = is_first || task.has_succeeded() || self.checkpoints_of(task.lease).is_some();
+            let counts = is_first || task.has_succeeded() || task.has_outputs;
             if counts && task.end_reason.is_some() && !array.runs.contains(&task.lease) {
                 latest.pop_if(|_| !is_first);
                 latest.push(task);
@@ -223,6 +225,13 @@ impl State {
     pub fn uploads_of(&self, lease: LeaseId) -> (LeaseId, &[Shard]) {
         let holder = self.enclosing_array(lease).map_or(lease, Array::run);
         (holder, self.checkpoints_of(holder).map_or(&[], |set| &set.uploads))
+    }
+
+    /// Whether a lease has outputs, and nodes of the cluster hold them all.
+    #[must_use]
+    pub fn stores_outputs(&self, lease: LeaseId) -> bool {
+        self.checkpoints_of(lease)
+            .is_some_and(|set| !set.outputs.is_empty() && set.outputs.iter().all(|shard| self.is_stored(shard)))
     }
 
     fn direct_reader(&self, source: LeaseId) -> Option<LeaseId> {

@@ -41,7 +41,7 @@ impl State {
         best.map(|one| one.made.reservation)
     }
 
-    /// Returns the state without any claims. A gated lease chooses its reservation there: it waits for the leases that fill it.
+    /// Returns the state without any claims. A gated lease that finds no room chooses its reservation there, and waits.
     #[doc(hidden)]
     #[must_use]
     pub fn without_claims(&self) -> Self {

@@ -7,12 +7,15 @@ mod room;
 
 use std::sync::Arc;
 
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::gate::GateFailure;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
+use holdfast_proto::node::NodeStatus;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
+use holdfast_proto::volume::WorkingCopy;
 
 pub use self::room::Room;
 use super::State;
@@ -78,6 +81,10 @@ pub enum Wait {
     Dependency,
     /// Another lease writes this volume, or its last changes are not saved yet.
     Volume(Name),
+    /// It could not be placed, and would only take quota from others.
+    Account(Cause),
+    /// Likewise, because its reservation has not begun.
+    Reservation,
     /// The tenant's GPU quota.
     Quota,
     /// The tenant's limit on a model, on hourly spend, on fractions or on leases without GPUs.
@@ -147,7 +154,14 @@ impl State {
         if !matches!(step, Step::Admit | Step::Spawn(_)) {
             return Some(step);
         }
-        let wait = self.busy_volume(lease).or_else(|| room.obstacle(lease));
+        let reserved = self.claim_of(lease.id()).and_then(|id| self.reservations.get(&id));
+        if reserved.is_some_and(|reserved| self.applied.stamp < reserved.made.window.from) {
+            return Some(Step::Wait(Wait::Reservation));
+        }
+        let wait = self.account_hold(lease).map(Wait::Account);
+        let wait = wait
+            .or_else(|| self.busy_volume(lease))
+            .or_else(|| room.obstacle(lease));
         Some(wait.map_or(step, Step::Wait))
     }
 
@@ -159,12 +173,18 @@ impl State {
     }
 
     fn busy_volume(&self, lease: &Lease) -> Option<Wait> {
-        let (mount, _) = self
-            .mounted_by(lease.id())
-            .find(|(mount, volume)| match self.writer_of(*volume) {
-                Some(_) => mount.writable,
-                None => !mount.writable && mount.snapshot.is_none() && self.unsaved_node(*volume).is_some(),
-            })?;
+        // A dependency's last changes are worth waiting for even on a lost node.
+        let is_unsaved = |copy: WorkingCopy| {
+            let is_awaited = self.lease_fields(lease.id()).dependencies().any(|id| id == copy.lease);
+            self.leases
+                .get(&copy.lease)
+                .is_none_or(|writer| writer.status.is_ended())
+                && (self.can_copy(copy.node) || (is_awaited && self.status_of(copy.node) != NodeStatus::Removed))
+        };
+        let (mount, _) = self.mounted_by(lease.id()).find(|(mount, volume)| {
+            (mount.writable && self.writer_of(*volume).is_some())
+                || (mount.snapshot.is_none() && volume.status.dirty.is_some_and(is_unsaved))
+        })?;
         Some(Wait::Volume(mount.name.clone()))
     }
 

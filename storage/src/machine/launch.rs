@@ -61,7 +61,9 @@ impl State {
     #[must_use]
     pub fn unable_to_start(&self, reservation: ReservationId) -> Vec<(NodeId, bool)> {
         let mut unable = Vec::new();
-        let waits = |lease: &Lease| self.cluster.level >= ACCOUNTING && lease.queue_key().is_some();
+        let waits = |lease: &Lease| {
+            self.cluster.level >= ACCOUNTING && lease.queue_key().is_some() && self.gate(lease).is_none()
+        };
         for lease in self.claimants(reservation).filter(|lease| waits(lease)) {
             if self.launch_backoff(lease).is_some() {
                 unable.extend(lease.failed_on.iter().map(|node| (*node, true)));

@@ -96,15 +96,15 @@ fn check_input(
     };
     let mut outputs = job.into_iter().flat_map(|job| &job.outputs);
     let is_declared = outputs.any(|output| output.url.is_none() && overlaps(&output.path));
-    let has_files = |id| state.checkpoints_of(id).is_some_and(|set| !set.outputs.is_empty());
-    let exists = match state.outcome_of(*lease) {
+    let exists = match (state.array(*lease), state.outcome_of(*lease)) {
         _ if array.is_some_and(|array| array.is_purged) => false,
-        None => has_files(*lease),
-        Some((.., Some(EndReason::Completed))) if is_declared => match state.array(*lease) {
-            Some(array) => state.task_history(array.id, 0).any(|task| has_files(task.lease)),
-            None => has_files(*lease),
-        },
-        Some(_) => is_declared,
+        (Some(array), _) => {
+            let mut saved = state.ended_tasks(array).into_iter().filter(|task| task.has_outputs);
+            is_declared && saved.all(|task| state.stores_outputs(task.lease))
+        }
+        (_, None) => state.stores_outputs(*lease),
+        (_, Some((.., Some(EndReason::Completed)))) => is_declared && state.stores_outputs(*lease),
+        _ => is_declared,
     };
     exists.then_some(()).ok_or_else(|| {
         GateProblem::NoOutput {

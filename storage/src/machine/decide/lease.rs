@@ -22,7 +22,7 @@ use holdfast_proto::workload::Checkpoint;
 use super::super::array::Array;
 use super::super::draft::Draft;
 use super::super::quota::Used;
-use super::super::state::Lease;
+use super::super::state::{Lease, State};
 use super::attempt::wrong_state;
 use super::fields::set;
 use super::settle::end;
@@ -108,14 +108,10 @@ fn conditioned(
     {
         shape::request(draft.level(), &create.request)?;
         let lengths = (terms.duration, terms.grace);
-        let idle = fields.is_gated().then(|| draft.state().without_claims());
-        let found = idle.as_ref().unwrap_or(draft.state()).reservation_for(
-            &create.tenant,
-            &create.request,
-            &conditions,
-            lengths,
-            draft.at(),
-        );
+        let choose =
+            |state: &State| state.reservation_for(&create.tenant, &create.request, &conditions, lengths, draft.at());
+        let found =
+            choose(draft.state()).or_else(|| choose(&fields.is_gated().then(|| draft.state().without_claims())?));
         conditions.extend(found.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
     }
     request(draft, project, create, &conditions, fields)?;

@@ -226,8 +226,18 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
     let (Entity::Checkpoints(lease), Some(files)) = (&set.entity, &set.fields.checkpoints) else {
         return;
     };
-    // Nodes store a shard once, however many checkpoints share it.
-    let mut seen = BTreeSet::new();
+    // Nodes store a shard once, however many checkpoints share it. An array pays for the one that its tasks resume from.
+    let runs = state
+        .task_id(*lease)
+        .and(state.enclosing_array(*lease))
+        .into_iter()
+        .flat_map(|array| &array.runs);
+    let inherited = runs.filter_map(|run| state.checkpoints_of(*run)?.list.last());
+    let mut seen = BTreeSet::from_iter(
+        inherited
+            .flat_map(|checkpoint| &checkpoint.shards)
+            .map(|shard| shard.root),
+    );
     let mut counts = |shard: &Shard| {
         shard
             .holders

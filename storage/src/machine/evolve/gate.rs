@@ -124,7 +124,7 @@ fn start_run(state: &mut State, template: Template, bytes: u64) {
         template.requested.lease,
         template.fields.rerun.and_then(|id| state.array(id)),
     );
-    let array = Array {
+    let mut array = Array {
         id: before.map_or(run, |array| array.id),
         template: Arc::new(template),
         runs: before
@@ -145,6 +145,7 @@ fn start_run(state: &mut State, template: Template, bytes: u64) {
         has_started: false,
         bytes: before.map_or(0, |array| array.bytes) + bytes,
     };
+    array.bytes += u64::from(array.unstarted()) * TASK_BYTES;
     state.books.gates.members.insert(run, (array.id, None));
     state.books.gates.arrays.insert(array.id, Arc::new(array));
     find_next(state, run);
@@ -165,9 +166,9 @@ fn add_task(state: &mut State, TaskId { array, index, .. }: TaskId, lease: Lease
         end_reason,
         exit_code: None,
         charged_micros: 0,
+        has_outputs: false,
     };
     state.books.gates.tasks.insert((array, index, lease), task);
-    change_array(state, array, |array| array.bytes += TASK_BYTES);
     find_next(state, array);
 }
 
@@ -228,6 +229,15 @@ fn record_task(state: &mut State, id: LeaseId) {
         end_reason: lease.end_reason(),
         exit_code: lease.exit_code,
         charged_micros: lease.meter.charged_micros,
+        has_outputs: state
+            .output_history(id)
+            .is_some_and(|history| !history.writers.is_empty())
+            || state
+                .books
+                .gates
+                .tasks
+                .get(&(array, index, id))
+                .is_some_and(|known| known.has_outputs),
     };
     let Some(before) = state.books.gates.tasks.insert((array, index, id), task) else {
         return;
@@ -258,7 +268,8 @@ impl State {
         record_task(self, id);
         if self.array(id).is_some() {
             change_array(self, id, |array| {
-                array.ended = lease.end_reason().zip(Some(lease.since))
+                array.ended = lease.end_reason().zip(Some(lease.since));
+                array.bytes = array.bytes.saturating_sub(u64::from(array.unstarted()) * TASK_BYTES);
             });
         }
         self.books.gates.gated.remove(&(tenant.clone(), id));

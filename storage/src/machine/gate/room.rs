@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::billing::cpu::LEASES_DEFAULT;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::limits::DEVICE_MILLI;
 
 use super::Wait;
@@ -17,42 +17,54 @@ pub struct Room<'a> {
     state: &'a State,
     tenant: &'a TenantId,
     devices: u32,
-    /// The part of `devices` that has passed a gate.
-    admitted: u32,
     by_owner: BTreeMap<&'a str, u32>,
     cpu_only: u32,
     used: Used,
-    /// Reserved GPUs that no lease claims.
-    unclaimed: u32,
+    /// Reserved GPUs that no lease claims: all of them, and those outside each reservation.
+    unclaimed: BTreeMap<Option<ReservationId>, u32>,
 }
 
 impl<'a> Room<'a> {
     #[must_use]
     pub fn of(state: &'a State, tenant: &'a TenantId) -> Self {
+        Self::beside(state, tenant, |lease| state.gate(lease).is_none())
+    }
+
+    /// The room once all leases that came through a gate have ended.
+    #[must_use]
+    pub fn eventual(state: &'a State, tenant: &'a TenantId) -> Self {
+        Self::beside(state, tenant, |lease| {
+            let fields = state.lease_fields(lease.id());
+            !fields.is_gated() && fields.task.is_none()
+        })
+    }
+
+    fn beside(state: &'a State, tenant: &'a TenantId, counts: impl Fn(&Lease) -> bool) -> Self {
+        let open = state
+            .reservations_of(tenant)
+            .filter(|one| one.made.window.has(state.applied.stamp));
+        let claims = open.map(|one| Some(one.made.reservation)).chain([None]);
         let mut room = Self {
             state,
             tenant,
             devices: 0,
-            admitted: 0,
             by_owner: BTreeMap::new(),
             cpu_only: 0,
             used: state.reserved_by(tenant),
-            unclaimed: state.unclaimed(tenant, None, state.applied.stamp),
+            unclaimed: claims
+                .map(|claim| (claim, state.unclaimed(tenant, claim, state.applied.stamp)))
+                .collect(),
         };
         let own = state.live_leases().filter(|lease| lease.requested.tenant == *tenant);
-        own.filter(|lease| state.gate(lease).is_none())
-            .for_each(|lease| room.take(lease));
+        own.filter(|lease| counts(lease)).for_each(|lease| room.take(lease));
         room
     }
 
     /// Counts a lease, or one more task of an array.
     pub fn take(&mut self, lease: &Lease) {
         let (state, request) = (self.state, &lease.requested.request);
-        let (devices, fields) = (lease.devices.max(request.devices_min), state.lease_fields(lease.id()));
+        let devices = lease.devices.max(request.devices_min);
         self.devices = self.devices.saturating_add(devices);
-        if fields.is_gated() || fields.task.is_some() {
-            self.admitted = self.admitted.saturating_add(devices);
-        }
         self.cpu_only += u32::from(request.is_cpu_only());
         if let Some(owner) = state.owner_of(lease.id().index) {
             let own = self.by_owner.entry(owner).or_default();
@@ -63,26 +75,23 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// Whether a lease would fit the quota once the leases that passed a gate have ended. Later ones must not overtake it then.
-    #[must_use]
-    pub fn is_crowded_out(&self, lease: &Lease) -> bool {
-        !lease.requested.request.is_cpu_only() && self.fits(lease, self.devices - self.admitted)
-    }
-
-    fn fits(&self, lease: &Lease, beside: u32) -> bool {
+    fn fits(&self, lease: &Lease) -> bool {
         let quota = self
             .state
             .tenants
             .get(self.tenant)
             .map_or(0, |own| own.quota.devices_max);
-        let reserved = match self.state.claim_of(lease.id()) {
-            None => self.unclaimed,
-            claimed => self.state.unclaimed(self.tenant, claimed, self.state.applied.stamp),
-        };
-        quota > 0 && lease.requested.request.devices_min <= quota.saturating_sub(beside).saturating_sub(reserved)
+        let reserved = self
+            .unclaimed
+            .get(&self.state.claim_of(lease.id()))
+            .copied()
+            .unwrap_or(0);
+        quota > 0 && lease.requested.request.devices_min <= quota.saturating_sub(self.devices).saturating_sub(reserved)
     }
 
-    pub(super) fn obstacle(&self, lease: &Lease) -> Option<Wait> {
+    /// Returns the limit that has no room for a lease.
+    #[must_use]
+    pub fn obstacle(&self, lease: &Lease) -> Option<Wait> {
         let (state, request) = (self.state, &lease.requested.request);
         let owner_left = state.owner_of(lease.id().index).and_then(|owner| {
             let most = state.membership(self.tenant, owner)?.devices_max?;
@@ -98,7 +107,7 @@ impl<'a> Room<'a> {
         {
             return Some(Wait::Limit);
         }
-        (!self.fits(lease, self.devices)).then_some(Wait::Quota)
+        (!self.fits(lease)).then_some(Wait::Quota)
     }
 
     fn is_within_limits(&self, lease: &Lease) -> bool {
