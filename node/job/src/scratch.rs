@@ -36,6 +36,8 @@ const BUSY_TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Time between two rounds of housekeeping.
 const TIDY_EVERY_MS: u64 = 5_000;
+/// Ended runs that one `du` measures. A process for each would cost a short job more than its own command.
+const RUNS_PER_DU: usize = 32;
 /// What a workload writes in its run's directory, least valuable first.
 const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 
@@ -174,19 +176,23 @@ pub(crate) fn usage(directory: &Path) -> u64 {
 }
 
 fn du(unit: &str, directory: &Path) -> u64 {
+    du_each(unit, &[directory]).first().map_or(0, |(_, total)| *total)
+}
+
+fn du_each(unit: &str, directories: &[&Path]) -> Vec<(PathBuf, u64)> {
     // It reports the total even if files vanish under it.
     let output = Command::new("du")
         .args(["-sx", unit, "--"])
-        .arg(directory)
+        .args(directories)
         .stdin(Stdio::null())
         .output();
     let text = output
         .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         .unwrap_or_default();
-    text.split_whitespace()
-        .next()
-        .and_then(|total| total.parse().ok())
-        .unwrap_or(0)
+    let lines = text.lines().filter_map(|line| line.split_once('\t'));
+    lines
+        .filter_map(|(total, path)| Some((PathBuf::from(path), total.trim().parse().ok()?)))
+        .collect()
 }
 
 pub(crate) fn children(directory: &Path) -> Vec<PathBuf> {
@@ -246,23 +252,19 @@ fn empty_trash(parts: &Parts) {
 /// Removes what is never needed again: runs that were prepared but not launched, and the secrets of a supervisor that was killed.
 fn tidy(parts: &Parts) {
     let (disk, mut evictable) = (Disk::of(parts), crate::download_cache::bytes(parts));
-    for directory in runs(parts)
-        .into_iter()
-        .flat_map(|(_, ended)| ended)
-        .map(|run| parts.directory(run))
-    {
+    let ended = runs(parts).into_iter().flat_map(|(_, ended)| ended);
+    let ended: Vec<PathBuf> = ended.map(|run| parts.directory(run)).collect();
+    for directory in &ended {
         match directory.join(CLAIM_FILE).exists() {
             true => drop(fs::remove_file(directory.join(SECRETS_FILE))),
-            false => discard(parts, &directory),
+            false => discard(parts, directory),
         }
+    }
+    for batch in ended.chunks(RUNS_PER_DU) {
         if disk.free.saturating_add(evictable) < disk.limit(parts) {
-            let written = WRITTEN_DIRS.map(|name| directory.join(name));
-            let has_files = |path: &&PathBuf| fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
-            evictable += written
-                .iter()
-                .filter(has_files)
-                .map(|path| storage::size_of(parts, path))
-                .sum::<u64>();
+            let written = batch.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
+            let has_files = |path: &PathBuf| fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
+            evictable += storage::size_of_ended(parts, &written.filter(has_files).collect::<Vec<_>>());
         }
     }
     evictable += volumes::tidy(parts)

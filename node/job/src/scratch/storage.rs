@@ -46,6 +46,17 @@ pub(crate) fn size_of(parts: &Parts, path: &Path) -> u64 {
     known.map_or_else(|| measure(parts, path), |(bytes, _)| bytes)
 }
 
+/// The total size of directories of ended runs. Those of unknown size are measured together.
+pub(super) fn size_of_ended(parts: &Parts, paths: &[PathBuf]) -> u64 {
+    let is_unknown = |path: &&Path| !lock(&SIZES).contains_key(*path);
+    let unknown: Vec<&Path> = paths.iter().map(PathBuf::as_path).filter(is_unknown).collect();
+    if !unknown.is_empty() {
+        let measured = scratch::du_each("-k", &unknown);
+        lock(&SIZES).extend(measured.into_iter().map(|(path, kib)| (path, (kib << 10, None))));
+    }
+    paths.iter().map(|path| size_of(parts, path)).sum()
+}
+
 /// As [`size_of`], but a cache that nothing writes any more is measured once more.
 fn settled_size(parts: &Parts, path: &Path) -> u64 {
     let was_written = lock(&SIZES).get(path).is_some_and(|(_, at_ms)| at_ms.is_some());
