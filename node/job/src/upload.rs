@@ -172,9 +172,8 @@ pub(crate) fn read(
 fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io::Result<Reader> {
     let (parts, lease) = (preparation.parts, preparation.run.lease);
     let state = (parts.state)();
-    let known = state
-        .checkpoints_of(lease)
-        .and_then(|set| set.uploads.iter().find(|known| known.root == upload.root).cloned());
+    let (_, uploads) = state.uploads_of(lease);
+    let known = uploads.iter().find(|known| known.root == upload.root).cloned();
     // A backup names holders that are no nodes of the restored cluster.
     let exists = |node: &NodeId| state.status_of(*node) != NodeStatus::Removed;
     let Some(shard) = known.filter(|shard| shard.holders.iter().any(exists)) else {
