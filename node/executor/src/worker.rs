@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_base::env::Clock;
 use holdfast_proto::command::Command;
@@ -36,7 +36,7 @@ const IDLE_TURN_EVERY_MS: u16 = 1_000;
 /// Pause between turns while many launches are in progress, so that their results share a turn and its syncs.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// How long a stopping daemon waits for its launches. One that has no supervisor by then is retried as a new attempt.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_MS: u64 = 2_000;
 
 /// What the executor looks at and speaks to. Implemented where the parts are wired.
 pub trait Surroundings: Send + 'static {
@@ -302,8 +302,8 @@ impl<S: Surroundings> Body<S> {
             let wait_ms = self.turn()?;
             self.wait(wait_ms);
         }
-        let began = Instant::now();
-        while self.cycle.core().drain_launches() && began.elapsed() < DRAIN_TIMEOUT {
+        let until_ms = self.clock.boot_ms() + DRAIN_MS;
+        while self.cycle.core().drain_launches() && self.clock.boot_ms() < until_ms {
             self.wait(TURN_EVERY_MS);
             self.turn()?;
         }
