@@ -15,6 +15,7 @@ use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::fleet::HealthWarning;
 use holdfast_proto::frame;
+use holdfast_proto::gate::{GateFailure, GateProblem};
 use holdfast_proto::service::{
     InstanceChanged, Service, ServiceAction, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered,
     ServiceName, ServiceScaled, ServiceStatusChanged,
@@ -37,7 +38,7 @@ macro_rules! with_type {
             $name, $type => $body;
             Account Action CheckpointChange Entity Fields FieldsSet HealthWarning InstanceChanged Policy Service ServiceAction
             ServiceConfigured ServiceDeleted ServiceKeyChanged ServiceMetered ServiceName ServiceScaled ServiceStatusChanged
-            Setting TariffChange UnpaidNotice VolumeName VolumeProblem CustomerProblem
+            Setting TariffChange UnpaidNotice VolumeName VolumeProblem CustomerProblem GateFailure GateProblem
         )
     };
     ($name:expr, $type:ident => $body:expr; $($known:ident)*) => {

@@ -26,6 +26,7 @@ mod cases;
 mod cpu_only;
 mod fields;
 mod forecast;
+mod gates;
 mod launches;
 mod locality;
 mod moved;

@@ -5,7 +5,8 @@
 //! refused command again, with one value changed; it must be accepted), `fresh` (an empty machine), `again` (the last
 //! line's envelope once more), `free` and `show lease=L1` (what the views say), `subscribe-many`
 //! (subscriptions until an owner has so many), `wait until=SECONDS` (a leader keeps time and ticks), `funds tenant=blue`,
-//! `reconcile` (takes every step that is due for a service), `boot lease=L1 on=n1:0` (places and runs a lease silently).
+//! `reconcile` (takes every step that is due for a service), `boot lease=L1 on=n1:0` (places and runs a lease silently),
+//! `advance lease=L1` (takes every step that is due for a gated lease), `hash` (pins the stored layout of the state).
 
 #![allow(unreachable_pub)]
 
@@ -17,6 +18,7 @@ use holdfast_proto::command::Envelope;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::Incarnation;
 use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::gate::{Room, Step};
 use holdfast_storage::machine::state::Run;
 use holdfast_storage::machine::view::Want;
 use holdfast_storage::machine::{Applied, Machine, State, invariant};
@@ -85,6 +87,11 @@ impl Player<'_> {
             "free" => return self.free(),
             "wait" => return self.wait(&words),
             "reconcile" => return self.reconcile(&words),
+            "advance" => return self.advance(&words),
+            "hash" => {
+                self.say(&self.world.machine.state().hash().to_string());
+                return Ok(());
+            }
             "boot" => return self.boot(&words),
             "funds" => return self.funds(&words),
             "grace" => return self.grace(&words),
@@ -249,6 +256,26 @@ impl Player<'_> {
             self.accept(&format!("service name={} action='reconcile'", service.name))?;
         }
         Err("reconciliation does not come to rest".to_owned())
+    }
+
+    fn advance(&mut self, words: &Words) -> Result<(), String> {
+        let id = self.world.lease(words)?;
+        for _ in 0..20 {
+            let state = self.world.machine.state().clone();
+            let lease = state.leases.get(&id).ok_or("no such lease")?;
+            assert_eq!(invariant::check(&state.restored()), []);
+            let Some(step) = state.gate_step(lease, &Room::of(&state, &lease.requested.tenant), 0) else {
+                return Ok(());
+            };
+            if matches!(step, Step::Wait(_) | Step::Spawn(Some(_))) {
+                self.say(&format!("{step:?}"));
+            }
+            if matches!(step, Step::Wait(_)) {
+                return Ok(());
+            }
+            self.accept(&format!("set value={{'gate':{{'advance':'{id}'}}}} as=n1"))?;
+        }
+        Err("the gate does not come to rest".to_owned())
     }
 
     fn boot(&mut self, words: &Words) -> Result<(), String> {

@@ -210,8 +210,10 @@ impl World {
 
     /// Turns a script's JSON, with single quotes and `L1` for the first lease, into real JSON.
     pub fn json(&self, text: &str) -> String {
-        let first = self.leases.first().map(ToString::to_string).unwrap_or_default();
-        text.replace('\'', "\"").replace("L1", &first)
+        let leases = self.leases.iter().enumerate().rev();
+        leases.fold(text.replace('\'', "\""), |text, (at, lease)| {
+            text.replace(&format!("L{}", at + 1), &lease.to_string())
+        })
     }
 
     fn owner(&self, words: &Words) -> String {

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::*;
 
 impl Cluster {
-    fn request_extended(&mut self, create: CreateLease, fields: serde_json::Value) -> LeaseId {
+    pub(super) fn request_extended(&mut self, create: CreateLease, fields: serde_json::Value) -> LeaseId {
         let command = Command::CreateLease(Box::new(create)).with_fields(serde_json::from_value(fields).unwrap());
         self.apply(operator(), command).unwrap();
         LeaseId::from_index(self.index)
