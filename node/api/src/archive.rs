@@ -8,7 +8,7 @@ use holdfast_client::wire::bill::{Bill, BillLine};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_proto::condition;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
-use holdfast_proto::fields::Entity;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Cursor, LeaseId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::DEVICE_MILLI;
@@ -79,7 +79,7 @@ pub async fn list(
     Ok(views)
 }
 
-/// Returns a lease's request, conditions and charges, however many other events lie between them.
+/// Returns a lease's request, conditions, gate and charges, however many other events lie between them.
 pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
     let (mut found, mut after) = (Vec::new(), Cursor::default());
     loop {
@@ -89,13 +89,30 @@ pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRec
             matches!(
                 record.event,
                 Event::LeaseRequested(_) | Event::LeaseConditioned { .. } | Event::LeaseCharged(_)
-            )
+            ) || matches!(&record.event, Event::FieldsSet(set) if is_about_gate(&set.fields))
         }));
         match more {
             Some(last) => after = last,
             None => return Ok(found),
         }
     }
+}
+
+fn is_about_gate(fields: &Fields) -> bool {
+    fields.is_gated() || fields.task.is_some() || fields.gate_failure.is_some() || fields.array_result.is_some()
+}
+
+/// Merges the fields that some events set on a lease.
+pub(crate) fn fields(lease: LeaseId, records: &[Arc<EventRecord>]) -> Fields {
+    let mut fields = Fields::default();
+    for record in records {
+        if let Event::FieldsSet(set) = &record.event
+            && set.entity == Entity::Lease(lease)
+        {
+            fields.merge(&set.fields);
+        }
+    }
+    fields
 }
 
 /// Reads the events of an ended lease; `None` when its request is not among them.
@@ -121,15 +138,16 @@ impl Archived {
     pub fn view(&self, state: &Machine) -> LeaseView {
         let (ended, requested) = (&self.ended, &self.requested);
         let ownership = state.ownership(&Entity::Lease(ended.lease));
-        LeaseView {
+        let fields = fields(ended.lease, &self.records);
+        let view = LeaseView {
             owner: ownership.owner.map(str::to_owned),
             shared: ownership.is_shared,
             array: None,
-            task: state.task_id(ended.lease),
-            after: Vec::new(),
-            after_any: Vec::new(),
-            lease_inputs: Vec::new(),
-            ended_because: None,
+            task: fields.task,
+            after: fields.after.clone().unwrap_or_default(),
+            after_any: fields.after_any.clone().unwrap_or_default(),
+            lease_inputs: fields.lease_inputs.clone().unwrap_or_default(),
+            ended_because: fields.gate_failure.as_ref().map(ToString::to_string),
             id: ended.lease,
             tenant: ended.tenant.clone(),
             project: ended.project.clone(),
@@ -164,13 +182,14 @@ impl Archived {
             members: Vec::new(),
             checkpoint_step: None,
             failover: None,
-            job: None,
+            job: fields.job.as_deref().cloned(),
             mounts: Vec::new(),
             progress: None,
             stall: None,
             goodput: None,
             gpus_checked_ms: None,
-        }
+        };
+        crate::array::view::with_totals(state, &fields, ended.ended_at, view)
     }
 
     /// The version of the prices that it was requested under.
@@ -202,7 +221,7 @@ impl Archived {
             currency: currency_of(state, self.requested.tariff),
             tariff: self.requested.tariff,
             lines: lines.collect(),
-            total_micros: self.ended.charged_micros,
+            total_micros: self.view(state).charged_micros,
             open: None,
             as_of_ms: self.ended.ended_at.0,
             is_final: true,

@@ -12,6 +12,7 @@ use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, Epoch, LeaseId, TenantId};
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_storage::machine::array::Array;
 use holdfast_storage::machine::state::{Lease, Stretch};
 use serde::Deserialize;
 
@@ -23,7 +24,7 @@ use crate::cluster::currency_of;
 use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
 use crate::report::{sum, unreadable};
-use crate::{Api, archive};
+use crate::{Api, archive, array};
 
 /// How much of the bill to tell.
 #[derive(Debug, Default, Deserialize)]
@@ -46,6 +47,9 @@ pub async fn bill(
     Query(query): Query<BillQuery>,
 ) -> Result<Response, Failure> {
     let (state, lease) = (&reading.state, id.parse()?);
+    if let Ok(array) = array::find(state, &caller, lease) {
+        return Ok(reading.answer(&of_array(&api, &reading, array.clone()).await?));
+    }
     let mut records = {
         let state = state.clone();
         off_runtime(move || state.books.records_of(lease).map_err(unreadable)).await?
@@ -54,7 +58,18 @@ pub async fn bill(
     let is_complete = state.books.month().is_some() && !state.books.is_importing();
     let (mut bill, tenant) = match caller.lease(state, &id) {
         Ok(lease) => (from_state(lease, &reading), lease.requested.tenant.clone()),
-        Err(unknown) if is_complete => from_ledger(lease, &records).ok_or(unknown)?,
+        Err(unknown) if is_complete => match from_ledger(lease, &records) {
+            Some(found) if !found.0.lines.is_empty() => found,
+            // An array has no lines of its own, and only its events have its total.
+            found => {
+                let archived = archive::find(&api, &caller, lease).await?;
+                let array = archived.filter(|archived| archived.view(state).array.is_some());
+                array
+                    .map(|array| (array.bill(state), array.tenant().clone()))
+                    .or(found)
+                    .ok_or(unknown)?
+            }
+        },
         Err(unknown) => match archive::read(&api, &caller, lease).await? {
             Some(archived) => (archived.bill(state), archived.tenant().clone()),
             None => from_ledger(lease, &records).ok_or(unknown)?,
@@ -84,12 +99,35 @@ pub async fn bill(
         other.extend(accruals.filter(|entry| entry.item.lease() == Some(lease) && !is_time(entry)));
     }
     other.retain(|entry| entry.item.currency == bill.currency);
-    Ok(reading.answer(&FullBill {
+    Ok(reading.answer(&with_entries(bill, &other)))
+}
+
+async fn of_array(api: &Api, reading: &Reading, array: Array) -> Result<FullBill, Failure> {
+    let (state, now) = (reading.state.clone(), reading.now);
+    let since = match state.leases.get(&array.id) {
+        Some(first) => Some(first.requested_at),
+        None => api
+            .parts()
+            .committed
+            .ended_lease(array.id)
+            .await?
+            .map(|first| first.requested_at),
+    };
+    off_runtime(move || {
+        let is_other = |entry: &Entry| !is_time(entry) && entry.item.currency == array.template.currency;
+        let other = array::bill::entries(&state, &array, (since, now), is_other).map_err(unreadable)?;
+        Ok(with_entries(array::bill::total(&state, &array, now), &other))
+    })
+    .await
+}
+
+fn with_entries(bill: Bill, other: &[Entry]) -> FullBill {
+    FullBill {
         bill,
         other_entries: other.iter().map(BillEntry::from).collect(),
         other_rounded_micros: other.iter().map(|entry| entry.rounded_micros).collect(),
         other_micros: sum(other.iter().map(|entry| entry.amount_micros)),
-    }))
+    }
 }
 
 /// Whether an entry is part of one of the bill's lines.
@@ -99,12 +137,13 @@ fn is_time(entry: &Entry) -> bool {
 
 fn from_state(lease: &Lease, reading: &Reading) -> Bill {
     let (state, is_final) = (&reading.state, lease.status.is_ended());
+    let tasks = state.lease_fields(lease.id()).array_result.as_ref();
     Bill {
         lease: lease.id(),
         currency: currency_of(state, lease.requested.tariff),
         tariff: lease.requested.tariff,
         lines: lease.meter.lines.iter().map(|line| charged_line(line, None)).collect(),
-        total_micros: lease.meter.charged_micros,
+        total_micros: tasks.map_or(lease.meter.charged_micros, |tasks| tasks.cost_micros),
         open: lease.meter.open.as_ref().map(|stretch| {
             let bill = state.bill(lease, reading.now);
             running(stretch, bill.running.map_or(0, |line| line.amount_micros))

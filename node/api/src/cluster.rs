@@ -150,7 +150,12 @@ pub async fn view(api: &Api, state: &Machine) -> ClusterView {
         .await
         .unwrap_or_default();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let live = || state.leases.values().filter(|lease| !lease.status.is_ended());
+    let live = || {
+        state
+            .leases
+            .values()
+            .filter(|lease| !lease.status.is_ended() && state.array(lease.id()).is_none())
+    };
     ClusterView {
         id: state.cluster.id,
         era: state.cluster.era.0,

@@ -81,6 +81,7 @@ pub(crate) async fn connect(
     Query(query): Query<ConnectQuery>,
     request: Request,
 ) -> Result<Response, Failure> {
+    crate::array::require_workload(&reading.state, &caller, id.parse()?)?;
     let lease = caller.lease(&reading.state, &id)?;
     check_running(&reading.state, lease)?;
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());

@@ -59,6 +59,7 @@ pub(crate) async fn download(
 ) -> Result<Response, Failure> {
     let slot = api.admit_download(&caller.party())?;
     let (lease, rank, is_forwarded) = (id.parse()?, query.rank.unwrap_or(0), headers.contains_key(FORWARDED));
+    crate::array::require_workload(&state, &caller, lease)?;
     // Nodes of earlier releases cannot list their files.
     let merges = query.merge && query.rank.is_none() && state.cluster.level >= version::ACCOUNTING;
     let selection = match query.select.as_deref().filter(|_| is_forwarded) {
@@ -120,6 +121,13 @@ impl Download {
     }
 
     fn node(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<NodeId, Failure> {
+        if !state.leases.contains_key(&self.lease) && crate::array::enclosing(state, caller, self.lease).is_some() {
+            return Err(JobError::NotFound(format!(
+                "{} has no saved outputs, and its working directory is gone",
+                self.lease
+            ))
+            .into());
+        }
         node_of(caller.lease(state, &self.lease.to_string())?, rank)
     }
 

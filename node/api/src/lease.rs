@@ -5,8 +5,6 @@ pub(crate) mod list;
 use std::collections::BTreeMap;
 
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
-use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::{memory_advice, sentence_naming};
 use holdfast_client::wire::checkpoint::Migration;
@@ -16,18 +14,20 @@ use holdfast_client::wire::goodput::StallView;
 use holdfast_client::wire::lease::{
     LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
 };
-use holdfast_client::wire::options::{LeaseRequest, Options};
+use holdfast_client::wire::options::LeaseRequest;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::DeviceKind;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::fields::Entity;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Cursor, DeviceId, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::DEVICE_MILLI;
-use holdfast_proto::rejection::status_name;
+use holdfast_proto::rejection::{Rejection, status_name};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 use holdfast_proto::version::{ACCOUNTING, BILLING};
+use holdfast_scheduler::gates;
+use holdfast_storage::machine::array::Array;
 use holdfast_storage::machine::state::{Lease, Member, Run, State as Machine};
 use serde::Deserialize;
 
@@ -39,16 +39,16 @@ use crate::checkpoint::failover;
 use crate::cluster::currency_of;
 use crate::command::issue;
 use crate::event::present;
-use crate::event::redact::redacted;
+use crate::event::redact::{redacted, redacted_view};
 use crate::order::alias::Resolved;
 use crate::order::claim::claim;
-use crate::order::shares;
+use crate::order::{accepted, gate, shares};
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::{Reading, fresh};
-use crate::{Api, archive, volume};
+use crate::{Api, archive, array, volume};
 
 /// Most events of one history.
 const HISTORY_MAX: usize = 10_000;
@@ -73,6 +73,7 @@ pub(crate) async fn create_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let optional = gate::admit(&api, &caller, Some(request), &tenant, &options).await?;
     let user = crate::secret::user_for(&api, &caller, None);
     let mut fields = crate::image::admit(&api, &tenant, user, &mut order, volume::copied_root(&options)).await?;
     volume::sync_mounts(&api, &caller, request, &tenant, &fields).await?;
@@ -87,29 +88,18 @@ pub(crate) async fn create_with_options(
     let (wanted, limits) = (resources(order.clone()), conditions(&order));
     powered(&api.parts().committed.state(), &wanted, &limits)?;
     fields.merge(&shares(&order, api.parts().committed.state().cluster.level));
-    fields.merge(&options.fields());
+    fields.merge(&optional);
     fields.merge(&crate::link::of_request(&api, &tenant, &order, &options).await?);
     let done = issue(&api, &caller, request, command(order, tenant).with_fields(fields))
         .await
         .map_err(|failure| limited(&api.parts().committed.state(), &wanted, &limits, failure))?;
-    // The id is the log index of the request, also when an earlier copy of it was the one that took effect.
-    let lease = LeaseId::from_index(done.index);
-    let mut response = done.answer(
-        StatusCode::CREATED,
-        &LeaseAccepted {
-            lease,
-            index: done.index,
-        },
-    );
-    if let Ok(place) = format!("/v1/leases/{lease}").parse() {
-        response.headers_mut().insert(LOCATION, place);
-    }
-    Ok(response)
+    Ok(accepted(&done))
 }
 
 /// Lists leases, newest first.
 #[utoipa::path(get, path = "/v1/leases", tag = "leases",
     params(("ended" = Option<bool>, Query, description = "List ended leases instead of live ones"),
+        ("tasks" = Option<bool>, Query, description = "List the leases of tasks in place of their arrays"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Leases", body = LeaseList)))]
 pub async fn list(
@@ -133,16 +123,27 @@ pub async fn show(
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
     let state = &reading.state;
-    let mut view = match caller.lease(state, &id) {
-        Ok(lease) => view(state, lease, reading.now),
-        Err(unknown) if reading.past => return Err(unknown),
-        Err(unknown) => archive::find(&api, &caller, id.parse()?)
-            .await?
-            .ok_or(unknown)?
-            .view(state),
-    };
+    let lease = id.parse()?;
+    let found = find(&api, &caller, &reading, state.array(lease).map_or(lease, Array::run)).await?;
+    let mut view = found.ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))?;
     view.goodput = crate::goodput::of_lease(&api, &reading, view.id).await;
     Ok(reading.answer(&notice::attach(state, view)))
+}
+
+/// Finds a lease in the state, in the archive, or else in the record of its array.
+async fn find(api: &Api, caller: &Caller, reading: &Reading, id: LeaseId) -> Result<Option<LeaseView>, Failure> {
+    let state = &reading.state;
+    let found = if let Ok(lease) = caller.lease(state, &id.to_string()) {
+        Some(view(state, lease, reading.now))
+    } else if !reading.past
+        && let Some(archived) = archive::find(api, caller, id).await?
+    {
+        Some(archived.view(state))
+    } else {
+        let recorded = array::enclosing(state, caller, id).and_then(|of| array::view::recorded(state, of, id));
+        recorded.map(|lease| view(state, &lease, reading.now))
+    };
+    Ok(found.map(|view| redacted_view(view, caller)))
 }
 
 /// Releases a lease. Billing ends once its workload is confirmed stopped.
@@ -236,6 +237,7 @@ pub async fn history(
     let lease: LeaseId = id.parse()?;
     let tariff = match caller.lease(&reading.state, &id) {
         Ok(lease) => lease.requested.tariff,
+        Err(_) if let Some(array) = array::enclosing(&reading.state, &caller, lease) => array.template.requested.tariff,
         Err(unknown) => archive::find(&api, &caller, lease).await?.ok_or(unknown)?.tariff(),
     };
     let currency = currency_of(&reading.state, tariff);
@@ -271,6 +273,8 @@ pub async fn history(
     };
     let members = shown.map(|shown| shown.members).unwrap_or_default();
     let stopped = notice::end_cause(&records);
+    let mut fields = archive::fields(lease, &records);
+    fields.merge(reading.state.lease_fields(lease));
     let checkpoints = crate::checkpoint::Names::new(reading.state.checkpoints_of(lease), &records);
     let lines = records
         .iter()
@@ -280,9 +284,11 @@ pub async fn history(
             at_ms: record.at.0,
             checkpoint: checkpoints.of(&record.event).map(str::to_owned),
             text: notice::end_sentence(&record.event, stopped)
+                .or_else(|| gate_sentence(&record.event, &fields))
                 .unwrap_or_else(|| sentence_naming(&record.event, &name, &currency, checkpoints.of(&record.event)))
                 + &memory_advice(&record.event, &members)
-                + &cause(record),
+                + &cause(record)
+                + &array_note(&record.event, &fields),
             event: present(
                 &reading.state,
                 redacted(record, Some(&caller)).as_ref().unwrap_or(record),
@@ -292,17 +298,42 @@ pub async fn history(
     Ok(reading.answer(&LeaseHistory { lines, next }).into_response())
 }
 
+/// Words the end of a gated lease, which its reason alone would misstate.
+fn gate_sentence(event: &Event, fields: &Fields) -> Option<String> {
+    match (event, &fields.gate_failure) {
+        (Event::LeaseEnding { .. }, Some(failure)) => Some(format!("ending: {failure}")),
+        (Event::LeaseEnded { .. }, Some(failure)) => Some(format!("ended: {failure}")),
+        (Event::LeaseEnding { .. }, None) if fields.array.is_some() => {
+            Some("the array starts no more tasks".to_owned())
+        }
+        _ => None,
+    }
+}
+
+fn array_note(event: &Event, fields: &Fields) -> String {
+    match event {
+        Event::LeaseRequested(_) if let Some(task) = fields.task => format!("; task {} of {}", task.index, task.array),
+        Event::LeaseRequested(_) if let Some(array) = fields.rerun => format!("; a rerun of {array}"),
+        Event::LeaseRequested(_) if let Some(spec) = &fields.array => format!("; an array of size {}", spec.count()),
+        Event::LeaseEnded { .. } if let Some(result) = &fields.array_result => {
+            format!("; {} of {} tasks succeeded", result.succeeded, result.tasks)
+        }
+        _ => String::new(),
+    }
+}
+
 /// A lease as clients see it.
 pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let requested = &lease.requested;
     let placement = lease.placement.as_ref();
+    let members = placement.into_iter().flat_map(|placement| &placement.members);
     let ownership = state.ownership(&Entity::Lease(lease.id()));
     let fields = state.lease_fields(lease.id());
-    LeaseView {
+    let view = LeaseView {
         owner: ownership.owner.map(str::to_owned),
         shared: ownership.is_shared,
         array: None,
-        task: fields.task,
+        task: fields.task.or_else(|| state.task_id(lease.id())),
         after: fields.after.clone().unwrap_or_default(),
         after_any: fields.after_any.clone().unwrap_or_default(),
         lease_inputs: fields.lease_inputs.clone().unwrap_or_default(),
@@ -315,7 +346,9 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         status: status_name(lease.status).to_owned(),
         since_ms: lease.since.0,
         end_reason: lease.end_reason(),
-        waits_because: lease.reason.clone(),
+        waits_because: gates::reason(state, lease)
+            .filter(|_| lease.end_reason().is_none())
+            .or_else(|| lease.reason.clone()),
         exit_code: lease.exit_code,
         requested_ms: lease.requested_at.0,
         duration_ms: lease.duration.0,
@@ -339,15 +372,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         command: requested.workload.command.clone(),
         epoch: lease.epoch.0,
         attempt: placement.map_or(0, |placement| placement.attempt.0),
-        members: placement
-            .map(|placement| {
-                placement
-                    .members
-                    .iter()
-                    .map(|of| member(state, lease.id(), of))
-                    .collect()
-            })
-            .unwrap_or_default(),
+        members: members.map(|of| member(state, lease.id(), of)).collect(),
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),
         failover: failover(state, lease, now),
         job: state.job_of(lease.id()).cloned(),
@@ -359,7 +384,8 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
             .checks_passed(devices(lease))
             .filter(|_| lease.stays())
             .map(|at| at.0),
-    }
+    };
+    array::view::with_totals(state, fields, now, view)
 }
 
 fn devices(lease: &Lease) -> impl Iterator<Item = DeviceId> {

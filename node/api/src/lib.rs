@@ -8,6 +8,8 @@
 mod account;
 mod admission;
 pub mod archive;
+#[doc(hidden)]
+pub mod array;
 mod audit;
 pub mod auth;
 pub mod backend;

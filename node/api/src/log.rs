@@ -8,6 +8,7 @@ pub mod follow;
 pub mod lines;
 mod start;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -24,18 +25,18 @@ use holdfast_client::wire::lease::LogLine;
 use holdfast_client::wire::log;
 use holdfast_client::wire::log::{FILTERS, LogOptions};
 use holdfast_client::wire::problem::code;
-use holdfast_proto::id::Epoch;
-use holdfast_storage::machine::state::Lease;
+use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_storage::machine::state::{Lease, State as Machine};
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::follow::{Follow, Place};
-use crate::Api;
 use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::{Reading, read, stale};
+use crate::{Api, array};
 
 /// Lines that wait for the client before the reading stands still.
 const LINES_QUEUED: usize = 256;
@@ -108,9 +109,9 @@ pub async fn logs(
     } else {
         read(&api, query.consistency.as_deref()).await?
     };
-    let lease = caller.lease(&reading.state, &id)?;
+    let (lease, split) = find(&reading.state, &caller, id.parse()?)?;
+    let is_forgotten = !reading.state.leases.contains_key(&lease.id());
     if let Some(stream) = query.stream {
-        let split = reading.state.job_of(lease.id()).is_some_and(|job| job.split_output);
         let logs = api.logs().of_stream(stream).filter(|_| split);
         let merged = || Failure::bad_request(format!("{id} has one merged stream; `holdfast run` keeps them apart"));
         api.log_stream = Some((stream, logs.ok_or_else(merged)?));
@@ -133,7 +134,7 @@ pub async fn logs(
         api: api.clone(),
         lease: lease.id(),
         rank: query.rank,
-        follow: query.follow,
+        follow: query.follow && !is_forgotten,
         places: std::sync::Mutex::new(places),
         authorization: headers.get(AUTHORIZATION).cloned(),
         out,
@@ -144,19 +145,43 @@ pub async fn logs(
             drop(permit);
         });
     } else {
-        check_placed(lease, &query)?;
+        match is_forgotten {
+            true => check_recorded(&follow).await?,
+            false => check_placed(&lease, &query)?,
+        }
         tokio::spawn(async move {
             follow.read(options).await;
             drop(permit);
         });
     }
-    Ok(answer(
-        &reading,
-        structured,
-        query.raw,
-        lines,
-        api.limits().bookmark_every,
-    ))
+    let every = api.limits().bookmark_every;
+    Ok(answer(&reading, structured, query.raw, lines, every))
+}
+
+/// Returns a lease, which may be a task that the state has forgotten, and whether it keeps its two streams apart.
+fn find<'a>(state: &'a Machine, caller: &Caller, id: LeaseId) -> Result<(Cow<'a, Lease>, bool), Failure> {
+    array::require_workload(state, caller, id)?;
+    let record = array::enclosing(state, caller, id);
+    let lease = match caller.lease(state, &id.to_string()) {
+        Ok(lease) => Cow::Borrowed(lease),
+        Err(unknown) => Cow::Owned(
+            record
+                .and_then(|of| array::view::recorded(state, of, id))
+                .ok_or(unknown)?,
+        ),
+    };
+    let job = state.job_of(id).or_else(|| record?.template.fields.job.as_deref());
+    Ok((lease, job.is_some_and(|job| job.split_output)))
+}
+
+async fn check_recorded(follow: &Follow) -> Result<(), Failure> {
+    let id = follow.lease;
+    let detail = match follow.last_placement().await {
+        Some((_, members)) if members.is_empty() => return Err(Failure::bad_request(format!("{id} has no such rank"))),
+        Some(_) => return Ok(()),
+        None => format!("{id} has no logs: it never started, or its history has expired"),
+    };
+    Err(Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, detail))
 }
 
 /// Rejects a request for output that cannot exist.

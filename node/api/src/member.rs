@@ -214,7 +214,13 @@ pub(crate) async fn share(
     let state = fresh(&api).await?.state;
     // A lease's ID implies its tenant.
     let lease = caller.lease(&state, &name).ok().filter(|_| kind == ShareKind::Lease);
-    let tenant = tenant_of(&caller, of.tenant.or(lease.map(|lease| lease.requested.tenant.clone())))?;
+    let id = name.parse().ok().filter(|_| kind == ShareKind::Lease);
+    let recorded = || Some(&crate::array::enclosing(&state, &caller, id?)?.template.requested);
+    let requested = lease.map(|lease| &*lease.requested).or_else(recorded);
+    let tenant = tenant_of(
+        &caller,
+        of.tenant.or(requested.map(|requested| requested.tenant.clone())),
+    )?;
     let resource = match kind {
         ShareKind::Lease => Resource::Lease(name.parse()?),
         ShareKind::Workspace => Resource::Volume(VolumeKind::Workspace, name.parse()?),

@@ -129,7 +129,11 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     );
 
     let mut leases: BTreeMap<&str, u64> = BTreeMap::new();
-    for lease in state.leases.values().filter(|lease| !lease.status.is_ended()) {
+    for lease in state
+        .leases
+        .values()
+        .filter(|lease| !lease.status.is_ended() && state.array(lease.id()).is_none())
+    {
         *leases.entry(status_name(lease.status)).or_default() += 1;
     }
     out.family("holdfast_leases", Kind::Gauge, "Live leases by status.");

@@ -2,14 +2,18 @@
 
 pub(crate) mod alias;
 pub(crate) mod claim;
+pub(crate) mod gate;
 
 use std::collections::BTreeMap;
 
-use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE};
+use axum::http::StatusCode;
+use axum::http::header::LOCATION;
+use axum::response::Response;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, NODE_SHARE};
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{Claim, Condition, Labelled, Only, Prefer, Share, StartBy, Weight};
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::{Name, TenantId};
+use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::job::Job;
 use holdfast_proto::lease::{ResourceRequest, Terms};
 use holdfast_proto::tenant::Role;
@@ -18,6 +22,7 @@ use holdfast_proto::version;
 use holdfast_proto::workload::Workload;
 
 use crate::auth::Caller;
+use crate::command::Done;
 use crate::problem::Failure;
 
 /// An order as the log takes it.
@@ -30,6 +35,23 @@ pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
         false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
     };
     base.with_fields(fields)
+}
+
+/// The response to a request that has created a lease.
+pub(crate) fn accepted(done: &Done) -> Response {
+    // The id is the log index of the request, also when an earlier copy of it was the one that took effect.
+    let lease = LeaseId::from_index(done.index);
+    let mut response = done.answer(
+        StatusCode::CREATED,
+        &LeaseAccepted {
+            lease,
+            index: done.index,
+        },
+    );
+    if let Ok(place) = format!("/v1/leases/{lease}").parse() {
+        response.headers_mut().insert(LOCATION, place);
+    }
+    response
 }
 
 /// The optional fields that an order sets.

@@ -62,6 +62,11 @@ impl Kind {
             ("/v1/secrets/{name}", "name") => Self::Variable,
             ("/v1/storage/{files}", "files") => Self::OneOf(&["cache", "images", "uploads", "scratch"]),
             ("/v1/schemas/{type}", "type") => Self::Checked(format!("^{}$", types())),
+            ("/v1/leases/{lease}/tasks", "from") => return None,
+            ("/v1/leases/{lease}/tasks", "status") => {
+                let word = "(waiting|running|succeeded|failed|cancelled)";
+                Self::Checked(format!("^{word}(,{word})*$"))
+            }
             ("/v1/leases/{lease}/logs", "after") => {
                 let place = "[0-9]{1,9}:[0-9]{1,9}:[0-9]{1,19}";
                 Self::Checked(format!("^{place}(,{place})*$"))

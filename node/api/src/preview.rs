@@ -6,25 +6,27 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::lease::LeaseOrder;
-use holdfast_client::wire::options::{LeaseRequest, Options};
+use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::preview::{Preview, PreviewMember, Removed};
+use holdfast_proto::id::LeaseId;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
 use holdfast_scheduler::explain::{Explanation, models_of};
-use holdfast_scheduler::{explain, forecast};
+use holdfast_scheduler::{explain, forecast, gates};
 use holdfast_storage::machine::Right;
-use holdfast_storage::machine::state::State as Machine;
+use holdfast_storage::machine::gate::{Room, Step, Wait};
+use holdfast_storage::machine::state::{Lease, State as Machine};
 
-use crate::Api;
 use crate::auth::Caller;
-use crate::command::rehearse;
+use crate::command::simulate;
 use crate::order::alias::Resolved;
-use crate::order::claim::{billed_plan, claim};
-use crate::order::{command, conditions, fields, resources, tenant_of};
+use crate::order::claim::{billed_plan, claim_with};
+use crate::order::{command, conditions, fields, gate, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::{Reading, off_runtime};
+use crate::{Api, array};
 
 /// Previews the placement of a request without creating a lease.
 #[utoipa::path(post, path = "/v1/previews", tag = "leases", request_body = LeaseOrder,
@@ -46,6 +48,7 @@ pub(crate) async fn preview_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let optional = gate::admit(&api, &caller, None, &tenant, &options).await?;
     let mounts = crate::volume::take_mounts(
         &reading.state,
         &tenant,
@@ -53,20 +56,20 @@ pub(crate) async fn preview_with_options(
         &mut order,
         crate::volume::copied_root(&options),
     )?;
-    claim(&reading.state, &tenant, &mut order, reading.now);
+    claim_with(&reading.state, &tenant, &mut order, &optional, reading.now);
     let (plan, priority) = (billed_plan(&reading.state, order.plan), order.priority);
     let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
     let (wanted, conditions) = (resources(order.clone()), conditions(&order));
     let mut fields = fields(&order);
-    fields.merge(&options.fields());
+    fields.merge(&optional);
     fields.merge(&mounts);
     powered(&reading.state, &wanted, &conditions)?;
     let ports = crate::link::admit(&reading.state, &tenant, &order, &options)?;
     let command = command(order, tenant.clone())
         .with_fields(ports)
-        .with_fields(options.fields())
+        .with_fields(optional)
         .with_fields(mounts);
-    rehearse(&api, &caller, &reading.state, command)
+    let after = simulate(&api, &caller, &reading.state, command)
         .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
     let whole_nodes = reading.state.check_tenancy(&tenant, &wanted, &conditions, &fields);
     if let Ok(nodes) = whole_nodes
@@ -75,7 +78,14 @@ pub(crate) async fn preview_with_options(
         (fields.nodes, fields.whole_nodes) = (nodes.or(fields.nodes), Some(nodes.is_some()));
     }
     let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
-    let preview = told(&reading.state, explanation);
+    let mut preview = told(&reading.state, explanation);
+    if let Some(lease) = after
+        .state()
+        .leases
+        .get(&LeaseId::from_index(reading.state.applied.index + 1))
+    {
+        hold_at_gate(after.state(), lease, &mut preview);
+    }
     let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();
     reading.mark(&mut response);
     Ok(response)
@@ -92,7 +102,13 @@ pub async fn of_lease(caller: Caller, reading: Reading, Path(id): Path<String>) 
 
 fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, Failure> {
     let state = &reading.state;
-    let lease = caller.lease(state, id)?;
+    let lease = match array::find(state, caller, id.parse()?) {
+        Ok(array) => {
+            let queued = array::view::live_tasks(state, array).find(|task| task.queue_key().is_some());
+            queued.map_or_else(|| caller.lease(state, &array.run().to_string()), Ok)?
+        }
+        Err(_) => caller.lease(state, id)?,
+    };
     if lease.queue_key().is_none() {
         let needed = "only a lease that waits is planned";
         let rejection = Rejection::LeaseState {
@@ -102,12 +118,55 @@ fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, F
         };
         return Err(Failure::refused(rejection, None));
     }
+    if state.gate(lease).is_some() {
+        return Ok(reading.answer(&of_gated(state, lease)));
+    }
     let mut preview = told(state, explain::lease(state, lease));
     if let Some(at) = forecast::start(state, reading.now, lease.id()) {
         // As the queue has it.
         preview.earliest_ms = Some(at.0);
     }
     Ok(reading.answer(&preview))
+}
+
+/// A gated lease has no place in the queue, so it is planned like a new request.
+fn of_gated(state: &Machine, lease: &Lease) -> Preview {
+    let (id, requested) = (lease.id(), &lease.requested);
+    let (plan, priority) = (requested.terms.plan, requested.terms.priority);
+    let request = (&requested.request, state.conditions_of(id), state.lease_fields(id));
+    let explanation = explain::extended_order(
+        state,
+        &requested.tenant,
+        request,
+        Right { plan, priority },
+        lease.duration,
+    );
+    let mut preview = told(state, explanation);
+    hold_at_gate(state, lease, &mut preview);
+    preview
+}
+
+/// Replaces the plan with what keeps a lease at its gate, if anything does.
+fn hold_at_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
+    let step = state
+        .gate(lease)
+        .and_then(|_| state.gate_step(lease, &Room::of(state, &lease.requested.tenant), 0));
+    let is_last = || state.array(lease.id()).is_some_and(|array| array.unstarted() == 0);
+    let reason = match step {
+        None => return,
+        Some(Step::End(_, Some(failure))) => failure.to_string(),
+        _ if let Some(reason) = gates::reason(state, lease) => reason,
+        Some(Step::Admit | Step::Spawn(_)) => return,
+        Some(Step::End(..)) => "the array is ending".to_owned(),
+        Some(Step::Wait(Wait::Tasks)) if is_last() => "all of its tasks have started".to_owned(),
+        Some(Step::Wait(Wait::Tasks)) => "the array already runs as many tasks as it may".to_owned(),
+        Some(Step::Wait(Wait::Volume(name))) => format!("volume {name} is being written or saved"),
+        Some(Step::Wait(Wait::Account(cause))) => cause.to_string(),
+        Some(Step::Wait(Wait::Reservation)) => "its reservation has not begun".to_owned(),
+        Some(Step::Wait(_)) => "the quota has no room for it".to_owned(),
+    };
+    (preview.fits, preview.reason, preview.earliest_ms) = (false, Some(reason), None);
+    (preview.members, preview.give_way, preview.before) = (Vec::new(), 0, 0);
 }
 
 /// What is planned on one node; `None` when the node is gone.

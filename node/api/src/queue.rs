@@ -43,7 +43,8 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
     let filter = Filter::new(query, caller, state)?;
     let limit = query.limit.unwrap_or(PAGE_MAX).min(PAGE_MAX);
     let (mut waits, mut total) = (BTreeMap::<&TenantId, u32>::new(), 0);
-    for lease in state.leases.values().filter(|lease| lease.queue_key().is_some()) {
+    let is_queued = |lease: &Lease| lease.queue_key().is_some() && state.gate(lease).is_none();
+    for lease in state.leases.values().filter(|lease| is_queued(lease)) {
         *waits.entry(&lease.requested.tenant).or_default() += 1;
         total += usize::from(filter.passes(lease));
     }
@@ -52,7 +53,7 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
     let around: Option<[LeaseId; 2]> = decode("queue", query.cursor.as_deref())?;
     let is_listed = |id: &LeaseId| {
         let lease = state.leases.get(id);
-        lease.is_some_and(|lease| lease.queue_key().is_some() && filter.passes(lease))
+        lease.is_some_and(|lease| is_queued(lease) && filter.passes(lease))
     };
     let from = around.and_then(|[last, next]| [(next, 0), (last, 1)].into_iter().find(|(id, _)| is_listed(id)));
     // One more than the page tells whether another follows.

@@ -36,8 +36,8 @@ use self::cost::{TimeCost, fees, unit_prices};
 use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
-use crate::order::claim::{billed_plan, claim};
-use crate::order::{conditions, fields, resources, tenant_of};
+use crate::order::claim::{billed_plan, claim_with};
+use crate::order::{conditions, fields, gate, resources, tenant_of};
 use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;
@@ -63,10 +63,9 @@ pub(crate) async fn quote_with_options(
     caller: Caller,
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
-    if options.unbilled == Some(true) {
-        return Err(Failure::bad_request("an unbilled lease has no price to quote"));
-    }
+    require_billed(options.unbilled)?;
     let tenant = tenant_of(&caller, order.tenant.take())?;
+    let optional = gate::admit(&api, &caller, None, &tenant, &options).await?;
     let reading = fresh(&api).await?;
     if order.spot_ceiling_micros.is_some() {
         require_billing(&reading.state)?;
@@ -78,13 +77,42 @@ pub(crate) async fn quote_with_options(
         &mut order,
         crate::volume::copied_root(&options),
     )?;
-    claim(&reading.state, &tenant, &mut order, reading.now);
+    claim_with(&reading.state, &tenant, &mut order, &optional, reading.now);
     order.tenant = Some(tenant);
     powered(&reading.state, &resources(order.clone()), &conditions(&order))?;
-    let quote = price(&reading.state, &order).map_err(|rejection| unpriced(&reading.state, order, rejection))?;
+    let quote = price_tasks(&reading.state, order, optional.array.map_or(1, |spec| spec.count()))?;
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
     reading.mark(&mut response);
     Ok(response)
+}
+
+pub(crate) fn require_billed(unbilled: Option<bool>) -> Result<(), Failure> {
+    match unbilled {
+        Some(true) => Err(Failure::bad_request("an unbilled lease has no price to quote")),
+        _ => Ok(()),
+    }
+}
+
+/// Prices several leases of one order under one cap. The rates stay those of one lease.
+pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Result<Quote, Failure> {
+    let cap = order.cap_micros.unwrap_or(u64::MAX);
+    let mut quote = price(state, &order).map_err(|rejection| unpriced(state, order, rejection))?;
+    for offer in &mut quote.offers {
+        for total in [
+            &mut offer.total_micros,
+            &mut offer.grace_micros,
+            &mut offer.minimum_micros,
+            &mut offer.most_micros,
+        ] {
+            *total = total
+                .checked_mul(tasks.into())
+                .ok_or_else(|| Failure::refused(too_costly(), None))?;
+        }
+    }
+    quote.most_micros = quote.most_micros.saturating_mul(tasks.into()).min(cap);
+    let tax_ppm = quote.fees.as_ref().map_or(0, |fees| fees.tax_ppm);
+    quote.tax_micros = tax_on(quote.most_micros, tax_ppm, &quote.currency);
+    Ok(quote)
 }
 
 /// Refuses what racks could never power, though their cards are there.

@@ -23,6 +23,7 @@ use utoipa::openapi::path::{HttpMethod, Operation};
 use utoipa::openapi::{RefOr, Schema};
 
 use self::parameter::Parameters;
+use crate::array::{rerun, task};
 use crate::auth::{Needs, require};
 use crate::list::table::List;
 use crate::member;
@@ -66,6 +67,7 @@ pub fn table() -> Vec<Route> {
     cluster_routes()
         .into_iter()
         .chain(job_routes())
+        .chain(array_routes())
         .chain(report_routes())
         .chain(account_routes())
         .chain(payment_routes())
@@ -113,6 +115,17 @@ fn workspace_routes() -> Vec<Route> {
         routes.extend(shared.into_iter().map(|route| Route { path: route.path.replace("workspaces", collection), ..route }));
     }
     routes
+}
+
+#[rustfmt::skip]
+fn array_routes() -> Vec<Route> {
+    vec![
+        route::<task::__path_list, _, _>(Needs::Reads, task::list),
+        route::<task::__path_show, _, _>(Needs::Reads, task::show),
+        route::<task::__path_release, _, _>(Needs::Leases, task::release),
+        route::<rerun::__path_create, _, _>(Needs::Leases, rerun::create),
+        route::<rerun::__path_quote, _, _>(Needs::Leases, rerun::quote),
+    ]
 }
 
 #[rustfmt::skip]

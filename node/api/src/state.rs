@@ -6,6 +6,7 @@ use holdfast_client::wire::state::StateView;
 use holdfast_proto::node::NodeStatus;
 
 use crate::auth::Caller;
+use crate::event::redact::redacted_view;
 use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, cluster, gpu, lease, node, tenant};
@@ -34,7 +35,9 @@ pub async fn state(State(api): State<Api>, caller: Caller, reading: Reading) -> 
             .map(|slot| gpu::view(state, slot, &caller))
             .collect(),
         tenants: tenant::views(state, &caller),
-        leases: leases.map(|of| lease::view(state, of, reading.now)).collect(),
+        leases: leases
+            .map(|of| redacted_view(lease::view(state, of, reading.now), &caller))
+            .collect(),
     };
     Ok(reading.answer(&view))
 }

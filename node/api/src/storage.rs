@@ -1,16 +1,20 @@
 //! `/v1/storage`: what counts towards a tenant's storage quota, and how the tenant deletes it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use futures_util::future::try_join_all;
 use holdfast_client::wire::storage::{LeaseStorage, NodeFiles, StorageDeleted, StorageView};
 use holdfast_client::wire::workspace::VolumeStorage;
-use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_storage::machine::State as Machine;
+use holdfast_storage::machine::array::Array;
 
 use crate::Api;
 use crate::auth::Caller;
@@ -22,6 +26,8 @@ use crate::read::fresh;
 
 /// Most leases in one response.
 const LEASES_MAX: usize = 1_000;
+/// Tasks whose scratch is deleted at once.
+const DELETIONS_MAX: usize = 8;
 
 fn known_tenant(state: &Machine, caller: &Caller, of: OfTenant) -> Result<TenantId, Failure> {
     let tenant = tenant_of(caller, of.tenant)?;
@@ -74,22 +80,44 @@ pub(crate) async fn show(
         snapshot_bytes: state.snapshot_bytes(volume.files),
         upload_bytes: volume.files.uploads.iter().map(|archive| archive.bytes).sum(),
     }));
-    view.leases = own.map(|(lease, set)| LeaseStorage::of(lease, set)).collect();
+    view.leases = rows(state, own);
     view.leases.sort_by_key(|lease| {
         let kept = lease.output_bytes.saturating_add(lease.checkpoint_bytes);
         std::cmp::Reverse(kept.saturating_add(lease.upload_bytes))
     });
     view.leases.truncate(LEASES_MAX);
-    for stored in &mut view.leases {
-        stored.label = state
-            .leases
-            .get(&stored.lease)
-            .and_then(|lease| lease.requested.label.clone());
-    }
     Ok(reading.answer(&view))
 }
 
-/// Deletes the uploads, outputs, checkpoints and scratch of an ended lease.
+/// Makes a row for each lease, and one for all the runs and tasks of an array.
+fn rows<'a>(state: &Machine, sets: impl Iterator<Item = (LeaseId, &'a CheckpointSet)>) -> Vec<LeaseStorage> {
+    let (mut rows, mut uploads) = (BTreeMap::<LeaseId, LeaseStorage>::new(), BTreeSet::new());
+    for (lease, set) in sets {
+        let array = state.enclosing_array(lease);
+        let mut row = LeaseStorage::of(array.map_or(lease, Array::run), set);
+        row.label = state.outcome_of(row.lease).and_then(|(_, label, _)| label.cloned());
+        if let Some(array) = array {
+            // A rerun usually has the same upload.
+            let new = set
+                .uploads
+                .iter()
+                .filter(|shard| uploads.insert((array.id, shard.root.digest)));
+            row.upload_bytes = new.map(|shard| shard.bytes).fold(0, u64::saturating_add);
+            let purged = array.is_purged.then_some(state.applied.stamp);
+            row.expires_ms = purged.or(array.expires()).map(|at| at.0);
+        }
+        row.expires_ms.take_if(|_| state.reader_of(row.lease).is_some());
+        let add = |sum: &mut LeaseStorage| {
+            sum.upload_bytes = sum.upload_bytes.saturating_add(row.upload_bytes);
+            sum.output_bytes = sum.output_bytes.saturating_add(row.output_bytes);
+            sum.checkpoint_bytes = sum.checkpoint_bytes.saturating_add(row.checkpoint_bytes);
+        };
+        rows.entry(row.lease).and_modify(add).or_insert(row);
+    }
+    rows.into_values().collect()
+}
+
+/// Deletes the uploads, outputs, checkpoints and scratch of an ended lease or array.
 #[utoipa::path(delete, path = "/v1/leases/{lease}/storage", tag = "leases", operation_id = "delete_lease_storage",
     params(("lease" = String, Path, description = "Lease ID")),
     responses((status = 200, description = "Where files are left", body = StorageDeleted)))]
@@ -101,14 +129,40 @@ pub(crate) async fn delete_lease(
 ) -> Result<Response, Failure> {
     let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Purge));
     let _slot = api.admit_download(&caller.party())?;
+    // The record may be gone a moment after the command.
+    let before = fresh(&api).await?.state;
+    let array = before
+        .array(lease)
+        .map(|array| array.id)
+        .or(before.lease_fields(lease).rerun)
+        .unwrap_or(lease);
     let done = issue(&api, &caller, request, Command::ChangeCheckpoints { lease, change }).await?;
     let state = fresh(&api).await?.state;
     // No request can read the scratch of a lease that the state has forgotten.
-    let tenant = state.leases.get(&lease).map(|found| found.requested.tenant.clone());
-    let left = match tenant.filter(|tenant| caller.sees_lease(&state, tenant, lease)) {
-        Some(tenant) => delete_on_nodes(&api, &state, tenant, NodeFiles::Scratch, Some(lease)).await?,
-        None => StorageDeleted::default(),
-    };
+    let is_task = |id| state.lease_fields(id).task.is_some_and(|task| task.array == array);
+    let ended = state.ended.values().filter(|id| **id == lease || is_task(**id));
+    let own = Vec::from_iter(ended.filter_map(|id| caller.lease(&before, &id.to_string()).ok()));
+    let mut left = StorageDeleted::default();
+    for batch in own.chunks(DELETIONS_MAX) {
+        let mut deletions = Vec::new();
+        for one in batch {
+            deletions.push(delete_on_nodes(
+                &api,
+                &state,
+                one.requested.tenant.clone(),
+                NodeFiles::Scratch,
+                Some(one.id()),
+            ));
+        }
+        for deleted in try_join_all(deletions).await? {
+            left.in_use.extend(deleted.in_use);
+            left.unreachable.extend(deleted.unreachable);
+        }
+    }
+    for nodes in [&mut left.in_use, &mut left.unreachable] {
+        nodes.sort();
+        nodes.dedup();
+    }
     Ok(done.answer(StatusCode::OK, &left))
 }
 

@@ -211,6 +211,7 @@ impl Filter {
     fn belongs(&self, state: &Machine, lease: LeaseId, tenant: &TenantId) -> bool {
         match state.leases.get(&lease) {
             Some(found) => found.requested.tenant == *tenant,
+            None if let Some(array) = state.enclosing_array(lease) => array.template.requested.tenant == *tenant,
             None => self.passed.contains(&lease),
         }
     }

@@ -1,9 +1,11 @@
-//! Hides the values of a lease's environment variables from readers other than its tenant and operators.
+//! Hides the values of a lease's environment and matrix variables from readers other than its tenant and operators.
 //!
 //! It happens on the way out, so it covers events of any age. Read-only and subscriber tokens count as other readers even when
 //! they are bound to the tenant, and so does every webhook.
 
+use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::workspace::WorkspaceStart;
+use holdfast_proto::array::MatrixAxis;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Digest, TenantId};
@@ -13,7 +15,7 @@ use holdfast_proto::workload::Workload;
 use crate::auth::Caller;
 use crate::volume::Defaults;
 
-const REDACTED: &str = "[redacted]";
+pub(crate) const REDACTED: &str = "[redacted]";
 
 /// Returns the event as this reader may see it, if that differs from the event itself.
 pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<EventRecord> {
@@ -37,6 +39,13 @@ pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<
             record.event = Event::FieldsSet(set);
             return Some(record);
         }
+        // The event names no tenant, but only its tenant's tokens and the cluster's own receive it.
+        Event::FieldsSet(set) if set.fields.array.is_some() && !reader.is_some_and(runs_workloads) => {
+            let (mut record, mut set) = (record.clone(), set.clone());
+            redact_matrix(&mut set.fields.array.as_mut()?.matrix);
+            record.event = Event::FieldsSet(set);
+            return Some(record);
+        }
         _ => return None,
     };
     if reader.is_some_and(|reader| is_entitled(reader, tenant)) || workload.environment.is_empty() {
@@ -54,7 +63,22 @@ pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<
 /// Whether a reader may see the values of a tenant's environment variables.
 pub(crate) fn is_entitled(reader: &Caller, tenant: &TenantId) -> bool {
     // A member is shown only workloads in which they could open a shell.
-    matches!(reader.role, Role::Operator | Role::Tenant | Role::Member) && reader.sees_common(tenant)
+    runs_workloads(reader) && reader.sees_common(tenant)
+}
+
+fn runs_workloads(reader: &Caller) -> bool {
+    matches!(reader.role, Role::Operator | Role::Tenant | Role::Member)
+}
+
+pub(crate) fn redacted_view(mut view: LeaseView, reader: &Caller) -> LeaseView {
+    if let Some(array) = view.array.as_mut().filter(|_| !is_entitled(reader, &view.tenant)) {
+        redact_matrix(&mut array.matrix);
+    }
+    view
+}
+
+fn redact_matrix(matrix: &mut [MatrixAxis]) {
+    matrix.iter_mut().for_each(|axis| axis.values.fill(REDACTED.to_owned()));
 }
 
 pub(crate) fn redact(workload: &mut Workload) {

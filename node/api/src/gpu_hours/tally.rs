@@ -7,6 +7,8 @@ use holdfast_client::wire::fleet::{GpuHours, Utilization, UtilizationRow};
 use holdfast_proto::condition;
 use holdfast_proto::device::{Device, DeviceKind, Grade};
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
+use holdfast_proto::fields::FieldsSet;
+use holdfast_proto::gate::GateChange;
 use holdfast_proto::id::{Cursor, DeviceId, Epoch, LeaseId, Name, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::placement::Allocation;
@@ -96,6 +98,9 @@ impl Tally {
         }
         for lease in state.live_leases().filter(|lease| lease.id().index <= floor.index) {
             tally.request(&lease.requested);
+            if state.gate(lease).is_some() {
+                tally.change(lease.id(), |known| known.waits = None);
+            }
             tally.timelines.insert(
                 lease.id(),
                 Timeline::resume(lease, state.milli_of(lease.id()), floor.index),
@@ -150,6 +155,7 @@ impl Tally {
                     .and_modify(|gpu| gpu.1 = edge.grade == Grade::Healthy);
             }),
             Event::LeaseRequested(requested) => self.request(requested),
+            Event::FieldsSet(set) => self.gate(set),
             Event::LeaseConditioned { lease, conditions } => self.change(*lease, |lease| {
                 lease.share = f64::from(condition::milli(conditions)) / 1e3
             }),
@@ -284,6 +290,14 @@ impl Tally {
         };
         self.leases.insert(requested.lease, lease);
         self.change(requested.lease, |lease| lease.waits = Some(lease.models.clone()));
+    }
+
+    /// A gated lease does not wait for GPUs.
+    fn gate(&mut self, set: &FieldsSet) {
+        let is_admitted = set.fields.gate == Some(GateChange::Admitted);
+        if let Some(id) = set.lease().filter(|_| is_admitted || set.fields.is_gated()) {
+            self.change(id, |lease| lease.waits = is_admitted.then(|| lease.models.clone()));
+        }
     }
 
     fn place<'a>(&mut self, lease: LeaseId, epoch: Epoch, allocations: impl Iterator<Item = &'a Allocation>) {

@@ -1,6 +1,9 @@
 //! Selects a page of leases from the state and, for ended ones, from the archive.
 
+mod kind;
+
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use holdfast_client::wire::lease::LeaseList;
@@ -12,18 +15,23 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::index::EndedLease;
 use holdfast_storage::machine::state::{Lease, State as Machine};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
+use self::kind::{Classifier, Kind};
+use crate::array::view::{live_tasks, recorded, status};
 use crate::auth::Caller;
 use crate::backend::HistoryError;
 use crate::list::{PAGE_DEFAULT, PAGE_MAX, STATUSES, cut, decode, encode};
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::{Api, archive, node};
+use crate::{Api, node};
 
 /// Archived leases that one request examines. The archive has no bound, and counting it takes a scan.
 const SCAN_MAX: usize = 20_000;
 /// Archived leases read under one lock of the index.
 const SCAN_BATCH: usize = 2_000;
+/// Time that one request may spend on skipping tasks to fill its page.
+const SKIP_WITHIN: Duration = Duration::from_secs(3);
 
 /// Which leases to list.
 #[derive(Debug, Default, Deserialize)]
@@ -31,6 +39,9 @@ pub struct ListQuery {
     /// Ended ones instead of live ones.
     #[serde(default)]
     ended: bool,
+    /// Tasks in place of their arrays.
+    #[serde(default)]
+    tasks: bool,
     status: Option<String>,
     tenant: Option<Name>,
     project: Option<Name>,
@@ -73,7 +84,15 @@ impl<'a> Filter<'a> {
     pub(crate) fn passes(&self, lease: &Lease) -> bool {
         let requested = &lease.requested;
         let is_on = |node| {
-            let mut members = lease.placements().filter_map(|placement| placement.member(node));
+            let tasks = self
+                .state
+                .array(lease.id())
+                .into_iter()
+                .flat_map(|array| live_tasks(self.state, array));
+            let mut members = tasks
+                .chain([lease])
+                .flat_map(|lease| lease.placements())
+                .filter_map(|placement| placement.member(node));
             members.any(|member| !member.released || lease.status.is_ended())
         };
         self.passes_request(
@@ -81,7 +100,7 @@ impl<'a> Filter<'a> {
             &requested.project,
             &requested.label,
             lease.requested_at,
-        ) && self.statuses.contains(&status_name(lease.status))
+        ) && self.statuses.contains(&status_name(status(self.state, lease)))
             && self.node.is_none_or(is_on)
             && self.passes_search(lease.id(), requested.label.as_ref())
             && self.caller.sees_lease(self.state, &requested.tenant, lease.id())
@@ -143,7 +162,10 @@ pub(super) async fn page(
         boundary: oldest_end(state),
         counted: None,
     });
-    let matching = state.leases.iter().filter(|(_, lease)| filter.passes(lease));
+    let matching = state
+        .leases
+        .iter()
+        .filter(|(id, lease)| filter.passes(lease) && Kind::of(state, **id).is_listed(query.tasks));
     let mut found: Vec<(Key, LeaseId)> = matching.map(|(id, _)| (Key::Recent(Reverse(*id)), *id)).collect();
     let (mut total, mut stopped) = (found.len(), None);
     if filter.reaches_archive() && !reading.past {
@@ -162,10 +184,7 @@ pub(super) async fn page(
     position.after = cut(&mut found, position.after.as_ref(), limit).or(stopped);
     let mut leases = Vec::with_capacity(found.len());
     for (_, id) in found {
-        match state.leases.get(&id) {
-            Some(lease) => leases.push(super::view(state, lease, reading.now)),
-            None => leases.extend(archive::find(api, caller, id).await?.map(|lease| lease.view(state))),
-        }
+        leases.extend(super::find(api, caller, reading, id).await?);
     }
     Ok(Page {
         list: LeaseList { leases },
@@ -190,6 +209,11 @@ struct Scan {
     found: Vec<(Key, LeaseId)>,
     /// The last end examined, unless the archive is exhausted.
     stopped: Option<Cursor>,
+    /// The matches that can fill the page: those before the boundary.
+    archived: usize,
+    /// The tasks that were passed over.
+    skipped: usize,
+    classifier: Classifier,
 }
 
 impl Scan {
@@ -213,10 +237,11 @@ impl Scan {
             _ => oldest_end(state),
         };
         let mut scan = Self::default();
-        for _ in 0..SCAN_MAX / SCAN_BATCH {
+        let deadline = Instant::now() + SKIP_WITHIN;
+        for examined in (SCAN_BATCH..).step_by(SCAN_BATCH) {
             let batch = committed.ended(tenant.cloned(), Some(before), SCAN_BATCH).await?;
             for lease in batch.iter().filter(|lease| lease.lease.index > deleted) {
-                scan.add(lease, filter, position.boundary);
+                scan.add(api, lease, filter, position.boundary, limit).await;
             }
             // No lease was requested after its end.
             let is_in_range = |last: &&EndedLease| {
@@ -224,21 +249,47 @@ impl Scan {
             };
             scan.stopped = batch.get(SCAN_BATCH - 1).filter(is_in_range).map(|last| last.end);
             // Only the first page counts.
-            let is_archived = |(key, _): &&(Key, LeaseId)| matches!(key, Key::Archived(_));
-            let is_full = position.counted.is_some() && scan.found.iter().filter(is_archived).count() > limit;
+            let is_done = match scan.archived > limit {
+                true => position.counted.is_some() || examined >= SCAN_MAX,
+                false => examined - scan.skipped >= SCAN_MAX,
+            };
+            let is_late = scan.skipped > 0 && scan.stopped < Some(position.boundary) && Instant::now() > deadline;
             match scan.stopped {
-                Some(end) if !is_full => before = end,
+                Some(end) if !is_done && !is_late => before = end,
                 _ => break,
             }
+        }
+        if scan.stopped.is_none() && !filter.query.tasks {
+            scan.add_recorded(filter, committed.floor());
         }
         Ok(scan)
     }
 
-    fn add(&mut self, lease: &EndedLease, filter: &Filter<'_>, boundary: Cursor) {
-        if filter.passes_request(&lease.tenant, &lease.project, &lease.label, lease.requested_at)
+    /// Adds the arrays whose records have outlived their events.
+    fn add_recorded(&mut self, filter: &Filter<'_>, floor: Cursor) {
+        for array in filter.state.arrays().filter(|array| array.run().index <= floor.index) {
+            let (id, index) = (array.run(), array.run().index);
+            if !filter.state.leases.contains_key(&id)
+                && recorded(filter.state, array, id).is_some_and(|run| filter.passes(&run))
+            {
+                self.found.push((Key::Archived(Reverse(Cursor { index, sub: 0 })), id));
+            }
+        }
+    }
+
+    async fn add(&mut self, api: &Api, lease: &EndedLease, filter: &Filter<'_>, boundary: Cursor, limit: usize) {
+        let passes = filter.passes_request(&lease.tenant, &lease.project, &lease.label, lease.requested_at)
             && filter.passes_search(lease.lease, lease.label.as_ref())
-            && filter.caller.sees_lease(filter.state, &lease.tenant, lease.lease)
-        {
+            && filter.caller.sees_lease(filter.state, &lease.tenant, lease.lease);
+        let kind = self
+            .classifier
+            .kind(api, filter.state, lease, passes && self.archived <= limit)
+            .await;
+        let is_expired = kind == Kind::Array && lease.lease.index <= api.parts().committed.floor().index;
+        if !passes || is_expired || !kind.is_listed(filter.query.tasks) {
+            self.skipped += usize::from(kind == Kind::Task);
+        } else {
+            self.archived += usize::from(lease.end < boundary);
             let key = match lease.end >= boundary {
                 true => Key::Recent(Reverse(lease.lease)),
                 false => Key::Archived(Reverse(lease.end)),

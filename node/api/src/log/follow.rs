@@ -12,7 +12,7 @@ use holdfast_client::wire::lease::LogLine;
 use holdfast_client::wire::log::{FILTERS, LogOptions};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Attempt, Cursor, Epoch, LeaseId, NodeId};
-use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::node::NodeStatus;
 use holdfast_storage::machine::state::State as Machine;
 use tokio::sync::mpsc::Sender;
@@ -83,7 +83,7 @@ impl Follow {
         let (mut shown, raw) = (self.known(), options.raw);
         let mut unread = shown.unwrap_or_default();
         let mut starts = self.starts(unread, options).await;
-        while let Some((seen, members)) = self.look() {
+        while let Some((seen, members)) = self.last_placement().await {
             for (epoch, mut members) in self.earlier(unread, seen.0).await {
                 members.retain(|(rank, _)| !matches!(starts.get(&(epoch, *rank)), Some(Ok(start)) if start.empty));
                 self.seek(&mut starts, epoch, &members, raw).await;
@@ -115,7 +115,10 @@ impl Follow {
     /// Resolves `tail` and `since` from the newest placement backwards, for the ranks that the client is not resuming.
     async fn starts(&self, first: Epoch, options: LogOptions) -> Starts {
         let mut starts = Starts::new();
-        let Some((seen, members)) = self.look().filter(|_| options.filters()) else {
+        if !options.filters() {
+            return starts;
+        }
+        let Some((seen, members)) = self.last_placement().await else {
             return starts;
         };
         let resumed = self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -313,6 +316,18 @@ impl Follow {
                 base64: None,
             })
             .await;
+    }
+
+    /// As [`Self::look`], and from its events once the lease is forgotten. How it ended makes no difference to its logs.
+    pub(super) async fn last_placement(&self) -> Option<(Seen, Members)> {
+        if let Some(found) = self.look() {
+            return Some(found);
+        }
+        let (epoch, members) = self.earlier(Epoch(0), Epoch(u32::MAX)).await.pop()?;
+        Some((
+            (epoch, Attempt::default(), LeaseStatus::Ended(EndReason::Completed)),
+            members,
+        ))
     }
 
     fn look(&self) -> Option<(Seen, Members)> {

@@ -5,6 +5,7 @@ use holdfast_proto::billing::display::amount;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::Language;
 use holdfast_proto::customer::mail::{Contact, Mail, MailTopic};
+use holdfast_proto::gate::GateFailure;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
@@ -231,6 +232,7 @@ impl<'a> Writer<'a> {
         code: Option<i32>,
     ) -> Content {
         let name = label.map_or_else(|| lease.to_string(), |label| format!("{label} ({lease})"));
+        let failure = self.state.lease_fields(lease).gate_failure.as_deref();
         let subject = match reason {
             EndReason::Completed => say!(self, "Job {name} completed", "任务 {name} 已完成"),
             EndReason::Failed => say!(self, "Job {name} failed", "任务 {name} 运行失败"),
@@ -242,16 +244,47 @@ impl<'a> Writer<'a> {
                 "Job {name} reached a spending limit",
                 "任务 {name} 已达到费用上限"
             ),
+            // A forgotten lease no longer shows whether a deadline was the cause.
+            EndReason::NotStarted if failure.is_some() || !self.state.leases.contains_key(&lease) => {
+                say!(self, "Job {name} did not start", "任务 {name} 未能启动")
+            }
             EndReason::NotStarted => say!(self, "Job {name} did not start in time", "任务 {name} 未能按时启动"),
         };
         let time = self.time(at);
         let paragraphs = vec![
             say!(self, "{subject}. It ended at {time}.", "{subject}，结束时间为 {time}。"),
-            code.map(|code| say!(self, "Exit code: {code}", "退出码：{code}"))
+            failure.map(|failure| self.gate_failure(failure)).unwrap_or_default(),
+            self.tasks(lease, at)
+                .or(code.map(|code| say!(self, "Exit code: {code}", "退出码：{code}")))
                 .unwrap_or_default(),
             self.link(say!(self, "Logs and cost:", "日志与费用："), &format!("leases/{lease}")),
         ];
         (subject, paragraphs)
+    }
+
+    fn gate_failure(&self, failure: &GateFailure) -> String {
+        match failure {
+            GateFailure::Dependency { lease, .. } => {
+                say!(self, "Cause: {failure}.", "原因：依赖的任务 {lease} 未成功完成。")
+            }
+            GateFailure::NoCheckpoint(lease) => {
+                say!(self, "Cause: {failure}.", "原因：{lease} 没有留下可恢复的检查点。")
+            }
+            GateFailure::TariffChanged => say!(self, "Cause: {failure}.", "原因：币种或计税方式已变更，报价失效。"),
+            _ => say!(self, "Cause: {failure}.", "原因：{failure}。"),
+        }
+    }
+
+    fn tasks(&self, lease: LeaseId, at: Timestamp) -> Option<String> {
+        let array = self.state.array(lease).filter(|array| array.run() == lease);
+        let result = self.state.lease_fields(lease).array_result.as_deref().cloned();
+        let result = result.or_else(|| Some(self.state.array_progress(array?, at)))?;
+        let (succeeded, failed, cancelled) = (result.succeeded, result.failed, result.cancelled);
+        Some(say!(
+            self,
+            "Tasks: {succeeded} succeeded, {failed} failed, {cancelled} cancelled",
+            "子任务：{succeeded} 个成功，{failed} 个失败，{cancelled} 个已取消"
+        ))
     }
 
     fn sign(&self, (subject, mut paragraphs): Content, date: Timestamp) -> Letter {

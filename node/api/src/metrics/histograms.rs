@@ -97,7 +97,9 @@ impl Histograms {
                 interrupted.remove(id);
                 continue;
             };
+            // The state does not record when a gated lease entered the queue.
             if old.is_none_or(|old| old.epoch == Epoch(0))
+                && !now.lease_fields(*id).is_gated()
                 && let Some(first) = lease.earlier.first().or(lease.placement.as_ref())
             {
                 let wait = first.granted.since(lease.requested_at);

@@ -1,6 +1,7 @@
 //! Matches a lease under the reserved plan to one of its tenant's reservations.
 
 use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::{Span, Timestamp};
@@ -23,4 +24,12 @@ pub(crate) fn claim(state: &Machine, tenant: &TenantId, order: &mut LeaseOrder, 
     }
     let lengths = (Span(order.duration_ms), Span(order.grace_ms));
     order.reservation = state.reservation_for(tenant, &resources(order.clone()), &conditions(order), lengths, now);
+}
+
+/// As [`claim`]. A gated lease also takes a reservation that is full now, as it does in the state machine.
+pub(crate) fn claim_with(state: &Machine, tenant: &TenantId, order: &mut LeaseOrder, fields: &Fields, now: Timestamp) {
+    claim(state, tenant, order, now);
+    if fields.is_gated() {
+        claim(&state.without_claims(), tenant, order, now);
+    }
 }

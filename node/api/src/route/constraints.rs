@@ -11,6 +11,7 @@ use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{COMMITMENT_MONTHS_MAX, DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, SLA_TIERS_MAX};
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::condition::{PREFERRED_MAX, WEIGHT_MAX};
+use holdfast_proto::gate::DEPENDENCIES_MAX;
 use holdfast_proto::id::{ClusterId, Cursor, DeviceId, Digest, LeaseId, Name, NodeId, ReservationId, TokenId};
 use holdfast_proto::image::VARIANTS_MAX;
 use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, PATHS_MAX};
@@ -115,6 +116,23 @@ fn lease_rules() -> Vec<Rule> {
 }
 
 #[rustfmt::skip]
+fn array_rules() -> Vec<Rule> {
+    vec![
+        ("LeaseOrder", "array", json!({ "pattern": r"^[0-9\s,:%+\[\]-]*$" })),
+        ("LeaseOrder", "after after_any", json!({ "maxItems": DEPENDENCIES_MAX })),
+        ("LeaseOrder", "lease_inputs", json!({ "maxItems": PATHS_MAX })),
+        ("LeaseOrder", "matrix", json!({ "maxItems": 32 })),
+        ("MatrixAxis", "name", Kind::Variable.schema()),
+        ("MatrixAxis", "values", json!({ "minItems": 1, "maxItems": 4_096, "items": { "type": "string", "pattern": r"^[^\x00]*$" } })),
+        ("LeaseInput", "path destination", json!({ "pattern": r"^[^/\x00][^\x00]*$" })),
+        ("Rerun", "duration_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
+        ("Rerun", "cap_micros", range(1, CAP_MICROS_MAX)),
+        ("Rerun", "memory_mib_per_device", range(0, 16 << 20)),
+        ("Rerun", "running_max", range(1, u32::MAX)),
+    ]
+}
+
+#[rustfmt::skip]
 fn pricing_rules() -> Vec<Rule> {
     let mut tax_id = text();
     tax_id["type"] = json!("string");
@@ -204,6 +222,7 @@ fn customer_rules() -> Vec<Rule> {
 fn rules() -> impl Iterator<Item = Rule> {
     [
         lease_rules(),
+        array_rules(),
         cluster_rules(),
         customer_rules(),
         link_rules(),

@@ -30,6 +30,9 @@ const OPEN: &[(&str, &str)] = &[
     ("get", "leases/{lease}/connect leases/{lease}/files leases/{lease}/links leases/{lease}/checkpoints/archive"),
     ("post", "leases/{lease}/renew leases/{lease}/resize leases/{lease}/migrate leases/{lease}/links/{port}/ticket"),
     ("delete", "leases/{lease}/storage"),
+    ("get", "leases/{lease}/tasks"),
+    ("get delete", "leases/{lease}/tasks/{index}"),
+    ("post", "leases/{lease}/rerun leases/{lease}/rerun/quote"),
 
     ("get delete", "workspaces/{name}"),
     ("get post delete", "workspaces/{name}/snapshots"),

@@ -146,6 +146,7 @@ impl KeyLogin {
             .ok_or("the user name must be NAME+TENANT or NAME+TENANT+RANK, with a workspace's or lease's name")?;
         let state = self.api.parts().committed.state();
         let lease = find_lease(&state, caller, &self.tenant, &name)?;
+        crate::array::require_workload(&state, caller, lease.id()).map_err(detail)?;
         if lease.status != LeaseStatus::Active {
             return Err(format!(
                 "{name} is {}, not running; see `holdfast why {}`",

@@ -171,6 +171,7 @@ fn fill(method: &str, path: &str, lease: LeaseId) -> String {
         .replace("{service}", if method == "delete" { "gone" } else { "kept" })
         .replace("{lease}", &lease.to_string())
         .replace("{port}", "80")
+        .replace("{index}", "0")
         .replace("{user}", if method == "delete" { "gone" } else { "kept" })
         .replace("{files}", "cache")
         .replace("{month}", "current")
@@ -208,6 +209,17 @@ async fn accepted(world: &World) -> LeaseId {
         .unwrap()
         .body
         .lease
+}
+
+fn array(world: &World, is_ended: bool) -> LeaseId {
+    let fields = json!({ "array": { "ranges": [{ "first": 0, "last": 2, "step": 1 }] } });
+    let command = crate::order::command(LeaseOrder::new(1, 60_000, vec!["true".to_owned()]), name("default"));
+    world.operate(command.with_fields(serde_json::from_value(fields).unwrap()));
+    let lease = *world.state().leases.last().unwrap().0;
+    if is_ended {
+        world.operate(Command::ReleaseLease { lease });
+    }
+    lease
 }
 
 /// The last device of the one node, from tomorrow on.
@@ -342,6 +354,7 @@ fn fails(method: &str, path: &str) -> bool {
 #[tokio::test]
 async fn every_documented_operation_answers_as_it_is_documented() {
     let (world, lease, ending) = furnished().await;
+    let arrays = [array(&world, false), array(&world, true), array(&world, true)];
     let http = world.http();
     let document: Value = http
         .get(world.url("/openapi.json"))
@@ -355,6 +368,10 @@ async fn every_documented_operation_answers_as_it_is_documented() {
     let mut called = 0;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
+            let array = ["/tasks", "/rerun/quote", "/rerun"]
+                .iter()
+                .position(|part| path.contains(part));
+            let (lease, ending) = array.map_or((lease, ending), |at| (arrays[at], arrays[at]));
             let (filled, body) = call(method, path, lease, ending);
             let reservation = world.state().reservations.keys().next().map(ToString::to_string);
             let filled = filled.replace("{reservation}", &reservation.unwrap_or_default());

@@ -38,6 +38,7 @@ fn method(method: &HttpMethod) -> Method {
 fn filled(path: &str) -> String {
     path.replace("{lease}", "lease-1")
         .replace("{port}", "80")
+        .replace("{index}", "0")
         .replace("{snapshot}", "1")
         .replace("{node}", "n1")
         .replace("{gpu}", "GPU-01010101-0101-0101-0101-010101010101")

@@ -35,7 +35,20 @@ use crate::volume::{Defaults, Step, act, find_for, outcome, sync_mounts};
 use crate::{Api, image, link, upload};
 
 /// Members of a lease request that a workspace does not take.
-pub(crate) const FIXED: [&str; 6] = ["tenant", "kind", "label", "single_node", "nodes", "from_workspace"];
+pub(crate) const FIXED: [&str; 12] = [
+    "tenant",
+    "kind",
+    "label",
+    "single_node",
+    "nodes",
+    "from_workspace",
+    "array",
+    "matrix",
+    "after",
+    "after_any",
+    "lease_inputs",
+    "wait_for_quota",
+];
 /// The main process. It waits for a session's input, which never comes, so it has no child for `pkill` to find.
 const IDLE: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
 const MINUTE_MS: u64 = 60_000;

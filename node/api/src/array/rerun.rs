@@ -1,0 +1,255 @@
+//! `/v1/leases/{lease}/rerun`: repeats the tasks that did not succeed, with the request of the array's latest run.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
+use holdfast_proto::condition::{self, Condition};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::gate::GateProblem;
+use holdfast_proto::job::Job;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::Span;
+use holdfast_storage::machine::State as Machine;
+use holdfast_storage::machine::array::Array;
+
+use super::{Rerun, find};
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::command::{issue, rehearse};
+use crate::order::{accepted, gate};
+use crate::problem::Failure;
+use crate::quote::{limited, price_tasks, require_billed, within};
+use crate::read::fresh;
+use crate::{Api, upload, volume};
+
+/// Reruns the failed and cancelled tasks of an ended array, at current prices.
+#[utoipa::path(post, path = "/v1/leases/{lease}/rerun", tag = "leases", operation_id = "rerun", request_body = Rerun,
+    params(("lease" = String, Path, description = "Lease ID of any run of the array"),
+        ("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not create a second run")),
+    responses((status = 201, description = "The lease of the new run", body = LeaseAccepted)))]
+pub(crate) async fn create(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(id): Path<String>,
+    Posted(changes): Posted<Rerun>,
+) -> Result<Response, Failure> {
+    let state = fresh(&api).await?.state;
+    if let Some(done) = volume::outcome(&state, &caller, request) {
+        return Ok(accepted(&done?));
+    }
+    let array = find(&state, &caller, id.parse()?)?;
+    let mut run = Run::new(&api, caller, &state, array, &changes).await?;
+    if let Some(job) = &mut run.fields.job {
+        let code = job.upload.iter_mut().filter(|_| changes.upload.is_none());
+        let image = job.image.iter_mut().flat_map(|image| &mut image.archive);
+        code.chain(image).try_for_each(|shard| locate(&state, array, shard))?;
+    }
+    if changes.upload.is_some() {
+        let mut job = Job {
+            upload: changes.upload,
+            ..Job::default()
+        };
+        upload::measure(&api, &run.lease.tenant, &mut job).await?;
+        run.fields.job.get_or_insert_default().upload = job.upload;
+    }
+    volume::sync_mounts(&api, &run.caller, request, &run.lease.tenant, &run.fields).await?;
+    let done = issue(&api, &run.caller, request, run.command()).await;
+    Ok(accepted(&done.map_err(|failure| run.explain(&state, failure))?))
+}
+
+/// Prices a rerun.
+#[utoipa::path(post, path = "/v1/leases/{lease}/rerun/quote", tag = "leases", operation_id = "quote_rerun", request_body = Rerun,
+    params(("lease" = String, Path, description = "Lease ID of any run of the array")),
+    responses((status = 200, description = "What it would cost", body = Quote)))]
+pub(crate) async fn quote(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Posted(changes): Posted<Rerun>,
+) -> Result<Response, Failure> {
+    let reading = fresh(&api).await?;
+    let (state, array) = (&reading.state, find(&reading.state, &caller, id.parse()?)?);
+    let mut run = Run::new(&api, caller, state, array, &changes).await?;
+    require_billed(run.fields.unbilled)?;
+    if let Some(job) = &mut run.fields.job {
+        // A client asks for the price before it uploads.
+        job.upload = None;
+        let mut image = job.image.iter_mut().flat_map(|image| &mut image.archive);
+        image.try_for_each(|shard| locate(state, array, shard))?;
+    }
+    rehearse(&api, &run.caller, state, run.command()).map_err(|failure| run.explain(state, failure))?;
+    Ok(reading.answer(&price_tasks(state, run.order(), run.tasks)?))
+}
+
+/// Gives an upload its current holders.
+fn locate(state: &Machine, array: &Array, shard: &mut Shard) -> Result<(), Failure> {
+    let mut kept = state.uploads_of(array.id).1.iter();
+    let Some(kept) = kept.find(|kept| kept.root == shard.root && state.is_stored(kept)) else {
+        let detail = format!(
+            "the uploaded files of {} have expired or were lost; submit the tasks again",
+            array.id
+        );
+        return Err(Failure::new(StatusCode::GONE, "upload-expired", detail));
+    };
+    shard.holders.clone_from(&kept.holders);
+    shard.holders.retain(|id| {
+        state
+            .nodes
+            .get(id)
+            .is_some_and(|node| node.status != NodeStatus::Removed)
+    });
+    Ok(())
+}
+
+/// The request for an array's next run.
+struct Run {
+    /// In the array's project.
+    caller: Caller,
+    lease: CreateLease,
+    conditions: Vec<Condition>,
+    fields: Fields,
+    tasks: u32,
+}
+
+impl Run {
+    async fn new(
+        api: &Api,
+        mut caller: Caller,
+        state: &Machine,
+        array: &Array,
+        changes: &Rerun,
+    ) -> Result<Self, Failure> {
+        let requested = array.template.requested.clone();
+        // A project's token must not spend outside its budget.
+        if let Some(own) = caller.project.as_ref().filter(|_| caller.project != requested.project) {
+            return Err(Failure::not_allowed(format!(
+                "this token belongs to project {own}, and {} does not",
+                array.id
+            )));
+        }
+        caller.project = requested.project;
+        let tasks = remaining(state, array).map_err(|problem| Failure::refused(problem.into(), None))?;
+        let (mut terms, mut request, mut fields) = (requested.terms, requested.request, next_fields(state, array));
+        terms.duration = changes.duration_ms.map_or(terms.duration, Span);
+        terms.cap_micros = changes.cap_micros.or(terms.cap_micros);
+        if let Some(mib) = changes.memory_mib_per_device {
+            (request.memory_mib_per_device, fields.memory_share) = (mib, None);
+        }
+        if let Some((spec, most)) = fields.array.as_mut().zip(changes.running_max) {
+            within("running_max", most, 1..=u32::MAX).map_err(|rejection| Failure::refused(rejection, None))?;
+            spec.running_max = Some(most);
+        }
+        gate::resolve(api, &caller, state, &requested.tenant, &mut fields).await?;
+        let mut conditions = array.template.conditions.clone();
+        conditions.retain(|condition| !matches!(condition, Condition::StartBy(_)));
+        let lease = CreateLease {
+            tenant: requested.tenant,
+            kind: requested.kind,
+            label: requested.label,
+            workload: requested.workload,
+            terms,
+            request,
+        };
+        Ok(Self {
+            caller,
+            lease,
+            conditions,
+            fields,
+            tasks,
+        })
+    }
+
+    fn command(&self) -> Command {
+        let (lease, conditions) = (self.lease.clone(), self.conditions.clone());
+        let base = match conditions.is_empty() {
+            true => Command::CreateLease(Box::new(lease)),
+            false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
+        };
+        base.with_fields(self.fields.clone())
+    }
+
+    fn explain(&self, state: &Machine, failure: Failure) -> Failure {
+        limited(state, &self.lease.request, &self.conditions, failure)
+    }
+
+    /// Returns an order with everything that a task's price depends on.
+    fn order(&self) -> LeaseOrder {
+        let CreateLease {
+            tenant, request, terms, ..
+        } = self.lease.clone();
+        let only = condition::only(&self.conditions).cloned().unwrap_or_default();
+        let mut order = LeaseOrder {
+            tenant: Some(tenant),
+            devices_max: Some(request.devices_max),
+            models: request.models,
+            same_model: request.same_model,
+            single_node: request.single_node,
+            cpu_milli_per_device: request.cpu_milli_per_device,
+            memory_mib_per_device: request.memory_mib_per_device,
+            zones: request.zones,
+            spread: request.spread,
+            plan: terms.plan,
+            cap_micros: terms.cap_micros,
+            grace_ms: terms.grace.0,
+            device_kind: only.kind,
+            device_memory_mib_min: only.memory_mib_min,
+            compute_capability_min: only.compute_capability_min,
+            same_island: only.same_island,
+            device_ids: only.devices,
+            reservation: condition::claimed(&self.conditions),
+            nodes: self.fields.nodes,
+            rdma: self.fields.rdma == Some(true),
+            spot_ceiling_micros: self.fields.spot_ceiling_micros,
+            ..LeaseOrder::new(request.devices_min, terms.duration.0, Vec::new())
+        };
+        for condition in &self.conditions {
+            match condition {
+                Condition::Share(share) => order.share_milli = Some(share.milli),
+                Condition::Labelled(labelled) => order.labels.clone_from(&labelled.labels),
+                _ => {}
+            }
+        }
+        order
+    }
+}
+
+/// Counts the tasks that a rerun would repeat.
+fn remaining(state: &Machine, array: &Array) -> Result<u32, GateProblem> {
+    let progress = state.array_progress(array, state.applied.stamp);
+    match progress.tasks - progress.succeeded {
+        _ if array.is_purged => Err(GateProblem::NoArray(array.id)),
+        _ if array.ended.is_none() => Err(GateProblem::StillRuns(array.run())),
+        0 => Err(GateProblem::NothingFailed(array.id)),
+        tasks => Ok(tasks),
+    }
+}
+
+/// Returns the latest run's fields without what held only at the time of its request.
+fn next_fields(state: &Machine, array: &Array) -> Fields {
+    let mut fields = array.template.fields.clone();
+    (fields.rerun, fields.image_nodes) = (Some(array.id), None);
+    fields
+        .mounts
+        .iter_mut()
+        .flatten()
+        .for_each(|mount| mount.snapshot = None);
+    // A task with a lease shows that the dependencies were met.
+    if state
+        .task_history(array.id, 0)
+        .any(|task| !array.runs.contains(&task.lease))
+    {
+        (fields.after, fields.after_any) = (None, None);
+    }
+    // The source may have newer checkpoints by now, or none.
+    if state
+        .checkpoints_of(array.run())
+        .is_some_and(|set| !set.list.is_empty())
+    {
+        fields.resume_from = Some(array.run());
+    }
+    fields
+}

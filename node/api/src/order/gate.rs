@@ -1,0 +1,119 @@
+//! Checks the options that gate a lease: an array, dependencies, and a wait for quota.
+
+use axum::http::StatusCode;
+use holdfast_client::wire::options::{LeaseOptions, Options};
+use holdfast_client::wire::problem::code;
+use holdfast_proto::array::ArraySpec;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::gate::{DEPENDENCIES_MAX, GateFailure, GateProblem};
+use holdfast_proto::id::{LeaseId, RequestId, TenantId};
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version::ARRAYS;
+use holdfast_storage::machine::State;
+
+use crate::auth::Caller;
+use crate::problem::Failure;
+use crate::read::fresh;
+use crate::{Api, volume};
+
+/// Returns the fields of all options, with the array parsed and the dependencies resolved.
+pub(crate) async fn admit(
+    api: &Api,
+    caller: &Caller,
+    request: Option<RequestId>,
+    tenant: &TenantId,
+    options: &LeaseOptions,
+) -> Result<Fields, Failure> {
+    let mut fields = parse(options)?;
+    if !fields.is_gated() {
+        return Ok(fields);
+    }
+    let state = fresh(api).await?.state;
+    if state.cluster.level < ARRAYS {
+        let detail = format!(
+            "arrays, dependencies and waiting for quota require cluster version {ARRAYS}, but the cluster is at {}; \
+             upgrade every node first",
+            state.cluster.level
+        );
+        return Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail));
+    }
+    // A retry gets its first response, whatever has become of its dependencies.
+    if request.is_none_or(|request| volume::outcome(&state, caller, request).is_none()) {
+        resolve(api, caller, &state, tenant, &mut fields).await?;
+    }
+    Ok(fields)
+}
+
+fn parse(options: &LeaseOptions) -> Result<Fields, Failure> {
+    let (mut fields, matrix) = (options.fields(), options.matrix.clone().unwrap_or_default());
+    if options.array.is_some() || !matrix.is_empty() {
+        let spec = ArraySpec::parse(options.array.as_deref().unwrap_or_default(), matrix);
+        let invalid = |error| {
+            Failure::new(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                "array-invalid",
+                format!("invalid array: {error}"),
+            )
+        };
+        fields.array = Some(Box::new(spec.map_err(invalid)?));
+    }
+    // What asks for nothing needs no new cluster version.
+    fields.after.take_if(|ids| ids.is_empty());
+    fields.after_any.take_if(|ids| ids.is_empty());
+    fields.lease_inputs.take_if(|inputs| inputs.is_empty());
+    fields.wait_for_quota.take_if(|waits| !*waits);
+    Ok(fields)
+}
+
+/// Checks that the caller may see each dependency, and settles those that only the archive knows.
+pub(crate) async fn resolve(
+    api: &Api,
+    caller: &Caller,
+    state: &State,
+    tenant: &TenantId,
+    fields: &mut Fields,
+) -> Result<(), Failure> {
+    let all = Vec::from_iter(fields.dependencies());
+    let count = crate::quote::within("number of dependencies", all.len(), 0..=DEPENDENCIES_MAX);
+    count.map_err(|rejection| Failure::refused(rejection, None))?;
+    for lease in all {
+        let unknown = || Failure::refused(Rejection::LeaseUnknown { lease }, None);
+        let is_visible = |owner: &TenantId| owner == tenant && caller.sees_lease(state, tenant, lease);
+        let recorded = state.enclosing_array(lease).map(|array| &array.template.requested);
+        if let Some(known) = recorded.or_else(|| Some(&*state.leases.get(&lease)?.requested)) {
+            is_visible(&known.tenant).then_some(()).ok_or_else(unknown)?;
+            continue;
+        }
+        let has_files = state.checkpoints_of(lease).is_some_and(|set| is_visible(&set.tenant));
+        let is_in = |ids: &Option<Vec<LeaseId>>| ids.iter().flatten().any(|id| *id == lease);
+        if has_files && !is_in(&fields.after) && !is_in(&fields.after_any) {
+            continue;
+        }
+        let ended = api.parts().committed.ended_lease(lease).await?;
+        let ended = ended.filter(|ended| is_visible(&ended.tenant)).ok_or_else(unknown)?;
+        if is_in(&fields.after) && ended.reason != EndReason::Completed {
+            let (label, reason) = (ended.label, ended.reason);
+            let detail = format!(
+                "the lease could never start: {}",
+                GateFailure::Dependency { lease, label, reason }
+            );
+            return Err(Failure::new(StatusCode::CONFLICT, "dependency-failed", detail));
+        }
+        if let Some(input) = fields
+            .lease_inputs
+            .iter()
+            .flatten()
+            .find(|input| input.lease == lease && !has_files)
+        {
+            let path = input.path.chars().take(200).collect();
+            return Err(Failure::refused(GateProblem::NoOutput { lease, path }.into(), None));
+        }
+        for ids in fields.after.iter_mut().chain(&mut fields.after_any) {
+            ids.retain(|id| *id != lease);
+        }
+        // As it would have with the dependency.
+        fields.wait_for_quota = Some(true);
+    }
+    Ok(())
+}
