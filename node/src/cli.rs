@@ -6,6 +6,7 @@
 
 mod account;
 pub mod amount;
+mod array;
 pub mod attach;
 mod audit;
 pub mod backup;
@@ -55,6 +56,7 @@ mod release;
 pub mod render;
 pub mod replay;
 mod report;
+mod rerun;
 pub mod reserve;
 pub mod resource;
 mod run;
@@ -77,6 +79,7 @@ pub mod token;
 mod top;
 mod upload;
 mod volume;
+mod wait;
 mod web;
 pub mod webhook;
 pub mod which;
@@ -90,7 +93,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use checkpoint::CheckpointCommand;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{FromArgMatches, Parser, Subcommand};
 use cluster::ClusterCommand;
 use console::Console;
 use daemon::Daemon;
@@ -317,6 +320,10 @@ pub enum Command {
     /// Continues after a failure, and exits with the code of the first one.
     #[command(name = "release", visible_alias = "cancel")]
     ReleaseLeases(release::ReleaseArgs),
+    /// Wait until leases, arrays or tasks have ended.
+    Wait(wait::WaitArgs),
+    /// Run the tasks of an array that did not succeed again.
+    Rerun(rerun::RerunArgs),
     /// Extend a lease.
     #[command(visible_alias = "extend")]
     Renew(show::RenewArgs),
@@ -434,7 +441,11 @@ pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Cons
         Err(error) => return console.fail(&error),
     };
     let mut command = help::command();
-    let matches = command.try_get_matches_from_mut(arguments);
+    let matches = command.try_get_matches_from_mut(&arguments);
+    let matches = match matches.as_ref().ok().and_then(which::task_flag::given) {
+        Some(index) => which::task_flag::select(help::command(), index).try_get_matches_from(&arguments),
+        None => matches,
+    };
     let (cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
         Ok(parsed) => parsed,
         Err(error) if !error.use_stderr() => {
@@ -501,7 +512,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Chaos(args) => Err(daemon::become_chaos(&args.arguments, console.json)),
         Command::Completions { shell } => {
             let mut text = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut text);
+            clap_complete::generate(shell, &mut help::command(), "holdfast", &mut text);
             done(console.print(&String::from_utf8_lossy(&text)))
         }
         Command::Help { command } => Ok(run(help::arguments(&command)?, daemon, console)),
@@ -530,6 +541,8 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
     match command {
         Command::Lease(args) => return lease::lease(args, client, console).await,
         Command::Run(args) => return run::run(*args, client, console).await,
+        Command::Wait(args) => return wait::wait(args, client, console).await,
+        Command::Rerun(args) => return rerun::rerun(args, client, console).await,
         Command::Exec(args) => return exec::exec(args, client, console).await,
         Command::Service(command) => return services::service(command, client, console).await,
         Command::Fleet(command) => return command.run(client, console).await,

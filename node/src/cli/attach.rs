@@ -111,14 +111,11 @@ async fn follow(
         }
     }
     output.finish(console)?;
-    let LeaseWithNotice { lease: view, notice } = client.get(&format!("/v1/leases/{lease}")).await?.body;
+    let shown: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
     if console.json {
-        let mut end = json!({ "lease": lease, "status": view.status, "end_reason": view.end_reason, "exit_code": view.exit_code });
-        if let Some(notice) = &notice {
-            end["notice"] = json!(notice);
-        }
-        console.print_json(&end)?;
+        console.print_json(&end_json(&shown))?;
     }
+    let LeaseWithNotice { lease: view, notice } = shown;
     let cause = notice.map(|notice| notice.cause);
     for line in status.summary(&view, cause).iter().filter(|_| !options.quiet) {
         output.tell(line, console);
@@ -128,6 +125,23 @@ async fn follow(
         code::DONE if input_lost || output.has_gap() => code::IO,
         code => code,
     })
+}
+
+/// Returns the last line of `--json`.
+pub(super) fn end_json(LeaseWithNotice { lease, notice }: &LeaseWithNotice) -> serde_json::Value {
+    let mut end = json!({ "lease": lease.id, "status": lease.status, "end_reason": lease.end_reason, "exit_code": lease.exit_code });
+    if let Some(notice) = notice {
+        end["notice"] = json!(notice);
+    }
+    if let Some(because) = &lease.ended_because {
+        end["ended_because"] = json!(because);
+    }
+    end
+}
+
+/// Describes the outcome and the cost of an ended lease.
+pub(super) fn summary(LeaseWithNotice { lease, notice }: &LeaseWithNotice) -> Vec<String> {
+    Status::new(lease.id).summary(lease, notice.as_ref().map(|notice| notice.cause))
 }
 
 /// The exit code of the command: the work's own where it has one.

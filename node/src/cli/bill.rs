@@ -12,7 +12,7 @@ use holdfast_proto::time::Span;
 use super::console::Console;
 use super::error::CliError;
 use super::render;
-use super::which::{self, Which};
+use super::which::{self, Located, Which};
 
 /// Which lease, and how much to tell.
 #[derive(Debug, Args)]
@@ -30,11 +30,26 @@ pub struct BillArgs {
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
+    let located = args.lease.locate(client).await?;
+    let lease = located.lease()?;
+    if let Located::Task(_, task) = &located {
+        for earlier in task.earlier.iter().filter(|earlier| **earlier != lease) {
+            console.tell(&format!(
+                "note: `holdfast bill {earlier}` shows an earlier run of this task"
+            ));
+        }
+    }
     let bill: FullBill = client
         .get(&format!("/v1/leases/{lease}/bill?explain={}", args.explain))
         .await?
         .body;
+    if bill.bill.lines.is_empty()
+        && !console.json
+        && let Some(tasks) = super::array::lookup(lease, client).await?.and_then(|view| view.array)
+    {
+        let count = super::array::counted(tasks.progress.tasks);
+        console.tell(&format!("the sum of {count}; --task INDEX shows the lines of one"));
+    }
     console.show(&bill, |console, full| {
         told(console, &full.bill, args.explain) + &other_entries(console, full, args.explain)
     })

@@ -1,6 +1,7 @@
 //! `holdfast cp`: files from or to a lease, a volume or a workspace, as tar streams.
 
 mod stored;
+mod tasks;
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -23,9 +24,9 @@ use super::console::Console;
 use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
 use super::interrupt::{Interrupts, interrupted};
-use super::render;
 use super::volume::Target;
 use super::which::{self, Which};
+use super::{array, render};
 
 pub(super) const HELP: &str = "\
 One side is LEASE:PATH, relative to the workload's working directory. Directories are copied with all their contents, and \
@@ -34,6 +35,8 @@ the contents. Files can be fetched for 24 hours after the lease ends, and those 
 
 NAME:PATH also reaches a volume or a stopped workspace, unless an active lease has that name; @NAME:PATH never means a lease. \
 A copy to one of them takes effect completely or not at all.
+
+From an array, each task's PATH becomes DESTINATION/INDEX. If any is missing, the rest is copied and the exit code is 69.
 
 Examples:
   holdfast cp lease-12:out/model.pt .
@@ -63,11 +66,16 @@ pub struct CopyArgs {
     /// The tenant of a volume or workspace, for an operator [default: the token's, or `default`].
     #[arg(long, conflicts_with = "rank")]
     tenant: Option<Name>,
+    /// Select one task of an array; the same as NAME_INDEX.
+    #[arg(long, value_name = "INDEX", conflicts_with_all = ["snapshot", "tenant"])]
+    task: Option<u32>,
 }
 
 /// The side of a copy that is in the cluster.
 enum Remote {
     Lease(LeaseId),
+    /// With its number of tasks.
+    Array((LeaseId, u32)),
     Stored(Box<Stored>),
 }
 
@@ -87,6 +95,13 @@ fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
 impl CopyArgs {
     /// A name means an active lease, or else a volume or workspace, or else an ended lease.
     async fn find(&self, name: &str, client: &Client) -> Result<Remote, CliError> {
+        if let Some(index) = self.task {
+            let array = which::parse(name).map_err(CliError::Usage)?;
+            return Which::Task(Box::new(array), index)
+                .find(client)
+                .await
+                .map(Remote::Lease);
+        }
         let stored = async |name: Name| {
             Stored::find(
                 Target {
@@ -118,11 +133,15 @@ impl CopyArgs {
                     if self.rank.is_none()
                         && let Some(found) = stored(label.clone()).await?
                         && (found.view.state == VolumeState::Queued
-                            || which::labelled(label, false, client).await?.is_empty()) =>
+                            || which::labelled(label, None, false, client).await?.is_empty()) =>
                 {
                     found
                 }
-                _ => return lease.find(client).await.map(Remote::Lease),
+                _ => {
+                    let id = lease.find(client).await?;
+                    let array = array::lookup(id, client).await?.and_then(|view| view.array);
+                    return Ok(array.map_or(Remote::Lease(id), |array| Remote::Array((id, array.progress.tasks))));
+                }
             }
         };
         let start = found
@@ -142,13 +161,7 @@ fn is_contents(source: &str) -> bool {
 }
 
 pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let CopyArgs {
-        source,
-        destination,
-        rank,
-        snapshot,
-        ..
-    } = &args;
+    let (source, destination, rank, snapshot) = (&args.source, &args.destination, &args.rank, &args.snapshot);
     let mut done = json!({ "source": source, "destination": destination });
     let mut interrupts = Interrupts::listen();
     let copying = async {
@@ -164,6 +177,10 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
                     }
                     Ok(report)
                 }
+                Remote::Array(array) => {
+                    done["tasks"] = tasks::download(array, path, &args, client, console).await?;
+                    Ok(None)
+                }
                 Remote::Stored(stored) => {
                     let warnings = stored.download(path, *snapshot, destination, client, console).await?;
                     warnings
@@ -178,6 +195,9 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
             }
             (None, Some((name, path))) => match (args.find(name, client).await?, Source::open(source, path)?) {
                 (Remote::Lease(lease), source) => upload(source, lease, rank.unwrap_or(0), client, console).await,
+                (Remote::Array(_), _) => Err(CliError::Usage(format!(
+                    "{name} is an array; select a task with --task"
+                ))),
                 (Remote::Stored(stored), source) => stored.upload(source, client, console).await,
             }
             .map(|()| None),
@@ -246,9 +266,12 @@ pub(super) async fn download(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Option<CopyReport>, CliError> {
+    receive(&files_url(lease, rank, path), false, path, local, client, console).await
+}
+
+fn files_url(lease: LeaseId, rank: Option<u32>, path: &str) -> String {
     let ranks = rank.map_or("merge=true".to_owned(), |rank| format!("rank={rank}"));
-    let url = format!("/v1/leases/{lease}/files?{ranks}&path={}", segment(path));
-    receive(&url, false, path, local, client, console).await
+    format!("/v1/leases/{lease}/files?{ranks}&path={}", segment(path))
 }
 
 /// Unpacks the archive of the remote `path`.
@@ -277,31 +300,49 @@ async fn receive(
             top_name(&target).to_owned(),
         ),
     };
-    let (mut reader, mut writer) = io::pipe().map_err(CliError::Io)?;
-    let unpacking = tokio::task::spawn_blocking(move || {
+    let write = move |mut reader: io::PipeReader| {
         fs::create_dir_all(&directory)?;
         match Dir::open(&directory, None)? {
             into if is_snapshot => into.unpack_snapshot(&mut reader, &top)?,
             into => into.unpack(&mut reader, Some(&top), |_| Ok(()))?,
         }
         read_report(reader)
-    });
-    let (mut received, mut local_failure) = (0_u64, false);
-    let take = |piece: &[u8]| {
+    };
+    let mut received = 0_u64;
+    let progress = |piece: &[u8]| {
         let before = received >> PROGRESS_SHIFT;
         received += piece.len() as u64;
         if received >> PROGRESS_SHIFT > before && console.is_terminal && !console.json {
             write!(console.err, "\r\x1b[K{}\r", render::size(received))?;
         }
+        Ok(())
+    };
+    let report = unpack(url, &target, write, client, progress).await;
+    console.progress("", 1, 1);
+    report
+}
+
+/// Downloads an archive, while `write` unpacks it to `target` on another thread.
+async fn unpack(
+    url: &str,
+    target: &Path,
+    write: impl FnOnce(io::PipeReader) -> io::Result<Option<CopyReport>> + Send + 'static,
+    client: &Client,
+    mut progress: impl FnMut(&[u8]) -> io::Result<()>,
+) -> Result<Option<CopyReport>, CliError> {
+    let (reader, mut writer) = io::pipe().map_err(CliError::Io)?;
+    let unpacking = tokio::task::spawn_blocking(move || write(reader));
+    let mut local_failure = false;
+    let take = |piece: &[u8]| {
+        progress(piece)?;
         writer.write_all(piece).inspect_err(|_| local_failure = true)
     };
     let fetched = client.fetch(url, take).await.map_err(CliError::from);
-    console.progress("", 1, 1);
     drop(writer);
     let unpacked = unpacking
         .await
         .unwrap_or_else(|error| Err(error.into()))
-        .map_err(CliError::at(&target));
+        .map_err(CliError::at(target));
     // Either failure causes the other; report the first.
     if local_failure {
         unpacked.and_then(|report| fetched.map(|()| report))

@@ -73,6 +73,7 @@ fn adapt(arg: Arg) -> Arg {
             .default_value("4h")
             .help("Longest run; only the time used is billed"),
         "command" | "folder" | "kind" | "checkpoints" | "checkpoint_dir" | "mpi" | "bitstream" => arg.hide(true),
+        "array" | "matrix" => arg.hide(true),
         "no_gpu" => arg
             .hide(true)
             .value_parser(|on: &str| (on == "false").then_some(false).ok_or("fine-tuning needs a GPU")),
@@ -107,6 +108,11 @@ impl FinetuneArgs {
 
     fn check(&self) -> Result<(), CliError> {
         let lease = &self.lease;
+        if lease.job.sweep.spec()?.is_some() {
+            return Err(CliError::Usage(
+                "for a sweep, run the job file from `holdfast recipe copy finetune` with --matrix".to_owned(),
+            ));
+        }
         if !lease.command.is_empty() || lease.folder.is_some() || lease.checkpoint_dir.is_some() || lease.job.mpi {
             return Err(CliError::Usage(
                 "the recipe sets the command and its directories; to change them, see `holdfast recipe copy finetune`"

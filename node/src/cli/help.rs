@@ -10,7 +10,10 @@ use super::error::CliError;
 const GROUPS: [(&str, &str); 15] = [
     ("Sign in", "login logout context console"),
     ("Workspaces and volumes", "workspace volume"),
-    ("Run jobs", "run lease recipe leases show logs why renew resize release"),
+    (
+        "Run jobs",
+        "run lease recipe leases show logs why wait rerun renew resize release",
+    ),
     (
         "Work with a job",
         "exec cp port-forward open template secret image storage",
@@ -42,7 +45,7 @@ const GROUPS: [(&str, &str); 15] = [
 
 /// Returns the parser. clap has no headings for subcommands, so its list is replaced.
 pub(super) fn command() -> Command {
-    let command = Cli::command();
+    let command = super::which::task_flag::add(Cli::command());
     let mut list = String::new();
     for (heading, names) in GROUPS {
         list += &format!("\n{heading}:\n");

@@ -1,5 +1,7 @@
 //! The flags for a lease's image, secrets and data.
 
+pub(super) mod matrix;
+pub(super) mod sweep;
 pub(super) mod text;
 
 use std::path::PathBuf;
@@ -16,10 +18,13 @@ use holdfast_proto::time::Span;
 
 use super::console::Console;
 use super::error::CliError;
+use super::which::{self, Which};
 
 /// Image, secrets and data.
 #[derive(Debug, Args)]
 pub struct JobArgs {
+    #[command(flatten)]
+    pub(super) sweep: sweep::SweepArgs,
     /// Stop a job that has had no output, no checkpoint and flat, low GPU power for this long, such as 15m; restart it if it has
     /// --retries left, or else exit with 124 [default: only warn, after 15m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -42,9 +47,10 @@ pub struct JobArgs {
     /// Read environment variables from a file of NAME=VALUE lines; repeatable.
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Download an object or a prefix before the start; repeatable.
-    #[arg(long, value_name = "s3://BUCKET/KEY:PATH", value_parser = input)]
-    pub(super) input: Vec<Input>,
+    /// Fetch files before the start: an object or a prefix (s3://BUCKET/KEY), or the --output of a lease or array (LEASE:PATH),
+    /// which is awaited; repeatable.
+    #[arg(long, value_name = "SOURCE[:DESTINATION]", value_parser = input_arg)]
+    input: Vec<InputArg>,
     /// Keep a path: in another zone at the end, or in a bucket periodically and at the end; repeatable.
     #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output_arg)]
     pub(super) output: Vec<OutputArg>,
@@ -70,6 +76,17 @@ pub struct JobArgs {
     /// Set by `run --from`.
     #[arg(skip)]
     pub(super) workspace: Option<Name>,
+}
+
+/// An input as it was written.
+#[derive(Debug, Clone)]
+enum InputArg {
+    Bucket(Input),
+    Lease {
+        source: Which,
+        path: String,
+        destination: String,
+    },
 }
 
 /// An output as it was written.
@@ -106,6 +123,23 @@ fn input(text: &str) -> Result<Input, String> {
     Ok(Input {
         path: path(if target.is_empty() { name } else { target })?,
         url,
+    })
+}
+
+fn input_arg(text: &str) -> Result<InputArg, String> {
+    if text.contains("://") {
+        return input(text).map(InputArg::Bucket);
+    }
+    let (name, rest) = text
+        .split_once(':')
+        .ok_or("expected a URL such as s3://bucket/prefix, or LEASE:PATH[:DESTINATION]")?;
+    let (from, to) = rest.rsplit_once(':').unwrap_or((rest, ""));
+    let from = path(if from.is_empty() { "." } else { from })?;
+    let last = from.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    Ok(InputArg::Lease {
+        source: which::parse(name)?,
+        destination: path(if to.is_empty() { last } else { to })?,
+        path: from,
     })
 }
 
@@ -185,6 +219,14 @@ pub(super) fn check_secrets(names: &[String]) -> Result<(), CliError> {
 }
 
 impl JobArgs {
+    /// Returns the paths at which inputs appear.
+    pub(super) fn input_paths(&self) -> Vec<&str> {
+        Vec::from_iter(self.input.iter().map(|input| match input {
+            InputArg::Bucket(input) => input.path.as_str(),
+            InputArg::Lease { destination, .. } => destination.as_str(),
+        }))
+    }
+
     /// The local file that `--image` names, if it names one.
     pub(super) fn archive(&self) -> Option<PathBuf> {
         archive(self.image.as_deref()?)
@@ -196,13 +238,17 @@ impl JobArgs {
         self.volume.iter().find(covers).map(|volume| volume.source.as_str())
     }
 
-    /// How the image is run, the stall timeout, and the email at the end.
+    /// The array, how the image is run, the stall timeout, and the email at the end.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         let has_image = self.image.is_some() || self.workspace.is_some();
         if !has_image && (self.args || self.entrypoint.is_some()) {
             return Err(CliError::Usage("--entrypoint and --args need --image".to_owned()));
         }
         let mut options = LeaseOptions::default();
+        if let Some(spec) = self.sweep.spec()? {
+            options.array = Some(spec.to_string());
+            options.matrix = Some(spec.matrix).filter(|matrix| !matrix.is_empty());
+        }
         options.from_workspace.clone_from(&self.workspace);
         options.notify = self.notify.then_some(true);
         options.stall_ms = self.stall.map(|timeout| timeout.0);
@@ -233,7 +279,10 @@ impl JobArgs {
                 ..Image::default()
             }),
             secrets: self.secret,
-            inputs: self.input,
+            inputs: Vec::from_iter(self.input.into_iter().filter_map(|input| match input {
+                InputArg::Bucket(input) => Some(input),
+                InputArg::Lease { .. } => None,
+            })),
             outputs: self.output.into_iter().map(|named| named.output).collect(),
             checkpoint_mirror: self.checkpoint_mirror,
             sync_interval: self.sync_interval,
@@ -284,19 +333,16 @@ pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 9] {
             if mount.writable { "" } else { ":ro" }
         )
     });
+    let objects = job.inputs.iter().map(|input| format!("{}:{}", input.url, input.path));
+    let saved = lease
+        .lease_inputs
+        .iter()
+        .map(|input| format!("{}:{}:{}", input.lease, input.path, input.destination));
     [
         ("files", list(roots.collect())),
         ("image", job.image.as_ref().map(image).unwrap_or_default()),
         ("secrets", job.secrets.join(", ")),
-        (
-            "inputs",
-            list(
-                job.inputs
-                    .iter()
-                    .map(|input| format!("{}:{}", input.url, input.path))
-                    .collect(),
-            ),
-        ),
+        ("inputs", list(objects.chain(saved).collect())),
         ("outputs", list(job.outputs.iter().map(output).collect())),
         ("checkpoint mirror", job.checkpoint_mirror.clone().unwrap_or_default()),
         (

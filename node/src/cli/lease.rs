@@ -8,7 +8,7 @@ use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
-use holdfast_client::wire::options::LeaseOptions;
+use holdfast_client::wire::options::{LeaseOptions, WithOptions};
 use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
@@ -19,15 +19,16 @@ use super::console::Console;
 use super::error::{CliError, code};
 use super::exec;
 use super::interrupt::interrupted;
-use super::job::JobArgs;
+use super::job::{JobArgs, sweep};
 use super::shape::ShapeArgs;
 use super::upload::Upload;
 use super::which::{self, Which};
-use super::{amount, link, quote, resource};
+use super::{amount, link, quote, resource, wait};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
 Shows the price, asks for confirmation, then streams the workload's output to stdout and lease status to stderr.
+An array shows its progress instead, and exits with 1 if any task did not succeed.
 
 On Ctrl-C or terminal hangup:
   at the prompt      nothing is leased
@@ -183,6 +184,23 @@ pub(super) fn assignment(text: &str) -> Result<(String, String), String> {
 }
 
 impl LeaseArgs {
+    async fn options(&self, client: &Client) -> Result<LeaseOptions, CliError> {
+        if self.command.is_empty() && self.kind != KindWord::Session && self.job.image.is_none() {
+            return Err(CliError::Usage(NO_COMMAND.to_owned()));
+        }
+        let mut options = self.job.options(&self.command)?;
+        if options.array.is_some() && self.kind != KindWord::Job {
+            return Err(CliError::Usage(
+                "an array consists of batch jobs; omit --kind".to_owned(),
+            ));
+        }
+        self.links.apply(&mut options);
+        self.job
+            .resolve(self.shape.place.tenant.as_ref(), &mut options, client)
+            .await?;
+        Ok(options)
+    }
+
     pub(super) fn order(self, console: &Console<'_>) -> Result<LeaseOrder, CliError> {
         let start_by = self.start_by.as_ref().map(|start| {
             let at = start.ms(console.clock.wall_ms(), &console.zone);
@@ -238,8 +256,10 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
     submit(args, None, client, console).await.map(|(_, code)| code)
 }
 
-const NO_COMMAND: &str =
-    "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]`";
+const NO_COMMAND: &str = "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]` and `[matrix]`";
+
+pub(super) const MAY_EXIST: &str =
+    "the lease may have been created; `holdfast leases` shows it, `holdfast release LEASE` ends it";
 
 /// What `holdfast run` adds to a lease.
 pub(super) struct Run {
@@ -255,15 +275,26 @@ pub(super) async fn submit(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(LeaseId, u8), CliError> {
+    match args.job.is_gated() {
+        true => request(args, run, client, console).await,
+        false => request(args, run, client, console)
+            .await
+            .map_err(sweep::suggest_waiting),
+    }
+}
+
+async fn request(
+    args: LeaseArgs,
+    run: Option<Run>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(LeaseId, u8), CliError> {
     let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
     let is_session = matches!(args.kind, KindWord::Session);
-    if args.command.is_empty() && !is_session && args.job.image.is_none() {
-        return Err(CliError::Usage(NO_COMMAND.to_owned()));
-    }
+    let (is_gated, tasks) = (args.job.is_gated(), args.job.sweep.spec()?.map(|spec| spec.count()));
     let (archive, quiet) = (args.job.archive(), run.as_ref().map_or(args.job.quiet, |run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
-    let mut lease_options = args.job.options(&args.command)?;
-    args.links.apply(&mut lease_options);
+    let lease_options = args.options(client).await?;
     let mut order = args.order(console)?;
     // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
     let is_shell = is_session && lease_options.entrypoint.is_none() && lease_options.image_args.is_none();
@@ -271,9 +302,12 @@ pub(super) async fn submit(
     let beside = (interactive || (is_shell && order.command.is_empty()))
         .then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));
     order.job.split_output = run.is_some() && !interactive;
-    order.job.stdin = !detach && !interactive && (is_session || (run.is_some() && exec::has_input()));
+    order.job.stdin =
+        !detach && tasks.is_none() && !interactive && (is_session || (run.is_some() && exec::has_input()));
     let project = run.and_then(|run| run.project);
-    check_bitstream(&order, project.as_ref())?;
+    if lease_options.lease_inputs.is_none() {
+        check_bitstream(&order, project.as_ref())?;
+    }
     let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
     if let Some(source) = source {
         order.resume_from = Some(source.find(client).await?);
@@ -282,8 +316,16 @@ pub(super) async fn submit(
     super::workspace::warn_unmounted(&order, &lease_options, client, console).await;
     optional.warn(client, console).await;
     resource::rank_by_fp64(&mut order, fp64, client).await?;
+    // A released node rejects options that it does not know, even those that leave the price alone.
+    let quoted = if is_gated {
+        &lease_options
+    } else {
+        &LeaseOptions::default()
+    };
     if !yes {
-        confirm(&mut order, client, console).await?;
+        confirm(&mut order, quoted, tasks, client, console).await?;
+    } else if tasks.is_some() && !quiet {
+        print_quote(&order, quoted, tasks, client, console).await?;
     }
     if let Some(project) = project.filter(|project| !project.is_empty()) {
         order.job.upload = Some(project.send(order.tenant.as_ref(), quiet, client, console).await?);
@@ -294,35 +336,27 @@ pub(super) async fn submit(
     let mut interrupts = Interrupts::listen();
     let accepted: LeaseAccepted = tokio::select! {
         accepted = client.create_lease(&order, &lease_options) => accepted?.body,
-        exit_code = interrupts.next() => {
-            let told = "the lease may have been created; `holdfast leases` shows it, `holdfast release LEASE` ends it";
-            return Err(interrupted(exit_code, told));
-        }
+        exit_code = interrupts.next() => return Err(interrupted(exit_code, MAY_EXIST)),
     };
     if !quiet {
         report(&accepted, &order, &lease_options, client, console).await;
     }
-    if detach {
+    if detach || console.json {
         console.show(&accepted, |_, accepted| accepted.lease.to_string())?;
-        return Ok((accepted.lease, code::DONE));
     }
-    if console.json {
-        console.print_json(&accepted)?;
-    }
-    if let Some(command) = beside
-        && let Some(code) = exec::session(accepted.lease, command, client, console, &mut interrupts).await?
+    let (lease, split, stdin) = (accepted.lease, order.job.split_output, order.job.stdin);
+    let exit_code = if detach {
+        code::DONE
+    } else if tasks.is_some() {
+        wait::attach(lease, quiet, client, console, &mut interrupts).await?
+    } else if let Some(command) = beside
+        && let Some(code) = exec::session(lease, command, client, console, &mut interrupts).await?
     {
-        return Ok((accepted.lease, code));
-    }
-    let options = Options {
-        split: order.job.split_output,
-        stdin: order.job.stdin,
-        quiet,
+        code
+    } else {
+        attach_with(lease, Options { split, stdin, quiet }, client, console, &mut interrupts).await?
     };
-    Ok((
-        accepted.lease,
-        attach_with(accepted.lease, options, client, console, &mut interrupts).await?,
-    ))
+    Ok((lease, exit_code))
 }
 
 fn warn_of_mig(order: &LeaseOrder, has_stall_timeout: bool, console: &mut Console<'_>) {
@@ -345,15 +379,46 @@ fn check_bitstream(order: &LeaseOrder, project: Option<&Upload>) -> Result<(), C
     Ok(())
 }
 
-async fn confirm(order: &mut LeaseOrder, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+pub(super) fn require_terminal(console: &Console<'_>) -> Result<(), CliError> {
     if !console.is_terminal {
         return Err(CliError::Usage(
             "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost"
                 .to_owned(),
         ));
     }
-    let quote: Quote = client.ask("/v1/quotes", &*order).await?.body;
-    quote::priced(&quote, order).iter().for_each(|line| console.tell(line));
+    Ok(())
+}
+
+async fn print_quote(
+    order: &LeaseOrder,
+    options: &LeaseOptions,
+    tasks: Option<u32>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Quote, CliError> {
+    let quote: Quote = client.ask("/v1/quotes", &WithOptions::new(order, options)).await?.body;
+    let lines = match tasks {
+        Some(tasks) => quote::priced_tasks(
+            &quote,
+            tasks,
+            order.devices_max.unwrap_or(order.devices),
+            Span(order.duration_ms),
+        ),
+        None => quote::priced(&quote, order),
+    };
+    lines.iter().for_each(|line| console.tell(line));
+    Ok(quote)
+}
+
+async fn confirm(
+    order: &mut LeaseOrder,
+    options: &LeaseOptions,
+    tasks: Option<u32>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    require_terminal(console)?;
+    let quote = print_quote(order, options, tasks, client, console).await?;
     if !console.ask("lease?")? {
         return Err(CliError::Declined);
     }

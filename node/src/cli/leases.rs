@@ -28,6 +28,9 @@ pub struct ListArgs {
     /// Filter by node name or ID.
     #[arg(long)]
     node: Option<String>,
+    /// List the tasks that have a lease, in place of their arrays.
+    #[arg(long)]
+    tasks: bool,
     #[command(flatten)]
     filters: Filters,
 }
@@ -52,6 +55,7 @@ impl From<LeasesArgs> for ListArgs {
             basic,
             status: Vec::new(),
             node: None,
+            tasks: false,
             filters: Filters::default(),
         }
     }
@@ -63,6 +67,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<
     let filters = [
         parameter("status", (!statuses.is_empty()).then(|| statuses.join(","))),
         parameter("node", args.node),
+        parameter("tasks", args.tasks.then_some(true)),
         args.filters.query(console),
     ]
     .concat();

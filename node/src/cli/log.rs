@@ -1,6 +1,7 @@
 //! `holdfast logs`: what the work of a lease writes.
 
 mod merge;
+mod tasks;
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -16,10 +17,11 @@ use holdfast_proto::id::LeaseId;
 use merge::Merge;
 use tokio::time::{Sleep, sleep};
 
+use super::array;
 use super::console::Console;
 use super::error::CliError;
 use super::interrupt::interrupted;
-use super::which::{self, Which};
+use super::which::{self, Located, Which};
 
 /// How long one rank's partial line holds back the live output of the others.
 const HOLD: Duration = Duration::from_millis(500);
@@ -69,7 +71,20 @@ pub(super) fn line_count(text: &str) -> Result<u64, &'static str> {
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
+    let mut located = args.lease.locate(client).await?;
+    while let Located::Task(array, task) = &mut located
+        && args.follow
+        && array::is_unstarted(task)
+    {
+        sleep(array::POLL).await;
+        let (array, index) = (*array, task.index);
+        **task = array::patiently(|| array::task(array, index, client)).await?;
+    }
+    let lease = located.lease()?;
+    let is_array = match args.follow {
+        true => array::patiently(|| array::is_array(lease, client)).await?,
+        false => array::is_array(lease, client).await?,
+    };
     let mut interrupts = Interrupts::listen();
     let options = LogOptions {
         raw: !console.json,
@@ -77,8 +92,15 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
         tail: args.tail.filter(|lines| *lines < u64::MAX),
         since_ms: args
             .since
+            .as_ref()
             .map(|since| since.past_ms(console.clock.wall_ms(), &console.zone)),
     };
+    if is_array {
+        return tokio::select! {
+            printed = tasks::print(lease, &args, options, client, console) => printed,
+            exit_code = interrupts.next() => Err(interrupted(exit_code, format!("detached; {lease} is unaffected"))),
+        };
+    }
     let mut log = client.log(lease, args.follow).of_rank(args.rank).with_options(options);
     let mut printer = match args.rank {
         Some(_) => Printer::of_one(lease),

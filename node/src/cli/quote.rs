@@ -262,21 +262,50 @@ pub(super) fn claims(reservation: ReservationId) -> String {
 
 /// Returns the lines that precede the confirmation of a lease.
 pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
+    let mut lines = Vec::from_iter(quote.offers.iter().map(|offer| offered(offer, order, &quote.currency)));
+    let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
+    let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
+    let absent = asked.filter(|model| !offered.contains(model));
+    lines.extend(absent.map(|model| format!("This cluster has no {model}.")));
+    with_terms(quote, order.devices_max.unwrap_or(order.devices), lines)
+}
+
+/// As [`priced`], for the tasks of an array.
+pub(super) fn priced_tasks(quote: &Quote, tasks: u32, devices: u32, length: Span) -> Vec<String> {
+    let (currency, tasks) = (&quote.currency, super::array::counted(tasks));
+    let mut lines = Vec::from_iter(quote.offers.iter().map(|offer| {
+        let shape = match devices {
+            0 => "without a GPU".to_owned(),
+            _ => format!("on {devices}x{}", offer.model),
+        };
+        let (rate, total) = (
+            hourly(offer.micros_per_hour, devices, currency),
+            display::amount(offer.total_micros, currency),
+        );
+        format!("{tasks}, each {shape} for up to {length} at {rate}: {total} in total.")
+    }));
+    if quote
+        .offers
+        .iter()
+        .any(|offer| offer.capped_after_ms.is_some() || offer.total_micros > quote.most_micros)
+    {
+        lines.push("The cap covers all tasks together, and may end the array before all have run.".to_owned());
+    }
+    with_terms(quote, devices, lines)
+}
+
+/// Surrounds the lines of the offers with the plan, the fees and the highest total.
+fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
     let (currency, fees) = (&quote.currency, quote.fees.as_ref());
     let mut lines = Vec::from_iter(quote.overage.then(|| OVERAGE.to_owned()));
     lines.extend(quote.reservation.map(claims));
-    lines.extend(quote.offers.iter().map(|offer| offered(offer, order, currency)));
-    let devices = order.devices_max.unwrap_or(order.devices);
+    lines.extend(offers);
     lines.extend(
         quote
             .offers
             .iter()
             .filter_map(|offer| Some(share_note(offer.billed_share?, &offer.model, devices))),
     );
-    let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
-    let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
-    let absent = asked.filter(|model| !offered.contains(model));
-    lines.extend(absent.map(|model| format!("This cluster has no {model}.")));
     lines.extend(
         fees.filter(|_| quote.reservation.is_none())
             .into_iter()
@@ -288,7 +317,7 @@ pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
         "At most {}{}{}, billed per second.",
         display::amount(quote.most_micros, currency),
         plus_tax(quote.tax_micros, fees, currency),
-        match (has_extras, order.devices) {
+        match (has_extras, devices) {
             (false, _) => "",
             (true, 0) => " for CPU and memory",
             (true, _) => " for GPU time",

@@ -3,14 +3,13 @@
 use clap::Args;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::{Client, ClientError};
-use holdfast_proto::id::LeaseId;
 use reqwest::Method;
 use serde_json::json;
 
 use super::console::Console;
 use super::error::{CliError, code};
 use super::show::{self, ShowArgs};
-use super::which::{self, Which};
+use super::which::{self, Located, Which};
 
 /// The leases to release.
 #[derive(Debug, Args)]
@@ -27,9 +26,9 @@ pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Co
         return Ok(code::DONE);
     }
     // Look all names up first: a release changes what a name refers to.
-    let mut found: Vec<Result<LeaseId, CliError>> = Vec::new();
+    let mut found: Vec<Result<Located, CliError>> = Vec::new();
     for which in &args.leases {
-        match which.find(client).await {
+        match which.locate(client).await {
             Err(error) if is_unreachable(&error) => return Err(error),
             result => found.push(result),
         }
@@ -37,14 +36,15 @@ pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Co
     let (mut seen, mut failure) = (std::collections::BTreeSet::new(), None);
     for (which, found) in args.leases.iter().zip(found) {
         let released = match found {
-            Ok(lease) if !seen.insert(lease) => continue,
-            Ok(lease) => request(lease, client).await.map(|done| (lease, done)),
+            Ok(lease) if !seen.insert(lease.to_string()) => continue,
+            Ok(lease) => request(&lease, client).await.map(|done| (lease, done)),
             Err(error) => Err(error),
         };
         match released {
-            Ok((lease, done)) => {
-                console.show(&json!({ "lease": lease, "index": done.index }), |_, _| message(lease))?
-            }
+            Ok((lease, done)) => console
+                .show(&json!({ "lease": lease.to_string(), "index": done.index }), |_, _| {
+                    message(&lease)
+                })?,
             Err(error) if is_unreachable(&error) => return Err(error),
             Err(error) => {
                 failure = failure.or(Some(error.exit_code()));
@@ -65,11 +65,14 @@ fn is_unreachable(error: &CliError) -> bool {
     matches!(error, CliError::Client(ClientError::Unreachable { .. }))
 }
 
-pub(super) async fn request(lease: LeaseId, client: &Client) -> Result<Applied, CliError> {
-    let path = format!("/v1/leases/{lease}");
+pub(super) async fn request(lease: &Located, client: &Client) -> Result<Applied, CliError> {
+    let path = match lease {
+        Located::Lease(lease) => format!("/v1/leases/{lease}"),
+        Located::Task(array, task) => format!("/v1/leases/{array}/tasks/{}", task.index),
+    };
     Ok(client.command(Method::DELETE, &path, &json!({})).await?.body)
 }
 
-pub(super) fn message(lease: LeaseId) -> String {
+pub(super) fn message(lease: &Located) -> String {
     format!("{lease} released; any running workload is being stopped, and time used is billed")
 }

@@ -1,5 +1,7 @@
 //! `holdfast run`: a lease that starts in a copy of the current directory, and its job file.
 
+mod sweep;
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -7,7 +9,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 use holdfast_base::document;
 use holdfast_client::Client;
-use toml::de::{DeTable, DeValue as Value};
+use toml::Spanned;
+use toml::de::DeValue as Value;
 
 use super::console::Console;
 use super::error::CliError;
@@ -49,12 +52,14 @@ pub struct RunArgs {
 
 impl RunArgs {
     fn project(&self, console: &Console<'_>) -> Result<Option<Upload>, CliError> {
+        // A mistake in the array is reported before a long scan.
+        self.lease.job.sweep.spec()?;
         let uploads = self.upload || !(self.no_upload || self.from.is_some());
         if !uploads || self.lease.folder.is_some() {
             return Ok(None);
         }
         let (directory, job) = (std::env::current_dir().map_err(CliError::Io)?, &self.lease.job);
-        Upload::of_project(&directory, &job.input, &job.volume, console).map(Some)
+        Upload::of_project(&directory, &job.input_paths(), &job.volume, console).map(Some)
     }
 }
 
@@ -127,7 +132,7 @@ pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result
     };
     let invalid = |error: document::Error| CliError::Usage(format!("{}: {error}", file.display()));
     let source = text::read(file)?;
-    let table = DeTable::parse(&source).map_err(|error| invalid(document::Error::of_toml(&source, &error)))?;
+    let table = sweep::parse(&source).map_err(|error| invalid(document::Error::of_toml(&source, &error)))?;
     let (mut options, mut devices, mut command) = (Vec::new(), Vec::new(), Vec::new());
     for (key, value) in table.get_ref() {
         let at = |what: String| {
@@ -138,7 +143,7 @@ pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result
         let arg = find(run, key.get_ref());
         let help = if is_service { "service create" } else { "run" };
         let arg = arg.ok_or_else(|| at(format!("unknown key `{}`; see `holdfast {help} --help`", key.get_ref())))?;
-        let words = words(run, arg, value.get_ref(), given).map_err(at)?;
+        let words = words(run, arg, &source, value, given).map_err(at)?;
         let list = match arg {
             _ if arg.is_last_set() => &mut command,
             _ if is_service && arg.is_positional() => &mut devices,
@@ -202,7 +207,13 @@ fn find<'a>(run: &'a Command, key: &str) -> Option<&'a Arg> {
 }
 
 /// The command-line words for one key.
-fn words(run: &Command, arg: &Arg, value: &Value<'_>, given: &ArgMatches) -> Result<Vec<String>, String> {
+fn words(
+    run: &Command,
+    arg: &Arg,
+    source: &str,
+    value: &Spanned<Value<'_>>,
+    given: &ArgMatches,
+) -> Result<Vec<String>, String> {
     let repeats = matches!(arg.get_action(), ArgAction::Append);
     if (!repeats || arg.is_last_set()) && given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine) {
         return Ok(Vec::new());
@@ -213,7 +224,9 @@ fn words(run: &Command, arg: &Arg, value: &Value<'_>, given: &ArgMatches) -> Res
         return Ok(Vec::new());
     }
     let flag = arg.get_long().map(|long| format!("--{long}"));
-    let values = match value {
+    let values = match value.get_ref() {
+        _ if arg.get_id() == "array" => vec![sweep::array(source, value)],
+        _ if arg.get_id() == "matrix" => sweep::matrix(source, value, given)?,
         Value::Boolean(on) if !arg.get_action().takes_values() => return Ok(Vec::from_iter(flag.filter(|_| *on))),
         _ if !arg.get_action().takes_values() => return Err("expected true or false".to_owned()),
         Value::String(script) if arg.is_last_set() => vec!["sh".to_owned(), "-c".to_owned(), script.to_string()],

@@ -17,8 +17,8 @@ use super::console::Console;
 use super::error::CliError;
 use super::render::{self, word};
 use super::resource::percent;
-use super::which::{self, Which};
-use super::{leases, page, release};
+use super::which::{self, Located, Which};
+use super::{array, leases, page, release};
 
 /// Which leases.
 #[derive(Debug, Args)]
@@ -83,7 +83,11 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
         vec![
             lease.id.to_string(),
             lease.tenant.to_string(),
-            status(lease),
+            match (&lease.ended_because, &lease.array) {
+                (Some(because), _) => format!("{}: {because}", status(lease)),
+                (_, Some(array)) => format!("{}: {}", status(lease), array::counts(&array.progress)),
+                _ => status(lease),
+            },
             asked(lease),
             places(lease),
             so_far(lease),
@@ -108,9 +112,15 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
+    let lease = match args.lease.locate(client).await? {
+        Located::Lease(lease) => lease,
+        Located::Task(array, task) => return array::show::task(array, &task, client, console).await,
+    };
     let lease: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
-    console.show(&lease, told)
+    match &lease.lease.array {
+        Some(array) => array::show::array(&lease, array, client, console).await,
+        None => console.show(&lease, told),
+    }
 }
 
 /// Gives a lease back.
@@ -118,9 +128,9 @@ pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) ->
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
-    let done = release::request(lease, client).await?;
-    console.show(&done, |_, _| release::message(lease))
+    let lease = args.lease.locate(client).await?;
+    let done = release::request(&lease, client).await?;
+    console.show(&done, |_, _| release::message(&lease))
 }
 
 /// Asks for more time.
@@ -265,7 +275,7 @@ fn goodput(goodput: Goodput) -> String {
     )
 }
 
-fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
+pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
     let lease = &shown.lease;
     let when = |at: u64| render::when(at, &console.zone);
     let failover = lease.failover.clone().unwrap_or_default();
@@ -326,6 +336,7 @@ fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
     let mut text = render::fields(
         &[
             &state_rows(console, shown)[..],
+            &array::show::rows(lease),
             &rows,
             &health_rows(console, lease),
             &super::job::rows(lease),

@@ -18,7 +18,7 @@ use holdfast_job::stored_as;
 use holdfast_job::tree::{Entry, Kind};
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::id::Name;
-use holdfast_proto::job::{CHUNK_BYTES, Input, Volume};
+use holdfast_proto::job::{CHUNK_BYTES, Volume};
 use holdfast_transfer::manifest::digest_of;
 use reqwest::Method;
 
@@ -75,7 +75,7 @@ impl Upload {
     /// Scans a project, whose symlinks may lead into `inputs` and `volumes`. Call [`Self::warn`] before any charge.
     pub(super) fn of_project(
         directory: &Path,
-        inputs: &[Input],
+        inputs: &[&str],
         volumes: &[Volume],
         console: &Console<'_>,
     ) -> Result<Self, CliError> {
@@ -90,7 +90,7 @@ impl Upload {
         let advice = format!("exclude files in {IGNORE_FILE}, and pass data with --input or --volume");
         let mut upload = project::scan(directory, console.env)?.within_limits(&advice)?;
         let mounts = volumes.iter().map(|volume| volume.target.as_str());
-        let provided: Vec<_> = inputs.iter().map(|input| input.path.as_str()).chain(mounts).collect();
+        let provided: Vec<_> = inputs.iter().copied().chain(mounts).collect();
         upload
             .warnings
             .extend(links::warnings(directory, &upload.files, &provided));

@@ -2,14 +2,18 @@
 //!
 //! Used by every command about one lease. The one rule: a label that several live leases bear names none of them.
 
+pub(super) mod task_flag;
+
 use std::fmt;
 
 use holdfast_client::Client;
+use holdfast_client::wire::array::TaskView;
 use holdfast_client::wire::lease::{LeaseList, LeaseView};
 use holdfast_client::wire::page::Page;
 use holdfast_client::wire::workspace::VolumeView;
 use holdfast_proto::id::{LeaseId, Name};
 
+use super::array;
 use super::error::CliError;
 use super::page::parameter;
 
@@ -25,6 +29,43 @@ pub enum Which {
     Id(LeaseId),
     /// By its label.
     Label(Name),
+    /// A task of an array, by its index.
+    Task(Box<Which>, u32),
+}
+
+/// What a name refers to.
+pub(super) enum Located {
+    /// A lease or a whole array.
+    Lease(LeaseId),
+    /// An array and one of its tasks, which may have no lease.
+    Task(LeaseId, Box<TaskView>),
+}
+
+impl Located {
+    pub(super) fn lease(&self) -> Result<LeaseId, CliError> {
+        match self {
+            Self::Lease(lease) => Ok(*lease),
+            Self::Task(array, task) => array::last_lease(task).ok_or_else(|| {
+                CliError::LeaseUnknown(format!(
+                    "task {} of {array} has not started; see `holdfast show {array}`",
+                    task.index
+                ))
+            }),
+        }
+    }
+
+    async fn task(array: LeaseId, index: u32, client: &Client) -> Result<Self, CliError> {
+        Ok(Self::Task(array, Box::new(array::task(array, index, client).await?)))
+    }
+}
+
+impl fmt::Display for Located {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Lease(lease) => lease.fmt(out),
+            Self::Task(array, task) => write!(out, "{array}_{}", task.index),
+        }
+    }
 }
 
 impl fmt::Display for Which {
@@ -32,15 +73,32 @@ impl fmt::Display for Which {
         match self {
             Self::Id(id) => id.fmt(out),
             Self::Label(label) => label.fmt(out),
+            Self::Task(array, index) => write!(out, "{array}_{index}"),
         }
     }
 }
 
-/// Parses an ID or a name. A bare number is an ID, and `lease-12x` is a mistyped one.
+/// Parses an ID, a name or a task. A bare number is an ID, and `lease-12x` is a mistyped one.
 ///
 /// # Errors
 /// When it is neither.
 pub fn parse(text: &str) -> Result<Which, String> {
+    // `lr_3` stays a name, because a lease may have it.
+    parse_lease(text).or_else(|error| {
+        let (array, index) = split_task(text).ok_or(error)?;
+        Ok(Which::Task(Box::new(array), index))
+    })
+}
+
+/// Splits `lr[3]` or `lr_3`.
+fn split_task(text: &str) -> Option<(Which, u32)> {
+    let (array, index) = text
+        .strip_suffix(']')
+        .map_or(text.rsplit_once('_'), |rest| rest.split_once('['))?;
+    parse_lease(array).ok().zip(index.parse().ok())
+}
+
+fn parse_lease(text: &str) -> Result<Which, String> {
     let is_id_of = |prefix| {
         let rest = text.strip_prefix(prefix);
         rest.is_some_and(|rest: &str| rest.chars().next().is_none_or(|first| first.is_ascii_digit()))
@@ -65,49 +123,118 @@ impl Which {
     /// # Errors
     /// When the cluster cannot be asked, or the label names no lease, or several.
     pub async fn find(&self, client: &Client) -> Result<LeaseId, CliError> {
+        self.locate(client).await?.lease()
+    }
+
+    pub(super) async fn locate(&self, client: &Client) -> Result<Located, CliError> {
+        self.locate_in(None, client).await
+    }
+
+    /// Looks a name up in one tenant, or in all that the caller sees.
+    pub(super) async fn locate_in(&self, tenant: Option<&Name>, client: &Client) -> Result<Located, CliError> {
         let label = match self {
-            Self::Id(id) => return Ok(*id),
+            Self::Id(id) => return Ok(Located::Lease(*id)),
             Self::Label(label) => label,
+            Self::Task(array, index) => {
+                let array = Box::pin(array.locate_in(tenant, client)).await?.lease()?;
+                return Located::task(array, *index, client).await;
+            }
         };
-        match client.get::<VolumeView>(&format!("/v1/workspaces/{label}")).await {
+        let query = tenant.map(|tenant| format!("?tenant={tenant}")).unwrap_or_default();
+        match client
+            .get::<VolumeView>(&format!("/v1/workspaces/{label}{query}"))
+            .await
+        {
             Ok(own) => {
                 let advice = format!("workspace {label} is stopped; start it with `holdfast workspace start {label}`");
-                return own.body.last_lease.ok_or(CliError::LeaseUnknown(advice));
+                return own
+                    .body
+                    .last_lease
+                    .map(Located::Lease)
+                    .ok_or(CliError::LeaseUnknown(advice));
             }
             Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => {}
             Err(error) => return Err(error.into()),
         }
-        let live = labelled(label, false, client).await?;
-        match live.as_slice() {
-            [one] => return Ok(one.id),
-            [] => {}
-            several => {
-                let ids: Vec<String> = several
-                    .iter()
-                    .take(IDS_SHOWN)
-                    .map(|lease| lease.id.to_string())
-                    .collect();
-                let more = if several.len() > IDS_SHOWN { " and more" } else { "" };
-                let told = format!(
-                    "several active leases are named {label}: {}{more}; specify one by ID",
-                    ids.join(", ")
-                );
-                return Err(CliError::LeaseUnknown(told));
+        let own = named(label, tenant, client).await?;
+        if own
+            .as_ref()
+            .is_none_or(|own| own.status == "ended" || own.task.is_some())
+            && let Some((array, index)) = split_task(label.as_str())
+        {
+            // A task hides an ended lease of the same name only if its array is newer.
+            match (
+                array
+                    .task_since(index, own.as_ref().map(|own| own.id), tenant, client)
+                    .await,
+                &own,
+            ) {
+                (Ok(Some(task)), _) => return Ok(task),
+                (Err(error), own) if own.is_none() || array::is_outage(&error) => return Err(error),
+                _ => {}
             }
         }
-        let ended = labelled(label, true, client).await?;
-        let newest = ended.iter().max_by_key(|lease| lease.since_ms).map(|lease| lease.id);
-        newest.ok_or_else(|| {
+        own.map(|own| Located::Lease(own.id)).ok_or_else(|| {
+            let scope = tenant.map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
             CliError::LeaseUnknown(format!(
-                "no lease named {label}; see `holdfast leases`, `holdfast workspace list` or `holdfast volume list`"
+                "no lease named {label}{scope}; see `holdfast leases`, `holdfast workspace list` or `holdfast volume list`"
             ))
         })
     }
+
+    /// Returns a task, if this names an array that was requested after `since`.
+    async fn task_since(
+        &self,
+        index: u32,
+        since: Option<LeaseId>,
+        tenant: Option<&Name>,
+        client: &Client,
+    ) -> Result<Option<Located>, CliError> {
+        let view = match self {
+            Self::Id(id) => array::lookup(*id, client).await?,
+            Self::Label(label) => named(label, tenant, client).await?,
+            Self::Task(..) => None,
+        };
+        match view.filter(|view| view.array.is_some() && Some(view.id) > since) {
+            Some(view) => Located::task(view.id, index, client).await.map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
+/// Returns the live lease with this name, or else the one that ended last.
+async fn named(label: &Name, tenant: Option<&Name>, client: &Client) -> Result<Option<LeaseView>, CliError> {
+    let live = labelled(label, tenant, false, client).await?;
+    match live.as_slice() {
+        [one] => return Ok(Some(one.clone())),
+        [] => {}
+        several => {
+            let ids: Vec<String> = several
+                .iter()
+                .take(IDS_SHOWN)
+                .map(|lease| lease.id.to_string())
+                .collect();
+            let more = if several.len() > IDS_SHOWN { " and more" } else { "" };
+            let told = format!(
+                "several active leases are named {label}: {}{more}; specify one by ID",
+                ids.join(", ")
+            );
+            return Err(CliError::LeaseUnknown(told));
+        }
+    }
+
+    let ended = labelled(label, tenant, true, client).await?;
+    Ok(ended.into_iter().max_by_key(|lease| lease.since_ms))
 }
 
 /// The first page of leases with this name that is not empty.
-pub(super) async fn labelled(label: &Name, ended: bool, client: &Client) -> Result<Vec<LeaseView>, CliError> {
-    let (name, mut cursor) = (parameter("name", Some(label)), None);
+pub(super) async fn labelled(
+    label: &Name,
+    tenant: Option<&Name>,
+    ended: bool,
+    client: &Client,
+) -> Result<Vec<LeaseView>, CliError> {
+    let (name, mut cursor) = (parameter("name", Some(label)) + &parameter("tenant", tenant), None);
     loop {
         let path = format!(
             "/v1/leases?ended={ended}&limit={PAGE_MAX}{name}{}",

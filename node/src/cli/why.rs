@@ -5,11 +5,12 @@ use holdfast_client::Client;
 use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::event::LeaseHistory;
 use holdfast_client::wire::preview::Preview;
+use serde_json::json;
 
 use super::console::Console;
 use super::error::CliError;
-use super::which::{self, Which};
-use super::{plan, render, show};
+use super::which::{self, Located, Which};
+use super::{array, plan, render, show};
 
 /// Which lease.
 #[derive(Debug, Args)]
@@ -24,9 +25,26 @@ pub struct WhyArgs {
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
+    let lease = match args.lease.locate(client).await? {
+        Located::Task(array, task) if task.lease.is_none() => {
+            return array::show::task(array, &task, client, console).await;
+        }
+        located => located.lease()?,
+    };
     let history: LeaseHistory = client.get(&format!("/v1/leases/{lease}/events")).await?.body;
-    console.show(&history, |console, history| {
+    let shown = client
+        .get::<LeaseWithNotice>(&format!("/v1/leases/{lease}"))
+        .await
+        .ok()
+        .map(|shown| shown.body);
+    let (mut value, view) = (json!(history), json!(shown));
+    for key in ["waits_because", "ended_because", "array"]
+        .into_iter()
+        .filter(|key| !view[key].is_null())
+    {
+        value[key] = view[key].clone();
+    }
+    console.show(&value, |console, _| {
         let widest = history
             .lines
             .iter()
@@ -46,8 +64,24 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
     if console.json {
         return Ok(());
     }
-    if let Ok(shown) = client.get::<LeaseWithNotice>(&format!("/v1/leases/{lease}")).await
-        && let Some(notice) = show::notice(console, &shown.body).filter(|_| shown.body.lease.end_reason.is_none())
+    if let Some(view) = shown.as_ref().map(|shown| &shown.lease)
+        && let Some(tasks) = &view.array
+    {
+        let reason = view
+            .waits_because
+            .as_ref()
+            .or(view.ended_because.as_ref())
+            .map(|reason| format!("; {reason}"));
+        let mut lines = vec![format!(
+            "now: {}{}",
+            array::counts(&tasks.progress),
+            reason.unwrap_or_default()
+        )];
+        lines.extend(array::show::failures(view, &array::failed(lease, client).await?));
+        return console.print(&String::from_iter(lines.iter().map(|line| render::plain(line) + "\n")));
+    }
+    if let Some(shown) = &shown
+        && let Some(notice) = show::notice(console, shown).filter(|_| shown.lease.end_reason.is_none())
     {
         return console.print(&format!("now: {notice}\n"));
     }

@@ -31,6 +31,7 @@ pub(super) struct Status {
     launched: bool,
     /// A stop notice is in force.
     warned: bool,
+    failed_at_gate: bool,
     /// Causes of failure, kept for the next status line so that they follow the output.
     failures: Vec<String>,
 }
@@ -45,6 +46,7 @@ impl Status {
             announced: false,
             launched: false,
             warned: false,
+            failed_at_gate: false,
             failures: Vec::new(),
         }
     }
@@ -126,6 +128,12 @@ impl Status {
                 reason: EndReason::Capped | EndReason::Released,
                 ..
             } if self.warned => Some("Stopping the workload".to_owned()),
+            Event::FieldsSet(set) if set.fields.gate_failure.is_some() => {
+                self.failed_at_gate = true;
+                None
+            }
+            // The event's text is about the start deadline; the summary has the real cause.
+            Event::LeaseEnding { .. } if self.failed_at_gate => None,
             // A failed preparation is in the output too, where `logs` finds it.
             Event::FieldsSet(set) if let Some(text) = &set.fields.progress => {
                 Some(text.clone()).filter(|text| text.starts_with(char::is_uppercase))
@@ -166,6 +174,7 @@ impl Status {
             Some(EndReason::Expired) => "expired",
             Some(EndReason::Preempted) => "was preempted",
             Some(EndReason::Capped) => "reached its cost cap",
+            Some(EndReason::NotStarted) if view.ended_because.is_some() => "was cancelled",
             Some(EndReason::NotStarted) => "missed its start deadline",
             None => "ended",
         };
@@ -181,6 +190,7 @@ impl Status {
             .map(|code| format!("exit code {code}, "))
             .unwrap_or_default();
         let cost = in_currency(&display::rounded(view.charged_micros, &view.currency), &view.currency);
+        let cause = cause.map(|cause| cause.to_string()).or(view.ended_because.clone());
         let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
         self.failures
             .push(format!("{} {outcome} after {after} ({code}{cost}){cause}", self.lease));

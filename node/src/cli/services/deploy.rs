@@ -30,7 +30,12 @@ use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 11] = [
+const UNFIT: [(&str, &str); 16] = [
+    ("array", "--array"),
+    ("matrix", "--matrix"),
+    ("after", "--after"),
+    ("after_any", "--after-any"),
+    ("wait_for_quota", "--wait-for-quota"),
     ("quiet", "--quiet"),
     ("no_gpu", "--no-gpu"),
     ("kind", "--kind"),
@@ -80,6 +85,9 @@ impl Args for InstanceArgs {
                 .help("Stop the service after this long [default: never]"),
             "cap" => arg.help("Stop the service when its GPU time has cost this much in total"),
             "port" => arg.help("The fixed port on which the server listens [default: any free one, in $PORT]"),
+            "input" => arg
+                .value_name("s3://BUCKET/KEY:PATH")
+                .help("Download an object or a prefix before the start; repeatable"),
             "isolation" => arg.default_value("keep"),
             "detach" => arg.help("Return at once, also on a terminal"),
             "command" => arg.help("Program and arguments; it must serve HTTP on $PORT"),
@@ -243,6 +251,11 @@ impl DeployArgs {
         if let Some((_, flag)) = UNFIT.iter().find(|(id, _)| given.contains(*id)) {
             return Err(CliError::Usage(format!("{flag} does not apply to a service")));
         }
+        if lease.job.is_gated() {
+            return Err(CliError::Usage(
+                "--input LEASE:PATH does not apply to a service; use a volume or a bucket".to_owned(),
+            ));
+        }
         self.scaling.apply(&mut settings);
         settings.drain_timeout_ms = self.drain_timeout.map_or(settings.drain_timeout_ms, |span| span.0);
         settings.model = self.served_model_name.clone().or(settings.model);
@@ -348,7 +361,10 @@ impl DeployArgs {
         let project = directory
             .transpose()
             .map_err(CliError::Io)?
-            .map(|directory| Upload::of_project(&directory, &order.job.inputs, &order.job.volumes, console))
+            .map(|directory| {
+                let inputs = Vec::from_iter(order.job.inputs.iter().map(|input| input.path.as_str()));
+                Upload::of_project(&directory, &inputs, &order.job.volumes, console)
+            })
             .transpose()?
             .inspect(|project| project.warn(console))
             .or(self.files);

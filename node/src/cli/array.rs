@@ -1,0 +1,160 @@
+//! Reads arrays and their tasks, and describes them.
+
+pub(super) mod show;
+
+use std::time::Duration;
+
+use futures_util::{Stream, TryStreamExt, stream};
+use holdfast_api::array::TaskList;
+use holdfast_client::wire::array::{TaskStatus, TaskView};
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::array::ArrayProgress;
+use holdfast_proto::id::LeaseId;
+
+use super::error::CliError;
+use super::page::grouped;
+
+/// Time between two reads of something that is awaited.
+pub(super) const POLL: Duration = Duration::from_millis(250);
+/// Tasks that a message names; the others are counted.
+pub(super) const NAMED_MAX: usize = 10;
+
+/// Returns a lease's view, unless it is unknown. Its files can outlast it.
+pub(super) async fn lookup(lease: LeaseId, client: &Client) -> Result<Option<LeaseView>, CliError> {
+    match client.get(&format!("/v1/leases/{lease}")).await {
+        Err(error)
+            if error
+                .problem()
+                .is_some_and(|problem| matches!(problem.status, 404 | 410)) =>
+        {
+            Ok(None)
+        }
+        view => Ok(Some(view?.body)),
+    }
+}
+
+pub(super) async fn is_array(lease: LeaseId, client: &Client) -> Result<bool, CliError> {
+    Ok(lookup(lease, client).await?.is_some_and(|view| view.array.is_some()))
+}
+
+pub(super) async fn task(array: LeaseId, index: u32, client: &Client) -> Result<TaskView, CliError> {
+    Ok(client.get(&format!("/v1/leases/{array}/tasks/{index}")).await?.body)
+}
+
+async fn page(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, CliError> {
+    Ok(client.get(&format!("/v1/leases/{array}/tasks?{query}")).await?.body)
+}
+
+/// As [`page`], but empty if the records were deleted. The array's counts outlast them.
+async fn sample(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, CliError> {
+    match page(array, query, client).await {
+        Err(error) if error.word() == "array-unknown" => Ok(TaskList::default()),
+        list => list,
+    }
+}
+
+/// Returns the first tasks that failed.
+pub(super) async fn failed(array: LeaseId, client: &Client) -> Result<Vec<TaskView>, CliError> {
+    Ok(sample(array, &format!("status=failed&limit={NAMED_MAX}"), client)
+        .await?
+        .tasks)
+}
+
+/// Whether a task has yet to get its lease.
+pub(super) fn is_unstarted(task: &TaskView) -> bool {
+    task.lease.is_none() && task.status == TaskStatus::Waiting
+}
+
+/// Returns the lease that has a task's logs and files. If a rerun ended before its turn, that is an earlier one.
+pub(super) fn last_lease(task: &TaskView) -> Option<LeaseId> {
+    task.lease
+        .or(task.earlier.last().copied().filter(|_| !is_unstarted(task)))
+}
+
+/// Yields all tasks by index, which is the order in which they get leases. With `follow`, waits for each one's lease.
+pub(super) fn tasks(array: LeaseId, follow: bool, client: &Client) -> impl Stream<Item = Result<TaskView, CliError>> {
+    let pages = stream::try_unfold(Some(0), move |from: Option<u32>| async move {
+        let Some(from) = from else {
+            return Ok::<_, CliError>(None);
+        };
+        let query = format!("from={from}&limit={}", if follow { 100 } else { 1_000 });
+        let mut list = match follow {
+            true => patiently(|| page(array, &query, client)).await?,
+            false => page(array, &query, client).await?,
+        };
+        if let Some(at) = list.tasks.iter().position(|task| follow && is_unstarted(task)) {
+            list.next = Some(list.tasks[at].index);
+            list.tasks.truncate(at);
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(Some((
+            stream::iter(list.tasks.into_iter().map(Ok::<_, CliError>)),
+            list.next,
+        )))
+    });
+    pages.try_flatten()
+}
+
+/// Whether a read may succeed once the cluster is back.
+pub(super) fn is_outage(error: &CliError) -> bool {
+    match error {
+        CliError::Client(ClientError::Refused { problem }) => matches!(problem.status, 429 | 502..=504),
+        CliError::Client(
+            ClientError::Unreachable { .. } | ClientError::Garbled { .. } | ClientError::Unknown { .. },
+        ) => true,
+        _ => false,
+    }
+}
+
+/// Repeats a read for as long as an outage lasts.
+pub(super) async fn patiently<T, F: Future<Output = Result<T, CliError>>>(read: impl Fn() -> F) -> Result<T, CliError> {
+    loop {
+        match read().await {
+            Err(error) if is_outage(&error) => tokio::time::sleep(POLL).await,
+            result => return result,
+        }
+    }
+}
+
+/// Such as `1,000 tasks`.
+pub(super) fn counted(tasks: u32) -> String {
+    format!("{} task{}", grouped(tasks.into()), if tasks == 1 { "" } else { "s" })
+}
+
+/// Such as `3 of 10 succeeded, 1 failed, 6 running`.
+pub(super) fn counts(progress: &ArrayProgress) -> String {
+    let others = [
+        (progress.failed, "failed"),
+        (progress.cancelled, "cancelled"),
+        (progress.running, "running"),
+        (progress.waiting, "waiting"),
+    ];
+    let mut text = format!(
+        "{} of {} succeeded",
+        grouped(progress.succeeded.into()),
+        grouped(progress.tasks.into())
+    );
+    text.extend(
+        others
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, word)| format!(", {} {word}", grouped((*count).into()))),
+    );
+    text
+}
+
+/// Such as `tasks 1, 4-7`.
+pub(super) fn named(indexes: &mut [u32]) -> String {
+    indexes.sort_unstable();
+    let mut runs = indexes.chunk_by(|one, next| next - one == 1);
+    let parts = Vec::from_iter(runs.by_ref().take(NAMED_MAX).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    }));
+    match runs.flatten().count() {
+        _ if indexes.len() == 1 => format!("task {}", parts[0]),
+        0 => format!("tasks {}", parts.join(", ")),
+        more => format!("tasks {} and {more} more", parts.join(", ")),
+    }
+}

@@ -1,0 +1,176 @@
+//! What `holdfast show` and the end of a wait print about an array or a task.
+
+use holdfast_client::Client;
+use holdfast_client::wire::account::LeaseWithNotice;
+use holdfast_client::wire::array::{ArrayView, TaskStatus, TaskView};
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::EndReason;
+use serde_json::json;
+
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::render::{self, word};
+use crate::cli::show::{money, told};
+
+const GRID_COLUMNS: usize = 50;
+const GRID_TASKS_MAX: usize = 1_000;
+/// A matrix of up to this size is listed with each task's variables.
+const TABLE_TASKS_MAX: usize = 32;
+
+pub(in crate::cli) async fn array(
+    shown: &LeaseWithNotice,
+    array: &ArrayView,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let first = super::sample(shown.lease.id, &format!("limit={GRID_TASKS_MAX}"), client).await?;
+    let failed = super::failed(shown.lease.id, client).await?;
+    let mut value = json!(shown);
+    (value["tasks"], value["tasks_next"]) = (json!(first.tasks), json!(first.next));
+    value["failed_tasks"] = json!(failed);
+    console.show(&value, |console, _| {
+        let mut text = told(console, shown) + "\n";
+        if first.tasks.is_empty() {
+            return text + "The records of its tasks were deleted";
+        }
+        text += &match array.matrix.is_empty() || first.tasks.len() > TABLE_TASKS_MAX {
+            true => grid(&first.tasks, first.next.is_some()),
+            false => {
+                let rows = first
+                    .tasks
+                    .iter()
+                    .map(|task| vec![task.index.to_string(), outcome(task), variables(task)]);
+                render::table(console.width, &["task", "status", "variables"], rows)
+            }
+        };
+        text.extend(
+            failures(&shown.lease, &failed)
+                .iter()
+                .map(|line| format!("\n{}", render::plain(line))),
+        );
+        text
+    })
+}
+
+/// Shows a task's record, after its lease if that is known.
+pub(in crate::cli) async fn task(
+    array: LeaseId,
+    task: &TaskView,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let earlier = Vec::from_iter(task.earlier.iter().map(LeaseId::to_string)).join(", ");
+    let rows = [("variables", variables(task)), ("earlier leases", earlier)];
+    if let Some(lease) = task.lease
+        && super::lookup(lease, client).await?.is_some()
+    {
+        let shown: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
+        let mut value = json!(shown);
+        (value["variables"], value["earlier"]) = (json!(task.variables), json!(task.earlier));
+        return console.show(&value, |console, _| told(console, &shown) + &render::fields(&rows));
+    }
+    let (waits, ended) = match (task.status, super::lookup(array, client).await?) {
+        (TaskStatus::Waiting, Some(view)) => (view.waits_because.or(Some("earlier tasks go first".to_owned())), None),
+        (TaskStatus::Cancelled, Some(view)) => (None, view.ended_because),
+        _ => (None, None),
+    };
+    let mut value = json!(task);
+    (value["waits_because"], value["ended_because"]) = (json!(waits), json!(ended));
+    let head = [
+        ("task", format!("{} of {array}", task.index)),
+        ("status", outcome(task)),
+        ("wait reason", waits.unwrap_or_default()),
+        ("ended because", ended.unwrap_or_default()),
+    ];
+    console.show(&value, |_, _| render::fields(&[&head[..], &rows].concat()))
+}
+
+/// Returns the rows about a lease's tasks and dependencies.
+pub(in crate::cli) fn rows(lease: &LeaseView) -> [(&'static str, String); 8] {
+    let ids = |ids: &[LeaseId]| Vec::from_iter(ids.iter().map(LeaseId::to_string)).join(", ");
+    let array = lease.array.as_deref();
+    let axes = array
+        .iter()
+        .flat_map(|array| &array.matrix)
+        .map(|axis| format!("{} ({})", axis.name, axis.values.len()));
+    [
+        ("ended because", lease.ended_because.clone()),
+        ("array", array.map(|array| array.indexes.clone())),
+        ("matrix", Some(Vec::from_iter(axes).join(" × "))),
+        ("tasks", array.map(|array| super::counts(&array.progress))),
+        (
+            "runs",
+            array.filter(|array| array.runs.len() > 1).map(|array| ids(&array.runs)),
+        ),
+        (
+            "task",
+            lease.task.map(|task| format!("{} of {}", task.index, task.array)),
+        ),
+        ("after", Some(ids(&lease.after))),
+        ("after any", Some(ids(&lease.after_any))),
+    ]
+    .map(|(name, text)| (name, text.unwrap_or_default()))
+}
+
+fn grid(tasks: &[TaskView], has_more: bool) -> String {
+    let cell = |task: &TaskView| match task.status {
+        TaskStatus::Succeeded => '#',
+        TaskStatus::Failed => 'F',
+        TaskStatus::Cancelled => '-',
+        TaskStatus::Running => '>',
+        _ => '.',
+    };
+    let width = tasks.last().map_or(0, |task| task.index.to_string().len());
+    let mut text = String::new();
+    for row in tasks.chunks(GRID_COLUMNS) {
+        let tens = Vec::from_iter(row.chunks(10).map(|ten| String::from_iter(ten.iter().map(cell))));
+        text += &format!("{:>width$}  {}\n", row[0].index, tens.join(" "));
+    }
+    text += "# succeeded  F failed  - cancelled  > running  . waiting";
+    text.extend(has_more.then(|| format!("  (the first {})", super::counted(tasks.len() as u32))));
+    text + "\n"
+}
+
+fn variables(task: &TaskView) -> String {
+    render::command(&Vec::from_iter(
+        task.variables.iter().map(|(name, value)| format!("{name}={value}")),
+    ))
+}
+
+/// Such as `failed (exit code 3)`.
+pub(in crate::cli) fn outcome(task: &TaskView) -> String {
+    match (task.status, task.end_reason, task.exit_code) {
+        (TaskStatus::Failed, Some(reason), _) if reason != EndReason::Failed => format!("failed ({})", word(&reason)),
+        (TaskStatus::Failed, _, Some(code)) => format!("failed (exit code {code})"),
+        (status, ..) => word(&status),
+    }
+}
+
+/// Names an array's failed tasks, and the commands to type next.
+pub(in crate::cli) fn failures(view: &LeaseView, failed: &[TaskView]) -> Vec<String> {
+    let Some(progress) = view.array.as_ref().map(|array| &array.progress) else {
+        return Vec::new();
+    };
+    let line =
+        |task: &TaskView| render::cell(format!("Task {} {} {}", task.index, outcome(task), variables(task)).trim_end());
+    let (id, mut lines) = (view.id, Vec::from_iter(failed.iter().map(line)));
+    let more = progress.failed.saturating_sub(failed.len() as u32);
+    lines.extend((more > 0).then(|| format!("and {more} more")));
+    lines.extend(
+        failed
+            .first()
+            .map(|task| format!("`holdfast logs {id}_{}` prints a task's output", task.index)),
+    );
+    let left = super::counted(progress.tasks - progress.succeeded);
+    match (view.end_reason, view.cap_micros) {
+        _ if progress.succeeded == progress.tasks => {}
+        (Some(EndReason::Capped), Some(cap)) => lines.push(format!(
+            "The cap of {} is used up; `holdfast rerun {id} --cap AMOUNT` runs the remaining {left} under a new one",
+            money(cap, &view.currency)
+        )),
+        (Some(_), _) => lines.push(format!("`holdfast rerun {id}` runs the {left} that did not succeed")),
+        (None, _) => {}
+    }
+    lines
+}

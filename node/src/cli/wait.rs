@@ -1,0 +1,276 @@
+//! `holdfast wait`, and an attached array. Both poll, so they keep no state that an outage could invalidate.
+
+use std::time::Duration;
+
+use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::Client;
+use holdfast_client::wire::account::LeaseWithNotice;
+use holdfast_client::wire::array::TaskStatus;
+use holdfast_proto::array::ArrayProgress;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::time::Span;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::array::{self, POLL};
+use super::console::Console;
+use super::error::{CliError, code};
+use super::interrupt::{Interrupts, interrupted};
+use super::which::{self, Located, Which};
+use super::{attach, render};
+
+/// The exit code of timeout(1).
+const TIMED_OUT: u8 = 124;
+/// How long requests may outlast `--timeout`.
+const OVERTIME_MS: u64 = 3_000;
+/// Without a terminal, a changed status is printed at each tenth of the tasks, or after this long.
+const LINE_EVERY_MS: u64 = 30_000;
+const BAR_CELLS: usize = 20;
+
+const HELP: &str = "\
+Keeps waiting while the cluster is unreachable. Ctrl-C and --timeout release nothing.
+
+Exit codes: 0 if all succeeded, and 124 at the timeout. Otherwise that of the first one that did not succeed: its workload's, \
+1 for an array with failed or cancelled tasks, or 66 if it was ended early or never started.";
+
+/// What to wait for.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub struct WaitArgs {
+    /// IDs or names of leases, arrays or tasks.
+    #[arg(value_name = "LEASE", value_parser = which::parse, required = true)]
+    leases: Vec<Which>,
+    /// Give up after this long, such as 30m.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    timeout: Option<Span>,
+    /// Print no progress or results.
+    #[arg(long, short)]
+    quiet: bool,
+}
+
+pub(super) async fn wait(args: WaitArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let (mut interrupts, limit_ms) = (Interrupts::listen(), args.timeout.map_or(u64::MAX, |span| span.0));
+    let mut watch = Watch::new(args.quiet, console.clock.boot_ms().saturating_add(limit_ms));
+    let all = async {
+        // Look all names up first: a later lease may reuse one.
+        let (mut targets, mut failure) = (Vec::new(), None);
+        for which in &args.leases {
+            targets.push(watch.read(|| which.locate(client), console).await?);
+        }
+        for (which, target) in args.leases.iter().zip(&targets) {
+            let exit_code = watch.until_ended(&which.to_string(), target, client, console).await?;
+            failure = failure.or((exit_code != code::DONE).then_some(exit_code));
+        }
+        Ok(failure.unwrap_or(code::DONE))
+    };
+    let result = tokio::select! {
+        ended = timeout(Duration::from_millis(limit_ms.saturating_add(OVERTIME_MS)), all) => ended.unwrap_or_else(|_| Err(timed_out("the cluster"))),
+        exit_code = interrupts.next() => Err(interrupted(exit_code, "stopped waiting; nothing was released")),
+    };
+    watch.clear(console);
+    result
+}
+
+fn timed_out(name: &str) -> CliError {
+    interrupted(TIMED_OUT, format!("timed out waiting for {name}; nothing was released"))
+}
+
+/// Follows an array that was just submitted, and returns its exit code.
+pub(super) async fn attach(
+    lease: LeaseId,
+    quiet: bool,
+    client: &Client,
+    console: &mut Console<'_>,
+    interrupts: &mut Interrupts,
+) -> Result<u8, CliError> {
+    if !quiet {
+        console.tell(&format!(
+            "Submitted {lease}; `holdfast logs -f {lease}` follows the output of its tasks"
+        ));
+    }
+    let goes_on =
+        format!("{lease} is still active: `holdfast wait {lease}` follows it, `holdfast release {lease}` ends it");
+    let (mut watch, name, target) = (Watch::new(quiet, u64::MAX), lease.to_string(), Located::Lease(lease));
+    let result = tokio::select! {
+        ended = watch.until_ended(&name, &target, client, console) => ended,
+        exit_code = interrupts.next() => Err(interrupted(exit_code, goes_on)),
+    };
+    watch.clear(console);
+    result
+}
+
+enum Status {
+    Live {
+        text: String,
+        reason: Option<String>,
+        progress: Option<ArrayProgress>,
+    },
+    Ended {
+        lines: Vec<String>,
+        json: Value,
+        exit_code: u8,
+    },
+}
+
+async fn status(target: &Located, client: &Client) -> Result<Status, CliError> {
+    let (array, task) = match target {
+        Located::Lease(lease) => return lease_status(*lease, client).await,
+        Located::Task(array, task) => (*array, array::task(*array, task.index, client).await?),
+    };
+    let text = array::show::outcome(&task);
+    Ok(match task.status {
+        TaskStatus::Waiting | TaskStatus::Running => Status::Live {
+            text,
+            reason: None,
+            progress: None,
+        },
+        _ => Status::Ended {
+            lines: vec![format!("Task {} of {array} {text}", task.index)],
+            exit_code: exit_code(task.end_reason, task.exit_code),
+            json: json!(task),
+        },
+    })
+}
+
+async fn lease_status(lease: LeaseId, client: &Client) -> Result<Status, CliError> {
+    let shown: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
+    let view = &shown.lease;
+    let progress = view.array.as_ref().map(|array| array.progress.clone());
+    if view.status != "ended" {
+        let text = progress.as_ref().map_or(view.status.clone(), array::counts);
+        return Ok(Status::Live {
+            text,
+            reason: view.waits_because.clone(),
+            progress,
+        });
+    }
+    let (mut lines, mut json) = (attach::summary(&shown), attach::end_json(&shown));
+    if let Some(progress) = &progress {
+        let failed = array::failed(lease, client).await?;
+        lines.push(format!("Tasks: {}", array::counts(progress)));
+        lines.extend(array::show::failures(view, &failed));
+        (json["array"], json["failed_tasks"]) = (json!(view.array), json!(failed));
+    }
+    Ok(Status::Ended {
+        lines,
+        json,
+        exit_code: exit_code(view.end_reason, view.exit_code),
+    })
+}
+
+/// A workload that exits with 0 when it is stopped has not succeeded.
+fn exit_code(reason: Option<EndReason>, own: Option<i32>) -> u8 {
+    match (reason, own.map(|own| own as u8)) {
+        (Some(EndReason::Completed), _) => code::DONE,
+        (_, Some(own @ 1..)) => own,
+        _ => code::LEASE_ENDED,
+    }
+}
+
+struct Watch {
+    quiet: bool,
+    deadline_ms: u64,
+    /// The last status that was printed, and when.
+    printed: (String, u64),
+}
+
+impl Watch {
+    fn new(quiet: bool, deadline_ms: u64) -> Self {
+        Self {
+            quiet,
+            deadline_ms,
+            printed: (String::new(), 0),
+        }
+    }
+
+    /// Reports an outage once, and waits for its end.
+    async fn read<T, F: Future<Output = Result<T, CliError>>>(
+        &mut self,
+        read: impl Fn() -> F,
+        console: &mut Console<'_>,
+    ) -> Result<T, CliError> {
+        match read().await {
+            Err(error) if array::is_outage(&error) => {
+                self.tell(&format!("Retrying: {error}"), console);
+                array::patiently(read).await
+            }
+            result => result,
+        }
+    }
+
+    async fn until_ended(
+        &mut self,
+        name: &str,
+        target: &Located,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<u8, CliError> {
+        let (mut tenths, mut explained, begun_ms) = (None, None, console.clock.boot_ms());
+        loop {
+            match self.read(|| status(target, client), console).await? {
+                Status::Ended { lines, json, exit_code } => {
+                    lines.iter().for_each(|line| self.tell(line, console));
+                    return console.show(&json, |_, _| String::new()).map(|()| exit_code);
+                }
+                Status::Live { .. } if console.clock.boot_ms() >= self.deadline_ms => return Err(timed_out(name)),
+                Status::Live { text, reason, progress } => {
+                    // A busy array's reason changes with every task.
+                    let is_idle = progress.as_ref().is_none_or(|progress| progress.running == 0);
+                    if let Some(reason) =
+                        reason.filter(|reason| explained.as_ref().is_none_or(|last| is_idle && last != reason))
+                    {
+                        self.tell(&format!("Waiting: {reason}"), console);
+                        explained = Some(reason);
+                    }
+                    let done = |of: usize| {
+                        progress.as_ref().map(|now| {
+                            (now.succeeded + now.failed + now.cancelled) as usize * of / now.tasks.max(1) as usize
+                        })
+                    };
+                    let is_due = std::mem::replace(&mut tenths, done(10)) != done(10) || progress.is_none();
+                    self.draw(format!("{name}: {text}"), done(BAR_CELLS), is_due, console);
+                }
+            }
+            // Short waits end promptly, and long ones cost the cluster little.
+            sleep(Duration::from_millis((console.clock.boot_ms() - begun_ms) / 50).clamp(POLL / 5, POLL * 4)).await;
+        }
+    }
+
+    fn draw(&mut self, text: String, cells: Option<usize>, is_due: bool, console: &mut Console<'_>) {
+        let now_ms = console.clock.boot_ms();
+        if self.quiet || console.json || text == self.printed.0 {
+            return;
+        }
+        if console.is_terminal {
+            let bar = cells
+                .map(|cells| format!("[{:<BAR_CELLS$}] ", "#".repeat(cells)))
+                .unwrap_or_default();
+            // Wrapping is off meanwhile, because a carriage return could not undo it on a narrow terminal.
+            let line = format!("\r\x1b[K\x1b[?7l{bar}{}\x1b[?7h", render::plain(&text));
+            let _ = console
+                .err
+                .write_all(line.as_bytes())
+                .and_then(|()| console.err.flush());
+        } else if is_due || now_ms >= self.printed.1 + LINE_EVERY_MS {
+            console.tell(&text);
+        } else {
+            return;
+        }
+        self.printed = (text, now_ms);
+    }
+
+    fn clear(&mut self, console: &mut Console<'_>) {
+        if !std::mem::take(&mut self.printed.0).is_empty() {
+            console.progress("", 1, 1);
+        }
+    }
+
+    fn tell(&mut self, text: &str, console: &mut Console<'_>) {
+        if !self.quiet {
+            self.clear(console);
+            console.tell(text);
+        }
+    }
+}
