@@ -4,6 +4,8 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
+//! `lease_input` gives a run the outputs of other leases.
+//!
 //! `volume` captures and restores the directories of workspaces and volumes.
 //!
 //! `devices` verifies the `cdi` specs of GPUs, and `probe` reports what is broken on the node, as found by `trial` containers.
@@ -38,6 +40,7 @@ mod download_cache;
 mod files;
 mod fpga;
 mod image;
+mod lease_input;
 mod manifest;
 mod mirror;
 mod model;

@@ -21,7 +21,7 @@ pub(crate) struct Preparation<'a> {
     /// See [`crate::cache_scope::of`].
     pub(crate) scope: String,
     pub(crate) run: RunKey,
-    rank: u32,
+    pub(crate) rank: u32,
     pub(crate) began_ms: u64,
     next_report_ms: Cell<u64>,
     /// The last check failed because this node's disk is full.

@@ -33,7 +33,7 @@ use crate::scratch::{quota, storage};
 use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
-use crate::{failed, fpga, image, model, mpi, trial, upload, voter};
+use crate::{failed, fpga, image, lease_input, model, mpi, trial, upload, voter};
 
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
@@ -70,6 +70,7 @@ impl Wanted {
             || fields.own_network == Some(true)
             || has_models
             || fields.job.is_some()
+            || fields.lease_inputs.is_some()
             || fields.mounts.is_some()
             || lease.requested.kind == LeaseKind::Session;
         Ok(is_needed.then(|| Self {
@@ -85,6 +86,17 @@ impl Wanted {
 
     fn tenant(&self) -> &TenantId {
         &self.order.work.requested.tenant
+    }
+
+    /// Where its inputs go, relative to the working directory.
+    fn input_paths(&self) -> impl Iterator<Item = &String> {
+        let from_leases = self
+            .fields
+            .lease_inputs
+            .iter()
+            .flatten()
+            .map(|input| &input.destination);
+        self.job.inputs.iter().map(|input| &input.path).chain(from_leases)
     }
 
     fn variable(&self, name: &str) -> Option<&String> {
@@ -168,6 +180,7 @@ impl Wanted {
         if !self.contained
             && self.fields.mounts.is_none()
             && self.fields.ports.is_none()
+            && self.fields.lease_inputs.is_none()
             && self.job == Job::default()
             && !has_models
         {
@@ -341,6 +354,11 @@ impl Wanted {
             let checked = Bucket::open(parts, url, &variables).and_then(|bucket| bucket.check());
             checked.map_err(|error| failed(format!("cannot use {url}"), &error))?;
         }
+        lease_input::fetch(
+            preparation,
+            self.fields.lease_inputs.as_deref().unwrap_or_default(),
+            &work,
+        )?;
         // runc would create the mount point's parents for root.
         if let Some(path) = self
             .fields

@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared};
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, TryStreamExt};
 use holdfast_api::backend::JobError;
 use holdfast_base::error::chain;
@@ -156,9 +158,23 @@ pub fn stored_as(entry: &Entry, chunks: Vec<Chunk>) -> FileEntry {
 pub(crate) fn read(
     parts: &Parts,
     bundle: Reader,
+    take: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
+) -> io::Result<()> {
+    read_data(parts, bundle.into_data(), take)
+}
+
+/// A bundle's entries, and their data back to back.
+pub(crate) type Contents = (
+    Vec<FileEntry>,
+    BoxStream<'static, Result<Bytes, holdfast_checkpoint::Error>>,
+);
+
+/// As [`read`], for data that may have been fetched already.
+pub(crate) fn read_data(
+    parts: &Parts,
+    (entries, data): Contents,
     mut take: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (entries, data) = bundle.into_data();
     let data = StreamReader::new(data.map_err(|error| io::Error::other(chain(&error))));
     let mut data = SyncIoBridge::new_with_handle(data, parts.runtime.clone());
     entries.iter().try_for_each(|stored| {

@@ -107,7 +107,7 @@ pub(crate) fn names_target(path: &str) -> bool {
 }
 
 /// Resolves the symlinks on the way to `path` among the entries of stored outputs.
-fn resolve_stored(entries: &[FileEntry], path: &str) -> PathBuf {
+pub(crate) fn resolve_stored(entries: &[FileEntry], path: &str) -> PathBuf {
     let stored_name = |path: &Path| {
         let absolute = normal(&Path::new(oci::WORKSPACE).join(path));
         absolute.strip_prefix(oci::WORKSPACE).unwrap_or(&absolute).to_owned()

@@ -108,7 +108,7 @@ pub(crate) fn mode_flag(provenance: Provenance) -> u32 {
 }
 
 /// Describes an entry of replicated outputs.
-pub(super) fn stored_version(stored: &FileEntry) -> Version {
+pub(crate) fn stored_version(stored: &FileEntry) -> Version {
     let mut flagged = [Provenance::Given, Provenance::Restored].into_iter();
     let digests: Vec<u8> = stored.chunks.iter().flat_map(|chunk| chunk.digest.0).collect();
     let content = stored.link.as_ref().map_or(digests.as_slice(), String::as_bytes);

@@ -187,15 +187,15 @@ impl Wanted {
     /// Shows the inputs in an image's own `WORKDIR` too, because their paths are relative to the working directory.
     fn inputs(&self, cwd: &Path) -> io::Result<Vec<Bind>> {
         let work = self.order.folder.join(WORK_DIR);
-        let elsewhere = self.job.inputs.iter().filter(|_| cwd != Path::new(oci::WORKSPACE));
+        let elsewhere = self.input_paths().filter(|_| cwd != Path::new(oci::WORKSPACE));
         let seeded = self.covered_by_checkpoints(cwd).map(|covered| cwd.join(covered));
         let elsewhere = elsewhere.filter(|input| {
             !seeded
                 .as_ref()
-                .is_some_and(|seeded| cwd.join(&input.path).starts_with(seeded))
+                .is_some_and(|seeded| cwd.join(input).starts_with(seeded))
         });
         let binds = elsewhere.map(|input| {
-            let (root, path) = (Dir::open(&work, None)?, Path::new(&input.path));
+            let (root, path) = (Dir::open(&work, None)?, Path::new(input));
             // The upload may have put a symlink there.
             root.descend(path).map(drop).or_else(|_| root.read(path).map(drop))?;
             // A path that is too long would fail only at the start, where the node is blamed.

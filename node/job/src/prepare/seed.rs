@@ -17,7 +17,7 @@ impl Wanted {
     pub(super) fn covered_by_checkpoints(&self, cwd: &Path) -> Option<PathBuf> {
         let target = normal(&cwd.join(self.fields.checkpoint_dir.as_ref()?));
         // Inputs also appear below an image's own WORKDIR.
-        let mut inputs = self.job.inputs.iter().map(|input| normal(&cwd.join(&input.path)));
+        let mut inputs = self.input_paths().map(|input| normal(&cwd.join(input)));
         let has_input = self.contained && inputs.any(|input| input.starts_with(&target) || target.starts_with(&input));
         let covered = target
             .strip_prefix(if has_input { cwd } else { WORKSPACE.as_ref() })

@@ -1,0 +1,71 @@
+//! Chooses the entries of a source's outputs that make up an input.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use holdfast_proto::job::FileEntry;
+
+use super::sources::Writer;
+use crate::files::download::resolve_stored;
+use crate::files::provenance::stored_version;
+
+/// What an input's path names.
+pub(super) struct Selected {
+    /// The path with its symlinks resolved.
+    pub(super) top: PathBuf,
+    pub(super) is_file: bool,
+    /// The paths of which a rank's version is dropped.
+    pub(super) differing: BTreeSet<PathBuf>,
+}
+
+fn is_directory(entry: &FileEntry) -> bool {
+    entry.path.ends_with('/')
+}
+
+/// Leaves each rank the entries below `path` that it supplies.
+///
+/// As in `cp`, the latest attempt wins, then a written file over a restored or given one, then the lowest rank.
+pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) -> Selected {
+    let (mut chosen, mut differing) = (BTreeMap::<PathBuf, (usize, Writer, FileEntry)>::new(), BTreeSet::new());
+    for (rank, (writer, entries)) in ranks.iter_mut().enumerate() {
+        for entry in entries.drain(..) {
+            let (path, version) = (PathBuf::from(&entry.path), stored_version(&entry));
+            match chosen.get(&path) {
+                Some((_, by, old)) if (*by, stored_version(old).provenance) >= (*writer, version.provenance) => {
+                    let merges = is_directory(old) && is_directory(&entry);
+                    if *by == *writer && !merges && version.conflicts_with(&stored_version(old)) {
+                        differing.insert(path);
+                    }
+                }
+                _ => {
+                    differing.remove(&path);
+                    chosen.insert(path, (rank, *writer, entry));
+                }
+            }
+        }
+    }
+    // A symlink that the path itself names would dangle at the destination, so it is followed.
+    let links = chosen
+        .values()
+        .map(|(.., entry)| entry)
+        .filter(|entry| entry.link.is_some());
+    let top = resolve_stored(&Vec::from_iter(links.cloned()), &format!("{path}/"));
+    chosen.retain(|path, (.., entry)| path.starts_with(&top) && (*path != top || entry.link.is_none()));
+    differing.retain(|path| path.starts_with(&top));
+    let is_file = chosen.get(&top).is_some_and(|(.., entry)| !is_directory(entry));
+    let mut last_file: Option<PathBuf> = None;
+    for (path, (rank, _, entry)) in chosen {
+        // Another rank has a file or a symlink where this one has a directory. Children sort right after their parent.
+        if let Some(file) = last_file.as_deref().filter(|file| path.starts_with(file)) {
+            differing.insert(file.to_owned());
+            continue;
+        }
+        last_file = (!is_directory(&entry)).then_some(path);
+        ranks[rank].1.push(entry);
+    }
+    Selected {
+        top,
+        is_file,
+        differing,
+    }
+}
