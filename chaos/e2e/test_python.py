@@ -154,6 +154,64 @@ def test_wait_logs_download_and_release(client, tmp_path):
     client.release(lease)
 
 
+def test_the_sweep_in_the_manual(client, tmp_path):
+    manual = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
+    example = re.search(r"## Sweeps.*?```python\n(.*?)```", manual, re.DOTALL)[1]
+    (tmp_path / "train.sh").write_text("mkdir out; echo $LR $SEED | tee out/loss")
+    (tmp_path / "pick.sh").write_text("test $(cat runs/[0-5]/loss | sort -u | wc -l) = 6")
+    ran = subprocess.run([sys.executable, "-c", example], cwd=tmp_path, capture_output=True, text=True)
+    assert ran.stderr == ""
+    assert ran.stdout.splitlines()[:3] == ["completed", "completed", "0 {'LR': '1e-3', 'SEED': '0'} 0"]
+    expected = [f"{rate} {seed}\n" for rate in ("1e-3", "3e-4") for seed in range(3)]
+    assert [(tmp_path / f"results/{index}/out/loss").read_text() for index in range(6)] == expected
+    assert [(line.task, line.text) for line in client.logs("lr")] == list(enumerate(expected))
+    assert client.download("lr_4", "out/loss", tmp_path).read_text() == expected[4]
+    assert client.bill("lr").cost == sum(client.bill(task).cost for task in client.tasks("lr"))
+    with pytest.raises(holdfast.TransferError, match=r"not of 6 task"):
+        client.download("lr", "absent", tmp_path)
+
+
+def test_an_array_is_released_in_part_and_rerun(client, tmp_path):
+    (script := tmp_path / "job.sh").write_text("echo first; test $HOLDFAST_ARRAY_INDEX = 1 && echo 1 >out")
+    gate = client.run("1xh100", "1h", "exec sleep 600", name="gate", wait_for_quota=True)
+    options = {"array": [7, 1, 3], "running_max": 2, "outputs": "out", "after_any": "gate"}
+    array = client.run("1xh100", "1h", "sh job.sh", directory=tmp_path, **options)
+    later = client.run("1xh100", "1h", "true", after=client.lease(array))
+    client.release(f"{array}_7")
+    client.release(client.task(array, 7))
+    with pytest.raises(holdfast.WaitTimeoutError, match=r"task 1 of .* is still waiting"):
+        client.wait(client.task(array, 1), timeout=0)
+    client.release(gate)
+    assert [line.task for line in client.logs(array, follow=True) if line.text == "first\n"] == [1, 3]
+    ended, skipped = client.wait_all([array, later], "2m")
+    assert ended.array == holdfast.Array("1,3,7%2", 3, waiting=0, running=0, succeeded=1, failed=1, cancelled=1)
+    assert skipped.ended_because == f"its dependency {array} failed"
+    assert [(task.index, task.exit_code) for task in client.tasks(array, status="failed")] == [(3, 1)]
+    with pytest.warns(UserWarning, match=r"2 task\(s\): 3 \(failed\), 7 \(cancelled\)"):
+        client.download(array, "out", tmp_path / "part")
+
+    script.write_text("echo 2 >out")
+    assert client.quote_rerun(array, "2h").maximum == 2 * client.quote("1xh100", "2h").maximum
+    client.rerun(array, "2h", directory=tmp_path)
+    assert client.wait(array, "2m").end_reason == "completed"
+    copies = client.download(array, "out", tmp_path / "all").glob("*/out")
+    assert {path.parent.name: path.read_text() for path in copies} == {"1": "1\n", "3": "2\n", "7": "2\n"}
+    client.release(array)
+
+
+def test_a_large_array_is_listed_in_pages_and_names_must_be_unique(client):
+    gate = client.run("1xh100", "1h", "exec sleep 600", name="twin")
+    array = client.run("1xh100", "1h", "true", name="twin", array=range(0, 5000, 2), after=gate)
+    assert [task.index for task in client.tasks(array)] == list(range(0, 5000, 2))
+    with pytest.raises(ValueError, match="several live leases are named twin"):
+        client.release("twin")
+    with pytest.raises(holdfast.NotFoundError, match="no lease named absent_1"):
+        client.run("1xh100", "1h", "true", after=[gate, "absent_1"])
+    client.release(array)
+    client.release(gate)
+    assert client.wait_all([gate, array], "2m")[1].array.cancelled == 2500
+
+
 def test_a_lost_response_is_retried_on_another_node_and_creates_one_lease(cluster):
     with proxy(cluster, "lose") as (address, seen), holdfast.Client(address=[address, cluster.nodes[1].address]) as c:
         lease = c.run("1xh100", "1h", "true", name="lost")

@@ -91,6 +91,33 @@ def test_options():
         _order.build("h100", "1h", "true", {"imgae": "x"})
 
 
+@pytest.mark.parametrize(
+    ("options", "members"),
+    [
+        ({"array": "0-99%8"}, {"array": "0-99%8"}),
+        ({"array": range(20, -1, -5), "running_max": 2}, {"array": "0-20:5%2"}),
+        ({"array": [7, 1, 2, 3, 3]}, {"array": "1-3,7"}),
+        ({"matrix": {"A": "x,y"}, "running_max": 8}, {"array": "%8", "matrix": [{"name": "A", "values": ["x,y"]}]}),
+        ({"inputs": "lr:out/a/"}, {"lease_inputs": [{"lease": "lr", "path": "out/a/", "destination": "a"}]}),
+    ],
+)
+def test_sweeps(options, members):
+    assert _order.build("h100", "1h", "true", options) == _order.build("h100", "1h", "true", {}) | members
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *[{"array": array} for array in (100, [], range(0), range(10**30), [-1])],
+        *[{"matrix": matrix} for matrix in ({}, "A=1,2", {"A": []}, {"A": range(10**30)})],
+        *[{"running_max": 2}, {"array": "0-9%2", "running_max": 2}, {"inputs": "lr"}],
+    ],
+)
+def test_invalid_sweeps(options):
+    with pytest.raises((TypeError, ValueError), match=r"array|matrix|input"):
+        _order.build("h100", "1h", "true", options)
+
+
 def test_addresses():
     parsed = map(_credentials.parse_address, ["gpu1", " https://gpu1:1/", "::1", "[::1]:5"])
     assert list(parsed) == ["gpu1:7400", "gpu1:1", "[::1]:7400", "[::1]:5"]

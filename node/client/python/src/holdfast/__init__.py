@@ -20,13 +20,29 @@ from ._errors import (
     WorkspaceError,
 )
 from ._events import EventStream
-from ._models import Event, Lease, LogLine, Offer, Quote, Snapshot, Usage, UsageRow, Volume, Workspace
+from ._models import (
+    Array,
+    Bill,
+    Event,
+    Lease,
+    LogLine,
+    Offer,
+    Quote,
+    Snapshot,
+    Task,
+    Usage,
+    UsageRow,
+    Volume,
+    Workspace,
+)
 from ._order import Options, StartOptions
 from ._transport import new_request_id
 from ._volumes import SavedImages, Volumes, Workspaces
 
 __all__ = [
+    "Array",
     "AuthenticationError",
+    "Bill",
     "BusyError",
     "CertificateError",
     "Client",
@@ -49,6 +65,7 @@ __all__ = [
     "SavedImages",
     "Snapshot",
     "StartOptions",
+    "Task",
     "TransferError",
     "UnavailableError",
     "Usage",

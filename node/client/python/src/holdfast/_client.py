@@ -5,32 +5,26 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import httpx
 
-from . import _credentials, _download, _order, _upload
-from ._errors import RejectedError, WaitTimeoutError
+from . import _array, _credentials, _download, _lookup, _order, _upload
+from ._errors import NotFoundError, RejectedError, WaitTimeoutError
 from ._events import EventStream
-from ._models import Lease, LogLine, Quote, Usage, Volume, Workspace
+from ._lookup import Which
+from ._models import Bill, Json, Lease, LogLine, Quote, Task, Usage, Volume, Workspace
 from ._order import Command, Options, strings
 from ._transport import PAUSE, Params, Transport, checked_request_id
-from ._units import Duration
+from ._units import Amount, Duration
 from ._volumes import SavedImages, Volumes, Workspaces
 from ._wait import polls, seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
-
-
-def _id(lease: str | Lease) -> str:
-    text = lease.id if isinstance(lease, Lease) else str(lease)
-    if not re.fullmatch(r"(lease-)?([0-9]+\.)?[0-9]+", text):
-        raise ValueError(f"invalid lease ID {text!r}; expected one such as 'lease-12'")
-    return text
 
 
 class Client:
@@ -68,9 +62,29 @@ class Client:
         """Closes the connections. Leases continue."""
         self._transport.close()
 
+    def _id(self, lease: Which) -> str:
+        return _lookup.lease_id(self._transport, lease)
+
+    def _is_array(self, lease: str) -> bool:
+        # A lease's files can outlive its record.
+        with suppress(NotFoundError):
+            return self.lease(lease).array is not None
+        return False
+
+    def _order(self, gpus: str, duration: Duration, command: Command, options: Options) -> Json:
+        order = _order.build(gpus, duration, command, options)
+        _order.resolve(order, lambda lease: _lookup.lease_id(self._transport, lease, options.get("tenant")))
+        return order
+
+    def _upload(self, directory: str | os.PathLike[str], order: Json) -> object:
+        # A symlink may lead into either kind of input.
+        job, saved = order.get("job", {}), [{"path": one["destination"]} for one in order.get("lease_inputs", [])]
+        job = {**job, "inputs": job.get("inputs", []) + saved}
+        return _upload.upload(self._transport, directory, order.get("tenant"), job)
+
     def quote(self, gpus: str, duration: Duration, **options: Unpack[Options]) -> Quote:
         """Prices what `run` would lease with the same arguments. Nothing is reserved."""
-        order = _order.build(gpus, duration, ["true"], options)
+        order = self._order(gpus, duration, ["true"], options)
         return Quote.from_json(self._transport.call("POST", "/v1/quotes", body=order))
 
     def run(
@@ -88,49 +102,138 @@ class Client:
         A string `command` runs in `sh -c`; without one, the image's own runs. The job starts in a copy of
         `directory`, or else in an empty directory.
         """
-        order = _order.build(gpus, duration, command, options)
+        order = self._order(gpus, duration, command, options)
         if directory is not None:
-            order["job"]["upload"] = _upload.upload(self._transport, directory, options.get("tenant"), order["job"])
+            order["job"]["upload"] = self._upload(directory, order)
         accepted = self._transport.call("POST", "/v1/leases", body=order, request_id=checked_request_id(request_id))
         return str(accepted["lease"])
 
-    def lease(self, lease: str | Lease) -> Lease:
+    def lease(self, lease: Which) -> Lease:
         """Reads a lease."""
-        return Lease.from_json(self._transport.call("GET", f"/v1/leases/{_id(lease)}"))
+        return Lease.from_json(self._transport.call("GET", f"/v1/leases/{self._id(lease)}"))
 
-    def wait(self, lease: str | Lease, timeout: float | Duration | None = None) -> Lease:
+    def task(self, array: Which, index: int) -> Task:
+        """Reads a task of an array."""
+        return _array.task(self._transport, self._id(array), index)
+
+    def tasks(self, array: Which, *, status: str | None = None) -> list[Task]:
+        """Lists the tasks of an array by index, or only those with a `status` such as `failed`."""
+        return list(_array.tasks(self._transport, self._id(array), status))
+
+    def bill(self, lease: Which) -> Bill:
+        """Reads the bill of a lease, or of all tasks of an array."""
+        return Bill.from_json(self._transport.call("GET", f"/v1/leases/{self._id(lease)}/bill"))
+
+    def wait(self, lease: Which, timeout: float | Duration | None = None) -> Lease:
         """Returns the lease once it has ended, for whatever reason. A number as `timeout` is in seconds."""
-        for _ in polls(limit := seconds(timeout)):
-            if (current := self.lease(lease)).status == "ended":
-                return current
-        raise WaitTimeoutError(f"{current.id} is still {current.status} after {limit:g} s, and continues")
+        return self.wait_all([lease], timeout)[0]
 
-    def release(self, lease: str | Lease, *, request_id: str | None = None) -> None:
-        """Ends a lease and stops its workload. Does nothing if the lease is already ending or has ended."""
+    def wait_all(self, leases: Iterable[Which], timeout: float | Duration | None = None) -> list[Lease]:
+        """Returns the leases in the same order once all have ended. `timeout` is for all together."""
+        limit, ended = seconds(timeout), list[Lease]()
+        # Names are looked up once, because a later lease may reuse one.
+        found = [_lookup.find(self._transport, lease) for lease in _order.items(leases)]
+        for _ in polls(limit):
+            for one in found[len(ended) :]:
+                if isinstance(one, Task) and self.task(one.array, one.index).status == "waiting":
+                    state = f"task {one.index} of {one.array} is still waiting"
+                    break
+                if (current := self.lease(one)).status != "ended":
+                    state = f"{current.id} is still {current.status}"
+                    break
+                ended.append(current)
+            else:
+                return ended
+        raise WaitTimeoutError(f"{state} after {limit:g} s, and continues")
+
+    def release(self, lease: Which, *, request_id: str | None = None) -> None:
+        """Ends a lease, an array or one task, and stops the workload. Does nothing if that is ending or has ended."""
+        found = _lookup.find(self._transport, lease)
+        path = f"{found.array}/tasks/{found.index}" if isinstance(found, Task) else found
         try:
-            self._transport.call("DELETE", f"/v1/leases/{_id(lease)}", request_id=checked_request_id(request_id))
+            self._transport.call("DELETE", f"/v1/leases/{path}", request_id=checked_request_id(request_id))
         except RejectedError as error:
-            if error.code != "lease-state" or self.lease(lease).status not in ("ending", "ended"):
+            if isinstance(found, Task) and error.code == "array-state":
+                return
+            if error.code != "lease-state" or self.lease(found).status not in ("ending", "ended"):
                 raise
+
+    def quote_rerun(
+        self,
+        array: Which,
+        duration: Duration | None = None,
+        *,
+        cap: Amount | None = None,
+        memory: str | None = None,
+        running_max: int | None = None,
+    ) -> Quote:
+        """Prices what `rerun` would lease with the same arguments."""
+        order = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max)
+        return Quote.from_json(self._transport.call("POST", f"/v1/leases/{self._id(array)}/rerun/quote", body=order))
+
+    def rerun(
+        self,
+        array: Which,
+        duration: Duration | None = None,
+        *,
+        cap: Amount | None = None,
+        memory: str | None = None,
+        running_max: int | None = None,
+        directory: str | os.PathLike[str] | None = None,
+        request_id: str | None = None,
+    ) -> str:
+        """Runs the failed and cancelled tasks of an ended array again, and returns another ID of the array.
+
+        What is not given repeats the last run. `directory` replaces its upload.
+        """
+        order, array = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max), self._id(array)
+        if directory is not None:
+            order["upload"] = self._upload(directory, self.lease(array).raw)
+        path = f"/v1/leases/{array}/rerun"
+        return str(self._transport.call("POST", path, body=order, request_id=checked_request_id(request_id))["lease"])
 
     def logs(
         self,
-        lease: str | Lease,
+        lease: Which,
         *,
         follow: bool = False,
         rank: int | None = None,
         tail: int | None = None,
         stream: Literal["stdout", "stderr"] | None = None,
     ) -> Generator[LogLine, None, None]:
-        """Yields the output so far; with `follow`, until the lease ends, across failovers."""
-        path = f"/v1/leases/{_id(lease)}/logs"
+        """Yields the output so far; with `follow`, until the lease ends, across failovers.
+
+        The tasks of an array come one after another, by index.
+        """
+        filters: Params = {"rank": rank, "tail": tail, "stream": stream}
+        if isinstance(found := _lookup.find(self._transport, lease), Task):
+            yield from self._task_logs(found, follow, filters)
+        elif self._is_array(found):
+            for task in _array.tasks(self._transport, found):
+                yield from self._task_logs(task, follow, filters)
+        else:
+            yield from self._logs(found, None, follow, filters)
+
+    def _task_logs(self, task: Task, follow: bool, filters: Params) -> Generator[LogLine, None, None]:
+        if follow and task.status == "waiting":
+            for _ in polls(None):
+                if (task := self.task(task.array, task.index)).status != "waiting":
+                    break
+        try:
+            if task.lease:
+                yield from self._logs(task.lease, task.index, follow and task.status == "running", filters)
+        except (NotFoundError, RejectedError) as error:
+            yield LogLine("", 0, 0, str(error), task.index)
+
+    def _logs(self, lease: str, task: int | None, follow: bool, filters: Params) -> Generator[LogLine, None, None]:
+        path = f"/v1/leases/{lease}/logs"
         places: dict[int, str] = {}
         while True:
             after = ",".join(places.values()) or None
-            params = {"follow": follow, "rank": rank, "tail": tail, "stream": stream, "after": after}
+            params = {**filters, "follow": follow, "after": after}
             with suppress(httpx.RequestError), closing(self._transport.records(path, params)) as records:
                 for record in records:
-                    line = LogLine(record["text"], record["rank"], record["epoch"], record.get("note"))
+                    line = LogLine(record["text"], record["rank"], record["epoch"], record.get("note"), task)
                     places[line.rank] = f"{line.rank}:{line.epoch}:{record['position']}"
                     yield line
                 # A node that shuts down may end the stream early.
@@ -139,15 +242,17 @@ class Client:
             time.sleep(PAUSE)
 
     def download(
-        self, lease: str | Lease, path: str = ".", to: str | os.PathLike[str] = ".", *, rank: int | None = None
+        self, lease: Which, path: str = ".", to: str | os.PathLike[str] = ".", *, rank: int | None = None
     ) -> Path:
         """Copies a file or directory of the workload into the directory `to`, and returns its local path.
 
         Existing files are replaced, but only after the whole download has arrived. Without `rank`, the files of all
-        ranks are merged.
+        ranks are merged. Each task of an array is copied into `to/INDEX`, and `to` is returned.
         """
         params: Params = {"merge": "true"} if rank is None else {"rank": rank}
-        return _download.fetch(self._transport, f"/v1/leases/{_id(lease)}/files", params, path, to)
+        if self._is_array(lease := self._id(lease)):
+            return _array.download(self._transport, lease, params, path, to)
+        return _download.fetch(self._transport, f"/v1/leases/{lease}/files", params, path, to)
 
     def usage(
         self,
@@ -169,7 +274,7 @@ class Client:
         self,
         *,
         after: str | None = None,
-        lease: str | Lease | None = None,
+        lease: Which | None = None,
         types: str | Sequence[str] = (),
         topics: str | Sequence[str] = (),
         tenant: str | None = None,
@@ -178,13 +283,14 @@ class Client:
 
         `after` is a position, `start` or `now`. It defaults to the creation of `lease`, and otherwise to now.
         """
+        lease = None if lease is None else self._id(lease)
         filters = {
-            "lease": None if lease is None else _id(lease),
+            "lease": lease,
             "type": ",".join(strings(types)) or None,
             "topic": ",".join(strings(topics)) or None,
             "tenant": tenant,
         }
         if after is None and lease is not None:
             # A lease's ID ends with the log index of its request.
-            after = str(max(int(re.split(r"[-.]", _id(lease))[-1]) - 1, 0))
+            after = str(max(int(re.split(r"[-.]", lease)[-1]) - 1, 0))
         return EventStream(self._transport, filters, "now" if after is None else str(after))

@@ -47,7 +47,7 @@ class WorkspaceError(HoldfastError):
 
 
 class TransferError(HoldfastError):
-    """A directory cannot be uploaded, or a download cannot be unpacked."""
+    """A directory cannot be uploaded, or a download cannot be unpacked or is incomplete."""
 
 
 class ProblemError(HoldfastError):

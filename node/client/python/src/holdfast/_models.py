@@ -1,6 +1,6 @@
 """Typed views of API responses. Amounts are exact; `raw` is the whole JSON object."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any
@@ -52,6 +52,67 @@ class Quote:
 
 
 @dataclass(frozen=True)
+class Array:
+    """The progress of an array, over all its reruns. The five counts add up to `tasks`."""
+
+    indexes: str
+    """Such as `0-99%8`."""
+    tasks: int
+    waiting: int
+    running: int
+    succeeded: int
+    failed: int
+    cancelled: int
+
+    @classmethod
+    def from_json(cls, raw: Json) -> "Array":
+        return cls(**{member.name: raw[member.name] for member in fields(cls)})
+
+
+@dataclass(frozen=True)
+class Task:
+    """A task of an array at the time it was read."""
+
+    array: str
+    index: int
+    status: str
+    """`waiting`, `running`, `succeeded`, `failed` or `cancelled`."""
+    variables: dict[str, str]
+    """Its value of each matrix variable."""
+    lease: str | None
+    """The ID of its latest lease, once it has one."""
+    end_reason: str | None
+    exit_code: int | None
+    cost: Decimal
+    """The cost of its GPU time so far, including earlier runs."""
+    raw: Json = field(repr=False)
+
+    @classmethod
+    def from_json(cls, array: str, raw: Json) -> "Task":
+        own = {name: raw[name] for name in ("index", "status", "variables", "lease", "end_reason", "exit_code")}
+        return cls(array, **own, cost=_amount(raw["cost_micros"]), raw=raw)
+
+
+@dataclass(frozen=True)
+class Bill:
+    """What a lease, or all tasks of an array, have cost so far, before added tax and rounding."""
+
+    currency: str
+    cost: Decimal
+    """GPU time."""
+    other: Decimal
+    """Storage and transfer, net of credits and refunds."""
+    is_final: bool
+    """Whether `cost` is final."""
+    raw: Json = field(repr=False)
+
+    @classmethod
+    def from_json(cls, raw: Json) -> "Bill":
+        micros = raw["total_micros"] + (raw.get("open") or {}).get("so_far_micros", 0)
+        return cls(raw["currency"], _amount(micros), _amount(raw.get("other_micros", 0)), raw["is_final"], raw)
+
+
+@dataclass(frozen=True)
 class Lease:
     """A lease at the time it was read."""
 
@@ -69,6 +130,10 @@ class Lease:
     """The cost of its GPU time so far."""
     currency: str
     raw: Json = field(repr=False)
+    array: Array | None = None
+    """Set if it is an array. Its status and cost then stand for all tasks."""
+    ended_because: str | None = None
+    """Why it could not start, such as a failed dependency."""
 
     @classmethod
     def from_json(cls, raw: Json) -> "Lease":
@@ -83,6 +148,8 @@ class Lease:
             cost=_amount(raw["so_far_micros"]),
             currency=raw["currency"],
             raw=raw,
+            array=Array.from_json(raw["array"]) if raw.get("array") else None,
+            ended_because=raw.get("ended_because"),
         )
 
 
@@ -173,6 +240,8 @@ class LogLine:
     epoch: int
     """The placement that wrote it; a failover starts the next one."""
     note: str | None
+    task: int | None = None
+    """The index of the task that wrote it, in the logs of an array."""
 
 
 @dataclass(frozen=True)

@@ -1,14 +1,20 @@
 """Builds a lease request from the arguments of `run`, `quote` or a workspace's start."""
 
+import operator
 import os
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import groupby, islice
 from typing import Any, TypedDict
 
 from . import _units
+from ._lookup import Which
 from ._units import Amount, Duration
 
 Command = str | Sequence[str | os.PathLike[str]]
+
+TASKS_MAX = 100_000
+MATRIX_VALUES_MAX = 4_096
 
 
 class StartOptions(TypedDict, total=False):
@@ -53,11 +59,61 @@ class Options(StartOptions, total=False):
     nodes: int | None
     from_workspace: str | None
     notify: bool | None
+    array: str | Iterable[int] | None
+    matrix: Mapping[str, Iterable[object]] | None
+    running_max: int | None
+    after: Which | Iterable[Which] | None
+    after_any: Which | Iterable[Which] | None
+    wait_for_quota: bool | None
 
 
 def strings(value: str | Sequence[str]) -> list[str]:
     """A lone string is one item, not a sequence of letters."""
     return [os.fspath(item) for item in ([value] if isinstance(value, str) else value)]
+
+
+def items(value: Any) -> Iterable[Any]:
+    """Like `strings`, for items of any type."""
+    return value if isinstance(value, Iterable) and not isinstance(value, str) else [value]
+
+
+def _bounded(values: Iterable[Any], most: int, what: str) -> list[Any]:
+    if not 1 <= len(taken := list(islice(values, most + 1))) <= most:
+        raise ValueError(f"{what} needs 1 to {most} values")
+    return taken
+
+
+def _indexes(array: str | Iterable[int]) -> str:
+    """Spells indexes in Slurm's notation."""
+    if isinstance(array, str):
+        return array
+    if not isinstance(array, Iterable):
+        raise TypeError(f"invalid array {array!r}; expected indexes such as range(100), [1, 3, 7] or '0-99%8'")
+    indexes = sorted(set(map(operator.index, _bounded(array, TASKS_MAX, "array"))))
+    if indexes[0] < 0:
+        raise ValueError(f"invalid array index {indexes[0]}; indexes start at 0")
+    if isinstance(array, range):
+        return f"{indexes[0]}-{indexes[-1]}:{abs(array.step)}"
+    # Consecutive indexes are equally far from their positions.
+    runs = ([index for _, index in run] for _, run in groupby(enumerate(indexes), lambda pair: pair[1] - pair[0]))
+    return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
+
+
+def _matrix(matrix: Mapping[str, Iterable[object]]) -> list[dict[str, object]]:
+    if not isinstance(matrix, Mapping) or not matrix:
+        raise ValueError("invalid matrix; expected variables and their values, such as {'LR': [0.001, 0.003]}")
+    return [
+        {"name": name, "values": list(map(str, _bounded(items(values), MATRIX_VALUES_MAX, f"matrix variable {name}")))}
+        for name, values in matrix.items()
+    ]
+
+
+def _lease_input(text: str) -> dict[str, str]:
+    if not (match := re.fullmatch(r"([^:]+):([^:]+)(?::([^:]+))?", text)):
+        raise ValueError(f"invalid input {text!r}; expected s3://BUCKET/KEY:PATH or LEASE:PATH:DESTINATION")
+    path = match[2].removeprefix("/workspace/")
+    destination = match[3] or path.rstrip("/").rpartition("/")[2]
+    return {"lease": match[1], "path": path, "destination": destination.removeprefix("/workspace/")}
 
 
 def _input(text: str) -> dict[str, str]:
@@ -105,6 +161,12 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "outputs": ("job.outputs", lambda texts: list(map(_output, strings(texts)))),
     "from_workspace": ("from_workspace", _same),
     "notify": ("notify", _same),
+    "array": ("array", _indexes),
+    "matrix": ("matrix", _matrix),
+    "running_max": ("running_max", operator.index),
+    "after": ("after", lambda leases: list(items(leases))),
+    "after_any": ("after_any", lambda leases: list(items(leases))),
+    "wait_for_quota": ("wait_for_quota", _same),
     "volumes": ("job.volumes", lambda texts: list(map(_volume, strings(texts)))),
     "templates": ("templates", strings),
     "ports": ("ports", list),
@@ -158,13 +220,36 @@ def start(gpus: str | None, duration: Duration | None, command: Command, options
     return order
 
 
+def rerun(duration: Duration | None, **options: object) -> dict[str, Any]:
+    """Builds a rerun. It has only what was given, because the rest repeats the last run."""
+    order = {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
+    _apply(order, options, MEMBERS)
+    return order
+
+
+def resolve(order: dict[str, Any], lease_id: Callable[[Which], str]) -> None:
+    """Replaces each lease that an order depends on with its ID."""
+    for member in ("after", "after_any"):
+        if leases := order.pop(member, None):
+            order[member] = list(map(lease_id, leases))
+    for source in order.get("lease_inputs", []):
+        source["lease"] = lease_id(source["lease"])
+
+
 def build(gpus: str, duration: Duration, command: Command, options: Options) -> dict[str, Any]:
     order = _units.gpus(gpus)
     order |= {"duration_ms": _units.duration_ms(duration), "job": {"split_output": True}}
     if not command and not options.get("image"):
         raise ValueError("a command is required")
     order["command"] = _words(command)
-    _apply(order, options, MEMBERS)
+    inputs = strings(options.get("inputs") or [])
+    _apply(order, {**options, "inputs": [text for text in inputs if "://" in text] or None}, MEMBERS)
+    if saved := [_lease_input(text) for text in inputs if "://" not in text]:
+        order["lease_inputs"] = saved
+    if "running_max" in order:
+        if not order.keys() & {"array", "matrix"} or "%" in order.get("array", ""):
+            raise ValueError("running_max needs a matrix, or an array without a % limit")
+        order["array"] = f"{order.get('array', '')}%{order.pop('running_max')}"
     has_program = order["command"] and not order["command"][0].startswith("-")
     if options.get("image") and (not has_program or order.keys() & {"entrypoint", "image_args"}):
         # The working directory is the image's.
