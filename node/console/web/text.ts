@@ -1,5 +1,6 @@
 // Translations. The English text is the key, so the type checker rejects one that has no Chinese form.
 import { language } from "./preferences";
+import { arrays } from "./zh/arrays";
 import { billing } from "./zh/billing";
 import { errors } from "./zh/errors";
 import { events } from "./zh/events";
@@ -14,6 +15,7 @@ import { team } from "./zh/team";
 import { workspaces } from "./zh/workspaces";
 
 const chinese = {
+  ...arrays,
   ...billing,
   ...errors,
   ...events,

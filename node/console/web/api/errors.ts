@@ -26,6 +26,7 @@ const MESSAGES: Record<string, Text> = {
   "queue-full": "Too many leases are waiting. Try again later.",
   "lease-unknown": "This lease does not exist.",
   "lease-not-running": "This lease is not running.",
+  "array-unknown": "This array does not exist, or its files were deleted.",
   "node-unknown": "This node does not exist.",
   "device-unknown": "This GPU does not exist.",
   "tenant-unknown": "This tenant does not exist.",

@@ -5,6 +5,8 @@ import { type LiveEvent, subscribe } from "./live";
 
 /** The least time between two loads of one query, which bounds the cost of a busy cluster. */
 const RELOAD_GAP_MS = 250;
+/** After this many loads without a break, as while an array runs short tasks, the longer gap applies. */
+const [BURST_MAX, BUSY_GAP_MS] = [4, 1_000];
 
 export interface Query<T> {
   /** The last result for the current key; it stays while a reload runs or fails. */
@@ -38,7 +40,8 @@ export function useQuery<T>(key: unknown, load: () => Promise<T>, refresh: Refre
     const reload = async (): Promise<void> => {
       outdated = true;
       if (running) return;
-      for (running = true; alive && outdated; await pause(RELOAD_GAP_MS)) {
+      running = true;
+      for (let loads = 0; alive && outdated; await pause(++loads > BURST_MAX ? BUSY_GAP_MS : RELOAD_GAP_MS)) {
         outdated = false;
         try {
           const data = await latest.current.load();

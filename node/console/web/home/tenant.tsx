@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, rate } from "../format";
-import { gpus, LeaseStatus, workspaceOf } from "../leases/status";
+import { gpus, StatusCell, workspaceOf } from "../leases/status";
 import { link } from "../location";
 import { mayRent } from "../session";
 import { t } from "../text";
@@ -47,7 +47,7 @@ function Running(): JSX.Element {
                   <a href={link(`/leases/${lease.id}`)}>{workspaceOf(lease) ?? lease.label ?? lease.id}</a>
                 ),
               },
-              { title: t("Status"), cell: (lease) => <LeaseStatus lease={lease} /> },
+              { title: t("Status"), cell: (lease) => <StatusCell lease={lease} /> },
               { title: t("GPUs"), cell: gpus, minor: true },
               {
                 title: t("Rate"),

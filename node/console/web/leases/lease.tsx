@@ -2,7 +2,12 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { ApiError, api, body } from "../api/client";
-import { useQuery } from "../api/query";
+import type { LiveEvent } from "../api/live";
+import { type Query, useQuery } from "../api/query";
+import { ArrayCost } from "../arrays/cost";
+import { Grid } from "../arrays/grid";
+import type { ArrayView } from "../arrays/progress";
+import { Rerun } from "../arrays/rerun";
 import { link } from "../location";
 import { mayRent } from "../session";
 import { t } from "../text";
@@ -14,7 +19,7 @@ import { Actions } from "./actions";
 import { Charts } from "./charts";
 import { Cost, useBill } from "./cost";
 import { Files } from "./files";
-import { about, useHistory, useNodeNames } from "./history";
+import { useHistory, useNodeNames } from "./history";
 import { Logs } from "./logs";
 import { LeaseStatus, type LeaseView, workspaceOf } from "./status";
 import { Details, Figures, Notices } from "./summary";
@@ -70,6 +75,24 @@ function Sections({ lease }: { lease: LeaseView }): JSX.Element {
   );
 }
 
+/** Logs, terminals and files belong to the tasks. */
+function ArraySections({ lease, array }: { lease: LeaseView; array: ArrayView }): JSX.Element {
+  return (
+    <>
+      <Figures lease={lease} />
+      <Notices lease={lease} />
+      <Tabs
+        label={t("Lease")}
+        tabs={[
+          { name: "tasks", title: t("Tasks"), view: <Grid id={lease.id} array={array} currency={lease.currency} /> },
+          { name: "cost", title: t("Cost"), view: <ArrayCost lease={lease} /> },
+          { name: "details", title: t("Details"), view: <Details lease={lease} /> },
+        ]}
+      />
+    </>
+  );
+}
+
 /** A bill outlives the events of its lease. */
 function Unknown({ id }: { id: string }): JSX.Element {
   const bill = useBill(id, false);
@@ -94,7 +117,11 @@ export function Lease({ id: given }: { id: string }): JSX.Element {
     setLive(lease.status !== "ended");
     return lease;
   };
-  const query = useQuery(id, load, { on: about(id), everyMs: live ? REFRESH_MS : undefined });
+  // A rerun continues an ended array under a new ID.
+  const on = ({ type, subject }: LiveEvent): boolean =>
+    subject === (lease?.id ?? id) ||
+    (Boolean(lease?.array) && !live && lease?.end_reason !== "completed" && type.endsWith("lease-requested"));
+  const query: Query<LeaseView> = useQuery(id, load, { on, everyMs: live ? REFRESH_MS : undefined });
   const lease = query.data;
   const unknown = !id || (!lease && query.error instanceof ApiError && [400, 404, 410].includes(query.error.status));
   const name = lease && workspaceOf(lease);
@@ -105,21 +132,25 @@ export function Lease({ id: given }: { id: string }): JSX.Element {
       </span>
       {lease.label && <span>{lease.id}</span>}
       {(lease.owner || lease.shared) && <Owner owner={lease.owner} shared={lease.shared} />}
+      {lease.task && <a href={link(`/leases/${lease.task.array}`)}>{t("Task {index} of array {array}", lease.task)}</a>}
       {name && <a href={link(`/workspaces/${name}`, { tenant: lease.tenant })}>{t("Workspace {name}", { name })}</a>}
     </>
   );
   const actions = lease && !unknown && mayRent() && !["ending", "ended"].includes(lease.status) && (
     <>
-      {/* A workspace or a service is shared as a whole, on its own page. */}
-      {!name && lease.kind !== "service" && (
+      {/* A workspace, a service or an array is shared as a whole, on its own page. */}
+      {!name && !lease.task && lease.kind !== "service" && (
         <Share kind="lease" name={lease.id} tenant={lease.tenant} owner={lease.owner} shared={lease.shared} />
       )}
       <Actions lease={lease} />
     </>
   );
+  const rerun = lease && mayRent() && <Rerun lease={lease} done={query.reload} />;
+  const sections = (lease: LeaseView): JSX.Element =>
+    lease.array ? <ArraySections lease={lease} array={lease.array} /> : <Sections lease={lease} />;
   return (
-    <Page title={lease?.label ?? (id || t("Lease"))} subtitle={subtitle} actions={actions}>
-      {unknown ? <Unknown id={id} /> : <Loaded query={query}>{(lease) => <Sections lease={lease} />}</Loaded>}
+    <Page title={lease?.label ?? (id || t("Lease"))} subtitle={subtitle} actions={actions || rerun}>
+      {unknown ? <Unknown id={id} /> : <Loaded query={query}>{sections}</Loaded>}
     </Page>
   );
 }

@@ -15,7 +15,7 @@ import { Loaded } from "../ui/states";
 import { type Column, Pager, Table, usePaging } from "../ui/table";
 import { places } from "./describe";
 import { useSettled } from "./settled";
-import { gpus, LeaseStatus, type LeaseView } from "./status";
+import { gpus, type LeaseView, StatusCell } from "./status";
 import { TenantField } from "./tenant-field";
 
 /** Costs grow without an event. */
@@ -46,7 +46,7 @@ function columns(leases: LeaseView[]): (Column<LeaseView> | false)[] {
   const cost = (lease: LeaseView): string => money(lease.so_far_micros ?? lease.charged_micros, lease.currency);
   return [
     { title: t("Lease"), cell: name, name: true },
-    { title: t("Status"), cell: (lease) => <LeaseStatus lease={lease} /> },
+    { title: t("Status"), cell: (lease) => <StatusCell lease={lease} /> },
     seesAll() && { title: t("Tenant"), cell: (lease) => lease.tenant, minor: true },
     hasOwners && {
       title: t("Owner"),
@@ -83,6 +83,8 @@ export function Leases(): JSX.Element {
     if (type.endsWith("lease-requested")) newest.current = subject;
     // The row of the newest lease may still be loading.
     if (subject === newest.current || leases.data?.leases.some(({ id }) => id === subject)) return true;
+    // An event does not say which array its lease belongs to.
+    if (leases.data?.leases.some(({ array, status }) => array && status !== "ended")) return true;
     return !paging.cursor && (status === "ended" ? type.endsWith("lease-ended") : filters.status !== ALL);
   };
   const refresh = { on, everyMs: REFRESH_MS, keep: true };

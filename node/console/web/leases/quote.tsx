@@ -7,6 +7,7 @@ import { Facts } from "../ui/layout";
 import type { Order } from "./order";
 
 type Quote = Schemas["Quote"];
+type Size = Pick<Order, "devices" | "share_milli" | "duration_ms">;
 
 function percent(ppm: number): string {
   return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });
@@ -27,7 +28,7 @@ function notes({ fees, currency, overage, reservation }: Quote): string[] {
   ].filter((note) => typeof note === "string");
 }
 
-export function Price({ quote, order }: { quote: Quote; order: Order }): JSX.Element {
+export function Price({ quote, order }: { quote: Quote; order: Size }): JSX.Element {
   const { currency, fees, tax_micros: tax = 0 } = quote;
   const count = order.share_milli ? order.share_milli / 1_000 : order.devices;
   const amount = (label: string, micros?: number | null): [string, string] | null =>

@@ -2,6 +2,7 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
+import { Progress } from "../arrays/progress";
 import { type Text, t } from "../text";
 import { Badge, type Tone } from "../ui/layout";
 
@@ -53,12 +54,23 @@ export function LeaseStatus({ lease }: { lease: Status }): JSX.Element {
   return <Badge tone={TONES[status] ?? "plain"}>{stopped || (status === "active" ? "running" : status)}</Badge>;
 }
 
+/** For a list, in which an array is one row. */
+export function StatusCell({ lease }: { lease: LeaseView }): JSX.Element {
+  return (
+    <>
+      <LeaseStatus lease={lease} />
+      {lease.array && <Progress array={lease.array} />}
+    </>
+  );
+}
+
 /** Such as `8 × H100`. */
 export function gpus(lease: LeaseView): string {
   if (!lease.devices_min) return t("No GPU");
   const asked = lease.devices_max ? `${lease.devices_min}–${lease.devices_max}` : lease.devices_min;
-  const count = lease.share_milli ? lease.share_milli / 1_000 : lease.devices || asked;
-  return `${count} × ${lease.models.join(" / ").toUpperCase() || "GPU"}`;
+  const count = lease.share_milli ? lease.share_milli / 1_000 : (!lease.array && lease.devices) || asked;
+  const gpus = `${count} × ${lease.models.join(" / ").toUpperCase() || "GPU"}`;
+  return lease.array ? t("{gpus} per task", { gpus }) : gpus;
 }
 
 /** The name of the workspace of which it is a start. */

@@ -5,6 +5,7 @@ import { useQuery } from "../api/query";
 import { Amounts } from "../billing/parts";
 import { duration, money, rate, share, time } from "../format";
 import { link } from "../location";
+import { LeaseLinks } from "../operator/parts";
 import { seesAll } from "../session";
 import { t, word } from "../text";
 import { Card, Copyable, Facts } from "../ui/layout";
@@ -28,14 +29,18 @@ const CAUSES = {
   preparation: "too much time was spent pulling images and inputs",
 } as const;
 
-function Waiting({ lease: { id, waits_because, devices_min } }: { lease: LeaseView }): JSX.Element {
+function Waiting({ lease }: { lease: LeaseView }): JSX.Element {
+  const { id, waits_because, devices_min } = lease;
   const params = { path: { lease: id } };
   const refresh = { on: about(id), everyMs: REFRESH_MS };
   const { data } = useQuery(id, () => body(api.GET("/v1/leases/{lease}/preview", { params })), refresh);
+  // Until its dependencies end it is outside the queue, whose figures would mislead.
+  const isOutside =
+    (lease.after || lease.after_any || lease.lease_inputs) && data?.reason && !data.before && !data.earliest_ms;
   return (
     <Card title={t("Why it waits")}>
       {waits_because && waits_because !== data?.reason && <p>{waits_because}</p>}
-      {data && <Outlook preview={data} cpuOnly={!devices_min} />}
+      {isOutside ? <p>{data.reason}</p> : data && <Outlook preview={data} cpuOnly={!devices_min} />}
     </Card>
   );
 }
@@ -65,9 +70,34 @@ function Stop({ lease }: { lease: LeaseView }): JSX.Element | null {
   );
 }
 
+function Dependencies({
+  lease: { after = [], after_any = [], lease_inputs = [] },
+}: {
+  lease: LeaseView;
+}): JSX.Element | null {
+  if (!after.length && !after_any.length && !lease_inputs.length) return null;
+  const inputs = lease_inputs.map(({ lease, path, destination }) => (
+    <p key={`${lease}:${path}:${destination}`}>
+      <LeaseLinks ids={[lease]} /> <code>{`${path} → ${destination}`}</code>
+    </p>
+  ));
+  return (
+    <Card title={t("Dependencies")}>
+      <Facts
+        list
+        items={[
+          after.length > 0 && [t("Must succeed first"), <LeaseLinks key="after" ids={after} />],
+          after_any.length > 0 && [t("Must end first"), <LeaseLinks key="any" ids={after_any} />],
+          inputs.length > 0 && [t("Inputs"), inputs],
+        ]}
+      />
+    </Card>
+  );
+}
+
 export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
-  const { failover, status, progress, stall } = lease;
-  const waits = status === "pending" || (status === "migrating" && lease.waits_because);
+  const { failover, status, progress, stall, array, waits_because, ended_because } = lease;
+  const waits = status === "pending" || (status === "migrating" && waits_because);
   return (
     <>
       <Stop lease={lease} />
@@ -79,7 +109,10 @@ export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
       {stall?.undetectable && <p class="callout warn">{t("A stall cannot be detected on these devices.")}</p>}
       {failover?.warning && <p class="callout warn">{t("Warning: {reason}", { reason: failover.warning })}</p>}
       {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
-      {waits && <Waiting lease={lease} />}
+      {ended_because && <p class="callout warn">{t("Ended: {reason}", { reason: ended_because })}</p>}
+      {array && waits_because && <p class="callout busy">{t("Waiting: {reason}", { reason: waits_because })}</p>}
+      {!array && waits && <Waiting lease={lease} />}
+      <Dependencies lease={lease} />
     </>
   );
 }
@@ -99,7 +132,7 @@ export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
         ],
         !ended && expires_ms
           ? [t("Time left"), duration(expires_ms - as_of_ms)]
-          : [t("Booked for"), duration(lease.duration_ms)],
+          : [t(lease.array ? "Time per task" : "Booked for"), duration(lease.duration_ms)],
         lease.goodput != null && [t("Goodput"), share(lease.goodput.share_ppm, 1e6)],
         lease.exit_code != null && [t("Exit code"), lease.exit_code],
       ]}
@@ -124,6 +157,8 @@ export function Details({ lease }: { lease: LeaseView }): JSX.Element {
           row(t("Tenant"), lease.tenant),
           row(t("Project"), lease.project),
           row(t("Kind"), lease.kind, word),
+          row(t("Indexes"), lease.array?.indexes),
+          row(t("Reruns"), lease.array && lease.array.runs.length - 1),
           row(t("Requested"), lease.requested_ms, time),
           row(t("Must start by"), lease.start_by_ms, time),
           lease.status === "ended"

@@ -60,6 +60,8 @@ const FIELDS: Record<string, Text> = {
   progress: "Progress reported",
   run_time: "Run time reported",
   checkpoints: "Stored files updated",
+  gate: "Array or dependency updated",
+  gate_failure: "Array or dependency updated",
   job: "Job options set",
   shared: "Sharing changed",
   owner: "Owner recorded",

@@ -104,7 +104,7 @@ function Gpus({ node }: { node: NodeView }): JSX.Element {
 
 function Leases({ node }: { node: string }): JSX.Element {
   const paging = usePaging(node, 20);
-  const query = { node, limit: paging.limit, cursor: paging.cursor };
+  const query = { node, tasks: true, limit: paging.limit, cursor: paging.cursor };
   const leases = useQuery(query, () => body(api.GET("/v1/leases", { params: { query } })), {
     on: topics("lease", "placement"),
   });

@@ -1,4 +1,4 @@
-// Makes the links of a table one tab stop, within which the arrow keys move.
+// Makes the links of a table or list one tab stop, within which the arrow keys move.
 import type { RefObject } from "preact";
 import { useLayoutEffect } from "preact/hooks";
 
@@ -8,9 +8,9 @@ function links(within: Element): HTMLAnchorElement[] {
 
 /** Rows wrap like tiles, so the row below is the next one with the same left edge, or failing that the next one. */
 function vertical(table: Element, from: HTMLAnchorElement, down: boolean): HTMLAnchorElement | undefined {
-  const row = from.closest("tr");
+  const row = from.closest("tr, li");
   if (!row) return undefined;
-  const rows = [...table.querySelectorAll("tr")].filter((row) => row.querySelector("a"));
+  const rows = [...table.querySelectorAll("tr, li")].filter((row) => row.querySelector("a"));
   if (!down) rows.reverse();
   const ahead = rows.slice(rows.indexOf(row) + 1);
   const { left } = row.getBoundingClientRect();
@@ -37,7 +37,7 @@ function move(table: Element, event: KeyboardEvent): void {
 }
 
 /** The links must be rendered with `tabIndex={-1}`. The stop moves in the DOM, which spares a render for each key. */
-export function useRoving(table: RefObject<HTMLTableElement>): void {
+export function useRoving(table: RefObject<HTMLElement>): void {
   useLayoutEffect(() => {
     const element = table.current;
     if (!element) return;

@@ -1,0 +1,28 @@
+export const arrays = {
+  all: "全部",
+  succeeded: "成功",
+  cancelled: "已取消",
+  Tasks: "子任务",
+  "{count} of {total} succeeded": "已成功 {count} / {total}",
+  "{count} failed": "{count} 个失败",
+  "exit {code}": "退出码 {code}",
+  "No task matches.": "没有符合条件的子任务。",
+  "From index": "起始索引",
+  Indexes: "索引",
+  Reruns: "重新运行次数",
+  "{gpus} per task": "{gpus} / 子任务",
+  "Time per task": "每个子任务的时长",
+  "Task {index} of array {array}": "作业数组 {array} 的子任务 {index}",
+  "This stops the running tasks and cancels the waiting ones. Outputs are kept.":
+    "此操作会停止运行中的子任务，并取消等待中的子任务。输出会保留。",
+  "Rerun failed tasks": "重新运行失败的子任务",
+  Rerun: "重新运行",
+  "Failed and cancelled tasks to run again: {count}. The others keep their results.":
+    "将重新运行 {count} 个失败或已取消的子任务，其余子任务的结果保持不变。",
+  "For all tasks of this rerun, in {currency}.": "适用于本次重新运行的全部子任务，单位为 {currency}。",
+  Dependencies: "依赖",
+  "Must succeed first": "须先成功",
+  "Must end first": "须先结束",
+  "Array or dependency updated": "作业数组或依赖已更新",
+  "This array does not exist, or its files were deleted.": "此作业数组不存在，或其文件已被删除。",
+} as const;
