@@ -1,6 +1,7 @@
 //! Keeps chunks that the log does not name yet: uploads before their lease, and outputs before their commit.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
@@ -9,7 +10,7 @@ use holdfast_proto::id::{Digest, LeaseId, NodeId, TenantId};
 use holdfast_storage::machine::State;
 
 use crate::store::{Pin, Store};
-use crate::{lock, tree};
+use crate::{lock, maintenance, tree};
 
 /// Unless the log names its shard sooner, a hold lasts until the end of the next period: 10 to 20 minutes.
 const PERIOD_MS: u64 = 10 * 60_000;
@@ -50,12 +51,13 @@ impl Holds {
 
     /// Ends the holds of the shards that the log now keeps, so that they go when it drops them. Returns the other roots. Blocks.
     pub(crate) fn settle(&self, state: &State, node: NodeId, store: &Store, tenant: &TenantId) -> Vec<Chunk> {
+        let held = LazyCell::new(|| {
+            let own = maintenance::held(state, node).filter(|(_, owner, _)| *owner == tenant);
+            BTreeSet::from_iter(own.map(|(lease, _, shard)| (shard.root, lease.index)))
+        });
         let is_named = |pending: &Pending| {
-            let sets = state
-                .checkpoint_sets()
-                .filter(|(lease, set)| pending.leases.contains(&lease.index) && set.tenant == *tenant);
-            sets.flat_map(|(_, set)| set.shards())
-                .any(|shard| shard.root == pending.root && shard.holders.contains(&node))
+            let [first, last] = [pending.leases.start(), pending.leases.end()].map(|index| (pending.root, *index));
+            held.range(first..=last).next().is_some()
         };
         // A volume can be deleted before any collection has seen its last snapshot in the log.
         let is_deleted = |id: LeaseId| id.index <= state.applied.index && state.volume_by_id(id).is_none();

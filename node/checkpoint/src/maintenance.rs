@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::join_all;
 use holdfast_base::error::chain;
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
@@ -27,6 +28,11 @@ const SEEK_BYTES: u64 = 32 << 10;
 /// Rounds of rest for each round of scrubbing, and at most a week of them between two passes.
 const REST_ROUNDS: u64 = 100;
 const REST_ROUNDS_MAX: u64 = 7 * 86_400_000 / EVERY_MS;
+/// A collection reads every tree of a store, so it is followed by a round of rest for each so many: 150 s for 100,000 outputs.
+const ROOTS_PER_ROUND: u64 = 2_000;
+/// From this many under-replicated shards, they are mostly the small outputs of an array, and several are copied at once.
+const BACKLOG_MIN: usize = 64;
+const REBUILDS_AT_ONCE: usize = 8;
 
 /// The committed shards that this node holds, newest first within a lease.
 pub(crate) fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
@@ -44,8 +50,8 @@ pub(crate) struct Maintenance {
     /// By tenant, each root at the last collection, and whether it was whole.
     marked: Mutex<BTreeMap<TenantId, BTreeMap<Root, bool>>>,
     scrubber: Mutex<Scrubber>,
-    /// A second collection would release the pins that the first relies on.
-    collecting: Mutex<()>,
+    /// When each tenant's next collection is due. Held throughout one, because a second would release the pins that it relies on.
+    due_ms: Mutex<BTreeMap<TenantId, u64>>,
     pub(crate) releasing: tokio::sync::Mutex<()>,
     /// Runs that were killed because of stored data, while their leases are on this node.
     pub(crate) evicted: Mutex<BTreeSet<RunKey>>,
@@ -116,18 +122,22 @@ impl Maintenance {
     }
 
     pub(crate) fn sweep(&self, context: &Context) {
-        let _collecting = lock(&self.collecting);
+        let mut due_ms = lock(&self.due_ms);
         let is_pressed = Pressure::measure(context, 0, 0) > Pressure::None;
         // An older state would lack commits whose claims are already gone.
         let Some(state) = context.caught_up() else { return };
         let on_disk = context.disk.list(&context.stores).unwrap_or_default();
         let mut tenants: BTreeSet<TenantId> = on_disk.iter().filter_map(|name| name.parse().ok()).collect();
         tenants.extend(held(&state, context.node).map(|(_, tenant, _)| tenant.clone()));
+        due_ms.retain(|_, due_ms| !is_pressed && context.clock.boot_ms() < *due_ms);
+        tenants.retain(|tenant| !due_ms.contains_key(tenant));
         for tenant in tenants {
             if let Err(error) = self.collect_tenant(context, &tenant, is_pressed) {
                 lock(&self.marked).remove(&tenant);
                 tracing::warn!(%tenant, error = chain(&error), "cannot remove old checkpoints");
             }
+            let rounds = lock(&self.marked).get(&tenant).map_or(0, BTreeMap::len) as u64 / ROOTS_PER_ROUND;
+            due_ms.extend((rounds > 0).then(|| (tenant, context.clock.boot_ms() + rounds * EVERY_MS)));
         }
     }
 
@@ -179,6 +189,13 @@ impl Maintenance {
 
     /// Fetches what this node's own shards lack, or gives them up.
     pub(crate) async fn heal(&self, context: &Arc<Context>) {
+        if lock(&self.marked)
+            .values()
+            .flat_map(BTreeMap::values)
+            .all(|is_whole| *is_whole)
+        {
+            return;
+        }
         let is_damaged = |tenant, root| {
             lock(&self.marked)
                 .get(tenant)
@@ -221,35 +238,50 @@ fn rebuild_targets(state: &State, lease: LeaseId, shard: &Shard, now_ms: u64) ->
     targets
 }
 
-/// Copies under-replicated shards, one at a time. The first reachable holder of each does so.
+/// Copies under-replicated shards. The first reachable holder of each does so.
 pub(crate) async fn rebuild(context: &Context) {
     let Some(state) = context.caught_up() else { return };
     let mut seen = BTreeSet::new();
     let leads = |shard: &Shard| shard.holders.iter().find(|node| is_ready(&state, **node)) == Some(&context.node);
+    // Whether there is a target depends only on the holders, which many shards have in common.
+    let (mut lacking, now_ms) = (BTreeMap::new(), context.clock.wall_ms());
     let mut own: Vec<_> = held(&state, context.node)
-        .filter(|(lease, _, shard)| leads(shard) && seen.insert((*lease, shard.root)))
+        .filter(|&(lease, _, shard)| {
+            let lacks = || leads(shard) && !rebuild_targets(&state, lease, shard, now_ms).is_empty();
+            *lacking.entry(&shard.holders).or_insert_with(lacks)
+        })
+        .filter(|(lease, _, shard)| seen.insert((*lease, shard.root)))
         .collect();
     // Drains wait for the shards that have no replica on a node in service.
     let in_service = |node: &&NodeId| state.is_in_service(**node);
     own.sort_by_cached_key(|(.., shard)| shard.holders.iter().filter(in_service).count());
-    for (lease, tenant, shard) in own {
-        let targets = rebuild_targets(&context.state(), lease, shard, context.clock.wall_ms());
-        if targets.is_empty() {
-            continue;
-        }
-        let request = Request::Replicate {
-            lease,
-            tenant: tenant.clone(),
-            shard: shard.clone(),
-            round: None,
-        };
-        match replicate::to_any(context, targets, request).await {
-            Ok(node) => drop(
-                context
-                    .change(lease, CheckpointChange::AddHolder { root: shard.root, node })
-                    .await,
-            ),
-            Err(error) => tracing::warn!(%lease, error = chain(&error), "cannot rebuild a checkpoint replica"),
-        }
+    for batch in own.chunks(if own.len() < BACKLOG_MIN { 1 } else { REBUILDS_AT_ONCE }) {
+        let copies = Vec::from_iter(
+            batch
+                .iter()
+                .map(|&(lease, tenant, shard)| rebuild_one(context, lease, tenant, shard)),
+        );
+        join_all(copies).await;
+    }
+}
+
+async fn rebuild_one(context: &Context, lease: LeaseId, tenant: &TenantId, shard: &Shard) {
+    let targets = rebuild_targets(&context.state(), lease, shard, context.clock.wall_ms());
+    if targets.is_empty() {
+        return;
+    }
+    let request = Request::Replicate {
+        lease,
+        tenant: tenant.clone(),
+        shard: shard.clone(),
+        round: None,
+    };
+    match replicate::to_any(context, targets, request).await {
+        Ok(node) => drop(
+            context
+                .change(lease, CheckpointChange::AddHolder { root: shard.root, node })
+                .await,
+        ),
+        Err(error) => tracing::warn!(%lease, error = chain(&error), "cannot rebuild a checkpoint replica"),
     }
 }

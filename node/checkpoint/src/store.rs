@@ -77,6 +77,8 @@ struct Index {
     chunks: BTreeMap<Chunk, (u32, u32)>,
     /// Data bytes in each pack.
     packs: BTreeMap<u32, u64>,
+    /// The size of all chunks.
+    bytes: u64,
     last_pack: u32,
     pins: Vec<Pin>,
     /// Something may have become garbage or gone missing since the last collection began.
@@ -84,10 +86,16 @@ struct Index {
 }
 
 impl Index {
+    fn recount(&mut self) {
+        self.bytes = self.chunks.keys().map(|chunk| u64::from(chunk.bytes)).sum();
+    }
+
     fn add(&mut self, pack: u32, chunks: &[Chunk]) {
         let mut offset = 0;
         for chunk in chunks {
-            self.chunks.insert(*chunk, (pack, offset));
+            if self.chunks.insert(*chunk, (pack, offset)).is_none() {
+                self.bytes += u64::from(chunk.bytes);
+            }
             offset += chunk.bytes;
         }
         self.packs.insert(pack, offset.into());
@@ -161,11 +169,7 @@ impl Store {
 
     /// The size of all chunks.
     pub(crate) fn bytes(&self) -> u64 {
-        lock(&self.index)
-            .chunks
-            .keys()
-            .map(|chunk| u64::from(chunk.bytes))
-            .sum()
+        lock(&self.index).bytes
     }
 
     pub(crate) fn pin(&self) -> Pin {
@@ -222,7 +226,7 @@ impl Store {
         for chunk in chunks {
             if rest.split_off(..chunk.bytes as usize).map(chunk_of) != Some(*chunk) {
                 let mut index = lock(&self.index);
-                index.chunks.remove(chunk);
+                index.bytes -= index.chunks.remove(chunk).map_or(0, |_| u64::from(chunk.bytes));
                 index.dirty = true;
                 result = Err(Error::Corrupt(chunk.digest));
             }
@@ -254,6 +258,7 @@ impl Store {
         let mut index = lock(&self.index);
         if !gone.is_empty() {
             index.chunks.retain(|_, (pack, _)| !gone.contains(pack));
+            index.recount();
         }
         let released = index.pins.extract_if(.., |pin| Arc::strong_count(pin) == 1).count();
         Ok(std::mem::take(&mut index.dirty) || released > 0 || !gone.is_empty())
@@ -274,6 +279,7 @@ impl Store {
             .into_iter()
             .filter(|(id, chunks)| total(chunks) * 2 < packs[id].max(1))
             .collect();
+        guard.recount();
         drop(guard);
         // Empty packs first: a full disk needs their space for the rewrites.
         sparse.sort_by_key(|(_, chunks)| chunks.len());

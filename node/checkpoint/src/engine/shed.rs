@@ -24,6 +24,8 @@ use crate::{lock, replicate, tree};
 
 /// Failures after which a round ends: the other nodes are probably full too.
 const FAILURES_MAX: usize = 16;
+/// Measuring the pressure takes a whole collection. It follows each hundredth of the replicas, or this much data.
+const UNMEASURED_BYTES_MAX: u64 = 16 << 20;
 
 impl Engine {
     /// Has `evict_caches` called before a replica is shed or rejected. Its argument tells whether freeing so many more bytes
@@ -78,10 +80,15 @@ impl Engine {
             // The next capture of a lease that runs here would store its chunks again.
             (!is_fallback, running.contains(lease), Reverse(shard.bytes))
         });
+        let (share, mut unmeasured) = (100 * UNMEASURED_BYTES_MAX / own.len().max(1) as u64, 0);
         for (lease, _, shard) in own {
             match shed_one(context, lease, shard.root, level).await {
+                Ok(true) if unmeasured + shard.bytes.max(share) < UNMEASURED_BYTES_MAX => {
+                    unmeasured += shard.bytes.max(share)
+                }
                 Ok(true) if !self.is_pressed(level).await => return,
-                Ok(_) => {}
+                Ok(true) => unmeasured = 0,
+                Ok(false) => {}
                 Err(_) if failures == FAILURES_MAX => return,
                 Err(error) => {
                     failures += 1;
