@@ -163,7 +163,7 @@ def test_the_sweep_in_the_manual(client, tmp_path):
     assert ran.stderr == ""
     assert ran.stdout.splitlines()[:3] == ["completed", "completed", "0 {'LR': '1e-3', 'SEED': '0'} 0"]
     expected = [f"{rate} {seed}\n" for rate in ("1e-3", "3e-4") for seed in range(3)]
-    assert [(tmp_path / f"results/{index}/out/loss").read_text() for index in range(6)] == expected
+    assert [(tmp_path / f"results/{index}/loss").read_text() for index in range(6)] == expected
     assert [(line.task, line.text) for line in client.logs("lr")] == list(enumerate(expected))
     assert client.download("lr_4", "out/loss", tmp_path).read_text() == expected[4]
     assert client.bill("lr").cost == sum(client.bill(task).cost for task in client.tasks("lr"))

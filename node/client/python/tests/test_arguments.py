@@ -96,6 +96,7 @@ def test_options():
     [
         ({"array": "0-99%8"}, {"array": "0-99%8"}),
         ({"array": range(20, -1, -5), "running_max": 2}, {"array": "0-20:5%2"}),
+        ({"array": list(range(0, 200_000, 2))}, {"array": "0-199998:2"}),
         ({"array": [7, 1, 2, 3, 3]}, {"array": "1-3,7"}),
         ({"matrix": {"A": "x,y"}, "running_max": 8}, {"array": "%8", "matrix": [{"name": "A", "values": ["x,y"]}]}),
         ({"inputs": "lr:out/a/"}, {"lease_inputs": [{"lease": "lr", "path": "out/a/", "destination": "a"}]}),

@@ -36,7 +36,7 @@ def _listed(reasons: dict[int, str]) -> str:
 
 
 def download(transport: Transport, array: str, params: Params, path: str, to: str | os.PathLike[str]) -> Path:
-    """Copies `path` of each task into `to/INDEX`, and then reports what it could not copy."""
+    """Copies each task's file, or its directory's contents, into `to/INDEX`, and then reports what it lacks."""
     root, copied, unreachable = Path(to).expanduser().resolve(), 0, 0
     unfinished: dict[int, str] = {}
     lost: dict[int, str] = {}
@@ -49,7 +49,9 @@ def download(transport: Transport, array: str, params: Params, path: str, to: st
             lost[one.index] = "not tried"
             continue
         try:
-            _download.fetch(transport, f"/v1/leases/{one.lease}/files", params, path, root / str(one.index))
+            _download.fetch(
+                transport, f"/v1/leases/{one.lease}/files", params, path, root / str(one.index), contents=True
+            )
             copied += 1
         except (NotFoundError, RejectedError) as error:
             if one.status == "succeeded":

@@ -152,10 +152,12 @@ class Client:
         path = f"{found.array}/tasks/{found.index}" if isinstance(found, Task) else found
         try:
             self._transport.call("DELETE", f"/v1/leases/{path}", request_id=checked_request_id(request_id))
-        except RejectedError as error:
+        except (NotFoundError, RejectedError) as error:
             if isinstance(found, Task) and error.code == "array-state":
                 return
-            if error.code != "lease-state" or self.lease(found).status not in ("ending", "ended"):
+            # A lease that ended long ago is unknown to writes, but can still be read.
+            is_late = error.code in ("lease-state", "lease-unknown")
+            if not is_late or self.lease(found).status not in ("ending", "ended"):
                 raise
 
     def quote_rerun(
@@ -247,7 +249,7 @@ class Client:
         """Copies a file or directory of the workload into the directory `to`, and returns its local path.
 
         Existing files are replaced, but only after the whole download has arrived. Without `rank`, the files of all
-        ranks are merged. Each task of an array is copied into `to/INDEX`, and `to` is returned.
+        ranks are merged. For an array it returns `to`, with each task's file or directory contents in `to/INDEX`.
         """
         params: Params = {"merge": "true"} if rank is None else {"rank": rank}
         if self._is_array(lease := self._id(lease)):

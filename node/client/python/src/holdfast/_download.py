@@ -126,8 +126,11 @@ def top_name(path: str) -> str:
     return "".join(names)
 
 
-def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
-    """Unpacks below the resolved directory `root`, with the archive's top-level entry renamed to `top`."""
+def unpack(chunks: Iterator[bytes], root: Path, top: str, contents: bool = False) -> None:
+    """Unpacks below the resolved directory `root`, with the archive's top-level entry renamed to `top`.
+
+    With `contents`, a top-level directory is `root` itself.
+    """
     directories: set[Path] = set()
     files: dict[Path, Path] = {}
     skipped, trailer = [], bytearray()
@@ -139,6 +142,8 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
                     names = _parts(member.name)
                     if member.name.startswith("/") or not _are_names(names):
                         raise TransferError(f"the archive has the unsafe path {member.name!r}")
+                    if contents and (member.isdir() or names[1:]):
+                        top = ""
                     parts, staged = [*_parts(top), *names[1:]], Path(staging, str(number))
                     if member.isdir():
                         directories.add(root.joinpath(*parts))
@@ -160,14 +165,16 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
         warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=4)
 
 
-def fetch(transport: Transport, url: str, params: Params, path: str, to: str | os.PathLike[str]) -> Path:
+def fetch(
+    transport: Transport, url: str, params: Params, path: str, to: str | os.PathLike[str], contents: bool = False
+) -> Path:
     """Copies `path` into the directory `to`, and returns its local path."""
     root, top, params = Path(to).expanduser().resolve(), top_name(path), {"path": path, **params}
     for _ in range(ATTEMPTS):
         response = transport.send("GET", url, params, media_type="application/x-tar", timeout=STALL, stream=True)
         with suppress(httpx.RequestError), closing(response):
             root.mkdir(parents=True, exist_ok=True)
-            unpack(response.iter_bytes(), root, top)
-            return root / top
+            unpack(response.iter_bytes(), root, top, contents)
+            return root if contents else root / top
         transport.demote(response)
     raise UnavailableError(f"the download was cut short {ATTEMPTS} times; no file was changed")

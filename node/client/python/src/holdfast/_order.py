@@ -4,7 +4,7 @@ import operator
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import groupby, islice
+from itertools import groupby, islice, pairwise
 from typing import Any, TypedDict
 
 from . import _units
@@ -92,8 +92,8 @@ def _indexes(array: str | Iterable[int]) -> str:
     indexes = sorted(set(map(operator.index, _bounded(array, TASKS_MAX, "array"))))
     if indexes[0] < 0:
         raise ValueError(f"invalid array index {indexes[0]}; indexes start at 0")
-    if isinstance(array, range):
-        return f"{indexes[0]}-{indexes[-1]}:{abs(array.step)}"
+    if len(steps := {later - index for index, later in pairwise(indexes)}) == 1:
+        return f"{indexes[0]}-{indexes[-1]}:{steps.pop()}"
     # Consecutive indexes are equally far from their positions.
     runs = ([index for _, index in run] for _, run in groupby(enumerate(indexes), lambda pair: pair[1] - pair[0]))
     return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
@@ -109,9 +109,9 @@ def _matrix(matrix: Mapping[str, Iterable[object]]) -> list[dict[str, object]]:
 
 
 def _lease_input(text: str) -> dict[str, str]:
-    if not (match := re.fullmatch(r"([^:]+):([^:]+)(?::([^:]+))?", text)):
+    if not (match := re.fullmatch(r"([^:]+):(.*?)(?::([^:]*))?", text)):
         raise ValueError(f"invalid input {text!r}; expected s3://BUCKET/KEY:PATH or LEASE:PATH:DESTINATION")
-    path = match[2].removeprefix("/workspace/")
+    path = match[2].removeprefix("/workspace/") or "."
     destination = match[3] or path.rstrip("/").rpartition("/")[2]
     return {"lease": match[1], "path": path, "destination": destination.removeprefix("/workspace/")}
 
