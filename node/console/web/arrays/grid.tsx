@@ -5,6 +5,7 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, number } from "../format";
 import { useSettled } from "../leases/settled";
+import type { LeaseView } from "../leases/status";
 import { link, parameter, setParameters } from "../location";
 import { useRoving } from "../operator/roving";
 import { t, word } from "../text";
@@ -63,7 +64,8 @@ function Cells({ tasks, currency }: { tasks: Task[]; currency: string }): JSX.El
   );
 }
 
-export function Grid({ id, array, currency }: { id: string; array: ArrayView; currency: string }): JSX.Element {
+export function Grid({ lease, array }: { lease: LeaseView; array: ArrayView }): JSX.Element {
+  const { id, currency } = lease;
   const status = STATUSES.find((status) => status === parameter("status"));
   const first = useSettled(Math.min(Math.max(Math.ceil(Number(parameter("from"))) || 0, 0), INDEX_MAX));
   const paging = usePaging([status, first], PAGE_SIZE);
@@ -75,7 +77,7 @@ export function Grid({ id, array, currency }: { id: string; array: ArrayView; cu
   }, [array]);
   return (
     <>
-      <Progress array={array} />
+      <Progress array={array} reason={lease.waits_because} />
       <search class="filters spread">
         <div class="row">
           {[undefined, ...STATUSES].map((one) => (

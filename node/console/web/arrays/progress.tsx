@@ -18,7 +18,8 @@ export const TONES: Record<Status, Tone> = {
 };
 export const STATUSES = Object.keys(TONES) as Status[];
 
-export function Progress({ array }: { array: ArrayView }): JSX.Element {
+/** A busy array's `reason` to wait comes and goes, so it shares a line and does not move the grid. */
+export function Progress({ array, reason }: { array: ArrayView; reason?: string | null }): JSX.Element {
   return (
     <div class="array-progress">
       <div aria-hidden="true">
@@ -28,6 +29,7 @@ export function Progress({ array }: { array: ArrayView }): JSX.Element {
       </div>
       <span>{t("{count} of {total} succeeded", { count: number(array.succeeded), total: number(array.tasks) })}</span>{" "}
       {array.failed > 0 && <strong>{t("{count} failed", { count: number(array.failed) })}</strong>}
+      {reason && <span class="muted"> · {t("Waiting: {reason}", { reason })}</span>}
     </div>
   );
 }

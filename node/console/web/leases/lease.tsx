@@ -84,7 +84,7 @@ function ArraySections({ lease, array }: { lease: LeaseView; array: ArrayView })
       <Tabs
         label={t("Lease")}
         tabs={[
-          { name: "tasks", title: t("Tasks"), view: <Grid id={lease.id} array={array} currency={lease.currency} /> },
+          { name: "tasks", title: t("Tasks"), view: <Grid lease={lease} array={array} /> },
           { name: "cost", title: t("Cost"), view: <ArrayCost lease={lease} /> },
           { name: "details", title: t("Details"), view: <Details lease={lease} /> },
         ]}

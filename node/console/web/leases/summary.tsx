@@ -110,7 +110,6 @@ export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
       {failover?.warning && <p class="callout warn">{t("Warning: {reason}", { reason: failover.warning })}</p>}
       {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
       {ended_because && <p class="callout warn">{t("Ended: {reason}", { reason: ended_because })}</p>}
-      {array && waits_because && <p class="callout busy">{t("Waiting: {reason}", { reason: waits_because })}</p>}
       {!array && waits && <Waiting lease={lease} />}
       <Dependencies lease={lease} />
     </>
