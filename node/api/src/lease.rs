@@ -42,13 +42,13 @@ use crate::event::present;
 use crate::event::redact::{redacted, redacted_view};
 use crate::order::alias::Resolved;
 use crate::order::claim::claim;
-use crate::order::{accepted, gate, shares};
+use crate::order::{accepted, shares};
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::{Reading, fresh};
-use crate::{Api, archive, array, volume};
+use crate::{Api, archive, array, gate, volume};
 
 /// Most events of one history.
 const HISTORY_MAX: usize = 10_000;

@@ -31,6 +31,7 @@ pub mod event;
 mod files;
 mod fleet;
 pub mod forward;
+mod gate;
 mod goodput;
 pub mod gpu;
 mod gpu_hours;

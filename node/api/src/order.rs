@@ -2,7 +2,6 @@
 
 pub(crate) mod alias;
 pub(crate) mod claim;
-pub(crate) mod gate;
 
 use std::collections::BTreeMap;
 

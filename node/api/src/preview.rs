@@ -22,11 +22,11 @@ use crate::auth::Caller;
 use crate::command::simulate;
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
-use crate::order::{command, conditions, fields, gate, resources, tenant_of};
+use crate::order::{command, conditions, fields, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::{Reading, off_runtime};
-use crate::{Api, array};
+use crate::{Api, array, gate};
 
 /// Previews the placement of a request without creating a lease.
 #[utoipa::path(post, path = "/v1/previews", tag = "leases", request_body = LeaseOrder,

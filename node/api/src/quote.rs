@@ -33,14 +33,14 @@ use holdfast_scheduler::request::any;
 use holdfast_storage::machine::state::State as Machine;
 
 use self::cost::{TimeCost, fees, unit_prices};
-use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
-use crate::order::{conditions, fields, gate, resources, tenant_of};
+use crate::order::{conditions, fields, resources, tenant_of};
 use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;
+use crate::{Api, gate};
 
 /// No lease ever has this id, so nothing that is held counts as its own.
 const NOBODY: LeaseId = LeaseId {

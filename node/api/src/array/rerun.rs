@@ -19,11 +19,11 @@ use super::{Rerun, find};
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::{issue, rehearse};
-use crate::order::{accepted, gate};
+use crate::order::accepted;
 use crate::problem::Failure;
 use crate::quote::{limited, price_tasks, require_billed, within};
 use crate::read::fresh;
-use crate::{Api, upload, volume};
+use crate::{Api, gate, upload, volume};
 
 /// Reruns the failed and cancelled tasks of an ended array, at current prices.
 #[utoipa::path(post, path = "/v1/leases/{lease}/rerun", tag = "leases", operation_id = "rerun", request_body = Rerun,

@@ -3,7 +3,6 @@
 mod kind;
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use holdfast_client::wire::lease::LeaseList;
@@ -15,7 +14,6 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::index::EndedLease;
 use holdfast_storage::machine::state::{Lease, State as Machine};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use self::kind::{Classifier, Kind};
 use crate::array::view::{live_tasks, recorded, status};
@@ -31,7 +29,7 @@ const SCAN_MAX: usize = 20_000;
 /// Archived leases read under one lock of the index.
 const SCAN_BATCH: usize = 2_000;
 /// Time that one request may spend on skipping tasks to fill its page.
-const SKIP_WITHIN: Duration = Duration::from_secs(3);
+const SKIP_MS_MAX: u64 = 3_000;
 
 /// Which leases to list.
 #[derive(Debug, Default, Deserialize)]
@@ -237,7 +235,7 @@ impl Scan {
             _ => oldest_end(state),
         };
         let mut scan = Self::default();
-        let deadline = Instant::now() + SKIP_WITHIN;
+        let deadline = api.parts().clock.boot_ms() + SKIP_MS_MAX;
         for examined in (SCAN_BATCH..).step_by(SCAN_BATCH) {
             let batch = committed.ended(tenant.cloned(), Some(before), SCAN_BATCH).await?;
             for lease in batch.iter().filter(|lease| lease.lease.index > deleted) {
@@ -253,7 +251,8 @@ impl Scan {
                 true => position.counted.is_some() || examined >= SCAN_MAX,
                 false => examined - scan.skipped >= SCAN_MAX,
             };
-            let is_late = scan.skipped > 0 && scan.stopped < Some(position.boundary) && Instant::now() > deadline;
+            let is_late =
+                scan.skipped > 0 && scan.stopped < Some(position.boundary) && api.parts().clock.boot_ms() > deadline;
             match scan.stopped {
                 Some(end) if !is_done && !is_late => before = end,
                 _ => break,

@@ -75,8 +75,13 @@ pub(crate) async fn resolve(
     fields: &mut Fields,
 ) -> Result<(), Failure> {
     let all = Vec::from_iter(fields.dependencies());
-    let count = crate::quote::within("number of dependencies", all.len(), 0..=DEPENDENCIES_MAX);
-    count.map_err(|rejection| Failure::refused(rejection, None))?;
+    if all.len() > DEPENDENCIES_MAX {
+        let detail = format!(
+            "number of dependencies is {}; it must be at most {DEPENDENCIES_MAX}",
+            all.len()
+        );
+        return Err(Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "out-of-range", detail));
+    }
     for lease in all {
         let unknown = || Failure::refused(Rejection::LeaseUnknown { lease }, None);
         let is_visible = |owner: &TenantId| owner == tenant && caller.sees_lease(state, tenant, lease);
