@@ -23,6 +23,7 @@ pub mod renewed;
 pub mod saved;
 mod shards;
 pub mod stream;
+mod sweeps;
 pub mod term;
 mod time;
 pub mod volumes;
@@ -322,6 +323,7 @@ impl Default for Checkers {
             Box::new(commitments::Commitments::default()),
             Box::new(time::Time::default()),
             Box::new(grants::Grants::default()),
+            Box::new(sweeps::Sweeps::default()),
             Box::new(owed::Owed::default()),
             Box::new(saved::Saved::default()),
             Box::new(shards::Shards::default()),

@@ -131,6 +131,16 @@ pub enum Mutant {
     FinalSnapshotSkipped,
     /// A start uses the directory that its node has, although the volume has changed since.
     StaleWorkingCopy,
+    /// An array runs one task in place of the next.
+    TaskRepeated,
+    /// An array runs more tasks at once than its limit.
+    ArrayLimitIgnored,
+    /// An array's tasks cost more than its cap.
+    ArrayCapIgnored,
+    /// An array costs less than the sum of its tasks.
+    TaskCostLost,
+    /// A lease starts after a dependency that had to succeed has failed.
+    DependencyIgnored,
 }
 
 /// How long the last node is away in the traps for billing bugs.
@@ -145,6 +155,11 @@ impl Mutant {
     /// Whether it shows only in a world with workspaces and volumes.
     pub(crate) fn needs_volumes(self) -> bool {
         matches!(self, Self::FinalSnapshotSkipped | Self::StaleWorkingCopy)
+    }
+
+    /// Whether it shows only in a world with arrays and dependencies.
+    pub(crate) fn needs_sweeps(self) -> bool {
+        (Self::TaskRepeated..=Self::DependencyIgnored).contains(&self)
     }
 
     /// The rules of the node lease, without the one that a bug breaks.
@@ -194,7 +209,7 @@ impl Mutant {
             Self::DeadlineFromReceipt => Some(answered_late_and_then_silent()),
             Self::RenewalBeforeOwnTerm => Some(leads_before_it_has_caught_up()),
             Self::RestoreForgotten | Self::ShardDropped => Some(goes_dark_with_work_that_has_saved()),
-            _ => None,
+            _ => self.needs_sweeps().then(|| Plan::calm(3, 4_000)),
         }
     }
 }

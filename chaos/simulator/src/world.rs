@@ -30,6 +30,7 @@ mod shards;
 pub mod shelves;
 pub mod situations;
 pub mod supervisors;
+mod sweeps;
 mod volumes;
 mod working_copies;
 mod workspaces;
@@ -263,9 +264,14 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
 
 /// Starts the clients and subscribers. Returns the tasks that end when the world closes.
 fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> {
-    let mut clients: Vec<_> = (1..=count)
+    // The tenant with arrays replaces the last client, so that its worlds take no longer.
+    let has_sweeps = count > 0 && sweeps::is_drawn(cluster);
+    let mut clients: Vec<_> = (1..=count - u64::from(has_sweeps))
         .map(|number| runtime::spawn_on(Host(people::CLIENTS + number), people::client(cluster.clone(), number)))
         .collect();
+    if has_sweeps {
+        clients.push(runtime::spawn_on(Host::WORLD, sweeps::run(cluster.clone())));
+    }
     if count > 0 && cluster.has_volumes() {
         clients.push(runtime::spawn_on(Host::WORLD, workspaces::run(cluster.clone())));
     }

@@ -142,3 +142,17 @@ fn lost_writes_are_caught_by_the_checker_of_volumes() {
         assert_eq!(caught.checker.as_deref(), Some("volumes"), "{mutant:?}");
     }
 }
+
+#[test]
+fn bugs_of_arrays_and_dependencies_are_caught_by_the_checker_of_sweeps() {
+    for mutant in [
+        Mutant::TaskRepeated,
+        Mutant::ArrayLimitIgnored,
+        Mutant::ArrayCapIgnored,
+        Mutant::TaskCostLost,
+        Mutant::DependencyIgnored,
+    ] {
+        let caught = hunt(mutant, 6, &|| false).unwrap();
+        assert_eq!(caught.checker.as_deref(), Some("sweeps"), "{mutant:?}");
+    }
+}

@@ -4,9 +4,10 @@
 //! Replays the events with its own count of what each tenant's live leases stand for: what they ask for while they wait,
 //! what they were granted afterwards. A quota that is lowered takes nothing back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::gate::GateChange;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::Allocation;
@@ -31,6 +32,8 @@ pub struct Grants {
     quotas: BTreeMap<TenantId, u64>,
     leases: BTreeMap<LeaseId, Asked>,
     cpu_milli: BTreeMap<NodeId, u32>,
+    /// These count only once they are admitted.
+    gated: BTreeSet<LeaseId>,
 }
 
 impl Grants {
@@ -45,15 +48,25 @@ impl Grants {
     }
 
     fn requested(&mut self, lease: LeaseId, tenant: &TenantId, request: &ResourceRequest) -> Result<(), String> {
-        let (left, devices) = (self.left(tenant, lease), u64::from(request.devices_min));
         let asked = Asked {
             tenant: tenant.clone(),
             request: request.clone(),
-            devices,
+            devices: 0,
             nodes: None,
             cpu_on: None,
         };
         self.leases.insert(lease, asked);
+        match self.gated.remove(&lease) {
+            true => Ok(()),
+            false => self.admitted(lease),
+        }
+    }
+
+    fn admitted(&mut self, lease: LeaseId) -> Result<(), String> {
+        let asked = self.leases.get_mut(&lease).ok_or("an ended lease is admitted")?;
+        asked.devices = asked.request.devices_min.into();
+        let (tenant, devices) = (asked.tenant.clone(), asked.devices);
+        let left = self.left(&tenant, lease);
         match devices > left {
             true => Err(format!(
                 "{lease} of {tenant} asks for {devices} devices, and its quota leaves {left}"
@@ -137,6 +150,9 @@ impl Grants {
                     asked.cpu_on.take_if(|on| on == node);
                 }
             }
+            Event::FieldsSet(set) if let Some((lease, GateChange::Admitted)) = set.lease().zip(set.fields.gate) => {
+                return self.admitted(lease);
+            }
             Event::FieldsSet(set) => {
                 if let Some(asked) = set.lease().and_then(|lease| self.leases.get_mut(&lease)) {
                     asked.nodes = set.fields.nodes.or(asked.nodes);
@@ -156,7 +172,15 @@ impl Checker for Grants {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
-            Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
+            Observation::Decided { events, .. } => {
+                // A lease's fields follow its request.
+                self.gated
+                    .extend(events.iter().filter_map(|record| match &record.event {
+                        Event::FieldsSet(set) if set.fields.is_gated() => set.lease(),
+                        _ => None,
+                    }));
+                events.iter().try_for_each(|record| self.replay(record))
+            }
             _ => Ok(()),
         }
     }

@@ -27,7 +27,7 @@ use holdfast_storage::machine::state::{Lease, Slot};
 
 use super::assembly::Live;
 use super::cluster::Cluster;
-use super::{people, planted, renter, workspaces};
+use super::{people, planted, renter, sweeps, workspaces};
 use crate::check::{Observation, books};
 use crate::report::{LEADER_CHANGES_MIN, LOSSY_CRASHES_MIN};
 use crate::runtime::{self, Host};
@@ -105,7 +105,7 @@ pub(super) async fn give_back(cluster: &Cluster) {
     let empty = || {
         let (_, live) = leader(cluster).ok_or("nobody leads")?;
         let state = live.state();
-        let open = state.live_leases().next().map(|lease| describe(cluster, lease));
+        let open = state.live_leases().find(|lease| !sweeps::owns(lease));
         if is_held(&state) {
             return Err("the tenant's account is still limited".to_owned());
         }
@@ -132,12 +132,12 @@ pub(super) async fn give_back(cluster: &Cluster) {
         }
         match (open, idle, sick) {
             (None, None, None) => Ok(()),
-            (Some(lease), ..) => Err(lease),
+            (Some(lease), ..) => Err(describe(cluster, lease)),
             (_, Some(node), _) => Err(format!("{} is {:?} and takes no work", node.spec.label, node.status)),
             (.., Some(slot)) => Err(format!("{} is {:?}", slot.device.id, slot.grade)),
         }
     };
-    let gave_back = demand(cluster, "does not give everything back", empty).await;
+    let gave_back = demand(cluster, "does not give everything back", empty).await && finish_sweeps(cluster).await;
     emptied.store(true, SeqCst);
     if !gave_back {
         return;
@@ -165,6 +165,20 @@ pub(super) async fn give_back(cluster: &Cluster) {
     if demand(cluster, "does not run a lease over all its devices", done).await {
         cluster.judge.observe(&Observation::GivenBack);
     }
+}
+
+/// Demands that arrays and gated leases end without being released.
+async fn finish_sweeps(cluster: &Cluster) -> bool {
+    let finished = || {
+        let state = leader(cluster).ok_or("nobody leads")?.1.state();
+        let why = |lease: &Arc<Lease>| format!("{} ({:?})", describe(cluster, lease), lease.reason);
+        let open = Vec::from_iter(state.live_leases().map(why));
+        match open.is_empty() {
+            true => check_settled(&state),
+            false => Err(open.join(", ")),
+        }
+    };
+    demand(cluster, "does not finish its gated leases", finished).await
 }
 
 /// Demands that every working copy is saved, those of nodes that were lost included.
@@ -251,7 +265,7 @@ fn owed(state: &State) -> Vec<Command> {
     let delete = kept.map(|(name, _)| ServiceAction::Delete.on(name.clone()));
     let leases = state
         .live_leases()
-        .filter(|lease| lease.requested.kind != LeaseKind::Service);
+        .filter(|lease| lease.requested.kind != LeaseKind::Service && !sweeps::owns(lease));
     let goes_on = leases.filter(|lease| lease.end_reason().is_none());
     let release = goes_on.map(|lease| Command::ReleaseLease { lease: lease.id() });
     let tenant = setup::name(setup::TENANT);

@@ -12,6 +12,7 @@ use holdfast_proto::billing::ledger::Kind;
 use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{NodeId, TenantId};
 use holdfast_proto::lease::Isolation;
 use holdfast_proto::tariff::amount_micros;
@@ -22,9 +23,11 @@ use holdfast_storage::types::{Entry, LogId, Payload, Proposal, SnapshotMeta, Sto
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
 
+use super::sweeps::ARRAY;
 use crate::mutant::{Mutant, OUTAGE_MS};
 use crate::random::Stream as Draws;
 use crate::runtime::Simulated;
+use crate::workload::setup;
 
 type Raft = Types<Simulated>;
 type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Raft, D>;
@@ -278,9 +281,25 @@ pub fn decided(record: &EventRecord, mutant: Option<Mutant>) -> Option<EventReco
         (Some(Mutant::TermVoided), Event::ReservationCharged(charge)) => {
             charge.amount_micros = amount_micros(charge.had, charge.micros_per_hour)?;
         }
+        (Some(Mutant::ArrayCapIgnored), Event::LeaseRequested(requested))
+            if requested.label == Some(setup::name(ARRAY)) =>
+        {
+            requested.terms.cap_micros = requested.terms.cap_micros.map(|cap| cap / 10);
+        }
+        (Some(mutant), Event::FieldsSet(set)) => falsify(&mut set.fields, mutant),
         _ => {}
     }
     Some(record)
+}
+
+fn falsify(fields: &mut Fields, mutant: Mutant) {
+    match mutant {
+        Mutant::TaskRepeated => fields.task.iter_mut().for_each(|task| task.index = task.index.min(1)),
+        Mutant::ArrayLimitIgnored => fields.array.iter_mut().for_each(|spec| spec.running_max = Some(1)),
+        Mutant::TaskCostLost => fields.array_result.iter_mut().for_each(|sum| sum.cost_micros /= 2),
+        Mutant::DependencyIgnored if fields.after.is_none() => fields.after = fields.after_any.take(),
+        _ => {}
+    }
 }
 
 /// Makes a node report that a run took no time, in the situation that a billing bug leaves free.

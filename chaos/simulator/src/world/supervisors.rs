@@ -43,6 +43,8 @@ const SILENT_PER_1000: u64 = 2;
 const LEAVE_MS_MAX: u64 = 1_500;
 /// Exit code of work that left because of SIGTERM, as shells tell it.
 const LEFT: i32 = 143;
+/// A program exits with 0 if this variable is `true`, so that the tasks of one array can differ.
+pub(super) const SUCCEEDS: &str = "SUCCEEDS";
 
 /// What a program is, as its arguments and its environment say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +66,10 @@ impl Program {
         let told = |name: &str| spec.env.get(name).map(String::as_str).unwrap_or_default();
         Self {
             work_ms: word(1).and_then(|word| word.parse().ok()).unwrap_or(1_000),
-            code: word(2).and_then(|word| word.parse().ok()).unwrap_or(0),
+            code: word(2)
+                .filter(|_| told(SUCCEEDS) != "true")
+                .and_then(|word| word.parse().ok())
+                .unwrap_or(0),
             saves: word(3) == Some("saves"),
             fence: Fence {
                 token: told("HOLDFAST_FENCING_TOKEN").parse().unwrap_or_default(),
