@@ -65,6 +65,7 @@ def test_a_dependent_job_and_cp_see_the_outputs_of_all_tasks(user):
     assert user.data("logs lr")["task"] == 10
     assert "no task 4" in user.do("show lr_4", code=65)
     assert "is an array" in user.do("exec lr", "true", code=65)
+    assert "is an array" in user.do("checkpoints lr", code=65)
     total, *parts = [user.data(f"bill lr{task}")["total_micros"] for task in ["", "_0", "_5", "_10"]]
     assert total == sum(parts) > 0
     assert [len(user.data(f"leases --ended {flag}")["leases"]) for flag in ["", "--tasks"]] == [2, 4]

@@ -109,6 +109,11 @@ pub(super) fn commit(args: &CommitArgs, console: &mut Console<'_>) -> Result<(),
 
 pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
+    if super::array::is_array(lease, client).await? {
+        return Err(CliError::NotTaken(format!(
+            "{lease} is an array; select a task with --task"
+        )));
+    }
     let list: CheckpointList = client.get(&format!("/v1/leases/{lease}/checkpoints")).await?.body;
     console.show(&list, |console, list| {
         let rows = list.checkpoints.iter().map(

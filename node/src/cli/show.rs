@@ -119,7 +119,7 @@ pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) ->
     let lease: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
     match &lease.lease.array {
         Some(array) => array::show::array(&lease, array, client, console).await,
-        None => console.show(&lease, told),
+        None => console.show(&lease, |console, lease| told(console, lease, &[])),
     }
 }
 
@@ -275,7 +275,7 @@ fn goodput(goodput: Goodput) -> String {
     )
 }
 
-pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
+pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice, task_rows: &[(&'static str, String)]) -> String {
     let lease = &shown.lease;
     let when = |at: u64| render::when(at, &console.zone);
     let failover = lease.failover.clone().unwrap_or_default();
@@ -337,6 +337,7 @@ pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
         &[
             &state_rows(console, shown)[..],
             &array::show::rows(lease),
+            task_rows,
             &rows,
             &health_rows(console, lease),
             &super::job::rows(lease),

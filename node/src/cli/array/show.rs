@@ -30,7 +30,7 @@ pub(in crate::cli) async fn array(
     (value["tasks"], value["tasks_next"]) = (json!(first.tasks), json!(first.next));
     value["failed_tasks"] = json!(failed);
     console.show(&value, |console, _| {
-        let mut text = told(console, shown) + "\n";
+        let mut text = told(console, shown, &[]) + "\n";
         if first.tasks.is_empty() {
             return text + "The records of its tasks were deleted";
         }
@@ -68,7 +68,7 @@ pub(in crate::cli) async fn task(
         let shown: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
         let mut value = json!(shown);
         (value["variables"], value["earlier"]) = (json!(task.variables), json!(task.earlier));
-        return console.show(&value, |console, _| told(console, &shown) + &render::fields(&rows));
+        return console.show(&value, |console, _| told(console, &shown, &rows));
     }
     let (waits, ended) = match (task.status, super::lookup(array, client).await?) {
         (TaskStatus::Waiting, Some(view)) => (view.waits_because.or(Some("earlier tasks go first".to_owned())), None),
