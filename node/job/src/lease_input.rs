@@ -59,17 +59,30 @@ struct Download<'a> {
 
 /// Puts every input in place, or says what is lacking. Blocks.
 pub(crate) fn fetch(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: &Dir) -> io::Result<()> {
-    let mut used_bytes = 0;
-    inputs.iter().try_for_each(|input| {
-        fetch_one(preparation, input, into, &mut used_bytes).map_err(|error| {
+    let (mut used_bytes, mut warnings) = (0, Vec::new());
+    for input in inputs {
+        let name = format!("input {}:{}", input.lease, input.path);
+        let remarks = fetch_one(preparation, input, into, &mut used_bytes).map_err(|error| {
             // Whatever a retry can change has been retried.
             preparation.is_final.set(true);
-            failed(format!("cannot read input {}:{}", input.lease, input.path), &error)
-        })
-    })
+            failed(format!("cannot read {name}"), &error)
+        })?;
+        warnings.extend(remarks.iter().map(|remark| format!("{name} {remark}")));
+    }
+    // A lease shows only its last report.
+    if !warnings.is_empty() {
+        preparation.warn(&warnings.join("; "));
+    }
+    Ok(())
 }
 
-fn fetch_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir, used_bytes: &mut u64) -> io::Result<()> {
+/// Returns what the input leaves out.
+fn fetch_one(
+    preparation: &Preparation<'_>,
+    input: &LeaseInput,
+    into: &Dir,
+    used_bytes: &mut u64,
+) -> io::Result<Vec<String>> {
     let (parts, destination) = (preparation.parts, Path::new(&input.destination));
     let sources = Sources::of(&(parts.state)(), preparation.run.lease, input.lease)?;
     let mut download = Download {
@@ -94,25 +107,18 @@ fn fetch_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir, used
     if !into.has(destination) {
         into.create(destination)?;
     }
-    for (what, names) in [
+    let remarks = [
         ("omits what did not succeed", &sources.others),
         ("omits what saved nothing at that path", &download.empty),
         (
             "has the lowest rank's version of paths that several ranks wrote",
             &download.differing,
         ),
-    ] {
-        if preparation.rank == 0 && !names.is_empty() {
-            let warning = format!(
-                "Warning: input {}:{} {what}: {}",
-                input.lease,
-                input.path,
-                summary(names)
-            );
-            parts.report(preparation.run, &warning);
-        }
-    }
-    Ok(())
+    ];
+    let remarks = remarks.iter().filter(|(_, names)| !names.is_empty());
+    Ok(remarks
+        .map(|(what, names)| format!("{what}: {}", summary(names)))
+        .collect())
 }
 
 impl Download<'_> {

@@ -21,7 +21,7 @@ pub(crate) struct Preparation<'a> {
     /// See [`crate::cache_scope::of`].
     pub(crate) scope: String,
     pub(crate) run: RunKey,
-    pub(crate) rank: u32,
+    rank: u32,
     pub(crate) began_ms: u64,
     next_report_ms: Cell<u64>,
     /// The last check failed because this node's disk is full.
@@ -76,6 +76,14 @@ impl<'a> Preparation<'a> {
         if self.rank == 0 && now_ms >= self.next_report_ms.get() {
             self.next_report_ms.set(now_ms + REPORT_EVERY_MS);
             self.parts.report(self.run, &text());
+        }
+    }
+
+    /// Replaces the progress with a warning that stays after the start.
+    pub(crate) fn warn(&self, text: &str) {
+        if self.rank == 0 {
+            self.next_report_ms.set(0);
+            self.parts.report(self.run, &format!("Warning: {text}"));
         }
     }
 
