@@ -415,3 +415,49 @@ def test_closed_invoices_keep_their_bytes_and_the_old_cli_keeps_new_settings():
         cluster.binary = LATEST
         apply("gpus.h100 = 3")
         assert json.loads(cluster.ok("--json", "tariff", "show", binary=NEW))["policy"] == policy
+
+
+@pytest.mark.parametrize("release", [OLD, LATEST], ids=["5746a61", "07fe530"])
+def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(release):
+    with released_cluster(release) as cluster:
+        cluster.add_voters("--simulate", "4xh100", *config_flags(cluster))
+        token, follower = cluster.token("operator"), follow(cluster, release)
+        first = cluster.reaches(cluster.lease("true"), "ended")["id"]
+        n0, n1, n2 = cluster.nodes
+        for node in (n0, n1):
+            restart(cluster, node, NEW, token)
+        for node, message in [(n0, "upgrade"), (n2, "unknown field")]:
+            for option in ({"array": "0-3"}, {"after": [first]}, {"wait_for_quota": True}):
+                status, text = cluster.http("POST", "/v1/leases", scenario.ORDER | option, token=token, node=node)
+                assert 400 <= status < 500, text
+                assert message in text.lower()
+            for flag in ("--array=0-3", "--matrix=A=1,2", f"--after={first}", "--wait-for-quota"):
+                early = cluster.run("true", flag, "--address", node.address, binary=NEW)
+                assert early.returncode == 65, early.stderr
+        assert len(event_ids(cluster, "--type", "lease-requested")) == 1
+
+        restart(cluster, n2, NEW, token)
+        wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
+        done = cluster.root / "done"
+        script = f"echo task $HOLDFAST_ARRAY_INDEX; until [ -e {done} ]; do sleep 0.5; done"
+        array = cluster.lease(script, "--array=0-3%2", binary=NEW)
+        dependent, unwanted = (cluster.lease("echo last", "--after", array, binary=NEW) for _ in range(2))
+        doomed = cluster.lease("true", "--after", unwanted, binary=NEW)
+
+        # The released CLI sees an array as one lease.
+        cluster.reaches(array, "active")
+        assert {lease["id"] for lease in cluster.json("leases")["leases"]} == {array, dependent, unwanted, doomed}
+        assert array in cluster.ok("why", dependent)
+        cluster.ok("release", unwanted)
+        cluster.reaches(doomed, "ended")
+        assert_clis_work(cluster, release, READS if release == OLD else [*READS, "balance", "usage", "invoice"])
+        done.touch()
+        assert [cluster.reaches(lease, "ended")["exit_code"] for lease in (array, dependent)] == [0, 0]
+        tasks = json.loads(cluster.http("GET", f"/v1/leases/{array}/tasks", token=token)[1])["tasks"]
+        assert cluster.json("bill", array)["total_micros"] == sum(task["cost_micros"] for task in tasks) > 0
+        assert_readable(cluster, tasks[3]["lease"], "task 3", release)
+        assert_readable(cluster, dependent, "last", release)
+        lifecycle = ["--type", "lease-requested,lease-charged,lease-ended"]
+        assert event_ids(cluster, *lifecycle, binary=release) == event_ids(cluster, *lifecycle)
+        assert_complete(cluster, follower)
+        assert_replicas_agree(cluster)
