@@ -56,6 +56,8 @@ class Scenario:
         self.began = now()
         self.steps: list[str] = []
         self.orders: dict[str, dict[str, Any]] = {}
+        # Arrays and dependent jobs, which random releases leave alone.
+        self.gated: dict[str, dict[str, Any]] = {}
         self.commitments: list[Commitment] = []
         self.machines: dict[str, Machine] = {}
         self.down: list[Node] = []
@@ -114,9 +116,12 @@ class Scenario:
         cents = [0, self.draw.randint(100, 250), self.draw.randint(20, 100)]
         self.paid = {tenant: paid * 10_000 for tenant, paid in zip(TENANTS, cents, strict=True)}
         for tenant in TENANTS[1:]:
-            cluster.ok("credit", "add", tenant, str(self.paid[tenant] / 1e6), "--reference", tenant)
-            cluster.ok("credit", "limit", tenant, "prepaid")
+            self.prepay(tenant)
         self.note(f"nodes {self.ids}, minimum {self.minimum} s, tax {self.tax} %, payments {self.paid}")
+
+    def prepay(self, tenant: str) -> None:
+        self.cluster.ok("credit", "add", tenant, str(self.paid[tenant] / 1e6), "--reference", tenant)
+        self.cluster.ok("credit", "limit", tenant, "prepaid")
 
     def new_boot_id(self, name: str) -> Path:
         (path := self.cluster.root / f"{name}.boot").write_text(f"{uuid.uuid4()}\n")
@@ -256,6 +261,32 @@ class Scenario:
         self.release_early()
         self.lease(duration_ms=1000, stops=STOPS[2:])
 
+    def sweep(self, victim: Node) -> None:
+        """Submits an array with a dependent job, one that exceeds its cap, and one that exceeds its tenant's funds."""
+        draw = random.Random(f"sweep {self.seed}")
+
+        def submit(life: int, **members: Any) -> str:
+            order = {"tenant": "postpaid", "devices": 1, "plan": "on-demand", "duration_ms": FOREVER * 1000}
+            order |= {"grace_ms": 1000, "command": self.command(life, 0), **members}
+            lease = str(self.request("POST", "/v1/leases", order)["lease"])
+            self.note(f"{lease}: life {life}, {members}")
+            self.gated[lease] = order
+            return lease
+
+        submit(1, after=[submit(draw.randint(3, 4), array="0-3%2", prefer_zones={self.zone(victim): 1000})])
+        submit(3, array="0-99", cap_micros=draw.randint(45, 70) * 10_000)
+        self.cluster.ok("tenant", "set", "sweeper", "--trusted", "--devices", 2)
+        self.paid["sweeper"] = draw.randint(50, 100) * 10_000
+        self.prepay("sweeper")
+        submit(3, array="0-99", tenant="sweeper")
+
+    def finish_sweeps(self) -> None:
+        """Waits for those that end by themselves. The prepaid array would wait for a payment."""
+        for lease, order in self.gated.items():
+            if order["tenant"] != "postpaid":
+                self.release(lease)
+        wait(lambda: all(self.get(f"leases/{lease}")["status"] == "ended" for lease in self.gated), "the arrays")
+
     @contextmanager
     def fault(self, kind: str, nodes: list[Node], seconds: float) -> Iterator[None]:
         def inject(node: Node) -> None:
@@ -313,6 +344,8 @@ class Scenario:
         draw, nodes = self.draw, self.cluster.nodes
         victim = draw.choice(nodes)
         self.populate(victim)
+        if "--array" in self.cluster.ok("run", "--help"):
+            self.sweep(victim)
         faults = [(FULL_STOPS[self.seed % 3], nodes), (FAULTS[self.seed % 5] if nodes[1:] else "crash", [victim])]
         for kind, failing in draw.sample(faults, 2):
             self.act(2)
@@ -333,6 +366,7 @@ class Scenario:
     def finish(self) -> None:
         for lease in self.live():
             self.release(lease["id"])
+        self.finish_sweeps()
         wait(lambda: not self.get("leases")["leases"], "every lease to end")
         for commitment in self.commitments:
             if not commitment.ended:

@@ -9,7 +9,7 @@ from fractions import Fraction
 import pytest
 
 from money_model import SECOND, Fault, History, Rank, read_journals
-from money_scenario import COMMITTED, PRICES, TENANTS, scenario
+from money_scenario import COMMITTED, PRICES, scenario
 from test_promises import SEEDS
 
 # A debug build needs a third of a core for each.
@@ -72,10 +72,56 @@ def evidence(run, lease, attempts):
     )
 
 
+def tasks_of(run, array):
+    """The index of each task's lease. The API adds those that ended before they could write."""
+    listed = {task["lease"]: task["index"] for task in run.get(f"leases/{array}/tasks")["tasks"] if task["lease"]}
+    journalled = (path.stem.split("_") for path in run.journal.glob(f"{array}_*.task"))
+    return listed | {lease: int(index) for _, index, lease in journalled}
+
+
+def ranks_of(run, lease):
+    return [rank for ranks in read_journals(run.journal, lease).values() for rank in ranks]
+
+
+def judge_array(run, array, order, lines):
+    """`judge_leases` prices each task. The array adds nothing to them."""
+    tasks, shown, bill = tasks_of(run, array), run.get(f"leases/{array}"), run.get(f"leases/{array}/bill")
+    cost = sum(line["amount_micros"] for line in lines if line["lease"] in tasks)
+    if (total := bill["total_micros"] + bill["other_micros"]) != cost:
+        yield f"{array}: the bill is {total}, and its tasks are invoiced {cost}"
+    if shown["array"]["cost_micros"] != bill["total_micros"]:
+        yield f"{array}: shows {shown['array']}, and the bill is {bill['total_micros']}"
+    if len(set(tasks.values())) != len(tasks):
+        yield f"{array}: a task has two leases: {tasks}"
+    # What is left of a cap pays for no further task: its minimum charge, or a second and its grace period.
+    least = max(run.minimum, 2) * PRICES[order["plan"]] * 10**6 / 3600
+    if (cap := order.get("cap_micros")) and not cap - least - 1 <= bill["total_micros"] <= cap:
+        yield f"{array}: ended at {bill['total_micros']} under a cap of {cap}"
+
+
+def judge_dependent(run, lease, array):
+    started = min((rank.first for rank in ranks_of(run, lease)), default=0)
+    tasks = tasks_of(run, array)
+    done = {tasks[task] for task in tasks for rank in ranks_of(run, task) if rank.exited and rank.last <= started}
+    if len(done) != run.get(f"leases/{array}")["array"]["tasks"]:
+        yield f"{lease}: started after only tasks {done} of {array}" if started else f"{lease}: never ran"
+
+
+def judge_sweeps(run, lines):
+    for lease, order in run.gated.items():
+        if "array" in order:
+            yield from judge_array(run, lease, order, lines)
+        else:
+            yield from judge_dependent(run, lease, *order["after"])
+
+
 def judge_leases(run, lines):
+    orders = dict(run.orders)
+    for lease, order in run.gated.items():
+        orders |= dict.fromkeys(tasks_of(run, lease) if "array" in order else [lease], order)
     journalled = {path.name.split("_")[0] for path in run.journal.glob("*.run")}
-    for lease in sorted({*run.orders, *journalled, *(line["lease"] for line in lines if line["lease"])}):
-        order, bill = run.orders.get(lease, INSTANCE), run.get(f"leases/{lease}/bill")
+    for lease in sorted({*orders, *journalled, *(line["lease"] for line in lines if line["lease"])}):
+        order, bill = orders.get(lease, INSTANCE), run.get(f"leases/{lease}/bill")
         total = bill["total_micros"] + bill["other_micros"]
         own = [line for line in lines if line["lease"] == lease]
         invoiced = [sum(line[amount] for line in own) for amount in ("amount_micros", "rounded_micros")]
@@ -84,7 +130,7 @@ def judge_leases(run, lines):
         if rate := PRICES[order["plan"]] * order["devices"] * Fraction(order.get("share_milli", 1000), 1000):
             attempts = read_journals(run.journal, lease)
             bounds = run.history.lease(lease, attempts, order.get("isolation") == "keep", run.minimum * SECOND)
-            if ran_out(run, order["tenant"]):
+            if "cap_micros" in order or ran_out(run, order["tenant"]):
                 bounds = bounds._replace(least=0)
             for finding in outside(f"{lease}: billed", total, bounds, rate):
                 yield finding + evidence(run, lease, attempts)
@@ -98,7 +144,7 @@ def judge_commitments(run, lines):
     ]
     for one in run.commitments:
         leases = [lease for lease, order in run.orders.items() if order.get("reservation") == one.id]
-        ranks = [rank for lease in leases for ranks in read_journals(run.journal, lease).values() for rank in ranks]
+        ranks = [rank for lease in leases for rank in ranks_of(run, lease)]
         served, lost = run.history.commitment(one.nodes, one.made, one.ended, ranks)
         own = [line for line in lines if line["reservation"] == one.id and not line["lease"]]
         used, fee = (
@@ -143,7 +189,7 @@ def judge_drafts(run):
         draft = run.get(f"invoices/current?tenant={tenant}")["closing_balance_micros"]
         return cents(before) >= draft >= cents(balance(run, tenant))
 
-    for tenant in TENANTS:
+    for tenant in run.paid:
         # An outage that is credited between the readings raises the balance.
         if not any(agree() for _ in range(3)):
             yield f"{tenant}: the balance differs from the draft invoice"
@@ -153,9 +199,9 @@ def judge(seed):
     with scenario(seed) as run:
         findings = []
         run.play(lambda: findings.extend(judge_drafts(run)))
-        lines = [line for tenant in TENANTS for invoice in invoices(run, tenant) for line in invoice["lines"]]
-        findings += [*judge_leases(run, lines), *judge_commitments(run, lines)]
-        findings += [finding for tenant in TENANTS for finding in judge_account(run, tenant)]
+        lines = [line for tenant in run.paid for invoice in invoices(run, tenant) for line in invoice["lines"]]
+        findings += [*judge_leases(run, lines), *judge_sweeps(run, lines), *judge_commitments(run, lines)]
+        findings += [finding for tenant in run.paid for finding in judge_account(run, tenant)]
         nodes = [e for e in run.history.events if e.type.startswith(("node-", "silence-", "month-"))]
         logged = [f"{(e.at - run.began) / SECOND:6.2f} log: {e.type} {e.data.get('node', '')}" for e in nodes]
         return findings, sorted(run.steps + logged)

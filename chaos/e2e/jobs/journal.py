@@ -25,6 +25,8 @@ def note(event: str) -> float:
 
 forked = int(Path("/proc/self/stat").read_text().split()[21]) / os.sysconf("SC_CLK_TCK")
 journal.write(f"fork {forked} 0\n")
+if array := os.environ.get("HOLDFAST_ARRAY"):
+    (directory / f"{array}_{os.environ['HOLDFAST_ARRAY_INDEX']}_{os.environ['HOLDFAST_LEASE']}.task").touch()
 if port := os.environ.get("PORT"):
     server = socket.create_server(("127.0.0.1", int(port)), backlog=4096)
 end, stopping = forked + life, False
