@@ -8,7 +8,6 @@ pub mod follow;
 pub mod lines;
 mod start;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -25,8 +24,9 @@ use holdfast_client::wire::lease::LogLine;
 use holdfast_client::wire::log;
 use holdfast_client::wire::log::{FILTERS, LogOptions};
 use holdfast_client::wire::problem::code;
-use holdfast_proto::id::{Epoch, LeaseId};
-use holdfast_storage::machine::state::{Lease, State as Machine};
+use holdfast_proto::event::Event;
+use holdfast_proto::id::{Cursor, Epoch, LeaseId};
+use holdfast_storage::machine::state::{ENDED_LEASE_MS, Lease};
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 use tokio::sync::mpsc::{Receiver, channel};
@@ -36,12 +36,14 @@ use self::follow::{Follow, Place};
 use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::{Reading, read, stale};
-use crate::{Api, array};
+use crate::{Api, archive, array};
 
 /// Lines that wait for the client before the reading stands still.
 const LINES_QUEUED: usize = 256;
 /// The same for raw chunks, which hold up to 64 KiB each.
 const CHUNKS_QUEUED: usize = 8;
+/// The first events of a lease, which include its request and its job.
+const REQUEST_EVENTS: usize = 32;
 
 /// Which part of the output.
 #[derive(Debug, Default, Deserialize)]
@@ -109,32 +111,33 @@ pub async fn logs(
     } else {
         read(&api, query.consistency.as_deref()).await?
     };
-    let (lease, split) = find(&reading.state, &caller, id.parse()?)?;
-    let is_forgotten = !reading.state.leases.contains_key(&lease.id());
+    let id: LeaseId = id.parse()?;
+    let (devices_max, split) = find(&api, &reading, &caller, id).await?;
+    let lease = reading.state.leases.get(&id);
     if let Some(stream) = query.stream {
         let logs = api.logs().of_stream(stream).filter(|_| split);
         let merged = || Failure::bad_request(format!("{id} has one merged stream; `holdfast run` keeps them apart"));
         api.log_stream = Some((stream, logs.ok_or_else(merged)?));
     }
     let mut options = query.options(api.parts().clock.wall_ms())?;
-    let (rank, epoch) = (query.rank.unwrap_or(0), Epoch(query.epoch.unwrap_or(lease.epoch.0)));
+    let latest = lease.map_or(0, |lease| lease.epoch.0);
+    let (rank, epoch) = (query.rank.unwrap_or(0), Epoch(query.epoch.unwrap_or(latest)));
     if forwarded && query.locate {
-        let start = start::locate(api.logs(), lease.id(), epoch, options).await;
+        let start = start::locate(api.logs(), id, epoch, options).await;
         let start = start.map_err(|error| Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, error.to_string()))?;
         return Ok(([(FILTERS, "1")], axum::Json(start)).into_response());
     }
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let structured = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
     // Plain text need not wait for the end of a line unless another member could write into it.
-    let members = lease.placement.as_ref().map(|placement| placement.members.len());
-    options.raw |=
-        !structured && (query.rank.is_some() || members == Some(1) || lease.requested.request.devices_max <= 1);
+    let members = lease.and_then(|lease| Some(lease.placement.as_ref()?.members.len()));
+    options.raw |= !structured && (query.rank.is_some() || members == Some(1) || devices_max <= 1);
     let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
     let follow = Follow {
         api: api.clone(),
-        lease: lease.id(),
+        lease: id,
         rank: query.rank,
-        follow: query.follow && !is_forgotten,
+        follow: query.follow && lease.is_some(),
         places: std::sync::Mutex::new(places),
         authorization: headers.get(AUTHORIZATION).cloned(),
         out,
@@ -145,9 +148,9 @@ pub async fn logs(
             drop(permit);
         });
     } else {
-        match is_forgotten {
-            true => check_recorded(&follow).await?,
-            false => check_placed(&lease, &query)?,
+        match lease {
+            None => check_recorded(&follow).await?,
+            Some(lease) => check_placed(lease, &query)?,
         }
         tokio::spawn(async move {
             follow.read(options).await;
@@ -158,20 +161,30 @@ pub async fn logs(
     Ok(answer(&reading, structured, query.raw, lines, every))
 }
 
-/// Returns a lease, which may be a task that the state has forgotten, and whether it keeps its two streams apart.
-fn find<'a>(state: &'a Machine, caller: &Caller, id: LeaseId) -> Result<(Cow<'a, Lease>, bool), Failure> {
+/// Returns the most GPUs of a lease that the caller may see, and whether it keeps its two streams apart. It may be forgotten.
+async fn find(api: &Api, reading: &Reading, caller: &Caller, id: LeaseId) -> Result<(u32, bool), Failure> {
+    let state = &reading.state;
     array::require_workload(state, caller, id)?;
-    let record = array::enclosing(state, caller, id);
-    let lease = match caller.lease(state, &id.to_string()) {
-        Ok(lease) => Cow::Borrowed(lease),
-        Err(unknown) => Cow::Owned(
-            record
-                .and_then(|of| array::view::recorded(state, of, id))
-                .ok_or(unknown)?,
-        ),
+    let template = array::enclosing(state, caller, id).map(|array| &array.template);
+    let job = state.job_of(id).or_else(|| template?.fields.job.as_deref());
+    let split = job.is_some_and(|job| job.split_output);
+    let archived = match (caller.lease(state, &id.to_string()), template) {
+        (Ok(lease), _) => return Ok((lease.requested.request.devices_max, split)),
+        (_, Some(template)) => return Ok((template.requested.request.devices_max, split)),
+        (Err(unknown), None) => archive::find(api, caller, id).await?.ok_or(unknown)?,
     };
-    let job = state.job_of(id).or_else(|| record?.template.fields.job.as_deref());
-    Ok((lease, job.is_some_and(|job| job.split_output)))
+    if archived.view(state).since_ms + ENDED_LEASE_MS < reading.now.0 && !state.keeps_outputs(id, reading.now) {
+        let detail = format!("the logs of {id} have expired: it ended more than 24 hours ago");
+        return Err(Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, detail));
+    }
+    let committed = &api.parts().committed;
+    let records = committed.lease_events(id, Cursor::default(), REQUEST_EVENTS).await?;
+    let devices_max = records.iter().find_map(|record| match &record.event {
+        Event::LeaseRequested(requested) => Some(requested.request.devices_max),
+        _ => None,
+    });
+    let job = archive::fields(id, &records).job;
+    Ok((devices_max.unwrap_or(u32::MAX), job.is_some_and(|job| job.split_output)))
 }
 
 async fn check_recorded(follow: &Follow) -> Result<(), Failure> {

@@ -139,7 +139,7 @@ pub struct Duty {
 pub struct Duties {
     /// By lease and placement.
     pub members: BTreeMap<(LeaseId, Epoch), Duty>,
-    /// Leases with a folder here that the state still remembers: their output may still be read.
+    /// Leases with a folder here that the state still remembers: their scratch may still be read.
     pub remembered: BTreeSet<LeaseId>,
 }
 

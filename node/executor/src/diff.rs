@@ -79,7 +79,7 @@ pub enum Step {
     ReportStarted(RunKey),
     /// Tell the log how it ended.
     ReportExited(RunKey, ReportedExit),
-    /// Remove its folder.
+    /// Forget it, and remove its files except for the logs.
     Collect(RunKey),
 }
 
@@ -341,7 +341,7 @@ fn end(run: RunKey, actual: &Actual, steps: &mut Vec<Step>) {
 }
 
 /// A run whose placement this node has no part in any more (or never had): with a fresh state, it is ended, and its
-/// folder goes once the state has forgotten the lease and with it the reader of its output.
+/// directory is collected once the state has forgotten the lease.
 fn without_duty(picture: &Picture<'_>, run: RunKey, actual: &Actual, steps: &mut Vec<Step>) {
     if picture.duties.members.contains_key(&(run.lease, run.epoch)) || !picture.permitted {
         return;

@@ -22,6 +22,8 @@ pub mod journal;
 pub mod launch;
 pub mod launch_config;
 #[doc(hidden)]
+pub mod log_store;
+#[doc(hidden)]
 pub mod notice;
 pub mod processes;
 pub mod procfs;

@@ -23,13 +23,16 @@ use self::background::Background;
 use crate::assignment::RunKey;
 use crate::attach::{AttachError, Attached, Found, Lost, attach, attach_in, recorded, unknown};
 use crate::launch::Launcher;
+use crate::log_store::RETIRED_DIR;
 use crate::processes::{Observed, Processes, exit_of, run_time_of, running};
 use crate::procfs;
 use crate::supervisor::clock;
 use crate::supervisor::control::{ControlError, Status};
 use crate::supervisor::lifecycle::Order;
 use crate::supervisor::progress::Progress;
-use crate::supervisor::record::{self, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity, ORDER_FILE, SOCKET_FILE};
+use crate::supervisor::record::{
+    self, CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity, ORDER_FILE, SOCKET_FILE,
+};
 use crate::supervisor::setup::SETUP_FILE;
 use crate::supervisor::spec::Spec;
 
@@ -87,6 +90,8 @@ pub struct Supervised {
     unresolved: BTreeSet<RunKey>,
     /// For each run that could not take a stop order, when it is next killed from outside.
     force_ms: BTreeMap<RunKey, u64>,
+    /// Each [`Order::Bound`] that its supervisor has not acknowledged. The core sends it only once.
+    bounds: BTreeMap<RunKey, Order>,
 }
 
 impl Supervised {
@@ -102,6 +107,7 @@ impl Supervised {
             launching: BTreeMap::new(),
             unresolved: BTreeSet::new(),
             force_ms: BTreeMap::new(),
+            bounds: BTreeMap::new(),
         }
     }
 
@@ -158,7 +164,19 @@ impl Supervised {
 
     fn take(&mut self, run: RunKey, found: Found) -> Observed {
         match found {
-            Found::Running(attached, status) => {
+            Found::Running(mut attached, mut status) => {
+                if let Some(bound) = self.bounds.get(&run) {
+                    match attached.send(Some(*bound)) {
+                        Ok(bounded) => status = bounded,
+                        Err(ControlError::Refused(_)) => {}
+                        Err(_) => {
+                            self.held.remove(&run);
+                            self.unresolved.insert(run);
+                            return Observed::Silent;
+                        }
+                    }
+                }
+                self.bounds.remove(&run);
                 self.force_ms.remove(&run);
                 self.held.insert(run, Held::Attached(attached));
                 observed(&status)
@@ -176,6 +194,7 @@ impl Supervised {
     fn gone(&mut self, run: RunKey, exit: Exit) -> Observed {
         self.held.remove(&run);
         self.force_ms.remove(&run);
+        self.bounds.remove(&run);
         if exit != Exit::Vanished {
             self.unwatched_ms.entry(run).or_insert(0);
         }
@@ -194,6 +213,24 @@ impl Supervised {
         if !self.force_ms.contains_key(&run) {
             // Whether or not it is read, the order is repeated once the launch has a result.
             let _ = record::write_atomic(&self.launcher.folder_of(&run.to_string()), ORDER_FILE, &order);
+        }
+    }
+
+    /// Keeps a bound for the next attach. A stalled launch reads it in place of the previous daemon's long deadline.
+    fn leave_bound(&mut self, run: RunKey, bound: Order) {
+        self.bounds.insert(run, bound);
+        if matches!(self.held.get(&run), Some(Held::Attached(_))) {
+            return;
+        }
+        let folder = self.launcher.folder_of(&run.to_string());
+        let is_stopped = matches!(
+            record::read(&folder, ORDER_FILE),
+            Ok(Some(Order::Stop { .. } | Order::Kill))
+        );
+        if !is_stopped && let Err(error) = record::write_atomic(&folder, ORDER_FILE, &bound) {
+            tracing::warn!(%run, %error, "cannot shorten the deadline of a launch");
+            // This works on a full disk too, and leaves the deadline of the spec.
+            let _ = fs::remove_file(folder.join(ORDER_FILE));
         }
     }
 
@@ -279,7 +316,9 @@ impl Processes for Supervised {
 
     fn order(&mut self, run: RunKey, order: Order) -> Observed {
         let is_launching = self.launching.contains_key(&run);
-        if is_launching {
+        if matches!(order, Order::Bound { .. }) {
+            self.leave_bound(run, order);
+        } else if is_launching {
             self.leave_order(run, order);
         }
         let sent = match self.held.get_mut(&run) {
@@ -300,7 +339,10 @@ impl Processes for Supervised {
             }
         };
         match sent {
-            Ok(status) => observed(&status),
+            Ok(status) => {
+                self.bounds.remove(&run);
+                observed(&status)
+            }
             Err(ControlError::Refused(reason)) => {
                 tracing::debug!(%run, %reason, "supervisor rejected a request");
                 self.look(run, SILENT_TIMEOUT)
@@ -410,6 +452,10 @@ fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
 fn remove(folder: &Path) -> std::io::Result<()> {
     // A tree can be too large to wait for. Whoever made the trash empties it.
     if let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) {
+        // A run that was launched has logs to keep.
+        if folder.join(CLAIM_FILE).exists() && fs::rename(folder, parent.join(RETIRED_DIR).join(name)).is_ok() {
+            return Ok(());
+        }
         let moved = fs::rename(folder, parent.join(TRASH_DIR).join(name));
         // A stranger's tree can also be too deep for the stack.
         if moved.is_ok() || folder.join(SETUP_FILE).exists() {

@@ -2,13 +2,13 @@
 //!
 //! Measuring and deleting go through `du` and `rm`, which follow no symlink and cope with trees of any depth.
 
+mod logs;
 mod pressure;
 pub(crate) mod quota;
 pub(crate) mod storage;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -22,9 +22,10 @@ use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::log_store::{RETIRED_DIR, is_log};
 use holdfast_executor::supervised::TRASH_DIR;
 use holdfast_executor::supervisor::record::{CLAIM_FILE, WORK_DIR};
-use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE, STDERR_DIR, STDOUT_DIR};
+use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE};
 use holdfast_proto::id::{LeaseId, TenantId};
 
 pub(crate) use self::pressure::watch;
@@ -211,7 +212,7 @@ pub(crate) fn is_staging(path: &Path) -> bool {
 
 /// Creates the shared directories, and discards what an earlier daemon was pulling.
 pub(crate) fn open(parts: &Parts) -> io::Result<()> {
-    [TRASH_DIR, IMAGES_DIR, CACHES_DIR, VOLUMES_DIR]
+    [TRASH_DIR, RETIRED_DIR, IMAGES_DIR, CACHES_DIR, VOLUMES_DIR]
         .iter()
         .try_for_each(|name| fs::create_dir_all(parts.runs.join(name)))?;
     children(&parts.runs.join(IMAGES_DIR))
@@ -349,13 +350,10 @@ pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
 fn evict(parts: &Parts, bytes: u64) {
     empty_trash(parts);
     let Some((_, ended)) = runs(parts) else { return };
+    logs::store_retired(parts);
+    empty_trash(parts);
     let ended = oldest_first(ended.into_iter().map(|run| parts.directory(run)).collect());
     let files = ended.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
-    let is_log = |path: &PathBuf| {
-        path.file_name()
-            .and_then(OsStr::to_str)
-            .is_some_and(|name| name.starts_with("out.") || [STDOUT_DIR, STDERR_DIR].contains(&name))
-    };
     // A client may still be reading the output of the run that ended last.
     let logs = ended
         .iter()
@@ -363,23 +361,24 @@ fn evict(parts: &Parts, bytes: u64) {
         .skip(1)
         .rev()
         .flat_map(|run| children(run))
-        .filter(is_log);
-    for path in oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
-        .into_iter()
-        .chain(files)
-        .chain(volumes::directories(parts))
-        .chain(images_and_caches(parts))
-        .chain(logs)
-        .filter(|path| path.exists())
-    {
-        if !Disk::of(parts).is_under_pressure() && parts.check_room(bytes).is_ok() {
-            return;
-        }
+        .filter(|path| is_log(path));
+    let is_short = || Disk::of(parts).is_under_pressure() || parts.check_room(bytes).is_err();
+    let remove = |path: PathBuf| {
         if volumes::discard_saved(parts, &path) {
             tracing::info!(path = %path.display(), "evicted to free disk space");
             empty_trash(parts);
         }
-    }
+    };
+    oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
+        .into_iter()
+        .chain(files)
+        .chain(volumes::directories(parts))
+        .chain(images_and_caches(parts))
+        .filter(|path| path.exists())
+        .take_while(|_| is_short())
+        .for_each(remove);
+    logs::evict(parts, is_short);
+    logs.take_while(|_| is_short()).for_each(remove);
 }
 
 /// The images, caches and volumes of live runs, each with the run. `None` while the state may be too old to tell.
@@ -460,7 +459,7 @@ fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64, evicted: u64) -> io::Re
 
 /// Housekeeping and eviction, on a thread of their own because deleting can take minutes. Ends with the node.
 pub(crate) fn collect(parts: &Weak<Parts>) {
-    let (mut next_tidy_ms, mut evicted_at) = (0, u64::MAX);
+    let (mut next_tidy_ms, mut evicted_at, mut unswept) = (0, u64::MAX, Vec::new());
     while let Some(parts) = parts.upgrade() {
         let (disk, due) = (Disk::of(&parts), parts.clock.boot_ms() >= next_tidy_ms);
         // A disk that stays full of other data is not searched at every tick.
@@ -471,6 +470,7 @@ pub(crate) fn collect(parts: &Weak<Parts>) {
         }
         if due {
             storage::tidy(&parts);
+            logs::tidy(&parts, &mut unswept);
             tidy(&parts);
             next_tidy_ms = parts.clock.boot_ms() + TIDY_EVERY_MS;
         }

@@ -24,7 +24,7 @@ use holdfast_base::join::{JoinAnswer, JoinRequest, Peer};
 use holdfast_client::wire::log::Stream;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::context::Shared;
-use holdfast_executor::assignment::RunKey;
+use holdfast_executor::log_store;
 use holdfast_executor::supervisor::output::{output_end, output_since, read_output};
 use holdfast_executor::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
 use holdfast_net::tls::https_client;
@@ -190,27 +190,27 @@ impl LogsHere {
         }
     }
 
-    /// The folders of all starts of one placement, oldest first.
-    fn folders(&self, lease: LeaseId, epoch: Epoch) -> Vec<PathBuf> {
-        let mut found: Vec<(RunKey, PathBuf)> = Vec::new();
-        for entry in std::fs::read_dir(&self.folder).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(run) = name.strip_prefix("lease-").and_then(|name| name.parse::<RunKey>().ok()) else {
-                continue;
-            };
-            if (run.lease, run.epoch) == (lease, epoch) {
-                found.push((run, entry.path()));
+    /// Reads the directories of a placement's attempts, oldest first, and again if one has moved meanwhile.
+    fn with_folders<T>(&self, lease: LeaseId, epoch: Epoch, read: impl Fn(Vec<PathBuf>) -> T) -> T {
+        let list = || log_store::attempts(&self.folder, (self.state)().cluster.era, lease, epoch);
+        loop {
+            let found = list();
+            let result = read(self.streams(&found));
+            if found.iter().all(|path| path.exists()) || list() == found {
+                return result;
             }
         }
-        found.sort_by_key(|(run, _)| *run);
+    }
+
+    fn streams(&self, found: &[PathBuf]) -> Vec<PathBuf> {
         let name = match self.stream {
             Some(Stream::Stdout) => STDOUT_DIR,
             Some(Stream::Stderr) => STDERR_DIR,
             None => "",
         };
         found
-            .into_iter()
-            .map(|(_, path)| path.join(name))
+            .iter()
+            .map(|path| path.join(name))
             .filter(|path| path.exists())
             .collect()
     }
@@ -232,16 +232,20 @@ impl LogsHere {
     }
 
     fn look(&self, request: &LogRequest) -> Result<LogChunk, LogError> {
+        // Before the files are read: what was written until the end is in them then.
+        let ended = !self.runs_here(request.lease, request.epoch);
+        self.with_folders(request.lease, request.epoch, |folders| {
+            Self::chunk(folders, request, ended)
+        })
+    }
+
+    fn chunk(folders: Vec<PathBuf>, request: &LogRequest, ended: bool) -> Result<LogChunk, LogError> {
         let LogRequest {
             lease,
-            epoch,
             after,
             bytes_max,
             ..
         } = *request;
-        // Before the files are read: what was written until the end is in them then.
-        let ended = !self.runs_here(lease, epoch);
-        let folders = self.folders(lease, epoch);
         if folders.is_empty() && ended {
             return Err(LogError::Absent { lease });
         }
@@ -274,17 +278,19 @@ impl Logs for LogsHere {
 
     fn extent(&self, lease: LeaseId, epoch: Epoch, since_ms: Option<u64>) -> Result<Range<u64>, LogError> {
         let read = |source| LogError::Read { lease, source };
-        let (mut start, mut end) = (since_ms.is_none().then_some(0), 0);
-        for folder in self.folders(lease, epoch) {
-            let length = output_end(&folder).map_err(read)?;
-            if let (None, Some(since_ms)) = (start, since_ms) {
-                start = output_since(&folder, since_ms)
-                    .map_err(read)?
-                    .map(|offset| end + offset.min(length));
+        self.with_folders(lease, epoch, |folders| {
+            let (mut start, mut end) = (since_ms.is_none().then_some(0), 0);
+            for folder in folders {
+                let length = output_end(&folder).map_err(read)?;
+                if let (None, Some(since_ms)) = (start, since_ms) {
+                    start = output_since(&folder, since_ms)
+                        .map_err(read)?
+                        .map(|offset| end + offset.min(length));
+                }
+                end += length;
             }
-            end += length;
-        }
-        Ok(start.unwrap_or(end)..end)
+            Ok(start.unwrap_or(end)..end)
+        })
     }
 
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>> {
