@@ -153,21 +153,7 @@ impl Committed for Indexed {
 
     fn ended_lease(&self, lease: LeaseId) -> BoxFuture<'_, Result<Option<EndedLease>, HistoryError>> {
         let index = self.index.clone();
-        off_worker(move || {
-            if let Some(ended) = index.ended_lease(lease).map_err(damaged)? {
-                return Ok(Some(ended));
-            }
-            // The index looks only at a lease's last event, but its files are shared, moved and deleted after its end.
-            let positions = index.events_of(lease, Cursor::default(), usize::MAX).map_err(damaged)?;
-            for mut position in positions.into_iter().rev().take(SCAN_EVENTS) {
-                position.sub += 1;
-                let ended = index.ended(None, Some(position), 1).map_err(damaged)?.pop();
-                if ended.as_ref().is_none_or(|ended| ended.lease == lease) {
-                    return Ok(ended);
-                }
-            }
-            Ok(None)
-        })
+        off_worker(move || index.ended_lease(lease).map_err(damaged))
     }
 }
 

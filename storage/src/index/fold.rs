@@ -238,15 +238,7 @@ impl Fold {
     /// Returns an ended lease, which the next batch writes again.
     fn reopen(&mut self, db: &sled::Db, lease: LeaseId) -> sled::Result<Option<&mut EndedLease>> {
         if !self.ended.iter().any(|ended| ended.lease == lease) {
-            // Its key is the position of its end, which is one of its events.
-            for positions in db.scan_prefix(lease_key(EVENTS, lease)).values() {
-                for position in positions?.chunks(cursor_bytes(Cursor::default()).len()) {
-                    if let Some(value) = db.get([&[ENDED], position].concat())? {
-                        self.ended
-                            .push(frame::decode(FRAME, &value).map_err(|error| corrupt(&error))?);
-                    }
-                }
-            }
+            self.ended.extend(ended_lease(db, lease)?);
         }
         Ok(self.ended.iter_mut().find(|ended| ended.lease == lease))
     }
@@ -331,12 +323,18 @@ pub(super) fn ended(
 }
 
 pub(super) fn ended_lease(db: &sled::Db, lease: LeaseId) -> sled::Result<Option<EndedLease>> {
-    let Some(positions) = db.scan_prefix(lease_key(EVENTS, lease)).values().next_back() else {
+    if db.contains_key(lease_key(LIVING, lease))? {
         return Ok(None);
-    };
-    // Nothing happens to a lease after its end.
-    let last = cursor_at_end(&positions?);
-    last.map_or(Ok(None), |last| ended_at(db, last))
+    }
+    // Its end is not its last event if its files have changed since.
+    for positions in db.scan_prefix(lease_key(EVENTS, lease)).values().rev() {
+        for position in positions?.rchunks_exact(CURSOR_BYTES).filter_map(cursor_at_end) {
+            if let Some(ended) = ended_at(db, position)? {
+                return Ok(Some(ended));
+            }
+        }
+    }
+    Ok(None)
 }
 
 fn ended_at(db: &sled::Db, end: Cursor) -> sled::Result<Option<EndedLease>> {
