@@ -272,6 +272,20 @@ pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
     }
 }
 
+/// Stops the leases whose funds ran out before a month's end. Its accruals would make their overdraft final.
+pub(super) fn stop_unfunded(draft: &mut Draft, end: Timestamp) {
+    if draft.level() < holdfast_proto::version::ARRAYS {
+        return;
+    }
+    for step in draft.state().review(draft.at(), None) {
+        if let Step::Stop(lease, Cause::Funds, at) = step
+            && at <= end
+        {
+            stop(draft, lease, Cause::Funds, at);
+        }
+    }
+}
+
 /// Stops a workload gracefully, so that it can write a last checkpoint. The moments since `at` are free.
 fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     let Ok(lease) = draft.lease(id) else { return };

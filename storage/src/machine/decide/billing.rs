@@ -57,6 +57,7 @@ fn close_months(draft: &mut Draft) {
             return;
         };
         let end = draft.state().books.month_end(month);
+        account::stop_unfunded(draft, end);
         post(
             draft,
             draft.state().accruals_at(end, metered_at(end, draft.at()), &|_| true),
