@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
-use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::id::{Digest, LeaseId, NodeId, TenantId};
 use holdfast_storage::machine::State;
 
 use crate::store::{Pin, Store};
-use crate::{lock, maintenance, tree};
+use crate::{lock, tree};
 
 /// Unless the log names its shard sooner, a hold lasts until the end of the next period: 10 to 20 minutes.
 const PERIOD_MS: u64 = 10 * 60_000;
@@ -33,6 +33,14 @@ struct Pending {
     period: u64,
 }
 
+/// The committed shards that this node holds, newest first within a lease.
+pub(crate) fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
+    let all = state
+        .checkpoint_sets()
+        .flat_map(|(lease, set)| set.shards().map(move |shard| (lease, &set.tenant, shard)));
+    all.filter(move |(.., shard)| shard.holders.contains(&node))
+}
+
 impl Holds {
     pub(crate) fn add_pending(&self, state: &State, lease: LeaseId, tenant: &TenantId, root: Chunk, now_ms: u64) {
         let leases = match lease.index {
@@ -51,13 +59,13 @@ impl Holds {
 
     /// Ends the holds of the shards that the log now keeps, so that they go when it drops them. Returns the other roots. Blocks.
     pub(crate) fn settle(&self, state: &State, node: NodeId, store: &Store, tenant: &TenantId) -> Vec<Chunk> {
-        let held = LazyCell::new(|| {
-            let own = maintenance::held(state, node).filter(|(_, owner, _)| *owner == tenant);
+        let named = LazyCell::new(|| {
+            let own = held(state, node).filter(|(_, owner, _)| *owner == tenant);
             BTreeSet::from_iter(own.map(|(lease, _, shard)| (shard.root, lease.index)))
         });
         let is_named = |pending: &Pending| {
             let [first, last] = [pending.leases.start(), pending.leases.end()].map(|index| (pending.root, *index));
-            held.range(first..=last).next().is_some()
+            named.range(first..=last).next().is_some()
         };
         // A volume can be deleted before any collection has seen its last snapshot in the log.
         let is_deleted = |id: LeaseId| id.index <= state.applied.index && state.volume_by_id(id).is_none();

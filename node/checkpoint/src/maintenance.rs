@@ -13,6 +13,7 @@ use holdfast_storage::machine::State;
 
 use crate::context::{Context, is_ready};
 use crate::error::{Error, Result};
+pub(crate) use crate::holds::held;
 use crate::placeholder::upkeep;
 use crate::pressure::Pressure;
 use crate::store::Store;
@@ -33,14 +34,6 @@ const ROOTS_PER_ROUND: u64 = 2_000;
 /// From this many under-replicated shards, they are mostly the small outputs of an array, and several are copied at once.
 const BACKLOG_MIN: usize = 64;
 const REBUILDS_AT_ONCE: usize = 8;
-
-/// The committed shards that this node holds, newest first within a lease.
-pub(crate) fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
-    let all = state
-        .checkpoint_sets()
-        .flat_map(|(lease, set)| set.shards().map(move |shard| (lease, &set.tenant, shard)));
-    all.filter(move |(.., shard)| shard.holders.contains(&node))
-}
 
 /// A shard's root, and whether the log names this node as a holder. If not, the shard may still be arriving.
 type Root = (Chunk, bool);
