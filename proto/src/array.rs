@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::LeaseId;
+pub use crate::gate::TaskId;
 use crate::setting::is_variable_name;
 
 /// Most tasks of an array. Every node keeps a record of each in memory.
@@ -101,7 +101,7 @@ pub enum ArrayError {
     Ambiguous,
     /// A variable of the matrix is invalid.
     #[error(
-        "matrix variable {0:?} needs at least one value, and a unique name such as LR that does not start with HOLDFAST_"
+        "matrix variable {0:?} needs at least one value, and a unique name of letters, digits and _ without the prefix HOLDFAST_"
     )]
     Axis(String),
 }
@@ -269,25 +269,6 @@ impl fmt::Display for ArraySpec {
         });
         out.write_str(&Vec::from_iter(parts).join(","))?;
         self.running_max.map_or(Ok(()), |limit| write!(out, "%{limit}"))
-    }
-}
-
-/// Names a task.
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct TaskId {
-    /// The lease that first requested the array.
-    pub array: LeaseId,
-    /// Its `HOLDFAST_ARRAY_INDEX`.
-    pub index: u32,
-}
-
-impl TaskId {
-    /// The task of an array with this index.
-    #[must_use]
-    pub fn new(array: LeaseId, index: u32) -> Self {
-        Self { array, index }
     }
 }
 

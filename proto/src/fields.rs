@@ -239,6 +239,8 @@ fields! {
     array: Box<ArraySpec> = version::ARRAYS;
     /// Lease: it repeats the tasks of this array that did not succeed.
     rerun: LeaseId = version::ARRAYS;
+    /// Lease: the tasks of its rerun ignore their earlier checkpoints.
+    fresh: bool = version::ARRAYS;
     /// Lease: the task that it runs.
     task: TaskId = version::ARRAYS;
     /// Lease: it waits until these have succeeded.

@@ -6,7 +6,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::array::TaskId;
 use crate::id::{LeaseId, Name};
 use crate::json_archive::{self, archive_as_json};
 use crate::lease::EndReason;
@@ -15,6 +14,25 @@ use crate::lease::EndReason;
 pub const DEPENDENCIES_MAX: usize = 256;
 /// Most gated leases of a tenant. The leader looks at each whenever the state changes.
 pub const GATED_MAX: usize = 1_000;
+
+/// Names a task.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TaskId {
+    /// The lease that first requested the array.
+    pub array: LeaseId,
+    /// Its `HOLDFAST_ARRAY_INDEX`.
+    pub index: u32,
+}
+
+impl TaskId {
+    /// The task of an array with this index.
+    #[must_use]
+    pub fn new(array: LeaseId, index: u32) -> Self {
+        Self { array, index }
+    }
+}
 
 /// A saved output of another lease, or of each task of an array.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

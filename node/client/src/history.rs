@@ -449,7 +449,7 @@ fn ending(reason: EndReason) -> &'static str {
         EndReason::Expired => "expired; stopping the workload (`holdfast renew` extends a lease while it runs)",
         EndReason::Preempted => "preempted by another lease; stopping the workload",
         EndReason::Capped => "cost cap reached; stopping the workload",
-        EndReason::NotStarted => "start deadline missed; ending at no cost",
+        EndReason::NotStarted => "start deadline missed, or a dependency failed; ending at no cost",
     }
 }
 
@@ -462,7 +462,7 @@ pub fn end_sentence(reason: EndReason) -> &'static str {
         EndReason::Expired => "expired",
         EndReason::Preempted => "preempted by another lease",
         EndReason::Capped => "cost cap reached",
-        EndReason::NotStarted => "start deadline missed",
+        EndReason::NotStarted => "start deadline missed, or a dependency failed",
     }
 }
 

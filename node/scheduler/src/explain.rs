@@ -113,7 +113,9 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         None => Limits::default().narrow(state, lease, &mut ask).err(),
     };
     let held = request::ready(state, &mut Limits::default(), lease, now).err();
-    let limited = held.filter(|reason| matches!(reason, Reason::Billing(_))).or(limited);
+    let limited = held
+        .filter(|reason| matches!(reason, Reason::Billing(_) | Reason::BehindTasks | Reason::InputAway(_)))
+        .or(limited);
     if ask.request.is_cpu_only() {
         return without_gpus(state, &lease.requested.tenant, &ask, limited, lease.lasts_until(now));
     }

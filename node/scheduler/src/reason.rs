@@ -149,6 +149,8 @@ pub enum Reason {
     Billing(Cause),
     /// An output that it reads is only on these unreachable nodes.
     InputAway(Vec<String>),
+    /// Tasks of an array use the quota that it gets next.
+    BehindTasks,
 }
 
 impl fmt::Display for Reason {
@@ -161,6 +163,7 @@ impl fmt::Display for Reason {
             Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
             Self::UploadAway(holders) => write!(out, "its upload is on unreachable nodes: {}", holders.join(", ")),
             Self::InputAway(holders) => write!(out, "an input is on unreachable nodes: {}", holders.join(", ")),
+            Self::BehindTasks => write!(out, "an array uses the tenant's GPU quota; it starts as tasks end"),
             Self::Billing(cause) => cause.fmt(out),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),

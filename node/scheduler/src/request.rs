@@ -127,6 +127,9 @@ pub(crate) fn ready<'a>(
     if let Some(input) = inputs_at_risk(state, lease).find(|input| is_away(&input.holders)) {
         return Err(Reason::InputAway(input.holders.iter().copied().map(label).collect()));
     }
+    if state.awaits_tasks(lease) {
+        return Err(Reason::BehindTasks);
+    }
     if let Some(cause) = state.account_hold(lease) {
         return Err(Reason::Billing(cause));
     }

@@ -10,13 +10,13 @@ use holdfast_proto::checkpoint::{CheckpointSet, RETENTION_DEFAULT, Shard};
 use holdfast_proto::condition::Condition;
 use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::LeaseId;
-use holdfast_proto::lease::EndReason;
+use holdfast_proto::id::{Cursor, LeaseId, TenantId};
+use holdfast_proto::lease::{EndReason, LeaseKind};
 use holdfast_proto::time::{Span, Timestamp};
 use rkyv::with::Unshare;
 
 use super::State;
-use super::state::Lease;
+use super::state::{ENDED_LEASES_MAX, Lease};
 
 /// The shortest life of an ended array's record: long enough to check it against the month's invoice.
 const RECORD_KEPT: Span = Span::seconds(45 * 86_400);
@@ -116,6 +116,16 @@ impl Array {
     pub fn expires(&self) -> Option<Timestamp> {
         self.ended.map(|(_, at)| at.plus(self.retention()))
     }
+}
+
+/// Whether a lease gets the next quota that a task frees. Workspaces and instances do, because they cannot wait at a gate.
+pub(super) fn precedes_tasks(kind: LeaseKind, fields: &Fields) -> bool {
+    kind == LeaseKind::Service
+        || fields
+            .mounts
+            .iter()
+            .flatten()
+            .any(|mount| mount.is_root() && mount.writable)
 }
 
 #[doc(hidden)]
@@ -232,6 +242,55 @@ impl State {
     pub fn stores_outputs(&self, lease: LeaseId) -> bool {
         self.checkpoints_of(lease)
             .is_some_and(|set| !set.outputs.is_empty() && set.outputs.iter().all(|shard| self.is_stored(shard)))
+    }
+
+    /// Returns the end of the oldest ended task that the state has, once it evicts tasks before older leases.
+    #[must_use]
+    pub fn oldest_task_end(&self) -> Option<Cursor> {
+        let tasks = &self.books.gates.ended;
+        tasks
+            .first()
+            .map(|(end, _)| *end)
+            .filter(|_| tasks.len() >= ENDED_LEASES_MAX)
+    }
+
+    /// Returns the lease whose meter has a lease's storage. Tasks share their run's, because every check of funds reads all meters.
+    pub(super) fn metered_as(&self, lease: LeaseId) -> LeaseId {
+        let mut runs = self.enclosing_array(lease).into_iter().flat_map(|array| &array.runs);
+        runs.rfind(|run| **run <= lease).copied().unwrap_or(lease)
+    }
+
+    /// Whether a storage meter has nothing more to count.
+    pub(super) fn is_store_finished(&self, id: LeaseId) -> bool {
+        let is_used = |array: &Array| {
+            (array.run() == id && array.ended.is_none())
+                || self.books.stores.get(&id).is_some_and(|store| store.bytes > 0)
+        };
+        self.checkpoints_of(id).is_none() && !self.array(id).is_some_and(is_used)
+    }
+
+    /// Returns how much of a tenant's quota its tasks take.
+    pub(super) fn task_devices(&self, tenant: &TenantId) -> u32 {
+        let arrays = self.gates_of(tenant).filter_map(|(id, _)| self.array(id));
+        arrays
+            .flat_map(|array| self.live_tasks(array))
+            .map(|task| task.devices)
+            .fold(0, u32::saturating_add)
+    }
+
+    /// Whether a workspace or an instance was promised quota that tasks still use. No task is added meanwhile.
+    #[must_use]
+    pub fn awaits_tasks(&self, lease: &Lease) -> bool {
+        let (id, tenant) = (lease.id(), &lease.requested.tenant);
+        let reserved = || self.unclaimed(tenant, self.claim_of(id), self.applied.stamp);
+        lease.placement.is_none()
+            && lease.devices > 0
+            && precedes_tasks(lease.requested.kind, self.lease_fields(id))
+            && self.task_devices(tenant) > 0
+            && self
+                .tenants
+                .get(tenant)
+                .is_some_and(|own| own.held.saturating_add(reserved()) > own.quota.devices_max)
     }
 
     fn direct_reader(&self, source: LeaseId) -> Option<LeaseId> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::gate::GateFailure;
-use holdfast_proto::id::{LeaseId, Name, TenantId};
+use holdfast_proto::id::{Cursor, LeaseId, Name, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::tariff::amount_micros;
@@ -34,6 +34,8 @@ macro_rules! gate_maps {
         $each!(2, tasks);
         $each!(3, members);
         $each!(4, readers);
+        $each!(5, ended);
+        $each!(6, stored);
     };
 }
 pub(super) use gate_maps;
@@ -49,6 +51,10 @@ pub(super) struct Gates {
     pub members: Map<LeaseId, (LeaseId, Option<u32>)>,
     /// A lease or array, and a live lease that reads its files.
     pub readers: Map<(LeaseId, LeaseId), ()>,
+    /// The tasks among the state's ended leases. They have a limit of their own, so that an array evicts no other lease.
+    pub ended: Map<Cursor, LeaseId>,
+    /// The bytes that each run and task adds to its run's storage meter.
+    pub stored: Map<LeaseId, u64>,
 }
 
 /// What keeps a lease out of the queue.

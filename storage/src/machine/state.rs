@@ -40,7 +40,7 @@ pub use super::subscribed::{Hooked, Refused, Subscribed};
 /// Newest saved states of a lease that are remembered: enough that one of them has a store that can be reached.
 pub const CHECKPOINTS_KEPT: usize = 8;
 
-/// Most ended leases that stay in the live state; older ones are read from the index.
+/// Most ended leases that stay in the live state, and most ended tasks beside them; older ones are read from the index.
 pub const ENDED_LEASES_MAX: usize = 1000;
 
 /// How long an ended lease stays in the live state, 24 h.

@@ -82,7 +82,7 @@ options! {
         after: Vec<holdfast_proto::id::LeaseId> => after;
         /// Waits until these leases or arrays have ended, and then for quota.
         after_any: Vec<holdfast_proto::id::LeaseId> => after_any;
-        /// Saved outputs to read. A source that has not ended must succeed, unless it is in `after_any`.
+        /// Saved outputs to read. Each source must succeed, unless it is in `after_any`.
         lease_inputs: Vec<holdfast_proto::gate::LeaseInput> => lease_inputs;
         /// Waits while the quota is in use, instead of being rejected.
         wait_for_quota: bool => wait_for_quota;

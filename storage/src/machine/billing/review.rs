@@ -70,7 +70,7 @@ impl State {
     /// Returns the leases whose stored files are gone and not fully billed.
     pub(in crate::machine) fn finished_stores(&self) -> impl Iterator<Item = LeaseId> {
         let leases = self.books.stores.keys().copied();
-        leases.filter(|lease| self.checkpoints_of(*lease).is_none())
+        leases.filter(|lease| self.is_store_finished(*lease))
     }
 
     /// Reviews all tenants, or the one whose account has `changed`. Only then do alert levels fall: they would flap as

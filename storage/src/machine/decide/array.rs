@@ -86,12 +86,24 @@ pub(super) fn spawn(draft: &mut Draft, run: &Lease, cap_micros: Option<u64>) {
     let mut conditions = state.conditions_of(run.id()).to_vec();
     conditions.retain(|condition| !matches!(condition, Condition::StartBy(_)));
     let fields = task_fields(state.lease_fields(run.id()).clone(), task);
+    let history = state
+        .task_history(array.id, index)
+        .take_while(|earlier| earlier.index == index);
+    let earlier = history
+        .map(|earlier| earlier.lease)
+        .filter(|id| fields.fresh != Some(true) && !array.runs.contains(id))
+        .last();
     draft.emit(Event::LeaseRequested(Box::new(requested)));
     fields::set(draft, Entity::Lease(lease), fields);
     if !conditions.is_empty() {
         draft.emit(Event::LeaseConditioned { lease, conditions });
     }
-    checkpoint::inherit(draft, lease, run.id());
+    if earlier
+        .and_then(|earlier| checkpoint::inherit(draft, lease, earlier))
+        .is_none()
+    {
+        checkpoint::inherit(draft, lease, run.id());
+    }
 }
 
 fn variables(spec: &ArraySpec, task: TaskId) -> Vec<(String, String)> {

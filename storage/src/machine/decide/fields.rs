@@ -55,6 +55,7 @@ const LEASE_FIELDS: &[&str] = &[
     "notify",
     "array",
     "rerun",
+    "fresh",
     "after",
     "after_any",
     "lease_inputs",

@@ -35,13 +35,24 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
         fields.dependencies().count(),
         0..=DEPENDENCIES_MAX,
     )?;
-    let named = fields.after.iter().chain(&fields.after_any).flatten().copied();
-    let forgotten = named.filter(|id| state.outcome_of(*id).is_none());
+    let forgotten = fields
+        .after
+        .iter()
+        .flatten()
+        .copied()
+        .filter(|id| state.outcome_of(*id).is_none());
     let foreign = fields
         .dependencies()
         .filter(|id| owner::tenant_of(state, *id) != Some(tenant));
     if let Some(lease) = foreign.chain(forgotten).next() {
         return Err(Rejection::LeaseUnknown { lease });
+    }
+    if let Some(array) = fields.late_resume().filter(|id| state.array(*id).is_some()) {
+        return Err(shape::out_of_range(
+            "resume_from",
+            array,
+            "a single lease or task, not a whole array",
+        ));
     }
     inputs.iter().try_for_each(|input| check_input(state, input))?;
     if let Some(folder) = create.workload.folder.as_ref().filter(|_| !inputs.is_empty()) {

@@ -19,7 +19,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 use holdfast_proto::workload::Checkpoint;
 
-use super::super::array::Array;
+use super::super::array::{Array, precedes_tasks};
 use super::super::draft::Draft;
 use super::super::quota::Used;
 use super::super::state::{Lease, State};
@@ -153,7 +153,7 @@ fn request(
     if fields.notify == Some(true) {
         mail::check_reachable(draft, &create.tenant)?;
     }
-    quota(draft, create, conditions, fields.is_gated())?;
+    quota(draft, create, conditions, fields)?;
     if !create.request.is_cpu_only() {
         models(draft, create)?;
         fits(draft, create, conditions)?;
@@ -281,16 +281,16 @@ fn priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
 }
 
 /// A gated lease need only fit the quota by itself.
-fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition], is_gated: bool) -> Result<(), Rejection> {
+fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition], fields: &Fields) -> Result<(), Rejection> {
     let Some(tenant) = draft.state().tenants.get(&create.tenant) else {
         return Ok(());
     };
     let claimed = condition::claimed(conditions);
     let reserved = draft.state().unclaimed(&create.tenant, claimed, draft.at());
-    let held = if is_gated {
-        0
-    } else {
-        tenant.held.saturating_add(reserved)
+    let held = match tenant.held.saturating_add(reserved) {
+        _ if fields.is_gated() => 0,
+        held if precedes_tasks(create.kind, fields) => held.saturating_sub(draft.state().task_devices(&create.tenant)),
+        held => held,
     };
     let left = tenant.quota.devices_max.saturating_sub(held);
     let asked = create.request.devices_min;

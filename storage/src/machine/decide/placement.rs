@@ -50,7 +50,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
             present,
         });
     }
-    if !lease.is_placeable() || draft.state().gate(&lease).is_some() {
+    if !lease.is_placeable() || draft.state().gate(&lease).is_some() || draft.state().awaits_tasks(&lease) {
         let needed = "only a lease that waits, and of which one member's end is proven, is placed";
         return Err(wrong_state(&lease, needed));
     }

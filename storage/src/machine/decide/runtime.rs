@@ -302,9 +302,12 @@ impl Unsettled {
                     .saturating_sub(state.service_cost(service, at).0),
             )
         });
-        // An ended task has returned the rest of its cap to its array.
+        // An ended task has returned the rest of its cap to its run, whose account a rerun closes.
         let array = state.enclosing_array(lease.id()).filter(|_| lease.status.is_ended());
-        let array = array.and_then(|array| state.uncommitted(array));
+        let array = array.and_then(|array| match lease.id() > array.run() {
+            true => state.uncommitted(array),
+            false => lease.requested.terms.cap_micros.and(Some(0)),
+        });
         [funds, service, array, State::cap_left(lease, at)]
             .into_iter()
             .flatten()

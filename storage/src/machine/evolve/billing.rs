@@ -50,7 +50,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::ReservationCharged(charge) => reservation_charged(state, charge, month, record),
         Event::FieldsSet(set) if set.fields.snapshots_of.is_none() => stored_files(state, set, at),
         Event::TransferMetered { lease, bytes } => {
-            change_store(state, *lease, at, |store| {
+            change_store(state, state.metered_as(*lease), at, |store| {
                 store.transferred_bytes = store.transferred_bytes.saturating_add(*bytes)
             });
         }
@@ -172,6 +172,11 @@ impl State {
         let (Some(lease), Some(month)) = (self.leases.get(&id), self.books.month()) else {
             return;
         };
+        // Its tasks have the charges. A bill of its own would say that it was free.
+        if self.array(id).is_some() {
+            self.books.tabs.remove(&id);
+            return;
+        }
         let record = LeaseMonth {
             item: self.lease_item(lease),
             month,
@@ -184,6 +189,7 @@ impl State {
 
     /// Stops charging for every stored file, because the nodes that held them are gone.
     pub(in super::super) fn empty_stores(&mut self, at: Timestamp) {
+        self.books.gates.stored = Map::new();
         for lease in self.books.stores.clone().keys() {
             change_store(self, *lease, at, |store| store.bytes = 0);
             if self.checkpoints_of(*lease).is_none() {
@@ -248,9 +254,32 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
     let checkpoints = files.checkpoint_bytes(&mut counts);
     let outputs = files.outputs.iter().filter(|shard| counts(shard));
     let bytes = outputs.map(|shard| shard.bytes).fold(checkpoints, u64::saturating_add);
+    if state.enclosing_array(*lease).is_some() {
+        return stored_by_array(state, *lease, bytes, at);
+    }
     change_store(state, *lease, at, |store| store.bytes = bytes);
     if files.is_empty() && files.expires.is_some() {
         drop_if_billed(state, *lease, at);
+    }
+}
+
+fn stored_by_array(state: &mut State, member: LeaseId, bytes: u64, at: Timestamp) {
+    let stored = &mut state.books.gates.stored;
+    let before = if bytes == 0 {
+        stored.remove(&member)
+    } else {
+        stored.insert(member, bytes)
+    };
+    change_store(state, state.metered_as(member), at, |store| {
+        store.bytes = store.bytes.saturating_sub(before.unwrap_or(0)).saturating_add(bytes)
+    });
+    drop_finished_run(state, member, at);
+}
+
+pub(super) fn drop_finished_run(state: &mut State, member: LeaseId, at: Timestamp) {
+    let run = state.metered_as(member);
+    if state.is_store_finished(run) {
+        drop_if_billed(state, run, at);
     }
 }
 
@@ -302,7 +331,7 @@ fn posted(state: &mut State, entry: &Entry, record: &EventRecord) {
                         (0, store.transfer_micros.saturating_add(entry.amount_micros))
                 }
             });
-            if state.checkpoints_of(lease).is_none() {
+            if state.is_store_finished(lease) {
                 drop_if_billed(state, lease, entry.until);
             }
         }

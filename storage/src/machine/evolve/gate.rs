@@ -68,9 +68,8 @@ fn gated(state: &mut State, id: LeaseId, fields: &Fields) {
         currency: state.currency(lease.requested.tariff).to_owned(),
     };
     let bytes = RECORD_BYTES + frame::encode(0, &template).len() as u64;
-    // The source of an input must succeed, unless it has ended or is named in `after_any`.
-    let is_live = |id: &LeaseId| state.outcome_of(*id).is_some_and(|(.., end)| end.is_none());
-    let implied = sources(state, fields).into_iter().filter(is_live).map(|id| (id, true));
+    // The source of an input must succeed, unless it is named in `after_any`.
+    let implied = sources(state, fields).into_iter().map(|id| (id, true));
     let any = fields.after_any.iter().flatten().map(|id| (*id, false));
     let all = implied
         .chain(any)
@@ -271,6 +270,7 @@ impl State {
                 array.ended = lease.end_reason().zip(Some(lease.since));
                 array.bytes = array.bytes.saturating_sub(u64::from(array.unstarted()) * TASK_BYTES);
             });
+            super::billing::drop_finished_run(self, id, lease.since);
         }
         self.books.gates.gated.remove(&(tenant.clone(), id));
         for source in sources(self, self.lease_fields(id)) {

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::{Epoch, LeaseId, TenantId};
+use holdfast_proto::id::{Cursor, Epoch, LeaseId, TenantId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
 
+use super::super::map::Map;
 use super::super::meter;
 use super::super::state::{CHECKPOINTS_KEPT, ENDED_LEASE_MS, ENDED_LEASES_MAX, Lease, Meter, Placement, Size, State};
 
@@ -170,23 +171,33 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
     state.displaced.remove(&lease);
     state.sizes.remove(&lease);
     state.ended.insert(record.cursor, lease);
-    let keep = Span(ENDED_LEASE_MS);
-    // A lease stays until its unreachable nodes have reported how long it ran.
-    let oldest = |state: &State| {
-        let mut ended = state.ended.iter().map(|(cursor, lease)| (*cursor, *lease));
-        ended.find(|(_, lease)| state.attempts_of(*lease).next().is_none())
-    };
-    while let Some((cursor, oldest)) = oldest(state) {
-        let since = state.leases.get(&oldest).map(|lease| lease.since);
-        let aged = since.is_none_or(|since| since.plus(keep) < record.at);
-        if !aged && state.ended.len() <= ENDED_LEASES_MAX {
-            return;
-        }
+    if state.task_id(lease).is_some() {
+        state.books.gates.ended.insert(record.cursor, lease);
+    }
+    while let Some((cursor, oldest)) = next_to_forget(state, record.at) {
         state.ended.remove(&cursor);
+        state.books.gates.ended.remove(&cursor);
         state.leases.remove(&oldest);
         state.conditions.remove(&oldest);
         state.fields.remove(&Entity::Lease(oldest));
     }
+}
+
+fn next_to_forget(state: &State, now: Timestamp) -> Option<(Cursor, LeaseId)> {
+    // A lease stays until its unreachable nodes have reported how long it ran.
+    let oldest = |ended: &Map<Cursor, LeaseId>| {
+        let mut ended = ended.iter().map(|(cursor, lease)| (*cursor, *lease));
+        ended.find(|(_, lease)| state.attempts_of(*lease).next().is_none())
+    };
+    let (tasks, (cursor, id)) = (&state.books.gates.ended, oldest(&state.ended)?);
+    let is_aged = state
+        .leases
+        .get(&id)
+        .is_none_or(|lease| lease.since.plus(Span(ENDED_LEASE_MS)) < now);
+    if is_aged || state.ended.len() > ENDED_LEASES_MAX + tasks.len() {
+        return Some((cursor, id));
+    }
+    oldest(tasks).filter(|_| tasks.len() > ENDED_LEASES_MAX)
 }
 
 impl Lease {

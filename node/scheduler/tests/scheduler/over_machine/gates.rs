@@ -91,7 +91,7 @@ fn a_task_is_proposed_once_while_its_batch_is_applied() {
 }
 
 #[test]
-fn results_outlive_the_leases_that_the_state_forgets() {
+fn tasks_evict_only_each_other_and_their_results_remain() {
     let (mut cluster, mut scheduler) = (Cluster::with_quota(64), Scheduler::new());
     let (first, tasks) = (cluster.request(1, None), ENDED_LEASES_MAX as u32 + 100);
     let array = cluster.request_array(&format!("1-{tasks}"));
@@ -102,10 +102,30 @@ fn results_outlive_the_leases_that_the_state_forgets() {
         }
     }
     let state = cluster.state();
-    assert_eq!((cluster.active(), state.leases.get(&first)), (vec![last], None));
+    assert_eq!(cluster.active(), [last]);
+    assert!(state.leases.contains_key(&first));
+    assert_eq!(state.ended.len(), ENDED_LEASES_MAX + 2);
     let progress = state.array_progress(state.array(array).unwrap(), state.applied.stamp);
     assert_eq!(
         (progress.succeeded, state.task_history(array, 0).count()),
         (tasks, tasks as usize)
     );
+}
+
+#[test]
+fn a_service_gets_the_next_quota_that_tasks_free() {
+    let (mut cluster, mut scheduler) = (Cluster::with_quota(2), Scheduler::new());
+    cluster.request_array("0-9");
+    cluster.succeed(&mut scheduler, 0);
+    let service = cluster.create(CreateLease {
+        kind: LeaseKind::Service,
+        ..cluster.order(2, None)
+    });
+    cluster.succeed(&mut scheduler, 1);
+    assert_eq!(
+        (cluster.active().len(), cluster.status(service)),
+        (1, LeaseStatus::Pending)
+    );
+    cluster.succeed(&mut scheduler, 1);
+    assert_eq!(cluster.active(), [service]);
 }
