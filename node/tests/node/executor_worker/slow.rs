@@ -4,7 +4,12 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 
+use holdfast_executor::processes::{Observed, Processes};
+use holdfast_executor::procfs;
+use holdfast_executor::supervisor::lifecycle::Order;
+use holdfast_executor::supervisor::record::{self, Identity};
 use holdfast_executor::supervisor::setup::{DEFAULTS_FILE, NOTICE_FILE};
+use rustix::process::Signal;
 
 use super::*;
 
@@ -139,4 +144,44 @@ fn a_launch_that_a_restarted_daemon_gave_up_never_starts_its_program() {
     drop(writer);
     wait_until("nothing left", || (node.strays() == 0).then_some(()));
     assert!(!node.has_run());
+}
+
+#[test]
+fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
+    let mut node = Node::new("bound");
+    node.start(7);
+    node.place("exec sleep 1000");
+    node.wait_started(1);
+    node.stop();
+    let folder = node.folder_of(first());
+    let identity: Identity = record::read(&folder, record::IDENTITY_FILE).unwrap().unwrap();
+    procfs::signal(identity.pid, identity.start_ticks, Signal::STOP);
+    let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.folder.path()).unwrap();
+    let mut restarted = Supervised::new(launcher, node.root.clone());
+    assert_eq!(restarted.recover()[&first()], Observed::Silent);
+
+    let until_boot_ms = OsClock.boot_ms() + TTL_MS / 2;
+    let bound = Order::Bound { until_boot_ms };
+    let long = Order::Deadline {
+        until_boot_ms: until_boot_ms + TTL_MS,
+        run_until_boot_ms: None,
+    };
+    for (left, expected) in [(long, bound), (Order::Kill, Order::Kill)] {
+        record::write_atomic(&folder, "order.json", &left).unwrap();
+        restarted.order(first(), bound);
+        assert_eq!(record::read(&folder, "order.json").unwrap(), Some(expected));
+    }
+
+    procfs::signal(identity.pid, identity.start_ticks, Signal::CONT);
+    wait_until("the attach", || {
+        restarted
+            .poll(OsClock.boot_ms())
+            .pop()
+            .filter(|(_, found)| *found != Observed::Silent)
+    });
+    let deadline_ms = wait_until("its status", || match attach(&folder).unwrap() {
+        Found::Running(_, status) => Some(status.deadline_boot_ms),
+        _ => None,
+    });
+    assert_eq!(deadline_ms, until_boot_ms);
 }
