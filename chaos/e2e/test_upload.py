@@ -119,6 +119,16 @@ def test_submodules_and_nested_repositories_follow_their_own_rules():
     assert git_view() - uploaded() == {"vendor/outer/inner/kept.o", "inner/kept.o"}
 
 
+@pytest.mark.parametrize("marks", ["skip-worktree", "assume-unchanged", "skip-worktree assume-unchanged"])
+def test_ignore_patterns_apply_to_files_whose_changes_git_hides(marks):
+    write(".env", "local/key", "settings")
+    write(".gitignore", text=".*\nlocal/")
+    sh(f"{COMMIT}; for mark in {marks}; do git update-index --$mark .env local/key settings; done; echo secret >.env")
+    assert uploaded("assume-unchanged, such as .env") == {".gitignore", "settings"}
+    write(".holdfastignore", text=".env\n!local/key")
+    assert uploaded() == {".gitignore", "settings", "local/key"}
+
+
 @pytest.mark.parametrize("index", ["--sparse-index", "--no-sparse-index"])
 def test_a_sparse_checkout_is_reported(index):
     write("a/x", "b/x")

@@ -17,6 +17,8 @@ pub(super) struct Tracked {
     pub(super) path: PathBuf,
     pub(super) is_submodule: bool,
     pub(super) is_sparse: bool,
+    /// Marked skip-worktree or assume-unchanged, so Git does not show its local changes.
+    pub(super) hides_changes: bool,
 }
 
 impl Git<'_> {
@@ -40,14 +42,15 @@ impl Git<'_> {
     }
 
     pub(super) fn index(&self) -> Result<Vec<Tracked>, String> {
-        let listing = self.run(&["ls-files", "-z", "-t", "--stage"])?;
-        // Each record is `TAG MODE OBJECT STAGE\tPATH`.
+        let listing = self.run(&["ls-files", "-z", "-v", "--stage"])?;
+        // Each record is `TAG MODE OBJECT STAGE\tPATH`. Assume-unchanged makes the tag lowercase.
         let parse = |record: &[u8]| {
             let path = record.splitn(2, |byte| *byte == b'\t').nth(1)?;
             Some(Tracked {
                 path: self.top.join(OsStr::from_bytes(path)),
                 is_submodule: record.get(2..)?.starts_with(b"160000"),
-                is_sparse: record.starts_with(b"S"),
+                is_sparse: matches!(record.first()?, b'S' | b's'),
+                hides_changes: matches!(record.first()?, b'S' | b'a'..=b'z'),
             })
         };
         Ok(listing.split(|byte| *byte == 0).filter_map(parse).collect())

@@ -31,6 +31,10 @@ struct Walk<'a> {
     /// Tracked paths, and the directories above them.
     tracked: HashSet<PathBuf>,
     submodules: HashSet<PathBuf>,
+    /// Tracked files whose local changes Git hides. These are often secrets, so ignore patterns apply to them.
+    hidden: HashSet<PathBuf>,
+    /// Those of them that are left out.
+    withheld: Vec<PathBuf>,
     upload: Upload,
 }
 
@@ -41,10 +45,18 @@ pub(super) fn scan(root: &Path, env: &dyn Fn(&str) -> Option<String>) -> Result<
         env,
         tracked: HashSet::new(),
         submodules: HashSet::new(),
+        hidden: HashSet::new(),
+        withheld: Vec::new(),
         upload: Upload::default(),
     };
     let rules = walk.root_rules()?;
     walk.visit(root, rules)?;
+    if let Some(first) = walk.withheld.first() {
+        walk.upload.warnings.push(format!(
+            "ignored files marked skip-worktree or assume-unchanged, such as {}, are not uploaded",
+            first.display()
+        ));
+    }
     Ok(walk.upload)
 }
 
@@ -126,6 +138,9 @@ impl Walk<'_> {
             if entry.is_submodule {
                 self.submodules.insert(entry.path.clone());
             }
+            if entry.hides_changes {
+                self.hidden.insert(entry.path.clone());
+            }
             if entry.is_sparse && absent.is_none() && entry.path.symlink_metadata().is_err() {
                 absent = Some(self.relative(&entry.path).display());
             }
@@ -171,6 +186,10 @@ impl Walk<'_> {
                 continue;
             }
             let path = self.relative(&local).to_owned();
+            if is_ignored && own.is_none() && self.hidden.contains(&local) {
+                self.withheld.push(path);
+                continue;
+            }
             let described = child.metadata().and_then(|found| describe(&local, path, &found));
             self.upload.files.extend(described.map_err(CliError::at(&local))?);
             if is_directory {

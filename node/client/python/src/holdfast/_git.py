@@ -19,6 +19,8 @@ class Tracked(NamedTuple):
     path: Path
     is_submodule: bool
     is_sparse: bool
+    hides_changes: bool
+    """Marked skip-worktree or assume-unchanged, so Git does not show its local changes."""
 
 
 def _run(top: Path, *arguments: str) -> str:
@@ -48,9 +50,12 @@ def _text(file: Path) -> str:
 
 
 def index(top: Path) -> list[Tracked]:
-    # Each record is `TAG MODE OBJECT STAGE\tPATH`.
-    records = _run(top, "ls-files", "-z", "-t", "--stage").split("\0")[:-1]
-    return [Tracked(top / record.partition("\t")[2], record[2:8] == "160000", record[0] == "S") for record in records]
+    # Each record is `TAG MODE OBJECT STAGE\tPATH`. Assume-unchanged makes the tag lowercase.
+    records = _run(top, "ls-files", "-z", "-v", "--stage").split("\0")[:-1]
+    return [
+        Tracked(top / record.partition("\t")[2], record[2:8] == "160000", record[0] in "Ss", record[0] in "Sshm")
+        for record in records
+    ]
 
 
 def ignores_case(top: Path) -> bool:

@@ -83,6 +83,9 @@ class Walk:
         # Tracked paths, and the directories above them.
         self.tracked: set[Path] = set()
         self.submodules: set[Path] = set()
+        # Tracked files whose local changes Git hides. These are often secrets, so ignore patterns apply to them.
+        self.hidden: set[Path] = set()
+        self.withheld: list[Path] = []
 
     def root_scope(self) -> Scope:
         root = self.root
@@ -117,6 +120,7 @@ class Walk:
                 self.tracked.add(path)
                 path = path.parent
         self.submodules.update(entry.path for entry in index if entry.is_submodule)
+        self.hidden.update(entry.path for entry in index if entry.hides_changes)
         if absent := next((entry.path for entry in index if entry.is_sparse and not os.path.lexists(entry.path)), None):
             name = absent.relative_to(self.root)
             self.notes.append(f"files outside the sparse checkout, such as {name}, are not uploaded")
@@ -138,7 +142,9 @@ class Walk:
             is_directory = not path.is_symlink() and path.is_dir()
             excluded = _excludes(own, path, is_directory)
             is_ignored = scope.is_ignored or (excluded is None and bool(_excludes(git, path, is_directory)))
-            if path.name != ".git" and not excluded and (not is_ignored or path in self.tracked):
+            if is_ignored and excluded is None and path in self.hidden:
+                self.withheld.append(path)
+            elif path.name != ".git" and not excluded and (not is_ignored or path in self.tracked):
                 yield path
                 if is_directory:
                     yield from self.visit(path, replace(scope, git=git, own=own, is_ignored=is_ignored))
@@ -147,4 +153,7 @@ class Walk:
 def walk(root: Path, notes: list[str] | None = None) -> Iterator[Path]:
     """Yields the included paths below the absolute `root`, parents first, and adds warnings to `notes`."""
     state = Walk(root, [] if notes is None else notes)
-    return state.visit(root, state.root_scope())
+    yield from state.visit(root, state.root_scope())
+    if state.withheld:
+        name = state.withheld[0].relative_to(root)
+        state.notes.append(f"ignored files marked skip-worktree or assume-unchanged, such as {name}, are not uploaded")
