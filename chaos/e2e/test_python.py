@@ -199,6 +199,19 @@ def test_an_array_is_released_in_part_and_rerun(client, tmp_path):
     client.release(array)
 
 
+def test_a_task_hides_only_an_older_lease_that_has_ended(client):
+    def run(name, **options):
+        return client.wait(client.run("1xh100", "1h", "true", name=name, **options), "2m").id
+
+    live = client.run("1xh100", "1h", "exec sleep 600", name="wd_2")
+    _, beyond, array = run("wd_3"), run("wd_9"), run("wd", array=[2, 3])
+    task = client.task(array, 3).lease
+    assert [client.lease(name).id for name in ("wd_3", "wd_9", "wd_2")] == [task, beyond, live]
+    newer = run("wd_3")
+    assert [client.lease(name).id for name in ("wd_3", "wd[3]", f"{array}[3]")] == [newer, task, task]
+    client.release(live)
+
+
 def test_a_large_array_is_listed_in_pages_and_names_must_be_unique(client):
     gate = client.run("1xh100", "1h", "exec sleep 600", name="twin")
     array = client.run("1xh100", "1h", "true", name="twin", array=range(0, 5000, 2), after=gate)

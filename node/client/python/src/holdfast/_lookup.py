@@ -1,9 +1,11 @@
 """Finds the lease or task that an ID, a name or an object stands for."""
 
 import re
+from contextlib import suppress
+from typing import Any
 
 from . import _array
-from ._errors import ProblemError, problem_error
+from ._errors import NotFoundError, ProblemError, problem_error
 from ._models import Lease, Task
 from ._transport import Transport
 
@@ -18,7 +20,7 @@ def _unknown(detail: str) -> ProblemError:
     return problem_error(404, {"code": "lease-unknown", "detail": detail}, None)
 
 
-def _named(transport: Transport, name: str, tenant: str | None) -> str | None:
+def _named(transport: Transport, name: str, tenant: str | None) -> dict[str, Any] | None:
     """Returns the only live lease with this name, or else the one that ended last."""
     for ended in (False, True):
         params = {"name": name, "tenant": tenant, "ended": str(ended).lower(), "limit": str(PAGE_MAX)}
@@ -33,25 +35,41 @@ def _named(transport: Transport, name: str, tenant: str | None) -> str | None:
             examples = " and ".join(raw["id"] for raw in found[:2])
             raise ValueError(f"several live leases are named {name}, such as {examples}; pass an ID")
         if found:
-            return str(max(found, key=lambda raw: raw["since_ms"])["id"])
+            return dict(max(found, key=lambda raw: raw["since_ms"]))
+    return None
+
+
+def _position(lease: dict[str, Any]) -> int:
+    return int(re.split(r"[-.]", lease["id"])[-1])
+
+
+def _task(transport: Transport, name: str, index: int, tenant: str | None, rival: dict[str, Any] | None) -> Task | None:
+    """Returns a task, if `name` is an array that was requested after `rival`."""
+    array = transport.call("GET", f"/v1/leases/{name}") if ID.fullmatch(name) else _named(transport, name, tenant)
+    if array and array.get("array") and (not rival or _position(array) > _position(rival)):
+        return _array.task(transport, array["id"], index)
     return None
 
 
 def find(transport: Transport, which: Which, tenant: str | None = None) -> str | Task:
-    """Returns a lease's ID, or a task as it is now. `ARRAY_INDEX` is a task, unless a lease has that name."""
+    """Returns a lease's ID, or a task as it is now. A live or newer lease named `lr_3` hides that task."""
     if isinstance(which, Task):
         return _array.task(transport, which.array, which.index)
     text = which.id if isinstance(which, Lease) else str(which)
     if ID.fullmatch(text):
         return text
-    task = re.fullmatch(r"(.+)_([0-9]{1,10})", text)
+    bracketed = re.fullmatch(r"([^\[]+)\[([0-9]{1,10})\]", text)
+    task = bracketed or re.fullmatch(r"(.+)_([0-9]{1,10})", text)
     is_valid = isinstance(which, str) and re.fullmatch(r"\w[^\s/:]*", text)
     if not is_valid or len((task[1] if task else text).encode()) > NAME_BYTES_MAX:
         raise ValueError(f"invalid lease {text[:20]!r}; expected an ID such as 'lease-12', or a name")
-    if len(text.encode()) <= NAME_BYTES_MAX and (lease := _named(transport, text, tenant)):
-        return lease
-    if task and (array := task[1] if ID.fullmatch(task[1]) else _named(transport, task[1], tenant)):
-        return _array.task(transport, array, int(task[2]))
+    if not bracketed and len(text.encode()) <= NAME_BYTES_MAX and (own := _named(transport, text, tenant)):
+        if task and (own["status"] == "ended" or own.get("task")):
+            with suppress(NotFoundError, ValueError):
+                return _task(transport, task[1], int(task[2]), tenant, own) or str(own["id"])
+        return str(own["id"])
+    if task and (found := _task(transport, task[1], int(task[2]), tenant, None)):
+        return found
     raise _unknown(f"no lease named {text}")
 
 
