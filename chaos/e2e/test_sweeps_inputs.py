@@ -7,6 +7,7 @@ import pytest
 
 import test_bucket_providers
 from cluster import Cluster, wait
+from origins import serve
 from services import build_image, call
 from tenancy import SCRATCH_MIB, run_args
 
@@ -24,7 +25,7 @@ def free_failure(tenant, *flags):
     return error
 
 
-def test_a_job_reads_each_task_that_succeeded(tenant, rental):
+def test_a_job_reads_what_each_task_saved(tenant, rental):
     (tenant.project / "task.sh").write_text("""
         i=$HOLDFAST_ARRAY_INDEX; [ $i = 3 ] && exit
         mkdir -p out/empty; echo $i >out/score; chmod 750 out/score; ln -s score out/best; [ $i != 5 ]
@@ -34,10 +35,10 @@ def test_a_job_reads_each_task_that_succeeded(tenant, rental):
         stat -c %a runs/0/score; readlink runs/0/best; touch runs/0/empty/writable"""
     inputs = [f"--input={array}:{paths}" for paths in ("out:runs", ".:all", "out/best:best")]
     result = tenant.cli(*run_args(script, "--name=pick", f"--after-any={array}", *inputs))
-    assert (result.returncode, result.stdout) == (0, b"0 1 2 4 6 7 8 9 10 11\n11\n7\n750\nscore\n"), result.stderr
+    assert (result.returncode, result.stdout) == (0, b"0 1 2 4 5 6 7 8 9 10 11\n11\n7\n750\nscore\n"), result.stderr
     assert b"did not succeed: task 5" in result.stderr and b"nothing at that path: task 3" in result.stderr
     assert "did not succeed: task 5" in tenant.ok("show", "pick")
-    assert "has that path" in free_failure(tenant, f"--input={array}:out/typo:in")
+    assert "has that path" in free_failure(tenant, f"--input={array}:out/typo:in", f"--after-any={array}")
 
 
 def test_a_gang_reads_a_gang(tenant):
@@ -62,9 +63,49 @@ def test_an_input_that_cannot_be_placed_costs_nothing(tenant, rental):
     assert "symlink" in free_failure(tenant, f"--input={source}:out:in", f"--input={source}:out:in/here/again")
     large = tenant.start(f"truncate -s {SCRATCH_MIB // 2 + 1}M out", "--output=out")
     assert "scratch limit" in free_failure(tenant, f"--input={large}:out:a", f"--input={large}:out:b")
+
+
+def test_an_unsuccessful_source_is_read_only_with_after_any(tenant, rental):
     failed = ended(rental, tenant.start("echo 1 >out; false", "--output=out"), code=1)
-    assert "did not succeed" in free_failure(tenant, f"--input={failed}:out:in")
-    assert tenant.run("ls -A in", f"--input={failed}:out:in", f"--after-any={failed}") == ""
+    code, error = tenant.fails(*run_args("true", f"--input={failed}:out:in"))
+    assert code == 66 and f"{failed} failed" in error, error
+    unstarted = tenant.start("true", "--output=out", "--array=0-1", f"--after={failed}")
+    inputs = [f"--input={failed}:out:in", f"--input={failed}:out/typo:none", f"--input={unstarted}:out:none"]
+    result = tenant.cli(*run_args("cat in; ls -A none", *inputs, f"--after-any={failed},{unstarted}"))
+    assert (result.returncode, result.stdout) == (0, b"1\n"), result.stderr
+    for warning in (f"did not succeed: {failed}", f"at that path: {failed}", "incomplete outputs: task 0, task 1"):
+        assert warning in result.stderr.decode()
+
+
+def test_an_input_replaces_the_upload_and_its_warning_outlasts_a_model_download(tenant):
+    array = tenant.start("mkdir out; touch out/new", "--output=out", "--array=0")
+    single = tenant.start("mkdir out; touch out/one", "--output=out")
+    for name in ("runs/0/stale", "runs/9/stale", "dir/stale", "src/code"):
+        (tenant.project / name).parent.mkdir(parents=True)
+        (tenant.project / name).touch()
+    (tenant.project / "link").symlink_to("src")
+    places = ("out/one:runs", "out:dir", "out/one:src", "out:link/", "out:.")
+    inputs = [*(f"--input={single}:{paths}" for paths in places), f"--input={array}:out:runs"]
+    with serve() as origin:
+        origin.put("set/object", b"1")
+        origin.commit({"config.json": b"{}", "model.safetensors": b"weights"}, origin)
+        flags = ["--name=fresh", "--input=s3://lab/set:runs", "--env=HOLDFAST_MODELS=lab/tiny", *origin.flags]
+        found = tenant.run("find * -type f | sort | xargs", *inputs, *flags)
+    assert found == "dir/one link/one one runs/0/new runs/object runs/one src/code src/one\n"
+    shown = json.loads(tenant.ok("show", "fresh", "--json"))["progress"]
+    assert "replaces the uploaded runs" in shown and "uploaded src" not in shown
+    assert "symlink" in free_failure(tenant, f"--input={single}:out:link/code")
+
+
+@pytest.mark.parametrize("sandboxed", [True, False])
+def test_links_within_an_input_move_with_it(tenant, rental, sandboxed):
+    start = tenant.start if sandboxed else rental.lease
+    script = """mkdir -p out/sub; cd out; echo 9 >step9; ln -s $PWD/step9 sub/best; ln -s ../out/step9 last
+        ln -s $PWD top; ln -s ../ckpt/x outside; ln -s absent unsaved"""
+    source = start(script, "--output=out")
+    reader = ended(rental, start("cd a/b; readlink sub/best last top; cat sub/best", f"--input={source}:out:a/b"))
+    assert rental.ok("logs", reader).split() == ["../step9", "step9", ".", "9"]
+    assert rental.json("show", reader)["progress"].endswith("symlinks: a/b/outside, a/b/unsaved")
 
 
 def test_a_dependent_gets_the_last_checkpoint_and_the_last_writes_to_a_volume(tenant):
@@ -98,6 +139,22 @@ def test_a_plain_process_gets_its_input_from_the_replica_and_again_after_a_move(
     rental.prints(reader, "1 1000000")
     rental.ok("migrate", reader)
     rental.prints(reader, "2 1000000")
+
+
+def test_a_reader_that_has_run_outlives_a_node_with_a_smaller_scratch_limit():
+    with Cluster() as cluster:
+        cluster.add("--simulate=1xh100")
+        source = ended(cluster, cluster.lease("seq 1000000 >out", "--output=out"))
+        reader = cluster.lease("wc -l <in; exec sleep 1h", f"--input={source}:out:in")
+        cluster.prints(reader, "1000000")
+        (config := cluster.root / "small.toml").write_text("workloads.scratch_mib = 2")
+        cluster.add("--simulate=1xh100", "--config", config, role="worker")
+        cluster.ok("cordon", "n0")
+        cluster.cli("migrate", reader)
+        wait(lambda: cluster.view()["n1"]["launch_failures"] >= 3, "several tries")
+        assert not cluster.view()["n1"].get("cordoned")
+        cluster.ok("uncordon", "n0")
+        cluster.reaches(reader, "active")
 
 
 @pytest.fixture
@@ -148,9 +205,12 @@ def test_forgotten_leases_are_read_and_a_backlog_of_outputs_gets_its_replicas():
 
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(end_a_lease, range(1010)))
-        wait(lambda: cluster.cli("logs", single).returncode, "the lease to be forgotten")
+        wait(lambda: cluster.http("GET", f"/v1/leases/{single}", token=token)[0] >= 400, "the lease to be forgotten")
         cluster.ok("release", blocker)
         cluster.add("--simulate=1xh100", role="worker")
         cluster.ok("node", "drain", "n0")
         result = cluster.run("cat one; cat in/*/out | sort -n", f"--input={single}:out:one", f"--input={array}:out:in")
         assert result.stdout.split() == ["single", *map(str, range(1, 71))], result.stderr
+        assert "Warning" not in result.stderr
+        result = cluster.run("cat one", f"--input={single}:out:one", f"--after-any={single}")
+        assert result.stdout == "single\n" and "no longer known" in result.stderr, result.stderr

@@ -1,15 +1,17 @@
 //! Reads the replicated outputs of other leases into a run's working directory.
 
 mod layout;
+mod links;
 mod sources;
 
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use holdfast_checkpoint::Error;
+use holdfast_executor::supervisor::record::WORK_DIR;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::gate::LeaseInput;
 use holdfast_proto::job::FileEntry;
@@ -20,6 +22,7 @@ use self::sources::{Source, Sources, Writer};
 use crate::bucket::summary;
 use crate::context::size;
 use crate::preparation::Preparation;
+use crate::tool::NODE_LACKS;
 use crate::tree::{Dir, top_name};
 use crate::{failed, scratch, upload};
 
@@ -29,7 +32,7 @@ const SOURCES_AT_ONCE: usize = 8;
 const PREFETCH_BYTES: u64 = 2 << 20;
 /// The disk space that an entry takes at least.
 const BLOCK_BYTES: u64 = 4 << 10;
-/// How long holders may be unreachable: enough for a reboot.
+/// How long holders may be unreachable before the lease is requeued: enough for a reboot.
 const PATIENCE_MS: u64 = 10 * 60_000;
 /// Time between two retries, and between two checks that the run is still wanted.
 const TICK_MS: u64 = 1_000;
@@ -49,56 +52,121 @@ struct Download<'a> {
     /// The number of sources that are in place. A retry continues after them.
     done: usize,
     /// The disk space of all the run's inputs from leases so far.
-    used_bytes: &'a mut u64,
+    used_bytes: u64,
     read_bytes: u64,
     next_tick_ms: u64,
     /// The sources that have nothing at the path.
     empty: Vec<String>,
     differing: Vec<String>,
+    dangling: Vec<String>,
+}
+
+/// Removes what the upload has put at the inputs' destinations. Call it before any input is written, as they may share one.
+///
+/// Checkpoints and volumes are outside `into` until the launch.
+pub(crate) fn clear(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: &Dir) -> io::Result<()> {
+    inputs
+        .iter()
+        .try_for_each(|input| clear_one(preparation, input, into).map_err(|error| blame(preparation, input, &error)))
 }
 
 /// Puts every input in place, or says what is lacking. Blocks.
 pub(crate) fn fetch(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: &Dir) -> io::Result<()> {
-    let (mut used_bytes, mut warnings) = (0, Vec::new());
+    let mut used_bytes = 0;
     for input in inputs {
-        let name = format!("input {}:{}", input.lease, input.path);
-        let remarks = fetch_one(preparation, input, into, &mut used_bytes).map_err(|error| {
-            // Whatever a retry can change has been retried.
-            preparation.is_final.set(true);
-            failed(format!("cannot read {name}"), &error)
-        })?;
-        warnings.extend(remarks.iter().map(|remark| format!("{name} {remark}")));
-    }
-    // A lease shows only its last report.
-    if !warnings.is_empty() {
-        preparation.warn(&warnings.join("; "));
+        used_bytes =
+            fetch_one(preparation, input, into, used_bytes).map_err(|error| blame(preparation, input, &error))?;
     }
     Ok(())
 }
 
-/// Returns what the input leaves out.
-fn fetch_one(
-    preparation: &Preparation<'_>,
-    input: &LeaseInput,
-    into: &Dir,
-    used_bytes: &mut u64,
-) -> io::Result<Vec<String>> {
+fn name(input: &LeaseInput) -> String {
+    format!("input {}:{}", input.lease, input.path)
+}
+
+/// Returns the error that moves or ends the lease.
+fn blame(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -> io::Error {
+    // Whatever a retry can change has been retried.
+    preparation.is_final.set(true);
+    let state = (preparation.parts.state)();
+    let lease = state.leases.get(&preparation.run.lease);
+    let has_run = lease.is_some_and(|lease| lease.expires.is_some());
+    let described = failed(format!("cannot read {}", name(input)), error);
+    match moves(error.kind(), has_run) {
+        true => io::Error::new(NODE_LACKS, described),
+        false => described,
+    }
+}
+
+/// Whether another node, or a later try, may do better.
+fn moves(kind: ErrorKind, has_run: bool) -> bool {
+    match kind {
+        ErrorKind::Other | ErrorKind::QuotaExceeded => false,
+        // The request can cause these, unless the same inputs have been in place before.
+        ErrorKind::FileTooLarge
+        | ErrorKind::StorageFull
+        | ErrorKind::NotADirectory
+        | ErrorKind::IsADirectory
+        | ErrorKind::DirectoryNotEmpty
+        | ErrorKind::AlreadyExists
+        | ErrorKind::NotFound
+        | ErrorKind::PermissionDenied
+        | ErrorKind::TooManyLinks
+        | ErrorKind::InvalidInput
+        | ErrorKind::InvalidFilename => has_run,
+        _ => true,
+    }
+}
+
+fn clear_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> io::Result<()> {
+    // With a trailing slash, a symlink would be followed.
+    let destination: PathBuf = Path::new(&input.destination).components().collect();
+    if destination.file_name().is_none() || !into.has(&destination) {
+        return Ok(());
+    }
+    // `has` follows no symlink, and nothing runs yet that could add one.
+    let parts = preparation.parts;
+    let path = parts.directory(preparation.run).join(WORK_DIR).join(&destination);
+    let is_directory = into.descend(&destination).is_ok();
+    let is_empty = || path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+    if is_directory && (is_empty() || is_one_file(preparation, input, into)?) {
+        return Ok(());
+    }
+    scratch::discard(parts, &path);
+    if into.has(&destination) {
+        return Err(io::Error::other(format!("cannot replace {}", input.destination)));
+    }
+    if is_directory {
+        into.create(&destination)?;
+    }
+    preparation.warn(format!("{} replaces the uploaded {}", name(input), input.destination));
+    Ok(())
+}
+
+/// Whether an input is a single file. If its source has saved nothing, a trailing slash says so.
+fn is_one_file(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> io::Result<bool> {
+    let parts = preparation.parts;
+    if (parts.state)().array(input.lease).is_some() {
+        return Ok(false);
+    }
+    let sources = Sources::of(&(parts.state)(), preparation.run.lease, input.lease)?;
+    let mut is_file = input.destination.ends_with('/');
+    Download::new(preparation, input, into, &sources.readable, 0).run(&mut |_, _, opened| {
+        if opened.ranks.iter().any(|(entries, _)| !entries.is_empty()) {
+            is_file = opened.selected.is_file;
+        }
+        Ok(())
+    })?;
+    Ok(is_file)
+}
+
+/// Returns `used_bytes` with this input added.
+fn fetch_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir, used_bytes: u64) -> io::Result<u64> {
     let (parts, destination) = (preparation.parts, Path::new(&input.destination));
     let sources = Sources::of(&(parts.state)(), preparation.run.lease, input.lease)?;
-    let mut download = Download {
-        preparation,
-        input,
-        into,
-        sources: &sources.succeeded,
-        done: 0,
-        used_bytes,
-        read_bytes: 0,
-        next_tick_ms: parts.clock.boot_ms() + TICK_MS,
-        empty: Vec::new(),
-        differing: Vec::new(),
-    };
-    download.run()?;
-    if download.done > 0 && download.empty.len() == download.done {
+    let mut download = Download::new(preparation, input, into, &sources.readable, used_bytes);
+    download.run(&mut Download::write)?;
+    if download.empty.len() == download.done && sources.readable.iter().any(|source| source.is_required) {
         return Err(io::Error::other(format!(
             "no saved output of {} has that path",
             summary(&download.empty)
@@ -108,51 +176,84 @@ fn fetch_one(
         into.create(destination)?;
     }
     let remarks = [
-        ("omits what did not succeed", &sources.others),
-        ("omits what saved nothing at that path", &download.empty),
+        ("has sources that did not succeed", &sources.unsuccessful),
+        ("has a source whose outcome is no longer known", &sources.unknown),
+        ("omits sources with missing or incomplete outputs", &sources.omitted),
+        ("omits sources that saved nothing at that path", &download.empty),
         (
             "has the lowest rank's version of paths that several ranks wrote",
             &download.differing,
         ),
+        ("lacks the targets of symlinks", &download.dangling),
     ];
-    let remarks = remarks.iter().filter(|(_, names)| !names.is_empty());
-    Ok(remarks
-        .map(|(what, names)| format!("{what}: {}", summary(names)))
-        .collect())
+    for (what, names) in remarks.iter().filter(|(_, names)| !names.is_empty()) {
+        preparation.warn(format!("{} {what}: {}", name(input), summary(names)));
+    }
+    Ok(download.used_bytes)
 }
 
-impl Download<'_> {
-    fn run(&mut self) -> io::Result<()> {
+impl<'a> Download<'a> {
+    fn new(
+        preparation: &'a Preparation<'a>,
+        input: &'a LeaseInput,
+        into: &'a Dir,
+        sources: &'a [Source],
+        used_bytes: u64,
+    ) -> Self {
+        Self {
+            preparation,
+            input,
+            into,
+            sources,
+            done: 0,
+            used_bytes,
+            read_bytes: 0,
+            next_tick_ms: preparation.parts.clock.boot_ms() + TICK_MS,
+            empty: Vec::new(),
+            differing: Vec::new(),
+            dangling: Vec::new(),
+        }
+    }
+
+    /// Opens each source and passes it to `take`, with retries.
+    fn run(&mut self, take: &mut impl FnMut(&mut Self, &Source, Opened) -> io::Result<()>) -> io::Result<()> {
         let (preparation, sources, mut deadline_ms) = (self.preparation, self.sources, None);
         let parts = preparation.parts;
         while let Some(batch) = sources[self.done..].chunks(SOURCES_AT_ONCE).next() {
             // Repair may have changed the holders since the last try.
             let shards = batch.iter().map(|source| source.shards(&(parts.state)()));
-            let Err(error) = self.copy(batch, shards.collect::<io::Result<_>>()?) else {
+            let Err(error) = self.copy(batch, shards.collect::<io::Result<_>>()?, take) else {
                 deadline_ms = None;
                 continue;
             };
             // Errors of the local file system have a kind.
-            let is_final = error.kind() != io::ErrorKind::Other;
-            let now_ms = parts.clock.boot_ms();
-            if is_final || now_ms > *deadline_ms.get_or_insert(now_ms + PATIENCE_MS) {
+            if error.kind() != ErrorKind::Other {
                 return Err(error);
             }
             preparation.check(0)?;
+            let now_ms = parts.clock.boot_ms();
+            if now_ms > *deadline_ms.get_or_insert(now_ms + PATIENCE_MS) {
+                return Err(io::Error::new(ErrorKind::TimedOut, error));
+            }
             preparation.progress(|| format!("{RETRYING}cannot read the outputs of {}: {error}", self.input.lease));
             std::thread::sleep(Duration::from_millis(TICK_MS));
         }
         Ok(())
     }
 
-    fn copy(&mut self, batch: &[Source], shards: Vec<Vec<(Writer, Shard)>>) -> io::Result<()> {
+    fn copy(
+        &mut self,
+        batch: &[Source],
+        shards: Vec<Vec<(Writer, Shard)>>,
+        take: &mut impl FnMut(&mut Self, &Source, Opened) -> io::Result<()>,
+    ) -> io::Result<()> {
         let opening = batch.iter().zip(shards).map(|(source, shards)| {
             let opened = self.open(shards);
             async move { opened.await.map_err(|error| failed(source, &error)) }
         });
         let opened = self.preparation.parts.runtime.block_on(try_join_all(opening))?;
         for (source, opened) in batch.iter().zip(opened) {
-            self.write(source, opened)?;
+            take(self, source, opened)?;
             self.done += 1;
         }
         self.tick()
@@ -197,9 +298,9 @@ impl Download<'_> {
         let entries = ranks.iter().flat_map(|(entries, _)| entries);
         let bytes: u64 = entries.map(|entry| entry.bytes().max(BLOCK_BYTES)).sum();
         let limit = scratch::Disk::of(preparation.parts).limit(preparation.parts);
-        if *self.used_bytes + bytes > limit {
+        if self.used_bytes + bytes > limit {
             let text = format!("the inputs exceed the scratch limit of {}", size(limit));
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+            return Err(io::Error::new(ErrorKind::FileTooLarge, text));
         }
         preparation.check(bytes)?;
         let target = self.target(source, selected.is_file);
@@ -213,10 +314,11 @@ impl Download<'_> {
                 into.write(&entry, &mut Watched(content, self))
             })?;
         }
-        *self.used_bytes += bytes;
+        self.used_bytes += bytes;
         self.empty.extend((bytes == 0).then(|| source.to_string()));
-        self.differing
-            .extend(selected.differing.iter().map(|path| place(path).display().to_string()));
+        let shown = |path: &PathBuf| place(path).display().to_string();
+        self.differing.extend(selected.differing.iter().map(shown));
+        self.dangling.extend(selected.dangling.iter().map(shown));
         Ok(())
     }
 
@@ -242,5 +344,26 @@ impl Read for Watched<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.1.tick()?;
         self.0.read(buffer).inspect(|count| self.1.read_bytes += *count as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn only_what_the_request_can_cause_ends_the_reader() {
+        for (kind, expected) in [
+            (Errno::IO.kind(), [true, true]),
+            (Errno::ROFS.kind(), [true, true]),
+            (ErrorKind::TimedOut, [true, true]),
+            (ErrorKind::FileTooLarge, [false, true]),
+            (Errno::NAMETOOLONG.kind(), [false, true]),
+            (ErrorKind::Other, [false, false]),
+        ] {
+            assert_eq!([false, true].map(|has_run| moves(kind, has_run)), expected, "{kind}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! A preparation in progress: when it must stop, and what the tenant hears of it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
 
 use holdfast_executor::assignment::RunKey;
@@ -24,6 +24,9 @@ pub(crate) struct Preparation<'a> {
     rank: u32,
     pub(crate) began_ms: u64,
     next_report_ms: Cell<u64>,
+    warnings: RefCell<Vec<String>>,
+    /// Whether this rank reports its warnings.
+    shows_warnings: Cell<bool>,
     /// The last check failed because this node's disk is full.
     pub(crate) is_disk_full: Cell<bool>,
     /// It has failed in a way that no retry can change.
@@ -40,6 +43,8 @@ impl<'a> Preparation<'a> {
             rank,
             began_ms: parts.clock.boot_ms(),
             next_report_ms: Cell::new(0),
+            warnings: RefCell::default(),
+            shows_warnings: Cell::new(rank == 0),
             is_disk_full: Cell::new(false),
             is_final: Cell::new(false),
         }
@@ -79,11 +84,27 @@ impl<'a> Preparation<'a> {
         }
     }
 
-    /// Replaces the progress with a warning that stays after the start.
-    pub(crate) fn warn(&self, text: &str) {
-        if self.rank == 0 {
-            self.next_report_ms.set(0);
-            self.parts.report(self.run, &format!("Warning: {text}"));
+    /// Adds a warning to the last report, which is the only one that a lease keeps.
+    pub(crate) fn warn(&self, text: String) {
+        let mut warnings = self.warnings.borrow_mut();
+        if !warnings.contains(&text) {
+            warnings.push(text);
+        }
+    }
+
+    /// Adds a warning that rank 0 may not have.
+    pub(crate) fn warn_from_any_rank(&self, text: String) {
+        self.shows_warnings.set(true);
+        self.warn(text);
+    }
+
+    /// Replaces the progress with the failure, or else with the warnings.
+    pub(crate) fn finish(&self, failure: Option<&str>) {
+        let warnings = self.warnings.take();
+        let warning =
+            (self.shows_warnings.get() && !warnings.is_empty()).then(|| format!("Warning: {}", warnings.join("; ")));
+        if let Some(text) = failure.or(warning.as_deref()).or(self.has_reported().then_some("")) {
+            self.parts.report(self.run, text);
         }
     }
 

@@ -158,9 +158,7 @@ impl Wanted {
             failure: Some(printable(&error.to_string())),
             ..Setup::default()
         });
-        if setup.failure.is_some() || preparation.has_reported() {
-            parts.report(self.order.run, setup.failure.as_deref().unwrap_or_default());
-        }
+        preparation.finish(setup.failure.as_deref());
         setup.split_output = self.job.split_output;
         setup.stdin = match self.order.work.requested.kind {
             // A restart has missed part of the input, so it gets none.
@@ -213,7 +211,7 @@ impl Wanted {
         if self.root_mount().is_none_or(|root| !root.writable) {
             self.fill_workspace(preparation, &secrets, owner)?;
         }
-        self.seed_checkpoints(parts, plan.as_ref())?;
+        self.seed_checkpoints(preparation, plan.as_ref())?;
         let cache = storage::claim_cache(parts, directory, self.tenant(), &preparation.scope, owner)?;
         self.prefetch_models(
             preparation,
@@ -227,7 +225,7 @@ impl Wanted {
         } else {
             cache.display().to_string()
         };
-        let templates = self.template_wrapper(parts, plan.as_mut())?;
+        let templates = self.template_wrapper(preparation, plan.as_mut())?;
         if let Some(plan) = plan {
             self.contain(parts, plan, image.as_ref(), cache, &mut setup)?;
             quota::limit_run(parts, directory)?;
@@ -294,8 +292,7 @@ impl Wanted {
             let what = format!("cannot download {name:.200} before the start");
             match fetched {
                 Err(error) if error.kind() == model::LEFT_TO_WORKLOAD => {
-                    let warning = format!("Warning: {what}, so a download by the workload is billed: {error}");
-                    preparation.parts.report(self.order.run, &warning);
+                    preparation.warn_from_any_rank(format!("{what}, so a download by the workload is billed: {error}"));
                 }
                 // A mistyped mirror must not count against nodes.
                 Err(error)
@@ -337,8 +334,10 @@ impl Wanted {
             // The checkpoint was written as another user, or has no owners.
             run.create(CHECKPOINTS_DIR.as_ref())?.give_all()?;
         }
+        let from_leases = self.fields.lease_inputs.as_deref().unwrap_or_default();
         if let Some(upload) = &self.job.upload {
             upload::fetch_tree(preparation, self.tenant(), upload, &work)?;
+            lease_input::clear(preparation, from_leases, &work)?;
         }
         let variables = credentials(secrets.clone(), &self.order.work.requested.workload.environment);
         for input in &self.job.inputs {
@@ -354,11 +353,7 @@ impl Wanted {
             let checked = Bucket::open(parts, url, &variables).and_then(|bucket| bucket.check());
             checked.map_err(|error| failed(format!("cannot use {url}"), &error))?;
         }
-        lease_input::fetch(
-            preparation,
-            self.fields.lease_inputs.as_deref().unwrap_or_default(),
-            &work,
-        )?;
+        lease_input::fetch(preparation, from_leases, &work)?;
         // runc would create the mount point's parents for root.
         if let Some(path) = self
             .fields

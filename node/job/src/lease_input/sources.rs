@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use holdfast_proto::checkpoint::{OutputHistory, Shard};
+use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{Attempt, Epoch, LeaseId};
 use holdfast_proto::lease::EndReason;
 use holdfast_storage::machine::State;
@@ -12,13 +12,15 @@ use crate::bucket::summary;
 /// The attempt that wrote a rank's outputs, if that is recorded.
 pub(super) type Writer = Option<(Epoch, Attempt)>;
 
-/// A lease that has succeeded.
+/// A lease that has ended.
 pub(super) struct Source {
     lease: LeaseId,
     /// Set if its whole array is read.
     pub(super) index: Option<u32>,
     /// It is known to have saved something.
     has_outputs: bool,
+    /// The reader counts on its outputs, so their loss is an error.
+    pub(super) is_required: bool,
 }
 
 impl fmt::Display for Source {
@@ -37,7 +39,10 @@ fn lost(names: &[String]) -> io::Error {
 impl Source {
     /// Returns the outputs of each rank of its last attempt.
     pub(super) fn shards(&self, state: &State) -> io::Result<Vec<(Writer, Shard)>> {
-        self.stored(state).map_err(|name| lost(&[name]))
+        match self.stored(state) {
+            Err(name) if self.is_required => Err(lost(&[name])),
+            stored => Ok(stored.unwrap_or_default()),
+        }
     }
 
     /// The error names what is missing.
@@ -67,55 +72,64 @@ impl Source {
 /// The lease that an input names, or the tasks of its array.
 #[derive(Default)]
 pub(super) struct Sources {
-    pub(super) succeeded: Vec<Source>,
-    /// The names of those that are left out.
-    pub(super) others: Vec<String>,
+    pub(super) readable: Vec<Source>,
+    pub(super) unsuccessful: Vec<String>,
+    /// Those whose outcome is forgotten, and may have been a failure.
+    pub(super) unknown: Vec<String>,
+    /// Those that are left out because they never ran, or because a rank's outputs are missing.
+    pub(super) omitted: Vec<String>,
 }
 
 impl Sources {
-    /// Fails if outputs are missing, or if nothing has succeeded and `reader` does not expect that.
+    /// Fails if required outputs are missing. The reader's gate has already judged the outcomes.
     pub(super) fn of(state: &State, reader: LeaseId, lease: LeaseId) -> io::Result<Self> {
-        let (mut sources, is_optional) = (Self::default(), runs_after_any(state, reader, lease));
-        let source = |lease, index, has_outputs| Source {
-            lease,
-            index,
-            has_outputs,
-        };
-        match (state.array(lease), state.outcome_of(lease)) {
-            (Some(array), _) => {
-                for index in array.spec().indexes_from(0) {
-                    match state.task(array, index).filter(|task| task.has_succeeded()) {
-                        Some(task) => sources
-                            .succeeded
-                            .push(source(task.lease, Some(index), task.has_outputs)),
-                        None => sources.others.push(format!("task {index}")),
-                    }
-                }
+        let (mut sources, mut missing) = (Self::default(), Vec::new());
+        for source in sources.list(state, reader, lease) {
+            match source.stored(state) {
+                Ok(_) => sources.readable.push(source),
+                Err(name) if source.is_required => missing.push(name),
+                Err(_) => sources.omitted.push(source.to_string()),
             }
-            (_, Some((.., Some(EndReason::Completed)))) => sources.succeeded.push(source(lease, None, false)),
-            // Only its outputs tell how a forgotten lease ended.
-            (_, None) if !is_optional || state.output_history(lease).is_some_and(is_saved) => {
-                sources.succeeded.push(source(lease, None, true));
-            }
-            _ => sources.others.push(lease.to_string()),
         }
-        if sources.succeeded.is_empty() && !is_optional {
-            let names = summary(&sources.others);
-            return Err(io::Error::other(format!(
-                "{names} did not succeed; `holdfast cp` can fetch what was saved"
-            )));
-        }
-        let missing = Vec::from_iter(sources.succeeded.iter().filter_map(|source| source.stored(state).err()));
         if missing.is_empty() {
             Ok(sources)
         } else {
             Err(lost(&missing))
         }
     }
-}
 
-fn is_saved(history: OutputHistory) -> bool {
-    history.saved.len() == history.ranks as usize
+    /// Returns the ended leases, and notes their outcomes.
+    fn list(&mut self, state: &State, reader: LeaseId, lease: LeaseId) -> Vec<Source> {
+        let source = |lease, index, has_outputs, is_required| Source {
+            lease,
+            index,
+            has_outputs,
+            is_required,
+        };
+        let Some(array) = state.array(lease) else {
+            let outcome = state.outcome_of(lease);
+            let (is_required, names) = match outcome {
+                Some((.., reason)) => (reason == Some(EndReason::Completed), &mut self.unsuccessful),
+                None => (!runs_after_any(state, reader, lease), &mut self.unknown),
+            };
+            names.extend((!is_required).then(|| lease.to_string()));
+            return vec![source(lease, None, outcome.is_none(), is_required)];
+        };
+        let (tasks, mut ended) = (state.ended_tasks(array), Vec::new());
+        for index in array.spec().indexes_from(0) {
+            let task = tasks
+                .binary_search_by_key(&index, |task| task.index)
+                .map(|at| tasks[at]);
+            let has_succeeded = task.is_ok_and(|task| task.has_succeeded());
+            self.unsuccessful
+                .extend((!has_succeeded).then(|| format!("task {index}")));
+            match task {
+                Ok(task) => ended.push(source(task.lease, Some(index), task.has_outputs, has_succeeded)),
+                Err(_) => self.omitted.push(format!("task {index}")),
+            }
+        }
+        ended
+    }
 }
 
 /// Whether a lease, or its array, runs however `source` has ended.
@@ -123,7 +137,5 @@ fn runs_after_any(state: &State, reader: LeaseId, source: LeaseId) -> bool {
     let fields = state
         .enclosing_array(reader)
         .map_or(state.lease_fields(reader), |array| &array.template.fields);
-    let array = state.enclosing_array(source);
-    let mut named = fields.after_any.iter().flatten();
-    named.any(|id| *id == source || array.is_some_and(|array| array.runs.contains(id)))
+    fields.after_any.iter().flatten().any(|id| *id == source)
 }

@@ -7,8 +7,8 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::WORK_DIR;
 
 use super::Wanted;
-use crate::context::Parts;
 use crate::oci::{Plan, WORKSPACE};
+use crate::preparation::Preparation;
 use crate::scratch;
 use crate::tree::{Dir, normal};
 
@@ -25,8 +25,8 @@ impl Wanted {
         covered.file_name().map(|_| covered.to_owned())
     }
 
-    pub(super) fn seed_checkpoints(&self, parts: &Parts, plan: Option<&Plan>) -> io::Result<()> {
-        let (run, lease) = (&self.order.folder, self.order.run.lease);
+    pub(super) fn seed_checkpoints(&self, preparation: &Preparation<'_>, plan: Option<&Plan>) -> io::Result<()> {
+        let (parts, run, lease) = (preparation.parts, &self.order.folder, self.order.run.lease);
         let cwd = plan.map_or(&self.order.work.requested.workload.folder, |plan| &plan.cwd);
         let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;
         // Nothing runs yet, so a path without symlinks stays one.
@@ -45,10 +45,10 @@ impl Wanted {
         if is_restored {
             if self.first {
                 let text = format!(
-                    "Warning: {} holds the checkpoint of --resume-from, not the files given for it",
+                    "{} holds the checkpoint of --resume-from, not the files given for it",
                     covered.display()
                 );
-                parts.report(self.order.run, &text);
+                preparation.warn(text);
             }
             // Otherwise the checkpoint has these files, unless the job has deleted them.
             scratch::discard(parts, &given);

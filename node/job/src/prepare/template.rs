@@ -12,8 +12,9 @@ use holdfast_proto::id::Name;
 use holdfast_proto::link::Template;
 
 use super::Wanted;
-use crate::context::{PUBLIC_DIR, Parts};
+use crate::context::PUBLIC_DIR;
 use crate::oci::{Bind, Plan};
+use crate::preparation::Preparation;
 use crate::tree::Dir;
 
 const SHELL: &str = "/bin/sh";
@@ -32,7 +33,11 @@ impl Wanted {
     }
 
     /// Returns the words that go before the command, and adds the directory for sockets to a container.
-    pub(super) fn template_wrapper(&self, parts: &Parts, plan: Option<&mut Plan>) -> io::Result<Vec<String>> {
+    pub(super) fn template_wrapper(
+        &self,
+        preparation: &Preparation<'_>,
+        plan: Option<&mut Plan>,
+    ) -> io::Result<Vec<String>> {
         let mut words = Vec::new();
         if self.templates().next().is_none() {
             return Ok(words);
@@ -52,10 +57,7 @@ impl Wanted {
         for (name, template) in self.templates() {
             if !has_shell || !(is_private || template.socket) {
                 let needed = if has_shell { "a private network" } else { SHELL };
-                parts.report(
-                    self.order.run,
-                    &format!("Warning: template {name} is not started, because it needs {needed}"),
-                );
+                preparation.warn(format!("template {name} is not started, because it needs {needed}"));
                 continue;
             }
             let (port, sockets) = (template.port.to_string(), sockets.to_string_lossy());
