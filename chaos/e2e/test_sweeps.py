@@ -6,6 +6,7 @@ import pty
 import shlex
 import signal
 import subprocess
+import termios
 import uuid
 from contextlib import suppress
 
@@ -66,6 +67,7 @@ def test_a_dependent_job_and_cp_see_the_outputs_of_all_tasks(user):
     assert "no task 4" in user.do("show lr_4", code=65)
     assert "is an array" in user.do("exec lr", "true", code=65)
     assert "is an array" in user.do("checkpoints lr", code=65)
+    assert "name one of its tasks" in user.do(f"{RUN} --resume-from lr", "true", code=65)
     total, *parts = [user.data(f"bill lr{task}")["total_micros"] for task in ["", "_0", "_5", "_10"]]
     assert total == sum(parts) > 0
     assert [len(user.data(f"leases --ended {flag}")["leases"]) for flag in ["", "--tasks"]] == [2, 4]
@@ -88,9 +90,19 @@ def test_a_failure_ends_dependents_and_only_failed_tasks_are_rerun(user):
         assert "its dependency lr" in text and "deadline" not in text
     assert "lr" in user.data("wait next", code=66)["ended_because"]
     user.do(f"{RUN} --after-any lr,next", "true")
-    code.write_text("mkdir out; printf new > out/v")
+    assert "cannot start, because its dependency lr" in user.do(f"{RUN} -d --name all --array 0 --after lr", "true")
+    assert "rerun it first" in user.do("wait all", code=66)
+    assert f"`holdfast rerun {user.data('show lr')['id']}` first" in user.do("rerun all --yes", code=65)
+    user.do(f"{RUN} --name never --array 0 --after next", "true", code=66)
+    assert "submit both again" in user.do("rerun never --yes", code=65)
+    assert "also in --after-any" in user.do(f"{RUN} -d --input lr:out", "true")
+    assert "cannot start" not in user.do(f"{RUN} --input lr:out --after-any lr", "true")
+    earlier = user.data("show lr_1")["id"]
+    code.write_text("mkdir out; printf $V > out/v")
     assert "--yes" in user.do("rerun lr", code=64)
-    assert "1 task, each" in user.do("rerun lr --yes --upload --for 5m --memory 1G --limit 1")
+    assert "1 task, each" in user.do("rerun lr --yes --upload --for 5m --memory 1G --limit 1 -e V=new --fresh")
+    assert user.data("show lr_1")["earlier"] == [earlier] and "earlier leases" in user.do("show lr_1")
+    user.do("rerun all --yes")
     user.do("cp lr:out runs")
     assert user.files("runs") == {"0/v": "old", "1/v": "new"}
     assert "has succeeded" in user.do("rerun lr --yes", code=65)
@@ -111,6 +123,11 @@ def test_values_stay_as_typed(user):
     flags = r"""--matrix 'B=a b, "1,2",[3,4],5\,6,""' --matrix B=7"""
     values = ["a b", "1,2", "[3,4]", "5,6", "", "7"]
     assert array("matrix = ['A=1,2', 'B=0']", flags)[1] == [("A", ["1", "2"]), ("B", values)]
+    axes = (
+        "--matrix A=range(1,4) --matrix B=choice(a,b) --matrix C=1..3 --matrix D=../x --matrix CUDA_VISIBLE_DEVICES=0"
+    )
+    said = user.do(f"{RUN} -d --after hold {axes}", "echo $SLURM_ARRAY_TASK_ID")
+    assert said.count("is not expanded") == 3 and "overrides CUDA" in said and "use HOLDFAST_ARRAY_INDEX" in said
     for written in ["'0-20:5'", "0-20:5", "[0, 5, 10, 15, 20]"]:
         assert array(f"array = {written}") == ("0-20:5", [])
     for wrong in ["array = 1,3", "array =", *(f"[matrix]\nA = {a}" for a in ["[1 2]", "[]", "[1,,2]", "[1", "1\nA=2"])]:
@@ -148,6 +165,8 @@ def test_an_operator_names_dependencies_within_the_paying_tenant(user, cluster):
 def test_waiting_for_quota_and_tasks_that_have_not_started(user):
     user.do("run 4xh100 --for 1h -y -d --name hold", "sleep 600")
     assert "--wait-for-quota" in user.do(RUN, "true", code=65)
+    said = user.do("run 8xh100 --for 1h -y --wait-for-quota", "true", code=65)
+    assert "request less" in said and "release some" not in said
     user.do(f"{RUN} -d --name one --wait-for-quota", "true")
     user.do(f"{RUN} -d --name big --array 0-99999", "true")
     assert user.data("show big_99999")["status"] == "waiting"
@@ -166,8 +185,18 @@ def test_an_exhausted_cap_is_named(user):
     assert "reached its cost cap" in said and "--cap AMOUNT" in said
 
 
+def test_exhausted_funds_are_named(user, cluster):
+    cluster.ok("credit", "limit", user.name, "prepaid")
+    cluster.ok("credit", "add", user.name, "0.01", "--reference", user.name)
+    said = user.do("run 4xh100 --for 1h -y --name lr --array 0", "sleep 600", code=1)
+    assert "has only 0.01 USD left" in said
+    for text in [said, user.do("show lr"), user.do("why lr")]:
+        assert "Task 0 failed (spending limit): the tenant's funds are insufficient" in text
+
+
 def test_a_terminal_gets_a_quote_and_a_progress_bar(user):
     ours, theirs = pty.openpty()
+    termios.tcsetwinsize(theirs, (24, 50))
     argv = user.argv("run", "1xh100", "--for", "1h", "--array", "0-1", "--", "sleep", "1")
     process = subprocess.Popen(argv, env=user.env, cwd=user.project, stdin=theirs, stdout=theirs, stderr=theirs)
     os.close(theirs)
@@ -178,6 +207,7 @@ def test_a_terminal_gets_a_quote_and_a_progress_bar(user):
             screen += data
     assert process.wait(TIMEOUT) == 0
     assert all(text in screen for text in [b"2 tasks", b"[y/N]", b" ] lease-", b"2 of 2 succeeded"]), screen
+    assert all(part.index(b"\x1b[?7h") <= 50 for part in screen.split(b"\x1b[?7l")[1:]), screen
 
 
 def test_ctrl_c_releases_nothing_and_wait_survives_a_restart(cluster):

@@ -72,8 +72,14 @@ def api(cluster):
 
 
 def forget(cluster):
-    """Ends 1,000 leases of another tenant, none of which runs."""
+    """Ends 1,000 leases and 1,000 tasks of another tenant, none of which runs."""
     other = new_client(cluster)
+    cluster.ok("tenant", "set", other.tenant.name, "--devices", "100")
+    spot = order(array="1-32", plan="spot", spot_ceiling_micros=1)
+    for _ in range(32):
+        array = other("leases", spot)["lease"]
+        wait(lambda array=array: other.tasks(array)[-1]["lease"], "all tasks to be queued")
+        other.release(array)
     first = other.submit("sleep 600")
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: other.submit(after=[first]), range(1000)))
@@ -174,6 +180,25 @@ def test_a_rerun_keeps_its_project_and_needs_its_upload(api, cluster):
     assert api.tasks(array)[0]["exit_code"] == 7
 
 
+def test_a_rerun_resumes_unless_it_is_fresh(api):
+    script = "cd $HOLDFAST_CHECKPOINT_DIR; echo $A$B $(ls); echo x > saved; sleep 600"
+    array = api.submit(script, array="0", checkpoints=True, environment={"A": "a", "B": "b"})
+
+    def output():
+        task = wait(lambda: api.tasks(array)[0]["lease"], "the task")
+        api.reaches(task, "active")
+        text = wait(lambda: api.text(f"leases/{task}/logs"), "its output")
+        wait(lambda: api(f"leases/{task}")["failover"]["checkpoint"], "a checkpoint")
+        api.release(array)
+        return text
+
+    assert output() == "ab\n"
+    api.error(422, f"leases/{array}/rerun", {"environment": {"A=": ""}})
+    for changes, expected in [({"fresh": True, "environment": {"B": "c"}}, "ac\n"), ({}, "ac saved\n")]:
+        api(f"leases/{array}/rerun", changes)
+        assert output() == expected
+
+
 def test_forgotten_leases(api, cluster):
     ann, bob = (
         Client(cluster, json.loads(api.tenant.ok("--json", "member", "invite", user))["token"])
@@ -199,6 +224,8 @@ def test_forgotten_leases(api, cluster):
     assert "task 2" in ann.text(f"leases/{task}/files?path=out")
     assert ann(f"leases/{task}/bill")["total_micros"] == tasks[2]["cost_micros"]
     assert "2 of 4 tasks succeeded" in ann.text(f"leases/{array}/events")
+    assert "no saved outputs" in ann.error(404, f"leases/{good}/files")
+    assert "no saved outputs" not in bob.error(404, f"leases/{good}/files")
     assert "dependency lr" in ann(f"leases/{bad}")["ended_because"]
     assert "deadline" not in ann.text(f"leases/{bad}/events")
     assert [(row["lease"], row["label"]) for row in ann("storage")["leases"]] == [(array, "lr")]

@@ -434,6 +434,7 @@ def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(rel
             for flag in ("--array=0-3", "--matrix=A=1,2", f"--after={first}", "--wait-for-quota"):
                 early = cluster.run("true", flag, "--address", node.address, binary=NEW)
                 assert early.returncode == 65, early.stderr
+                assert "upgrade" in early.stderr
         assert len(event_ids(cluster, "--type", "lease-requested")) == 1
 
         restart(cluster, n2, NEW, token)

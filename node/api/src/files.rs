@@ -80,7 +80,7 @@ pub(crate) async fn download(
     let ranks = download.ranks(&caller, &state);
     let archive = if is_forwarded {
         download
-            .read_node(download.node(&caller, &state, rank)?, rank, selection)
+            .read_node(download.node(&caller, &state, rank).await?, rank, selection)
             .await?
     } else if merges && ranks.iter().any(|rank| *rank > 0) {
         merged::archive(download, &caller, &state, ranks).await?
@@ -120,8 +120,11 @@ impl Download {
         (0..recorded.or_else(placed).or_else(highest).unwrap_or(0)).collect()
     }
 
-    fn node(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<NodeId, Failure> {
-        if !state.leases.contains_key(&self.lease) && crate::array::enclosing(state, caller, self.lease).is_some() {
+    async fn node(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<NodeId, Failure> {
+        if !state.leases.contains_key(&self.lease)
+            && (crate::array::enclosing(state, caller, self.lease).is_some()
+                || matches!(crate::archive::find(&self.api, caller, self.lease).await, Ok(Some(_))))
+        {
             return Err(JobError::NotFound(format!(
                 "{} has no saved outputs, and its working directory is gone",
                 self.lease
@@ -141,7 +144,7 @@ impl Download {
 
     async fn read_rank(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<Archive, Failure> {
         let from_node = async {
-            self.read_node(self.node(caller, state, rank)?, rank, Selection::All)
+            self.read_node(self.node(caller, state, rank).await?, rank, Selection::All)
                 .await
         };
         match (from_node.await, self.outputs(caller, state, rank)) {

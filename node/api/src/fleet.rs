@@ -30,6 +30,10 @@ const FAILURES_SCORE_MAX: u8 = 50;
 fn failures_in_a_row(state: &Machine) -> BTreeMap<DeviceId, u8> {
     let mut counts: BTreeMap<DeviceId, u8> = BTreeMap::new();
     for lease in state.ended.values().filter_map(|lease| state.leases.get(lease)) {
+        // One bug fails every task of an array.
+        if state.task_id(lease.id()).is_some() && lease.exit_code != Some(0) {
+            continue;
+        }
         let Some((code, placement)) = lease.exit_code.zip(lease.placement.as_ref()) else {
             continue;
         };

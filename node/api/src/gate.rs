@@ -92,12 +92,13 @@ pub(crate) async fn resolve(
         }
         let has_files = state.checkpoints_of(lease).is_some_and(|set| is_visible(&set.tenant));
         let is_in = |ids: &Option<Vec<LeaseId>>| ids.iter().flatten().any(|id| *id == lease);
-        if has_files && !is_in(&fields.after) && !is_in(&fields.after_any) {
+        let ended = api.parts().committed.ended_lease(lease).await?;
+        // Its files can outlive the record of how it ended. The state machine then accepts it as ended, but not as succeeded.
+        if has_files && ended.is_none() && !is_in(&fields.after) {
             continue;
         }
-        let ended = api.parts().committed.ended_lease(lease).await?;
         let ended = ended.filter(|ended| is_visible(&ended.tenant)).ok_or_else(unknown)?;
-        if is_in(&fields.after) && ended.reason != EndReason::Completed {
+        if (is_in(&fields.after) || !is_in(&fields.after_any)) && ended.reason != EndReason::Completed {
             let (label, reason) = (ended.label, ended.reason);
             let detail = format!(
                 "the lease could never start: {}",
@@ -114,7 +115,11 @@ pub(crate) async fn resolve(
             let path = input.path.chars().take(200).collect();
             return Err(Failure::refused(GateProblem::NoOutput { lease, path }.into(), None));
         }
-        for ids in fields.after.iter_mut().chain(&mut fields.after_any) {
+        for ids in fields
+            .after
+            .iter_mut()
+            .chain(fields.after_any.as_mut().filter(|_| !has_files))
+        {
             ids.retain(|id| *id != lease);
         }
         // As it would have with the dependency.

@@ -1,6 +1,7 @@
 //! Reads arrays and their tasks, and describes them.
 
 pub(super) mod show;
+pub(super) mod warn;
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use holdfast_proto::id::LeaseId;
 
 use super::error::CliError;
 use super::page::grouped;
+use super::which::Which;
 
 /// Time between two reads of something that is awaited.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -36,6 +38,17 @@ pub(super) async fn lookup(lease: LeaseId, client: &Client) -> Result<Option<Lea
 
 pub(super) async fn is_array(lease: LeaseId, client: &Client) -> Result<bool, CliError> {
     Ok(lookup(lease, client).await?.is_some_and(|view| view.array.is_some()))
+}
+
+/// Resolves `--resume-from`. Checkpoints belong to tasks, not to their array.
+pub(super) async fn resume_source(which: &Which, client: &Client) -> Result<LeaseId, CliError> {
+    let lease = which.find(client).await?;
+    match is_array(lease, client).await? {
+        true => Err(CliError::LeaseUnknown(format!(
+            "{which} is an array; name one of its tasks with --resume-from {which}_INDEX"
+        ))),
+        false => Ok(lease),
+    }
 }
 
 pub(super) async fn task(array: LeaseId, index: u32, client: &Client) -> Result<TaskView, CliError> {

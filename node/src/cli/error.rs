@@ -7,6 +7,8 @@ use std::path::Path;
 pub use holdfast_base::error::chain;
 use holdfast_client::ClientError;
 use holdfast_client::credentials::CredentialsError;
+use holdfast_client::wire::problem::Problem;
+use holdfast_client::wire::problem::code::NO_SUCH_PATH;
 use holdfast_storage::backup::BackupError;
 use serde_json::{Value, json};
 
@@ -121,6 +123,26 @@ pub enum CliError {
     },
 }
 
+/// Rewords an older node's rejection of what it does not know. Such a node has no error code for that.
+fn outdated(problem: &Problem) -> Option<String> {
+    const UPGRADE: &str = "the cluster must be upgraded";
+    let detail = &problem.detail;
+    if problem.code == NO_SUCH_PATH && detail.contains("endpoint") {
+        return Some(format!("the node does not support this command ({detail}); {UPGRADE}"));
+    }
+    [
+        "array",
+        "matrix",
+        "after",
+        "after_any",
+        "lease_inputs",
+        "wait_for_quota",
+    ]
+    .iter()
+    .any(|field| detail.contains(&format!("unknown field `{field}`")))
+    .then(|| format!("the node does not support arrays, dependencies or waiting for quota; {UPGRADE}"))
+}
+
 impl CliError {
     /// Makes an error of what befell a file: its name is the first thing that whoever typed it wants to know.
     pub fn at(file: &Path) -> impl Fn(io::Error) -> Self {
@@ -180,7 +202,10 @@ impl CliError {
 
     /// The failure with its causes, for a person.
     pub fn told(&self) -> String {
-        chain(self)
+        match self {
+            Self::Client(ClientError::Refused { problem }) => outdated(problem).unwrap_or_else(|| chain(self)),
+            _ => chain(self),
+        }
     }
 
     /// The failure, for a program.

@@ -23,7 +23,7 @@ use super::job::{JobArgs, sweep};
 use super::shape::ShapeArgs;
 use super::upload::Upload;
 use super::which::{self, Which};
-use super::{amount, link, quote, resource, wait};
+use super::{amount, array, link, quote, resource, wait};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
@@ -276,7 +276,7 @@ pub(super) async fn submit(
     console: &mut Console<'_>,
 ) -> Result<(LeaseId, u8), CliError> {
     match args.job.is_gated() {
-        true => request(args, run, client, console).await,
+        true => request(args, run, client, console).await.map_err(sweep::suggest_less),
         false => request(args, run, client, console)
             .await
             .map_err(sweep::suggest_waiting),
@@ -310,10 +310,11 @@ async fn request(
     }
     let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
     if let Some(source) = source {
-        order.resume_from = Some(source.find(client).await?);
+        order.resume_from = Some(array::resume_source(&source, client).await?);
     }
     warn_of_mig(&order, lease_options.stall_ms.is_some(), console);
     super::workspace::warn_unmounted(&order, &lease_options, client, console).await;
+    array::warn::request(&order, &lease_options, client, console).await;
     optional.warn(client, console).await;
     resource::rank_by_fp64(&mut order, fp64, client).await?;
     // A released node rejects options that it does not know, even those that leave the price alone.
@@ -407,6 +408,9 @@ async fn print_quote(
         None => quote::priced(&quote, order),
     };
     lines.iter().for_each(|line| console.tell(line));
+    if tasks.is_some() {
+        array::warn::funds(&quote, order.tenant.as_ref(), client, console).await;
+    }
     Ok(quote)
 }
 

@@ -1,5 +1,6 @@
 //! `holdfast rerun`: runs the tasks of an array that did not succeed.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use clap::Args;
@@ -13,6 +14,7 @@ use serde_json::json;
 use super::console::Console;
 use super::error::{CliError, code};
 use super::interrupt::{Interrupts, interrupted};
+use super::job::sweep::suggest_less;
 use super::upload::Upload;
 use super::which::{self, Which};
 use super::{amount, lease, quote, wait};
@@ -35,6 +37,12 @@ pub struct RerunArgs {
     /// Most tasks that run at once [default: unchanged].
     #[arg(long, value_name = "N", value_parser = limit)]
     limit: Option<NonZeroU32>,
+    /// Add or replace an environment variable; without a value, copy it from this shell; repeatable.
+    #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = lease::assignment)]
+    env: Vec<(String, String)>,
+    /// Start each task over, instead of resuming from its last checkpoint.
+    #[arg(long)]
+    fresh: bool,
     /// Upload the current directory in place of the array's code.
     #[arg(long)]
     upload: bool,
@@ -78,13 +86,17 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
         }));
     };
     let path = format!("/v1/leases/{}/rerun", view.id);
+    let environment: BTreeMap<_, _> = args.env.into_iter().collect();
     let mut body = json!({
         "duration_ms": args.length.map(|span| span.0),
         "cap_micros": args.cap,
         "memory_mib_per_device": args.memory,
         "running_max": args.limit,
+        "environment": environment,
+        "fresh": args.fresh,
     });
-    let quote: Quote = client.ask(&format!("{path}/quote"), &body).await?.body;
+    let quoted = client.ask(&format!("{path}/quote"), &body).await;
+    let quote: Quote = quoted.map_err(|error| suggest_less(error.into()))?.body;
     let project = args.upload.then(|| project(&view, console)).transpose()?;
     if !(args.yes && args.quiet) {
         let tasks = array.progress.tasks - array.progress.succeeded;
@@ -95,6 +107,7 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
         quote::priced_tasks(&quote, tasks, devices, length)
             .iter()
             .for_each(|line| console.tell(line));
+        super::array::warn::funds(&quote, Some(&view.tenant), client, console).await;
     }
     if !args.yes {
         lease::require_terminal(console)?;

@@ -150,7 +150,7 @@ async fn lease_status(lease: LeaseId, client: &Client) -> Result<Status, CliErro
     if let Some(progress) = &progress {
         let failed = array::failed(lease, client).await?;
         lines.push(format!("Tasks: {}", array::counts(progress)));
-        lines.extend(array::show::failures(view, &failed));
+        lines.extend(array::show::failures(view, &failed, client).await);
         (json["array"], json["failed_tasks"]) = (json!(view.array), json!(failed));
     }
     Ok(Status::Ended {
@@ -166,6 +166,18 @@ fn exit_code(reason: Option<EndReason>, own: Option<i32>) -> u8 {
         (Some(EndReason::Completed), _) => code::DONE,
         (_, Some(own @ 1..)) => own,
         _ => code::LEASE_ENDED,
+    }
+}
+
+/// Fits a status and its bar into a line. The bar shrinks first, and then the last counts are dropped.
+fn fit(mut text: &str, cells: Option<usize>, columns: usize) -> String {
+    let width = columns.saturating_sub(text.len() + "[] ".len()).min(BAR_CELLS);
+    while let Some((start, _)) = text.rsplit_once(", ").filter(|_| text.len() > columns) {
+        text = start;
+    }
+    match cells.filter(|_| width >= BAR_CELLS / 4) {
+        Some(cells) => format!("[{:<width$}] {text}", "#".repeat(cells * width / BAR_CELLS)),
+        None => text.to_owned(),
     }
 }
 
@@ -244,11 +256,13 @@ impl Watch {
             return;
         }
         if console.is_terminal {
-            let bar = cells
-                .map(|cells| format!("[{:<BAR_CELLS$}] ", "#".repeat(cells)))
-                .unwrap_or_default();
+            let columns = rustix::termios::tcgetwinsize(std::io::stderr()).map_or(0, |size| size.ws_col);
+            let columns = if columns == 0 { console.width } else { columns };
             // Wrapping is off meanwhile, because a carriage return could not undo it on a narrow terminal.
-            let line = format!("\r\x1b[K\x1b[?7l{bar}{}\x1b[?7h", render::plain(&text));
+            let line = format!(
+                "\r\x1b[K\x1b[?7l{}\x1b[?7h",
+                fit(&render::plain(&text), cells, columns.into())
+            );
             let _ = console
                 .err
                 .write_all(line.as_bytes())

@@ -77,7 +77,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
             array::counts(&tasks.progress),
             reason.unwrap_or_default()
         )];
-        lines.extend(array::show::failures(view, &array::failed(lease, client).await?));
+        lines.extend(array::show::failures(view, &array::failed(lease, client).await?, client).await);
         return console.print(&String::from_iter(lines.iter().map(|line| render::plain(line) + "\n")));
     }
     if let Some(shown) = &shown

@@ -8,8 +8,10 @@ use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{self, Condition};
 use holdfast_proto::fields::Fields;
-use holdfast_proto::gate::GateProblem;
+use holdfast_proto::gate::{GateFailure, GateProblem};
+use holdfast_proto::id::LeaseId;
 use holdfast_proto::job::Job;
+use holdfast_proto::lease::EndReason;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::State as Machine;
@@ -144,13 +146,25 @@ impl Run {
             spec.running_max = Some(most);
         }
         gate::resolve(api, &caller, state, &requested.tenant, &mut fields).await?;
+        check_dependencies(state, &fields)?;
+        fields.fresh = changes.fresh.filter(|is_fresh| *is_fresh);
+        let mut workload = requested.workload;
+        if let Some(set) = &changes.environment {
+            workload.environment.retain(|(name, _)| !set.contains_key(name));
+            workload.environment.extend(set.clone());
+        }
         let mut conditions = array.template.conditions.clone();
-        conditions.retain(|condition| !matches!(condition, Condition::StartBy(_)));
+        conditions.retain(|condition| match condition {
+            Condition::StartBy(_) => false,
+            // Without its reservation, it is quoted on demand.
+            Condition::Claim(claim) => state.reservations.contains_key(&claim.reservation),
+            _ => true,
+        });
         let lease = CreateLease {
             tenant: requested.tenant,
             kind: requested.kind,
             label: requested.label,
-            workload: requested.workload,
+            workload,
             terms,
             request,
         };
@@ -217,6 +231,30 @@ impl Run {
     }
 }
 
+/// Rejects a run that a dependency would cancel at once.
+fn check_dependencies(state: &Machine, fields: &Fields) -> Result<(), Failure> {
+    for (lease, label, reason) in fields.dependencies().filter_map(|id| state.outcome_of(id)) {
+        let is_in = |ids: &Option<Vec<LeaseId>>| {
+            ids.iter()
+                .flatten()
+                .any(|id| state.array(*id).map_or(*id, Array::run) == lease)
+        };
+        if let Some(reason) = reason.filter(|reason| *reason != EndReason::Completed)
+            && (is_in(&fields.after) || !is_in(&fields.after_any))
+        {
+            let advice = match state.array(lease).is_some_and(|array| !array.is_purged) {
+                true => format!("run `holdfast rerun {lease}` first"),
+                false => "submit both again".to_owned(),
+            };
+            let label = label.cloned();
+            let failure = GateFailure::Dependency { lease, label, reason };
+            let detail = format!("the rerun could never start: {failure}; {advice}");
+            return Err(Failure::new(StatusCode::CONFLICT, "dependency-failed", detail));
+        }
+    }
+    Ok(())
+}
+
 /// Counts the tasks that a rerun would repeat.
 fn remaining(state: &Machine, array: &Array) -> Result<u32, GateProblem> {
     let progress = state.array_progress(array, state.applied.stamp);
@@ -242,7 +280,16 @@ fn next_fields(state: &Machine, array: &Array) -> Fields {
         .task_history(array.id, 0)
         .any(|task| !array.runs.contains(&task.lease))
     {
-        (fields.after, fields.after_any) = (None, None);
+        let is_read = |id: &LeaseId| {
+            fields.lease_inputs.iter().flatten().any(|input| {
+                state
+                    .enclosing_array(input.lease)
+                    .is_some_and(|source| source.runs.contains(id))
+                    || input.lease == *id
+            })
+        };
+        fields.after_any.iter_mut().for_each(|ids| ids.retain(is_read));
+        fields.after = None;
     }
     // The source may have newer checkpoints by now, or none.
     if state

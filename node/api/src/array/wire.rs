@@ -1,5 +1,7 @@
 //! The bodies of the routes for tasks and reruns.
 
+use std::collections::BTreeMap;
+
 use holdfast_client::wire::array::TaskView;
 use holdfast_proto::checkpoint::Shard;
 use serde::{Deserialize, Serialize};
@@ -33,4 +35,10 @@ pub struct Rerun {
     /// A new project directory, from `POST /v1/uploads`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upload: Option<Shard>,
+    /// Variables to add or replace. Matrix variables override them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub environment: Option<BTreeMap<String, String>>,
+    /// Whether tasks ignore the checkpoints of their earlier runs. The next rerun does not inherit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fresh: Option<bool>,
 }

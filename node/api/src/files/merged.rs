@@ -61,7 +61,7 @@ fn is_output(download: &Download, state: &State) -> bool {
 
 async fn offer(download: &Download, caller: &Caller, state: &State, rank: u32) -> Offer {
     let from_node = async {
-        let node = download.node(caller, state, rank)?;
+        let node = download.node(caller, state, rank).await?;
         let listing = download.read_node(node, rank, Selection::Listing).await?;
         Ok(unless_empty(Source::Node(node), listing).await)
     };

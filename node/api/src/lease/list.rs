@@ -3,6 +3,7 @@
 mod kind;
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use holdfast_client::wire::lease::LeaseList;
@@ -157,7 +158,7 @@ pub(super) async fn page(
     let limit = query.limit.unwrap_or(PAGE_DEFAULT).min(PAGE_MAX);
     let mut position = decode("leases", query.cursor.as_deref())?.unwrap_or(Position {
         after: None,
-        boundary: oldest_end(state),
+        boundary: oldest_end(state, query.tasks),
         counted: None,
     });
     let matching = state
@@ -172,6 +173,13 @@ pub(super) async fn page(
             let detail = "`cursor` has expired: too many leases have ended since the first page; start again";
             return Err(Failure::new(StatusCode::GONE, code::CURSOR_INVALID, detail));
         }
+        // The state keeps other leases longer than tasks, and the scan finds those too.
+        let scanned = state
+            .ended
+            .iter()
+            .take_while(|(end, _)| **end < oldest_end(state, query.tasks));
+        let scanned = BTreeSet::from_iter(scanned.map(|(_, id)| id));
+        found.retain(|(_, id)| !scanned.contains(id));
         found.extend(scan.found);
         total = position.counted.get_or_insert((found.len(), scan.stopped.is_some())).0;
         stopped = scan
@@ -192,13 +200,14 @@ pub(super) async fn page(
     })
 }
 
-/// The position from which the state has every ended lease.
-fn oldest_end(state: &Machine) -> Cursor {
+/// The position from which the state has every ended lease of a list.
+fn oldest_end(state: &Machine, has_tasks: bool) -> Cursor {
     let future = Cursor {
         index: state.applied.index + 1,
         sub: 0,
     };
-    state.ended.first().map_or(future, |(end, _)| *end)
+    let oldest = state.ended.first().map_or(future, |(end, _)| *end);
+    state.oldest_task_end().filter(|_| has_tasks).unwrap_or(oldest)
 }
 
 /// The matches in a part of the archive.
@@ -232,7 +241,7 @@ impl Scan {
         };
         let mut before = match position.after {
             Some(Key::Archived(Reverse(end))) => end,
-            _ => oldest_end(state),
+            _ => oldest_end(state, filter.query.tasks),
         };
         let mut scan = Self::default();
         let deadline = api.parts().clock.boot_ms() + SKIP_MS_MAX;

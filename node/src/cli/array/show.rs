@@ -29,6 +29,7 @@ pub(in crate::cli) async fn array(
     let mut value = json!(shown);
     (value["tasks"], value["tasks_next"]) = (json!(first.tasks), json!(first.next));
     value["failed_tasks"] = json!(failed);
+    let advice = failures(&shown.lease, &failed, client).await;
     console.show(&value, |console, _| {
         let mut text = told(console, shown, &[]) + "\n";
         if first.tasks.is_empty() {
@@ -44,11 +45,7 @@ pub(in crate::cli) async fn array(
                 render::table(console.width, &["task", "status", "variables"], rows)
             }
         };
-        text.extend(
-            failures(&shown.lease, &failed)
-                .iter()
-                .map(|line| format!("\n{}", render::plain(line))),
-        );
+        text.extend(advice.iter().map(|line| format!("\n{}", render::plain(line))));
         text
     })
 }
@@ -141,20 +138,40 @@ fn variables(task: &TaskView) -> String {
 /// Such as `failed (exit code 3)`.
 pub(in crate::cli) fn outcome(task: &TaskView) -> String {
     match (task.status, task.end_reason, task.exit_code) {
+        (TaskStatus::Failed, Some(EndReason::Capped), _) => "failed (spending limit)".to_owned(),
         (TaskStatus::Failed, Some(reason), _) if reason != EndReason::Failed => format!("failed ({})", word(&reason)),
         (TaskStatus::Failed, _, Some(code)) => format!("failed (exit code {code})"),
         (status, ..) => word(&status),
     }
 }
 
+/// Returns why billing stopped a task, unless that was the array's cap. The end reason is the same for both.
+async fn stop_cause(array: &LeaseView, task: &TaskView, client: &Client) -> Option<String> {
+    let lease = task.lease.filter(|_| task.end_reason == Some(EndReason::Capped))?;
+    let shown = client.get::<LeaseWithNotice>(&format!("/v1/leases/{lease}")).await;
+    match shown.ok().and_then(|shown| shown.body.notice) {
+        Some(notice) => Some(notice.cause.to_string()),
+        // A forgotten lease has no notice.
+        None => array
+            .cap_micros
+            .is_none()
+            .then(|| "the tenant's funds, budget or storage quota ran out".to_owned()),
+    }
+}
+
 /// Names an array's failed tasks, and the commands to type next.
-pub(in crate::cli) fn failures(view: &LeaseView, failed: &[TaskView]) -> Vec<String> {
+pub(in crate::cli) async fn failures(view: &LeaseView, failed: &[TaskView], client: &Client) -> Vec<String> {
     let Some(progress) = view.array.as_ref().map(|array| &array.progress) else {
         return Vec::new();
     };
-    let line =
-        |task: &TaskView| render::cell(format!("Task {} {} {}", task.index, outcome(task), variables(task)).trim_end());
-    let (id, mut lines) = (view.id, Vec::from_iter(failed.iter().map(line)));
+    let (id, mut lines) = (view.id, Vec::new());
+    for task in failed {
+        let line = render::cell(format!("Task {} {} {}", task.index, outcome(task), variables(task)).trim_end());
+        lines.push(match stop_cause(view, task, client).await {
+            Some(cause) => format!("{line}: {cause}"),
+            None => line,
+        });
+    }
     let more = progress.failed.saturating_sub(failed.len() as u32);
     lines.extend((more > 0).then(|| format!("and {more} more")));
     lines.extend(
@@ -168,6 +185,9 @@ pub(in crate::cli) fn failures(view: &LeaseView, failed: &[TaskView]) -> Vec<Str
         (Some(EndReason::Capped), Some(cap)) => lines.push(format!(
             "The cap of {} is used up; `holdfast rerun {id} --cap AMOUNT` runs the remaining {left} under a new one",
             money(cap, &view.currency)
+        )),
+        (Some(EndReason::NotStarted), _) if view.ended_because.is_some() => lines.push(format!(
+            "If that dependency is an array, rerun it first, and then {id}; otherwise submit both again"
         )),
         (Some(_), _) => lines.push(format!("`holdfast rerun {id}` runs the {left} that did not succeed")),
         (None, _) => {}

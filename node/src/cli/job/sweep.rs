@@ -96,13 +96,7 @@ impl JobArgs {
                     "a lease has at most {DEPENDENCIES_MAX} dependencies; an array counts as one"
                 )));
             }
-            _ if tenant.is_some() => tenant.cloned(),
-            _ => client
-                .get::<Session>("/v1/session")
-                .await?
-                .body
-                .tenant
-                .or("default".parse().ok()),
+            _ => paying_tenant(tenant, client).await?,
         };
         let find = async |which: &Which| which.locate_in(tenant.as_ref(), client).await?.lease();
         for (names, ids) in [
@@ -128,15 +122,42 @@ impl JobArgs {
     }
 }
 
+/// Returns the named tenant, or else the one that the caller's leases go to.
+pub(in crate::cli) async fn paying_tenant(named: Option<&Name>, client: &Client) -> Result<Option<Name>, CliError> {
+    if named.is_some() {
+        return Ok(named.cloned());
+    }
+    let session: Session = client.get("/v1/session").await?.body;
+    Ok(session.tenant.or("default".parse().ok()))
+}
+
+/// Returns the text of a rejection by a quota.
+fn quota_detail(error: &mut CliError) -> Option<&mut String> {
+    let CliError::Client(ClientError::Refused { problem }) = error else {
+        return None;
+    };
+    let codes = [
+        "quota-exceeded",
+        "model-quota-exceeded",
+        "spend-quota-exceeded",
+        "member-quota",
+    ];
+    codes.contains(&problem.code.as_str()).then_some(&mut problem.detail)
+}
+
 /// Mentions `--wait-for-quota` in a rejection that it may avoid.
 pub(in crate::cli) fn suggest_waiting(mut error: CliError) -> CliError {
-    if let CliError::Client(ClientError::Refused { problem }) = &mut error
-        && matches!(
-            problem.code.as_str(),
-            "quota-exceeded" | "model-quota-exceeded" | "spend-quota-exceeded" | "member-quota"
-        )
-    {
-        problem.detail += "; --wait-for-quota queues a lease that fits the quota by itself";
+    if let Some(detail) = quota_detail(&mut error) {
+        detail.push_str("; --wait-for-quota queues a lease that fits the quota by itself");
+    }
+    error
+}
+
+/// Replaces the advice to release leases: a gated request is compared with the whole quota.
+pub(in crate::cli) fn suggest_less(mut error: CliError) -> CliError {
+    if let Some(detail) = quota_detail(&mut error) {
+        detail.truncate(detail.find(';').unwrap_or(detail.len()));
+        detail.push_str(", even with nothing else running; request less, or ask for a higher quota");
     }
     error
 }

@@ -345,7 +345,7 @@ impl DeployArgs {
         set_port(&mut order, &ports)?;
         (order.duration_ms, order.cap_micros) = (TERM_MS_DEFAULT, None);
         if let Some(source) = source {
-            order.resume_from = Some(source.find(client).await?);
+            order.resume_from = Some(crate::cli::array::resume_source(&source, client).await?);
         }
         let named = order.job.clone();
         if let Some(before) = before {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -168,9 +168,11 @@ class Client:
         cap: Amount | None = None,
         memory: str | None = None,
         running_max: int | None = None,
+        env: Mapping[str, str] | None = None,
+        fresh: bool = False,
     ) -> Quote:
         """Prices what `rerun` would lease with the same arguments."""
-        order = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max)
+        order = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max, env=env, fresh=fresh)
         return Quote.from_json(self._transport.call("POST", f"/v1/leases/{self._id(array)}/rerun/quote", body=order))
 
     def rerun(
@@ -181,14 +183,18 @@ class Client:
         cap: Amount | None = None,
         memory: str | None = None,
         running_max: int | None = None,
+        env: Mapping[str, str] | None = None,
+        fresh: bool = False,
         directory: str | os.PathLike[str] | None = None,
         request_id: str | None = None,
     ) -> str:
         """Runs the failed and cancelled tasks of an ended array again, and returns another ID of the array.
 
-        What is not given repeats the last run. `directory` replaces its upload.
+        What is not given repeats the last run. `directory` replaces its upload, and `env` adds or replaces variables.
+        Each task resumes from its last checkpoint, unless `fresh` is set.
         """
-        order, array = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max), self._id(array)
+        order = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max, env=env, fresh=fresh)
+        array = self._id(array)
         if directory is not None:
             order["upload"] = self._upload(directory, self.lease(array).raw)
         path = f"/v1/leases/{array}/rerun"

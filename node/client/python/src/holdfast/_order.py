@@ -220,11 +220,11 @@ def start(gpus: str | None, duration: Duration | None, command: Command, options
     return order
 
 
-def rerun(duration: Duration | None, **options: object) -> dict[str, Any]:
+def rerun(duration: Duration | None, *, fresh: bool = False, **options: object) -> dict[str, Any]:
     """Builds a rerun. It has only what was given, because the rest repeats the last run."""
     order = {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
     _apply(order, options, MEMBERS)
-    return order
+    return order | ({"fresh": True} if fresh else {})
 
 
 def resolve(order: dict[str, Any], lease_id: Callable[[Which], str]) -> None:
