@@ -179,12 +179,10 @@ impl fmt::Display for Reason {
                     "fragmented: {free} free on {nodes} nodes, {asked} asked on one, at most {most} there"
                 )
             }
-            Self::Mixed { asked, free, most } => {
-                write!(
-                    out,
-                    "{free} devices are free, but at most {most} of one model, {asked} asked"
-                )
-            }
+            Self::Mixed { asked, free, most } => write!(
+                out,
+                "{free} devices are free, but at most {most} of one model, {asked} asked"
+            ),
             Self::MachineFull { asked, free, carried } => {
                 write!(
                     out,
