@@ -205,7 +205,8 @@ def test_forgotten_leases_are_read_and_a_backlog_of_outputs_gets_its_replicas():
 
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(end_a_lease, range(1010)))
-        wait(lambda: cluster.http("GET", f"/v1/leases/{single}", token=token)[0] >= 400, "the lease to be forgotten")
+        # The archive does not record placements.
+        wait(lambda: not json.loads(cluster.ok("--json", "show", single))["members"], "the lease to be forgotten")
         cluster.ok("release", blocker)
         cluster.add("--simulate=1xh100", role="worker")
         cluster.ok("node", "drain", "n0")
