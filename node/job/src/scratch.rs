@@ -42,7 +42,7 @@ const RUNS_PER_DU: usize = 32;
 /// What a workload writes in its run's directory, least valuable first.
 const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 
-/// What downloads and ended runs take of the disk, as of the last housekeeping. It is counted only as far as a run could need it.
+/// What stored logs, downloads and ended runs take of the disk, as of the last housekeeping. It is counted only as far as a run could need it.
 static EVICTABLE: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, Copy)]
@@ -261,6 +261,9 @@ fn tidy(parts: &Parts) {
             false => discard(parts, directory),
         }
     }
+    if disk.free.saturating_add(evictable) < disk.limit(parts) {
+        evictable += logs::bytes(parts);
+    }
     for batch in ended.chunks(RUNS_PER_DU) {
         if disk.free.saturating_add(evictable) < disk.limit(parts) {
             let written = batch.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
@@ -327,16 +330,17 @@ fn images_and_caches(parts: &Parts) -> Vec<PathBuf> {
     oldest_first(all.filter(|path| !is_staging(path)).collect())
 }
 
-/// Makes room for replicas: deletes downloads, then unused images and caches, unless even all of them would not be enough.
+/// Makes room for replicas: deletes stored logs, downloads, then unused images and caches, unless even all of them would not be enough.
 pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
     let Some(claims) = claims(parts) else { return };
     let mut unused = images_and_caches(parts);
     unused.retain(|path| claims.iter().all(|(_, claimed)| claimed != path));
     unused.splice(..0, volumes::tidy(parts));
     let unused_bytes: u64 = unused.iter().map(|path| storage::size_of(parts, path)).sum();
-    if !is_enough(unused_bytes + crate::download_cache::bytes(parts)) {
+    if !is_enough(unused_bytes + logs::bytes(parts) + crate::download_cache::bytes(parts)) {
         return;
     }
+    logs::evict(parts, || !is_enough(0));
     let downloads = oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)));
     for path in downloads.iter().chain(&unused).take_while(|_| !is_enough(0)) {
         if volumes::discard_saved(parts, path) {
@@ -346,7 +350,8 @@ pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
     }
 }
 
-/// Deletes until the pressure is gone and `bytes` fit: downloads, ended runs' files, saved volumes, unused images and caches, then ended runs' logs; oldest first.
+/// Deletes until the pressure is gone and `bytes` fit: stored logs, then the oldest of downloads, ended runs' files,
+/// saved volumes, unused images and caches, and ended runs' logs.
 fn evict(parts: &Parts, bytes: u64) {
     empty_trash(parts);
     let Some((_, ended)) = runs(parts) else { return };
@@ -369,6 +374,8 @@ fn evict(parts: &Parts, bytes: u64) {
             empty_trash(parts);
         }
     };
+    // They count towards no allowance, so they must displace nothing.
+    logs::evict(parts, is_short);
     oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
         .into_iter()
         .chain(files)
@@ -377,7 +384,6 @@ fn evict(parts: &Parts, bytes: u64) {
         .filter(|path| path.exists())
         .take_while(|_| is_short())
         .for_each(remove);
-    logs::evict(parts, is_short);
     logs.take_while(|_| is_short()).for_each(remove);
 }
 

@@ -1,15 +1,17 @@
 //! Stores, expires and evicts the logs of leases that the state has forgotten.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
+use std::time::SystemTime;
 
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::log_store::{self, RETIRED_DIR};
 use holdfast_proto::time::Timestamp;
 
-use super::{delete, discard};
+use super::{delete, discard, du_each, usage};
 use crate::context::Parts;
 use crate::lock;
 
@@ -18,6 +20,9 @@ const RUNS_PER_RM: usize = 32;
 
 /// When the lease of each run on disk ended, noted before the state forgets it. Held while a bucket is filled or removed.
 static ENDS: Mutex<BTreeMap<RunKey, Timestamp>> = Mutex::new(BTreeMap::new());
+
+/// The size of each bucket, and its modification time when it was measured. Stored runs never change.
+static SIZES: Mutex<BTreeMap<PathBuf, (u64, SystemTime)>> = Mutex::new(BTreeMap::new());
 
 /// Stores the logs of retired runs, and moves their scratch to the trash. The state must be current.
 pub(super) fn store_retired(parts: &Parts) {
@@ -56,10 +61,39 @@ pub(super) fn tidy(parts: &Parts, unswept: &mut Vec<PathBuf>) {
     let _ = fs::remove_dir(bucket);
 }
 
-/// Deletes stored logs, oldest lease first, while the disk `is_short` of space.
+/// Returns each bucket with its size. Only those that have changed are measured.
+fn measure(parts: &Parts) -> Vec<(PathBuf, u64)> {
+    let mut sizes = lock(&SIZES);
+    let known = std::mem::take(&mut *sizes);
+    for bucket in log_store::buckets(&parts.runs) {
+        if let Ok(modified) = bucket.metadata().and_then(|found| found.modified()) {
+            let unchanged = known.get(&bucket).filter(|(_, then)| *then == modified);
+            let bytes = unchanged.map_or_else(|| usage(&bucket), |(bytes, _)| *bytes);
+            sizes.insert(bucket, (bytes, modified));
+        }
+    }
+    sizes
+        .iter()
+        .map(|(bucket, (bytes, _))| (bucket.clone(), *bytes))
+        .collect()
+}
+
+/// The disk space of all stored logs.
+pub(super) fn bytes(parts: &Parts) -> u64 {
+    measure(parts).iter().map(|(_, bytes)| *bytes).sum()
+}
+
+/// Deletes stored logs, from the largest run of the largest bucket on, while the disk `is_short` of space.
 pub(super) fn evict(parts: &Parts, is_short: impl Fn() -> bool) {
-    for bucket in log_store::buckets(&parts.runs).iter().take_while(|_| is_short()) {
-        let runs = Vec::from_iter(log_store::runs_in(bucket).into_values());
+    let mut buckets = measure(parts);
+    buckets.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    for (bucket, _) in buckets.iter().take_while(|_| is_short()) {
+        let mut runs = Vec::from_iter(log_store::runs_in(bucket).into_values());
+        if runs.len() > RUNS_PER_RM {
+            let paths: Vec<_> = runs.iter().map(PathBuf::as_path).collect();
+            let sizes: BTreeMap<PathBuf, u64> = du_each("-k", &paths).into_iter().collect();
+            runs.sort_by_cached_key(|run| Reverse(sizes.get(run).copied()));
+        }
         for batch in runs.chunks(RUNS_PER_RM).take_while(|_| is_short()) {
             delete(batch);
             tracing::info!(path = %bucket.display(), runs = batch.len(), "evicted logs to free disk space");
