@@ -77,6 +77,15 @@ def test_an_unsuccessful_source_is_read_only_with_after_any(tenant, rental):
         assert warning in result.stderr.decode()
 
 
+def test_a_source_that_saved_nothing_leaves_an_uploaded_directory(tenant):
+    failed = tenant.start("false", "--output=best.pt")
+    (tenant.project / "models").mkdir()
+    (tenant.project / "models/net.py").touch()
+    result = tenant.cli(*run_args("ls models", f"--input={failed}:best.pt:models", f"--after-any={failed}"))
+    assert (result.returncode, result.stdout) == (0, b"net.py\n"), result.stderr
+    assert b"leaves the uploaded models in place" in result.stderr
+
+
 def test_an_input_replaces_the_upload_and_its_warning_outlasts_a_model_download(tenant):
     array = tenant.start("mkdir out; touch out/new", "--output=out", "--array=0")
     single = tenant.start("mkdir out; touch out/one", "--output=out")

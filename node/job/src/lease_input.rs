@@ -129,7 +129,7 @@ fn clear_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> i
     let path = parts.directory(preparation.run).join(WORK_DIR).join(&destination);
     let is_directory = into.descend(&destination).is_ok();
     let is_empty = || path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
-    if is_directory && (is_empty() || is_one_file(preparation, input, into)?) {
+    if is_directory && (is_empty() || keeps_directory(preparation, input, into)?) {
         return Ok(());
     }
     scratch::discard(parts, &path);
@@ -143,21 +143,28 @@ fn clear_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> i
     Ok(())
 }
 
-/// Whether an input is a single file. If its source has saved nothing, a trailing slash says so.
-fn is_one_file(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> io::Result<bool> {
+/// Whether an input is a single file, or may be one because its source has saved nothing. Warns of the latter.
+fn keeps_directory(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> io::Result<bool> {
     let parts = preparation.parts;
     if (parts.state)().array(input.lease).is_some() {
         return Ok(false);
     }
     let sources = Sources::of(&(parts.state)(), preparation.run.lease, input.lease)?;
-    let mut is_file = input.destination.ends_with('/');
+    let mut is_file: Option<bool> = None;
     Download::new(preparation, input, into, &sources.readable, 0).run(&mut |_, _, opened| {
         if opened.ranks.iter().any(|(entries, _)| !entries.is_empty()) {
-            is_file = opened.selected.is_file;
+            is_file = Some(opened.selected.is_file);
         }
         Ok(())
     })?;
-    Ok(is_file)
+    if is_file.is_none() {
+        preparation.warn(format!(
+            "{} supplies nothing, so it leaves the uploaded {} in place",
+            name(input),
+            input.destination
+        ));
+    }
+    Ok(is_file.unwrap_or(true))
 }
 
 /// Returns `used_bytes` with this input added.
