@@ -152,7 +152,7 @@ fn inputs_at_risk<'a>(state: &'a State, lease: &Lease) -> impl Iterator<Item = &
         Some(array) => state
             .task_history(array.id, 0)
             .take(INPUT_TASKS_MAX)
-            .filter(|task| task.has_outputs)
+            .filter(|task| task.has_outputs && state.task(array, task.index) == Some(task))
             .map(|task| task.lease)
             .collect(),
         None => vec![input.lease],

@@ -283,17 +283,26 @@ impl State {
     pub fn awaits_tasks(&self, lease: &Lease) -> bool {
         let (id, tenant) = (lease.id(), &lease.requested.tenant);
         let reserved = || self.unclaimed(tenant, self.claim_of(id), self.applied.stamp);
-        lease.placement.is_none()
-            && lease.devices > 0
-            && precedes_tasks(lease.requested.kind, self.lease_fields(id))
+        let waits = |one: &Lease| {
+            one.placement.is_none()
+                && one.devices > 0
+                && precedes_tasks(one.requested.kind, self.lease_fields(one.id()))
+        };
+        let later = || {
+            let own = self
+                .waiting()
+                .filter(|other| other.id() > id && other.requested.tenant == *tenant && waits(other));
+            own.map(|other| other.devices).fold(0, u32::saturating_add)
+        };
+        waits(lease)
             && self.task_devices(tenant) > 0
             && self
                 .tenants
                 .get(tenant)
-                .is_some_and(|own| own.held.saturating_add(reserved()) > own.quota.devices_max)
+                .is_some_and(|own| own.held.saturating_sub(later()).saturating_add(reserved()) > own.quota.devices_max)
     }
 
-    fn direct_reader(&self, source: LeaseId) -> Option<LeaseId> {
+    pub(super) fn direct_reader(&self, source: LeaseId) -> Option<LeaseId> {
         let ((read, reader), ()) = self.books.gates.readers.iter_from(&(source, FIRST)).next()?;
         (*read == source).then_some(*reader)
     }
@@ -312,13 +321,18 @@ impl State {
         self.reader_of(lease).is_some() || self.enclosing_array(lease).is_some_and(keeps)
     }
 
-    /// Whether any of an ended lease's files are due for deletion.
+    /// Whether any of an ended lease's files are due for deletion. A failed task keeps its checkpoints for a rerun.
     #[must_use]
     pub fn has_expired(&self, lease: LeaseId, set: &CheckpointSet, now: Timestamp) -> bool {
         let is_purged = || self.enclosing_array(lease).is_some_and(|array| array.is_purged);
+        let may_resume = || {
+            self.task_id(lease)
+                .and(self.outcome_of(lease))
+                .is_some_and(|(.., end)| end != Some(EndReason::Completed))
+        };
         set.expires.is_some_and(|at| at <= now || is_purged())
             && self.direct_reader(lease).is_none()
-            && !(set.list.is_empty() && self.keeps_outputs(lease, now))
+            && !((set.list.is_empty() || may_resume()) && self.keeps_outputs(lease, now))
     }
 
     /// Whether an array's record is due for removal. Its files go first, because the record tells whose they are.

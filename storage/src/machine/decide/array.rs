@@ -99,7 +99,7 @@ pub(super) fn spawn(draft: &mut Draft, run: &Lease, cap_micros: Option<u64>) {
         draft.emit(Event::LeaseConditioned { lease, conditions });
     }
     if earlier
-        .and_then(|earlier| checkpoint::inherit(draft, lease, earlier))
+        .and_then(|earlier| checkpoint::take_over(draft, lease, earlier))
         .is_none()
     {
         checkpoint::inherit(draft, lease, run.id());

@@ -486,3 +486,15 @@ pub(super) fn inherit(draft: &mut Draft, lease: LeaseId, source: LeaseId) -> Opt
     store(draft, lease, CheckpointSet { uploads, ..set });
     Some(())
 }
+
+/// Moves a task's checkpoints to the lease that repeats it, so that they are billed once. A reader keeps the earlier reference.
+pub(super) fn take_over(draft: &mut Draft, lease: LeaseId, earlier: LeaseId) -> Option<()> {
+    let mut left = set_of(draft, earlier).ok()?;
+    let newest = inheritance(draft, &left.tenant, earlier).ok()?;
+    let list = std::mem::take(&mut left.list);
+    store(draft, lease, CheckpointSet { list, ..newest });
+    if draft.state().direct_reader(earlier).is_none() {
+        store(draft, earlier, left);
+    }
+    Some(())
+}

@@ -128,4 +128,19 @@ fn a_service_gets_the_next_quota_that_tasks_free() {
     );
     cluster.succeed(&mut scheduler, 1);
     assert_eq!(cluster.active(), [service]);
+
+    let (mut cluster, mut scheduler) = (Cluster::with_quota(2), Scheduler::new());
+    cluster.request_array("0-9");
+    cluster.succeed(&mut scheduler, 0);
+    let instances = [1, 1].map(|devices| {
+        cluster.create(CreateLease {
+            kind: LeaseKind::Service,
+            ..cluster.order(devices, None)
+        })
+    });
+    cluster.succeed(&mut scheduler, 1);
+    assert_eq!(
+        instances.map(|id| cluster.status(id)),
+        [LeaseStatus::Active, LeaseStatus::Pending]
+    );
 }
