@@ -114,7 +114,7 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
     };
     let held = request::ready(state, &mut Limits::default(), lease, now).err();
     let limited = held
-        .filter(|reason| matches!(reason, Reason::Billing(_) | Reason::BehindTasks | Reason::InputAway(_)))
+        .filter(|reason| matches!(reason, Reason::Billing(_) | Reason::Unfit { .. }))
         .or(limited);
     if ask.request.is_cpu_only() {
         return without_gpus(state, &lease.requested.tenant, &ask, limited, lease.lasts_until(now));

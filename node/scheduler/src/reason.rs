@@ -147,10 +147,17 @@ pub enum Reason {
     UploadAway(Vec<String>),
     /// Its tenant's account or its price ceiling holds it back.
     Billing(Cause),
-    /// An output that it reads is only on these unreachable nodes.
-    InputAway(Vec<String>),
-    /// Tasks of an array use the quota that it gets next.
-    BehindTasks,
+}
+
+impl Reason {
+    /// An obstacle that keeps a lease off every node. The enum is released, and gains no variants.
+    pub(crate) fn everywhere(first: String) -> Self {
+        Self::Unfit {
+            first,
+            more: 0,
+            rest: None,
+        }
+    }
 }
 
 impl fmt::Display for Reason {
@@ -162,8 +169,6 @@ impl fmt::Display for Reason {
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
             Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
             Self::UploadAway(holders) => write!(out, "its upload is on unreachable nodes: {}", holders.join(", ")),
-            Self::InputAway(holders) => write!(out, "an input is on unreachable nodes: {}", holders.join(", ")),
-            Self::BehindTasks => write!(out, "an array uses the tenant's GPU quota; it starts as tasks end"),
             Self::Billing(cause) => cause.fmt(out),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),

@@ -125,10 +125,15 @@ pub(crate) fn ready<'a>(
         return Err(Reason::UploadAway(upload.holders.iter().copied().map(label).collect()));
     }
     if let Some(input) = inputs_at_risk(state, lease).find(|input| is_away(&input.holders)) {
-        return Err(Reason::InputAway(input.holders.iter().copied().map(label).collect()));
+        let holders = Vec::from_iter(input.holders.iter().copied().map(label)).join(", ");
+        return Err(Reason::everywhere(format!(
+            "an input is on unreachable nodes: {holders}"
+        )));
     }
     if state.awaits_tasks(lease) {
-        return Err(Reason::BehindTasks);
+        return Err(Reason::everywhere(
+            "an array uses the tenant's GPU quota; it starts as tasks end".to_owned(),
+        ));
     }
     if let Some(cause) = state.account_hold(lease) {
         return Err(Reason::Billing(cause));

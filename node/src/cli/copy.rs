@@ -97,7 +97,9 @@ impl CopyArgs {
     async fn find(&self, name: &str, client: &Client) -> Result<Remote, CliError> {
         if let Some(index) = self.task {
             let array = which::parse(name).map_err(CliError::Usage)?;
-            return Which::Task(Box::new(array), index)
+            return array
+                .task(index)
+                .map_err(CliError::LeaseUnknown)?
                 .find(client)
                 .await
                 .map(Remote::Lease);
@@ -131,6 +133,7 @@ impl CopyArgs {
             match &lease {
                 Which::Label(label)
                     if self.rank.is_none()
+                        && lease.as_task().is_none()
                         && let Some(found) = stored(label.clone()).await?
                         && (found.view.state == VolumeState::Queued
                             || which::labelled(label, None, false, client).await?.is_empty()) =>

@@ -29,8 +29,6 @@ pub enum Which {
     Id(LeaseId),
     /// By its label.
     Label(Name),
-    /// A task of an array, by its index.
-    Task(Box<Which>, u32),
 }
 
 /// What a name refers to.
@@ -71,9 +69,9 @@ impl fmt::Display for Located {
 impl fmt::Display for Which {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            _ if let Some((array, index)) = self.as_task() => write!(out, "{array}_{index}"),
             Self::Id(id) => id.fmt(out),
             Self::Label(label) => label.fmt(out),
-            Self::Task(array, index) => write!(out, "{array}_{index}"),
         }
     }
 }
@@ -86,7 +84,7 @@ pub fn parse(text: &str) -> Result<Which, String> {
     // `lr_3` stays a name, because a lease may have it.
     parse_lease(text).or_else(|error| {
         let (array, index) = split_task(text).ok_or(error)?;
-        Ok(Which::Task(Box::new(array), index))
+        array.task(index)
     })
 }
 
@@ -118,6 +116,19 @@ fn parse_lease(text: &str) -> Result<Which, String> {
 }
 
 impl Which {
+    /// Names a task of this array. The enum is released and gains no variants, so this is a label that nobody can type:
+    /// `parse_lease` takes it for a mistyped ID.
+    pub(super) fn task(&self, index: u32) -> Result<Self, String> {
+        let label = format!("lease-{index}.{self}").parse().map(Self::Label);
+        label.map_err(|_| format!("the name is too long for a task; use the array's ID, as in lease-7_{index}"))
+    }
+
+    pub(super) fn as_task(&self) -> Option<(Self, u32)> {
+        let Self::Label(label) = self else { return None };
+        let (index, array) = label.as_str().strip_prefix("lease-")?.split_once('.')?;
+        parse_lease(array).ok().zip(index.parse().ok())
+    }
+
     /// The lease's id. A name is looked for among the caller's workspaces, then live leases, then ended ones, the newest first.
     ///
     /// # Errors
@@ -134,11 +145,11 @@ impl Which {
     pub(super) async fn locate_in(&self, tenant: Option<&Name>, client: &Client) -> Result<Located, CliError> {
         let label = match self {
             Self::Id(id) => return Ok(Located::Lease(*id)),
-            Self::Label(label) => label,
-            Self::Task(array, index) => {
+            _ if let Some((array, index)) = self.as_task() => {
                 let array = Box::pin(array.locate_in(tenant, client)).await?.lease()?;
-                return Located::task(array, *index, client).await;
+                return Located::task(array, index, client).await;
             }
+            Self::Label(label) => label,
         };
         let query = tenant.map(|tenant| format!("?tenant={tenant}")).unwrap_or_default();
         match client
@@ -193,7 +204,6 @@ impl Which {
         let view = match self {
             Self::Id(id) => array::lookup(*id, client).await?,
             Self::Label(label) => named(label, tenant, client).await?,
-            Self::Task(..) => None,
         };
         match view.filter(|view| view.array.is_some() && Some(view.id) > since) {
             Some(view) => Located::task(view.id, index, client).await.map(Some),

@@ -58,7 +58,7 @@ async fn names(given: Option<Which>, tenant: &TenantId, client: &Client) -> Resu
         .body;
     let all: Vec<_> = list.workspaces.iter().map(|listed| listed.name.to_string()).collect();
     match given {
-        Some(task @ Which::Task(..)) => Ok(vec![task.find(client).await?.to_string()]),
+        Some(task) if task.as_task().is_some() => Ok(vec![task.find(client).await?.to_string()]),
         Some(which) if all.contains(&which.to_string()) => Ok(vec![which.to_string()]),
         Some(which) => which.find(client).await.map(|_| vec![which.to_string()]),
         None if all.is_empty() => Err(CliError::NotTaken(format!(

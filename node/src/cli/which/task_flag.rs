@@ -39,7 +39,7 @@ pub(in crate::cli) fn given(matches: &ArgMatches) -> Option<u32> {
 
 /// Returns a parser that reads the name of a lease as this task of it.
 pub(in crate::cli) fn select(command: Command, index: u32) -> Command {
-    let parse = move |text: &str| super::parse(text).map(|array| Which::Task(Box::new(array), index));
+    let parse = move |text: &str| super::parse(text)?.task(index);
     command
         .mut_args(|arg| if is_subject(&arg) { arg.value_parser(parse) } else { arg })
         .mut_subcommands(|inner| select(inner, index))
