@@ -132,6 +132,8 @@ struct Leading {
     ticked_ms: Option<u64>,
     /// When the last good tick was.
     judged_ms: Option<u64>,
+    /// When the quorum last came back after longer than a node lease.
+    resumed_ms: u64,
     ticks: u64,
 }
 
@@ -191,6 +193,7 @@ impl Answerer {
             round_ended: false,
             ticked_ms: None,
             judged_ms: None,
+            resumed_ms: 0,
             ticks: 0,
         });
     }
@@ -295,6 +298,7 @@ impl Answerer {
             // Every renewal ran out while there was no quorum, so each node needs its whole time again.
             if now.boot_ms - before_ms > self.timing.node_ttl_ms {
                 self.memory.values_mut().for_each(|memory| memory.silent_ticks = 0);
+                leading.resumed_ms = now.boot_ms;
             }
             outputs.extend(self.judge(now.boot_ms, ready_ms, view));
         }
@@ -539,7 +543,9 @@ impl Answerer {
         // An answer of an earlier leader rests on a question asked before a quorum elected this one: it has run out
         // when as much time has passed since this leader was ready, even when `NodeUnreachable` was applied later.
         let unanswered_ms = noted.map_or(ready_ms, |noted| noted.min(ready_ms));
-        let base_ms = memory.answered_ms.unwrap_or(unanswered_ms);
+        // Without a quorum the node could not return, so that time does not count.
+        let resumed_ms = self.leading.as_ref().map_or(0, |leading| leading.resumed_ms);
+        let base_ms = memory.answered_ms.unwrap_or(unanswered_ms).max(resumed_ms);
         let waited = now_ms >= (base_ms + self.timing.lost_wait_ms()).max(quiet_until);
         if self.rules.lost_wait && !waited {
             return false;

@@ -337,6 +337,20 @@ fn ticks_without_a_round_count_for_nothing() {
 }
 
 #[test]
+fn an_unreachable_node_has_time_to_return_once_the_quorum_is_back() {
+    let mut view = View::of(1);
+    let mut leader = Leader::new(Rules::ALL, &view);
+    leader.ticks(7, &view);
+    view.edit(1).status = NodeStatus::Unreachable;
+    (0..120).for_each(|_| leader.tick(&view));
+    leader.finish(&view);
+    leader.pass(T.node_ttl_ms, &view);
+    assert_eq!((leader.given_up(), leader.lost()), (1, 0));
+    leader.ticks(3, &view);
+    assert_eq!(leader.lost(), 1);
+}
+
+#[test]
 fn a_failed_round_answers_nobody_and_its_questions_ride_on_the_next() {
     let view = View::of(2);
     let mut leader = Leader::new(Rules::ALL, &view);
