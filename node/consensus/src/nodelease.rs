@@ -21,6 +21,7 @@ mod contact;
 mod notes;
 mod phase;
 mod rules;
+mod view;
 
 pub use self::client::{Applied, Asker, AskerSetup, Permit, Standing};
 #[doc(hidden)]

@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_proto::id::{Generation, Incarnation, LeaseId, Name, NodeId, Nonce};
+use holdfast_proto::id::{Generation, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
 
 use super::notes::Notes;
+pub use super::view::{ClusterView, NodeView, Quiet};
 use super::wire::{Refusal, Renew, Renewed, Reply, RunFor};
 use super::{Rules, Timing, cap, mix, phase};
 
@@ -20,44 +21,6 @@ use super::{Rules, Timing, cap, mix, phase};
 const CHALLENGES_MAX: usize = 16;
 /// Good ticks after which a verdict that has not shown in the state is proposed again.
 const REPROPOSE_TICKS: u32 = 4;
-
-/// What the answerer needs of the replicated state, as applied on this replica.
-pub trait ClusterView {
-    /// Calls `visit` with every node that is not removed, in a fixed order.
-    fn for_each_node(&self, visit: &mut dyn FnMut(NodeView));
-    /// One node.
-    fn node(&self, node: NodeId) -> Option<NodeView>;
-    /// Calls `visit` with every lease placed on the node and the stamp at which it must end: the lesser of its expiry and its cap.
-    fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp));
-    /// A node's zone, if zones are known.
-    fn zone(&self, _node: NodeId) -> Option<&Name> {
-        None
-    }
-}
-
-/// A node in the replicated state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodeView {
-    /// The node.
-    pub node: NodeId,
-    /// The registered incarnation; none before the first.
-    pub incarnation: Option<Incarnation>,
-    /// Generation of its node lease.
-    pub generation: Generation,
-    /// What the cluster believes of it.
-    pub status: NodeStatus,
-    /// The quiet time that it took before a planned restart, if one stands.
-    pub quiet: Option<Quiet>,
-}
-
-/// A planned silence: the node's supervisors hold out until its end, so nothing may be concluded before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quiet {
-    /// When it ends, in stamped time; tells one quiet time from the next.
-    pub until: Timestamp,
-    /// What was left of it at the last stamp that this replica has applied.
-    pub left_ms: u64,
-}
 
 /// What to propose, as one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
