@@ -281,6 +281,12 @@ pub trait Checker {
         Ok(())
     }
 
+    /// A rank has stopped executing because it is frozen, and not because it has ended.
+    #[doc(hidden)]
+    fn froze(&mut self, _node: NodeId, _run: RunKey) -> Result<(), String> {
+        Ok(())
+    }
+
     /// The run is over and the cluster has healed: everything that is still owed is missing.
     ///
     /// # Errors

@@ -28,6 +28,7 @@ struct Rank {
     started_ms: u64,
     changed_ms: u64,
     ran_ms: u64,
+    is_frozen: bool,
     exited: bool,
 }
 
@@ -52,6 +53,13 @@ struct Run {
 }
 
 impl Run {
+    /// How long the other ranks executed after one had frozen that was never thawed. They waited for it, as in any freeze.
+    fn last_wait_ms(&self) -> u64 {
+        let last_ms = self.ranks.values().map(|rank| rank.changed_ms).max().unwrap_or(0);
+        let frozen = self.ranks.values().filter(|rank| rank.is_frozen);
+        frozen.map(|rank| last_ms - rank.changed_ms).max().unwrap_or(0)
+    }
+
     fn is_starting_gang(&self) -> bool {
         self.ranks.len() > 1 && self.ranks.values().any(|rank| rank.started_ms == 0)
     }
@@ -258,6 +266,7 @@ impl Money {
             .min(killed_ms)
             .saturating_sub(run.accepted_ms + frozen_ms - waited_ms);
         let ran_ms = longest_ms
+            .saturating_sub(run.last_wait_ms())
             .min(logged_ms)
             .min(lease.terms.duration.0)
             .saturating_sub(waited_ms + unreported_ms);
@@ -273,6 +282,13 @@ impl Money {
 impl Checker for Money {
     fn name(&self) -> &'static str {
         "money"
+    }
+
+    fn froze(&mut self, node: NodeId, run: RunKey) -> Result<(), String> {
+        if let Some(run) = self.runs.get_mut(&run) {
+            run.ranks.entry(node).or_default().is_frozen = true;
+        }
+        Ok(())
     }
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
@@ -291,7 +307,7 @@ impl Checker for Money {
                     (true, _) => run.freezes += 1,
                     (false, _) => rank.ran_ms += at_ms - rank.changed_ms,
                 }
-                rank.changed_ms = *at_ms;
+                (rank.changed_ms, rank.is_frozen) = (*at_ms, false);
             }
             Observation::Suspended { node } | Observation::DiskLost { node } => drop(self.unreliable.insert(*node)),
             Observation::GivenBack => {

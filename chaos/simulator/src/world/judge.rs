@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
 
@@ -112,6 +113,10 @@ impl Judge {
         let mut inner = self.inner();
         inner.checkers.check(|checker| checker.accessed(node, volume, access));
         inner.keep_events();
+    }
+
+    pub(super) fn froze(&self, node: NodeId, run: RunKey) {
+        self.inner().checkers.check(|checker| checker.froze(node, run));
     }
 
     /// Somebody begins to write a register, or to read it; gives the number of the call.

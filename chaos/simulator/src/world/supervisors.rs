@@ -316,6 +316,9 @@ impl Supervisors {
     fn happen(&self, key: RunKey, run: &mut Run, at_ms: u64, draws: &mut Stream) {
         if run.still_ms.take_if(|still| *still <= at_ms).is_some() {
             self.halt(key, run, at_ms);
+            if matches!(run.course.phase(), Phase::Frozen { .. }) {
+                self.0.judge.froze(self.0.node, key);
+            }
             self.empty(key, run, at_ms);
         }
         let done = run
