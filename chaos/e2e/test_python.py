@@ -139,6 +139,17 @@ def test_options_make_the_same_lease_as_the_cli(cluster, client):
     assert [client.wait(lease).exit_code for lease in (theirs, ours)] == [0, 0]
 
 
+def test_a_stream_can_be_collected_in_the_middle_of_another_request(client):
+    stream = client.events(lease=client.run("1xh100", "1h", "true"))
+    lease = next(stream).data["lease"]
+    collector = threading.Thread(target=stream.close)
+    with client._transport._http._transport._pool._optional_thread_lock:
+        collector.start()
+        collector.join(30)
+        assert not collector.is_alive()
+    assert client.wait(lease).exit_code == 0
+
+
 def test_wait_logs_download_and_release(client, tmp_path):
     lease = client.run("1xh100", "1h", r"mkdir d; echo 1 >d/f; printf 'a\342\200\250b\n'; echo c >&2; exec sleep 600")
     assert {line.text for line in islice(client.logs(lease, follow=True), 2)} == {"a\u2028b\n", "c\n"}

@@ -6,8 +6,9 @@ import re
 import secrets
 import ssl
 import time
-from collections.abc import Generator, Mapping
-from contextlib import closing, suppress
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import httpx
@@ -85,7 +86,8 @@ class Transport:
         self.retry_for = retry_for
         self._has_connected = False
         self._server_name = credentials.authority.server_name
-        self._http = httpx.Client(
+        self._new_pool = partial(
+            httpx.Client,
             verify=credentials.authority.context(),
             headers={"authorization": f"Bearer {credentials.token}"},
             # Proxy variables and .netrc would divert the request or replace the token.
@@ -93,9 +95,31 @@ class Transport:
             # Each open stream holds a connection; the cluster limits them.
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=8),
         )
+        self._http = self._new_pool()
+        self._pools = [self._http]
+        self._idle_pools = list[httpx.Client]()
 
     def close(self) -> None:
-        self._http.close()
+        for pool in self._pools:
+            pool.close()
+
+    @contextmanager
+    def _exclusive_pool(self) -> Iterator[httpx.Client]:
+        """Lends a connection pool to one stream.
+
+        The garbage collector may close an abandoned stream in the middle of any request. That deadlocks if the
+        request holds the lock of the stream's pool.
+        """
+        if self._http.is_closed:
+            raise RuntimeError("the client has been closed")
+        try:
+            pool = self._idle_pools.pop()
+        except IndexError:
+            self._pools.append(pool := self._new_pool())
+        try:
+            yield pool
+        finally:
+            self._idle_pools.append(pool)
 
     def call(
         self, method: str, path: str, params: Params | None = None, body: object = None, request_id: str | None = None
@@ -123,6 +147,7 @@ class Transport:
         timeout: float | None = None,
         stream: bool = False,
         websocket: bool = False,
+        pool: httpx.Client | None = None,
     ) -> httpx.Response:
         """Returns a successful response. With `stream`, the caller reads and closes it."""
         query = {name: value for name, value in (params or {}).items() if value is not None}
@@ -145,7 +170,7 @@ class Transport:
                     extensions={"sni_hostname": self._server_name},
                 )
                 try:
-                    return self._attempt(address, request, stream)
+                    return self._attempt(pool or self._http, address, request, stream)
                 except httpx.RequestError as error:
                     failures[address] = error
                 except ProblemError as error:
@@ -159,8 +184,8 @@ class Transport:
             self._pause(failures, deadline, request_id if uncertain else None)
             limit = timeout or TIMEOUT
 
-    def _attempt(self, address: str, request: httpx.Request, stream: bool) -> httpx.Response:
-        response = self._http.send(request, stream=stream)
+    def _attempt(self, pool: httpx.Client, address: str, request: httpx.Request, stream: bool) -> httpx.Response:
+        response = pool.send(request, stream=stream)
         self._has_connected = True
         if not response.is_success and response.status_code != httpx.codes.SWITCHING_PROTOCOLS:
             with closing(response):
@@ -197,8 +222,8 @@ class Transport:
 
     def records(self, path: str, params: Params) -> Generator[dict[str, Any], None, None]:
         """Yields the NDJSON records of one connection, and raises `httpx.RequestError` if it breaks."""
-        response = self.send("GET", path, params, media_type="application/x-ndjson", timeout=TIMEOUT, stream=True)
-        with closing(response):
+        request = partial(self.send, "GET", path, params, media_type="application/x-ndjson", timeout=TIMEOUT)
+        with self._exclusive_pool() as pool, closing(request(stream=True, pool=pool)) as response:
             rest = b""
             try:
                 # Not `iter_lines`, which also splits at Unicode line separators inside JSON strings.
