@@ -328,3 +328,48 @@ impl Checker for Money {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::client;
+
+    /// Judges the bill of a gang whose ranks executed for 10 s and 30 s.
+    fn accepts(first_froze: bool, billed_ms: u64) -> bool {
+        let create = client::lease(2, 0, 0, false);
+        let mut lease = LeaseRequested {
+            lease: LeaseId::from_index(1),
+            tenant: create.tenant,
+            project: None,
+            kind: create.kind,
+            label: None,
+            request: create.request,
+            terms: create.terms,
+            workload: create.workload,
+            tariff: 1,
+        };
+        (lease.terms.cap_micros, lease.terms.grace.0) = (None, 0);
+        let rank = |ran_ms, is_frozen| Rank {
+            started_ms: 1,
+            changed_ms: 1 + ran_ms,
+            ran_ms,
+            is_frozen,
+            exited: true,
+        };
+        let run = Run {
+            ranks: [(NodeId(1), rank(10_000, first_froze)), (NodeId(2), rank(30_000, false))].into(),
+            heard_ms: 30_001,
+            billed_ms,
+            ..Run::default()
+        };
+        Money::default().judge(&run, &lease).is_ok()
+    }
+
+    #[test]
+    fn only_the_wait_for_a_frozen_rank_is_free() {
+        assert!(accepts(true, 10_000));
+        assert!(!accepts(true, 3_000), "the time before the freeze is owed");
+        assert!(!accepts(false, 10_000), "nobody waits for a rank that has exited");
+        assert!(accepts(false, 30_000));
+    }
+}
