@@ -22,11 +22,12 @@ use crate::customer::sign_up::{Application, Storefront};
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::gate::{GateChange, GateFailure, LeaseInput};
 use crate::host::{HostFeature, HostReport};
-use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
+use crate::id::{Incarnation, LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::link::{Port, Template};
+use crate::node_lease::LeaseTiming;
 use crate::service_options::ServiceOptions;
 use crate::setting::Sealed;
 use crate::ssh::SshKey;
@@ -257,6 +258,14 @@ fields! {
     gate_failure: Box<GateFailure> = version::ARRAYS;
     /// Lease: the totals of its array when it ended.
     array_result: Box<ArrayProgress> = version::ARRAYS;
+    /// Node: it is configured with `timing = "wan"`.
+    wan: bool = version::RESILIENCE;
+    /// Cluster: the length of its node leases.
+    lease_timing: LeaseTiming = version::RESILIENCE;
+    /// Node: the last daemon that announced its stop while it was a voter.
+    stopping: Incarnation = version::RESILIENCE;
+    /// Node: its daemon is back, but its workloads may run without a renewal until this time. 0 once they no longer do.
+    extended_until: Timestamp = version::RESILIENCE;
 }
 
 impl Fields {

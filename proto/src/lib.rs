@@ -40,6 +40,7 @@ pub mod lease;
 pub mod limits;
 pub mod link;
 pub mod node;
+pub mod node_lease;
 pub mod origin;
 pub mod placement;
 pub mod preemption;

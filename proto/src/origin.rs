@@ -8,6 +8,7 @@ use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
 use crate::gate::GateAction;
 use crate::id::{NodeId, TenantId};
+use crate::node_lease::NodeLeaseAction;
 use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Principal, Role};
@@ -138,6 +139,14 @@ fn of_customer(action: &CustomerAction) -> Allowed<'_> {
     }
 }
 
+fn of_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
+    use NodeLeaseAction as Action;
+    match action {
+        Action::ReportWan(node, ..) | Action::Stopping(node, _) | Action::EndQuiet(node, ..) => Allowed::Node(node),
+        Action::LeaveTiming(_) => Allowed::Voter,
+    }
+}
+
 fn of_setting(setting: &Setting) -> Allowed<'_> {
     match setting {
         Setting::Secret { tenant, .. } | Setting::SshKey(tenant, ..) => Allowed::TenantOf(tenant),
@@ -146,6 +155,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
         Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
         Setting::Customer(action) => of_customer(action),
+        Setting::NodeLease(action) => of_node_lease(*action),
         Setting::Progress { .. } | Setting::Gate(GateAction::ReleaseTask(_)) => Allowed::LeaseOwner,
         Setting::Gate(GateAction::Advance(_) | GateAction::Forget(_)) => Allowed::Voter,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,

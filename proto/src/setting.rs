@@ -13,6 +13,7 @@ use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::json_archive::{self, archive_as_json};
 use crate::link::Template;
+use crate::node_lease::NodeLeaseAction;
 use crate::tenant::AccessToken;
 use crate::time::Span;
 use crate::volume::{VolumeAction, VolumeName};
@@ -106,6 +107,8 @@ pub enum Setting {
     Customer(Box<CustomerAction>),
     /// A command about a gated lease or an array.
     Gate(GateAction),
+    /// A command about node leases.
+    NodeLease(NodeLeaseAction),
 }
 
 archive_as_json!(Setting, json_archive::exact);

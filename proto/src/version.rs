@@ -49,8 +49,10 @@ pub const UNATTENDED: u32 = 21;
 pub const SELF_SERVICE: u32 = 22;
 /// Arrays, dependencies, inputs from other leases, and waiting for quota.
 pub const ARRAYS: u32 = 23;
+/// The length of node leases, restarts that suspend the quorum, voters that leave, and gangs that wait and report together.
+pub const RESILIENCE: u32 = 24;
 /// The newest version that this build supports.
-pub const LATEST: u32 = ARRAYS;
+pub const LATEST: u32 = RESILIENCE;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

@@ -26,6 +26,7 @@ mod job;
 mod launch;
 pub mod map;
 pub mod meter;
+mod node_lease;
 pub mod owner;
 pub mod queue;
 pub mod quota;

@@ -25,6 +25,7 @@ pub mod gang;
 #[doc(hidden)]
 pub mod gates;
 mod holds;
+mod lease_timing;
 mod limits;
 pub mod pack;
 pub mod packing;
@@ -144,6 +145,7 @@ pub struct Scheduler {
     retention: Retention,
     gates: gates::Gates,
     holds: holds::Holds,
+    lease_timer: lease_timing::LeaseTimer,
     billing: Billing,
     services: Services,
     rebalancer: rebalance::Rebalancer,
@@ -172,6 +174,7 @@ impl Scheduler {
         commands.extend(self.ends(now_ms, stamp, state));
         self.forget(now_ms, state);
         commands.extend(self.raise(now_ms, state));
+        commands.extend(self.lease_timer.step(now_ms, state));
         commands.extend(self.drains.step(now_ms, stamp, state));
         commands.extend(self.bookings.step(now_ms, stamp, state));
         commands.extend(self.elastic.step(now_ms, stamp, state));

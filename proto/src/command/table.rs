@@ -8,6 +8,7 @@ use crate::fleet::FleetAction;
 use crate::gate::GateAction;
 use crate::id::Name;
 use crate::lease::EndReason;
+use crate::node_lease::NodeLeaseAction;
 use crate::service::{Finding, ServiceAction};
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
@@ -165,6 +166,7 @@ impl Command {
             Self::CreateAccessToken(token) if token.role == Role::Member => Some(SELF_SERVICE),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
             Self::Set { setting } => match &**setting {
+                Setting::NodeLease(_) => Some(crate::version::RESILIENCE),
                 Setting::Gate(_) => Some(crate::version::ARRAYS),
                 Setting::Customer(_) => Some(SELF_SERVICE),
                 Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => {
@@ -202,6 +204,13 @@ impl From<CustomerAction> for Command {
 impl From<GateAction> for Command {
     fn from(action: GateAction) -> Self {
         let setting = Box::new(Setting::Gate(action));
+        Self::Set { setting }
+    }
+}
+
+impl From<NodeLeaseAction> for Command {
+    fn from(action: NodeLeaseAction) -> Self {
+        let setting = Box::new(Setting::NodeLease(action));
         Self::Set { setting }
     }
 }

@@ -28,6 +28,7 @@ mod mail;
 mod maintenance;
 mod member;
 mod node;
+mod node_lease;
 mod owner;
 mod payment;
 mod placement;
@@ -144,6 +145,7 @@ fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> R
     match setting {
         Setting::Customer(action) => customer::decide(draft, who, action),
         Setting::Gate(action) => gate::decide(draft, who, *action),
+        Setting::NodeLease(action) => node_lease::decide(draft, *action),
         Setting::Fleet(action) => fleet::decide(draft, action),
         Setting::Volume(name, action) => volume::decide(draft, project, name, action),
         _ => job::set(draft, who, setting),

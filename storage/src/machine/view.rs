@@ -161,7 +161,7 @@ impl State {
     #[must_use]
     pub fn restarting_with_work(&self, time: Timestamp) -> Option<&Arc<Node>> {
         self.present_nodes()
-            .find(|node| node.quiet_until > Some(time) && !self.leases_on(node.spec.node).is_empty())
+            .find(|node| self.quiet_of(node.spec.node) > Some(time) && !self.leases_on(node.spec.node).is_empty())
     }
 
     /// Returns a node's devices in order, bad and missing ones too.

@@ -184,7 +184,7 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked, None),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
-        Setting::Fleet(_) | Setting::Volume(..) | Setting::Customer(_) | Setting::Gate(_) => {
+        Setting::Fleet(_) | Setting::Volume(..) | Setting::Customer(_) | Setting::Gate(_) | Setting::NodeLease(_) => {
             unreachable!("decide.rs routes these to their own rules")
         }
     };

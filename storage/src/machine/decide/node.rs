@@ -14,6 +14,7 @@ use holdfast_proto::version::{ACCOUNTING, FLEETS};
 use super::super::draft::Draft;
 use super::super::meter;
 use super::super::state::{Lease, Node};
+use super::node_lease::carry_quiet;
 use super::settle::{migrate, settle};
 use super::{fields, shape};
 
@@ -200,6 +201,7 @@ fn register(
         boot,
         address: address.clone(),
     });
+    carry_quiet(draft, &known);
     Ok(())
 }
 
@@ -315,6 +317,7 @@ fn returned(
         generation: generation.next(),
         work: goes_on,
     });
+    carry_quiet(draft, &known);
     for lease in draft.state().leases_on(node) {
         if draft
             .state()

@@ -5,11 +5,12 @@
 
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::id::{BootId, LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NODE_SILENCE_MS;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::RESILIENCE;
 
 use super::super::state::{Placement, State};
 
@@ -31,6 +32,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 }
             }
         }
+        Event::NodeRegistered { node, boot, .. } => overdue(state, *node, boot.boot, at, month_end),
         Event::SilenceEnded { since } => silence(state, *since, at, month_end),
         Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
         Event::PlacementAbandoned { lease, avoid, .. } => {
@@ -89,14 +91,38 @@ fn excuse(state: &mut State, lease: LeaseId) {
     state.books.change_tab(lease, |tab| tab.excused = true);
 }
 
+/// Workloads froze if an announced restart outlasted its quiet time. After a reboot, their exits start the outage instead.
+fn overdue(state: &mut State, node: NodeId, boot: BootId, at: Timestamp, month_end: Timestamp) {
+    let same_boot = state
+        .nodes
+        .get(&node)
+        .filter(|node| node.boot.is_some_and(|last| last.boot == boot));
+    let until = same_boot.and_then(|node| node.quiet_until);
+    let Some(until) = until.filter(|until| *until < at && state.cluster.level >= RESILIENCE) else {
+        return;
+    };
+    for id in state.leases_on(node) {
+        let lease = state
+            .leases
+            .get(&id)
+            .filter(|lease| lease.status == LeaseStatus::Active && !lease.runs_when_isolated());
+        if let Some(end) = lease.and_then(|lease| lease.expires).filter(|expires| *expires > until) {
+            state.begin_outage(id, until);
+            state.books.change_tab(id, |tab| tab.recover(end.min(at), month_end));
+        }
+    }
+}
+
 /// Without a quorum, running workloads were frozen and stopping ones were not billed.
 fn silence(state: &mut State, since: Timestamp, at: Timestamp, month_end: Timestamp) {
     let leases: Vec<_> = state
         .placed_leases()
         .map(|lease| (lease.id(), lease.meter.runs()))
         .collect();
+    // A long node lease outlasts the shorter silences.
+    let froze = at.since(since).0 > state.lease_timing().ttl_ms();
     for (id, runs) in leases {
-        if runs {
+        if runs && froze {
             state.begin_outage(id, since);
             state.books.change_tab(id, |tab| tab.recover(at, month_end));
         }

@@ -224,6 +224,7 @@ impl Rewind {
                 .map(|secret| &mut secret.until),
             self.by,
         );
+        back(&mut fields.extended_until, self.by);
         self.clamp(fields.last_heard.iter_mut().chain(&mut fields.idle_warned));
         self.clamp(fields.stall.iter_mut().flat_map(|stall| &mut stall.since));
         // Clamped, they could pass for reports on a later attempt. Nodes send them again.

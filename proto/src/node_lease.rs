@@ -1,0 +1,48 @@
+//! Replicated settings of the node lease: its length, and its extension through an announced restart.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Incarnation, NodeId};
+use crate::limits::NODE_TTL_MS;
+use crate::time::Timestamp;
+
+/// Length of a node lease with `timing = "wan"`. It outlasts an election, which takes up to five seconds there.
+pub const WAN_TTL_MS: u64 = 10_000;
+
+/// Which node leases a leader grants, and which it must wait out.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum LeaseTiming {
+    /// Short ones.
+    #[default]
+    Metro,
+    /// Long ones.
+    Wan,
+    /// Short ones are granted since this log index, but long ones may not have expired yet.
+    Shortening(u64),
+}
+
+impl LeaseTiming {
+    /// Returns the length of the longest node lease that may be in force.
+    #[must_use]
+    pub fn ttl_ms(self) -> u64 {
+        if self == Self::Metro { NODE_TTL_MS } else { WAN_TTL_MS }
+    }
+}
+
+/// A command about node leases.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeLeaseAction {
+    /// A node reports whether it is configured with `timing = "wan"`.
+    ReportWan(NodeId, Incarnation, bool),
+    /// The leader takes the step from this timing towards the configured one.
+    LeaveTiming(LeaseTiming),
+    /// A voter's daemon is about to stop.
+    Stopping(NodeId, Incarnation),
+    /// None of a node's workloads relies on the quiet time with this end any more.
+    EndQuiet(NodeId, Incarnation, Timestamp),
+}

@@ -1,0 +1,64 @@
+//! Decides the length of node leases, and the end of their extension for an announced restart.
+
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::node_lease::NodeLeaseAction;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::RESILIENCE;
+
+use super::super::draft::Draft;
+use super::super::state::Node;
+use super::node::is_present;
+use super::{fields, shape};
+
+pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), Rejection> {
+    shape::level(draft.level(), RESILIENCE, "node lease settings")?;
+    match action {
+        NodeLeaseAction::ReportWan(node, incarnation, wan) => {
+            is_present(&*draft.node(node)?, incarnation)?;
+            fields::change(draft, Entity::Node(node), |fields| fields.wan = Some(wan));
+        }
+        NodeLeaseAction::LeaveTiming(from) => {
+            let state = draft.state();
+            let next = state.next_lease_timing().filter(|_| state.lease_timing() == from);
+            fields::change(draft, Entity::Cluster, |fields| fields.lease_timing = next);
+        }
+        NodeLeaseAction::Stopping(node, incarnation) => {
+            is_present(&*draft.node(node)?, incarnation)?;
+            fields::change(draft, Entity::Node(node), |fields| fields.stopping = Some(incarnation));
+        }
+        NodeLeaseAction::EndQuiet(node, incarnation, until) => {
+            let known = draft.node(node)?;
+            is_present(&known, incarnation)?;
+            // A delayed command must not end a later quiet time.
+            if draft.state().quiet_of(node) != Some(until) {
+                return Ok(());
+            }
+            // This daemon stayed up while the voters restarted. Billing resumes as after its own restart.
+            if let Some(boot) = known.boot.filter(|_| known.quiet_until.is_some()) {
+                let address = known.spec.address.clone();
+                draft.emit(Event::NodeRegistered {
+                    node,
+                    incarnation,
+                    boot,
+                    address,
+                });
+            }
+            extend(draft, node, Some(Timestamp(0)));
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the quiet time of a node that is back in force for leaders, until the node has shortened its workloads' deadlines.
+pub(super) fn carry_quiet(draft: &mut Draft, before: &Node) {
+    if draft.level() >= RESILIENCE {
+        extend(draft, before.spec.node, before.quiet_until);
+    }
+}
+
+fn extend(draft: &mut Draft, node: NodeId, until: Option<Timestamp>) {
+    fields::change(draft, Entity::Node(node), |fields| fields.extended_until = until);
+}

@@ -1,0 +1,55 @@
+//! Queries over the length of node leases and announced restarts.
+
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::node::{NodeRole, NodeStatus};
+use holdfast_proto::node_lease::LeaseTiming;
+use holdfast_proto::time::Timestamp;
+
+use super::State;
+
+#[doc(hidden)]
+impl State {
+    /// Returns the timing of node leases that is in force.
+    #[must_use]
+    pub fn lease_timing(&self) -> LeaseTiming {
+        self.fields_of(&Entity::Cluster).lease_timing.unwrap_or_default()
+    }
+
+    /// Returns the next step towards the configured timing. One node that may vote and asks for long leases is enough.
+    #[must_use]
+    pub fn next_lease_timing(&self) -> Option<LeaseTiming> {
+        let mut eligible = self.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
+        let wan = eligible.any(|node| self.fields_of(&Entity::Node(node.spec.node)).wan == Some(true));
+        match (self.lease_timing(), wan) {
+            (LeaseTiming::Wan, true) | (LeaseTiming::Metro, false) => None,
+            (_, true) => Some(LeaseTiming::Wan),
+            (LeaseTiming::Wan, false) => Some(LeaseTiming::Shortening(self.applied.index)),
+            (_, false) => Some(LeaseTiming::Metro),
+        }
+    }
+
+    /// Returns until when a node's workloads may run without a renewal, unless the node has ended that. It may be in the past.
+    #[must_use]
+    pub fn quiet_of(&self, node: NodeId) -> Option<Timestamp> {
+        let extended = self.fields_of(&Entity::Node(node)).extended_until;
+        let announced = self.nodes.get(&node)?.quiet_until;
+        announced.max(extended.filter(|until| until.0 > 0))
+    }
+
+    /// Whether a voter's current daemon has announced its stop.
+    #[must_use]
+    pub fn is_stopping(&self, node: NodeId) -> bool {
+        let stopping = self.fields_of(&Entity::Node(node)).stopping;
+        stopping.is_some() && self.nodes.get(&node).is_some_and(|node| node.incarnation == stopping)
+    }
+
+    /// Whether the announced stops leave no quorum, so that no node lease can be renewed until a voter is back.
+    #[must_use]
+    pub fn is_quorum_stopping(&self) -> bool {
+        let voters = &self.cluster.voters;
+        let ready = voters.iter().filter(|node| self.status_of(**node) == NodeStatus::Ready);
+        let stopping = ready.clone().filter(|node| self.is_stopping(**node)).count();
+        stopping > 0 && 2 * (ready.count() - stopping) <= voters.len()
+    }
+}
