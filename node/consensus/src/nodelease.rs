@@ -10,6 +10,7 @@
 //! Not here: what a node does with a renewal (the executor), and what the log makes of the verdicts (the machine).
 
 use holdfast_proto::limits;
+use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
 
 pub mod client;
 pub mod server;
@@ -74,7 +75,7 @@ impl Timing {
 
     /// Voters far apart: elections take up to five seconds there, so everything that must outlast one is longer.
     pub const WAN: Timing = Timing {
-        node_ttl_ms: 10_000,
+        node_ttl_ms: WAN_TTL_MS,
         renew_every_ms: 1_000,
         reask_after_ms: 400,
         leaderless_every_ms: 250,
@@ -82,6 +83,22 @@ impl Timing {
         round_gap_ms: 20,
         ..Timing::METRO
     };
+
+    /// Returns these durations under the cluster's replicated timing.
+    pub(crate) fn under(self, timing: LeaseTiming) -> Self {
+        if timing == LeaseTiming::Metro {
+            return self;
+        }
+        let wan = Self::WAN;
+        Self {
+            node_ttl_ms: wan.node_ttl_ms.max(self.node_ttl_ms),
+            renew_every_ms: wan.renew_every_ms,
+            reask_after_ms: wan.reask_after_ms,
+            leaderless_every_ms: wan.leaderless_every_ms,
+            silence_ticks: wan.silence_ticks * wan.tick_ms as u32 / self.tick_ms as u32,
+            ..self
+        }
+    }
 
     /// How long a leader waits after its last answer before it may call a node lost: `(ttl + stop)·(1+rho)/(1-rho)`, rounded up.
     /// The node's clock may be slow and the leader's fast, and the stop itself takes time on the node's clock.

@@ -10,8 +10,10 @@ use holdfast_consensus::nodelease::server::Quiet;
 use holdfast_consensus::nodelease::thread::{Keeper, Surroundings};
 use holdfast_consensus::nodelease::{Applied, ClusterView, NodeView, client};
 use holdfast_executor::core::Authority;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::{Node, State};
 use openraft::AsyncRuntime;
@@ -38,6 +40,14 @@ impl ClusterView for LeaseView {
         self.0.nodes.get(&node).map(|node| &node.spec.zone)
     }
 
+    fn timing(&self) -> LeaseTiming {
+        self.0.lease_timing()
+    }
+
+    fn has_ended_quiet(&self, node: NodeId) -> bool {
+        self.0.quiet_of(node).is_none() && self.0.fields_of(&Entity::Node(node)).extended_until.is_some()
+    }
+
     fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp)) {
         for lease in self.0.leases_on(node) {
             if let Some((until, _)) = self.0.leases.get(&lease).and_then(|lease| self.0.lease_due(lease)) {
@@ -57,7 +67,10 @@ fn node_view(state: &State, node: &Node) -> NodeView {
         incarnation: node.incarnation,
         generation: node.generation,
         status: node.status,
-        quiet: node.quiet_until.map(quiet).filter(|quiet| quiet.left_ms > 0),
+        quiet: state
+            .quiet_of(node.spec.node)
+            .map(quiet)
+            .filter(|quiet| quiet.left_ms > 0),
     }
 }
 

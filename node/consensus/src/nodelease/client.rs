@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::LeaseTiming;
 
-use super::wire::{Refusal, Renew, Renewed, Reply};
+pub use super::view::{Applied, Standing};
+use super::wire::{NODE_LEASE, Refusal, Renew, Renewed, Reply};
 use super::{Rules, Timing, mix};
 
 /// Questions that are remembered at most; older ones are forgotten first, and their answers come to nothing.
@@ -37,26 +39,6 @@ pub struct AskerSetup {
     /// The machine's boot id differs from the one that the state last saw of this node. A copy of this machine may still run under the old
     /// incarnation, so nothing may start here until that one's renewals have surely run out.
     pub rebooted: bool,
-}
-
-/// What the log says of this node, as far as its own replica has applied it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Applied {
-    /// Index of the last entry applied here.
-    pub index: u64,
-    /// This node's own entry in the state; none before it has joined.
-    pub standing: Option<Standing>,
-}
-
-/// A node's own entry in the state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
-    /// The registered incarnation; none before the first.
-    pub incarnation: Option<Incarnation>,
-    /// Generation of the node lease.
-    pub generation: Generation,
-    /// What the cluster believes of the node.
-    pub status: NodeStatus,
 }
 
 /// What the caller must do now.
@@ -102,7 +84,7 @@ struct Question {
 
 #[derive(Debug, Clone, Copy)]
 struct Renewal {
-    asked_ms: u64,
+    until_ms: u64,
     generation: Generation,
     barrier: u64,
 }
@@ -116,6 +98,8 @@ struct RunUntil {
 /// The asking side. See the file's head.
 #[derive(Debug)]
 pub struct Asker {
+    configured: Timing,
+    /// The configured durations under the replicated timing. They pace requests, and never lengthen a renewal.
     timing: Timing,
     rules: Rules,
     setup: AskerSetup,
@@ -143,6 +127,7 @@ pub struct Asker {
     settled: bool,
     renewals: VecDeque<Renewal>,
     deadline_ms: Option<u64>,
+    quiet_until_ms: Option<u64>,
     run_until: BTreeMap<LeaseId, RunUntil>,
     applied: Applied,
     /// A generation learnt from a reply, ahead of the own replica.
@@ -152,8 +137,8 @@ pub struct Asker {
     refused: Option<(Generation, Nonce)>,
     /// When the caller was last told to register or to return.
     nagged_ms: Option<u64>,
-    /// With `rebooted`: when the hold ends; none until the first answer.
-    held_until_ms: Option<u64>,
+    /// With `rebooted`, the hold counts from here.
+    first_renewed_ms: Option<u64>,
 }
 
 impl Asker {
@@ -168,6 +153,7 @@ impl Asker {
     #[must_use]
     pub fn with_rules(timing: Timing, rules: Rules, setup: AskerSetup, voters: Vec<NodeId>) -> Self {
         Self {
+            configured: timing,
             timing,
             rules,
             setup,
@@ -186,13 +172,14 @@ impl Asker {
             settled: false,
             renewals: VecDeque::new(),
             deadline_ms: None,
+            quiet_until_ms: None,
             run_until: BTreeMap::new(),
             applied: Applied::default(),
             learnt: None,
             registered: false,
             refused: None,
             nagged_ms: None,
-            held_until_ms: None,
+            first_renewed_ms: None,
         }
     }
 
@@ -210,6 +197,12 @@ impl Asker {
     #[doc(hidden)]
     pub fn set_nodes(&mut self, nodes: u64) {
         self.retry_gap_ms = (nodes * RETRY_GAP_EACH_MS).min(self.timing.renew_every_ms);
+    }
+
+    /// Takes the timing that this node's replica has applied.
+    #[doc(hidden)]
+    pub fn set_timing(&mut self, timing: LeaseTiming) {
+        self.timing = self.configured.under(timing);
     }
 
     /// Reports whether this incarnation's registration has been applied.
@@ -320,7 +313,8 @@ impl Asker {
             None if self.rules.only_remembered => return false,
             Some(_) | None => now_ms,
         };
-        let until_ms = asked_ms + self.timing.node_ttl_ms;
+        let granted = renewed.run_for.iter().find(|run| run.lease == NODE_LEASE);
+        let until_ms = asked_ms.saturating_add(granted.map_or(self.configured.node_ttl_ms, |run| run.ms));
         if until_ms <= now_ms {
             return false;
         }
@@ -330,18 +324,16 @@ impl Asker {
             self.next_ms = now_ms + renewed.again_ms.clamp(period / 4, period + period / 4);
         }
         self.deadline_ms = self.deadline_ms.max(Some(until_ms));
-        if self.setup.rebooted && self.held_until_ms.is_none() {
-            self.held_until_ms = Some(now_ms + self.timing.lost_wait_ms());
-        }
+        self.first_renewed_ms.get_or_insert(now_ms);
         if self.renewals.len() == RENEWALS_MAX {
             self.renewals.pop_front();
         }
         self.renewals.push_back(Renewal {
-            asked_ms,
+            until_ms,
             generation: renewed.generation,
             barrier: renewed.barrier,
         });
-        for run in &renewed.run_for {
+        for run in renewed.run_for.iter().filter(|run| run.lease != NODE_LEASE) {
             let fresh = RunUntil {
                 asked_ms,
                 until_ms: asked_ms.saturating_add(run.ms),
@@ -397,7 +389,7 @@ impl Asker {
     /// Reports whether any renewal, of any generation, still holds.
     #[must_use]
     pub fn in_force(&self, now_ms: u64) -> bool {
-        self.renewals.iter().any(|renewal| self.holds(renewal, now_ms))
+        self.renewals.iter().any(|renewal| now_ms < renewal.until_ms)
     }
 
     /// Permission to take a step now (prepare, spawn, thaw, adopt, end unknown work), or none. Any renewal in force will do, not only the
@@ -405,11 +397,11 @@ impl Asker {
     #[must_use]
     pub fn permit(&self, now_ms: u64) -> Option<Permit> {
         let standing = self.applied.standing?;
-        if self.setup.rebooted && self.held_until_ms.is_none_or(|until| now_ms < until) {
+        if self.setup.rebooted && now_ms < self.first_renewed_ms? + self.timing.lost_wait_ms() {
             return None;
         }
         let allowed = |renewal: &&Renewal| {
-            (!self.rules.step_in_force || self.holds(renewal, now_ms))
+            (!self.rules.step_in_force || now_ms < renewal.until_ms)
                 && (!self.rules.step_generation || renewal.generation == standing.generation)
                 && (!self.rules.step_barrier || renewal.barrier <= self.applied.index)
         };
@@ -417,10 +409,10 @@ impl Asker {
             .renewals
             .iter()
             .filter(allowed)
-            .max_by_key(|renewal| renewal.asked_ms)?;
+            .max_by_key(|renewal| renewal.until_ms)?;
         Some(Permit {
             generation: standing.generation,
-            until_ms: best.asked_ms + self.timing.node_ttl_ms,
+            until_ms: best.until_ms,
         })
     }
 
@@ -428,13 +420,20 @@ impl Asker {
     /// of this incarnation, when the deadlines that the supervisors hold stay what they are.
     #[must_use]
     pub fn deadline_ms(&self) -> Option<u64> {
-        self.deadline_ms
+        self.deadline_ms.max(self.quiet_until_ms)
     }
 
     /// The log has accepted a quiet time that was asked for at `asked_ms`: until its end the leader concludes nothing from silence, so the
     /// supervisors may hold out as long.
     pub fn quiet(&mut self, asked_ms: u64, for_ms: u64) {
-        self.deadline_ms = self.deadline_ms.max(Some(asked_ms + for_ms));
+        self.quiet_until_ms = self.quiet_until_ms.max(Some(asked_ms + for_ms));
+    }
+
+    /// Gives up the quiet time. Returns the deadline that renewals alone allow.
+    #[doc(hidden)]
+    pub fn end_quiet(&mut self) -> Option<u64> {
+        self.quiet_until_ms = None;
+        self.deadline_ms
     }
 
     /// When each lease must end here whatever its isolation policy: the lesser of its expiry and its cap, on this node's boot clock.
@@ -453,15 +452,11 @@ impl Asker {
         self.leader
     }
 
-    fn holds(&self, renewal: &Renewal, now_ms: u64) -> bool {
-        now_ms < renewal.asked_ms + self.timing.node_ttl_ms
-    }
-
     fn forget(&mut self, now_ms: u64) {
         let ttl = self.timing.node_ttl_ms;
         self.questions.retain(|_, question| now_ms < question.asked_ms + ttl);
         if self.rules.step_in_force {
-            self.renewals.retain(|renewal| now_ms < renewal.asked_ms + ttl);
+            self.renewals.retain(|renewal| now_ms < renewal.until_ms);
         }
     }
 
@@ -560,7 +555,7 @@ impl Asker {
         let in_force = self
             .renewals
             .iter()
-            .any(|renewal| renewal.generation == generation && self.holds(renewal, now_ms));
+            .any(|renewal| renewal.generation == generation && now_ms < renewal.until_ms);
         Output::Send {
             to,
             renew: Renew {

@@ -66,6 +66,7 @@ impl Notes {
                 losses.insert((node.node, node.generation), now_ms);
             }
             match node.quiet {
+                None if note.quiet.is_some() && view.has_ended_quiet(node.node) => note.quiet = None,
                 // It ended early for the count of silence. Its supervisors may still hold out to its end, so no loss is declared before.
                 None => {
                     note.quiet = note

@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_proto::id::{Generation, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
 use holdfast_proto::time::Timestamp;
 
 use super::notes::Notes;
 pub use super::view::{ClusterView, NodeView, Quiet};
-use super::wire::{Refusal, Renew, Renewed, Reply, RunFor};
+use super::wire::{NODE_LEASE, Refusal, Renew, Renewed, Reply, RunFor};
 use super::{Rules, Timing, cap, mix, phase};
 
 /// Nonces of refusals that a leader remembers per node: a node may show any of the last ones, because its proposal and the next refusal cross.
@@ -103,6 +104,8 @@ struct Leading {
 /// The answering side. See the file's head.
 #[derive(Debug)]
 pub struct Answerer {
+    configured: Timing,
+    /// The configured durations under the replicated timing, as of the last tick.
     timing: Timing,
     rules: Rules,
     leading: Option<Leading>,
@@ -124,6 +127,7 @@ impl Answerer {
     #[must_use]
     pub fn with_rules(timing: Timing, rules: Rules) -> Self {
         Self {
+            configured: timing,
             timing,
             rules,
             leading: None,
@@ -247,6 +251,7 @@ impl Answerer {
 
     /// One tick of the renewal thread. `drained`: its queue of questions was read to the end since the last tick.
     pub fn tick(&mut self, now: Now, drained: bool, view: &impl ClusterView) -> Vec<Output> {
+        self.timing = self.configured.under(view.timing());
         let Some(leading) = &mut self.leading else {
             return Vec::new();
         };
@@ -542,7 +547,11 @@ fn again(proposed_ticks: &mut Option<u32>) -> bool {
 
 /// The answer to one question, with the limits of all leases on the node.
 fn answer(now: Now, barrier: u64, again_ms: u64, renew: Renew, view: &impl ClusterView) -> Output {
-    let mut run_for = Vec::new();
+    let long = RunFor {
+        lease: NODE_LEASE,
+        ms: WAN_TTL_MS,
+    };
+    let mut run_for = Vec::from_iter((view.timing() == LeaseTiming::Wan).then_some(long));
     view.for_each_limit(renew.node, &mut |lease, until| {
         run_for.push(RunFor {
             lease,

@@ -233,7 +233,9 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
     /// Permission to take a step now, judged by the newest applied state.
     pub fn permit(&self) -> Option<Permit> {
         let applied = self.surroundings.applied();
+        let timing = self.surroundings.view().timing();
         let mut core = self.lock();
+        core.asker.set_timing(timing);
         let outputs = core.asker.applied(applied);
         let permit = core.asker.permit(self.clock.boot_ms());
         self.asker_outputs(outputs);
@@ -274,6 +276,12 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
     /// `QuietNode`, asked for at `asked_ms`, was applied.
     pub fn quiet(&self, asked_ms: u64, for_ms: u64) {
         self.lock().asker.quiet(asked_ms, for_ms);
+    }
+
+    /// Gives up the quiet time. Returns the deadline that renewals alone allow.
+    #[doc(hidden)]
+    pub fn end_quiet(&self) -> Option<u64> {
+        self.lock().asker.end_quiet()
     }
 
     /// Returns the cluster time at which a node last asked this replica for a renewal or, if that is later, at which another
@@ -369,6 +377,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
             let mut nodes = 0;
             view.for_each_node(&mut |_| nodes += 1);
             core.asker.set_nodes(nodes);
+            core.asker.set_timing(view.timing());
         }
         if leadership.is_some_and(|known| known.leads || known.voters.contains(&self.node)) {
             core.answerer.applied(now.boot_ms, &*view);

@@ -1,7 +1,8 @@
-//! What the leader's side of the node lease reads from the replicated state.
+//! What the node lease reads from the replicated state.
 
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
 
 /// What the answerer needs of the replicated state, as applied on this replica.
@@ -15,6 +16,14 @@ pub trait ClusterView {
     /// A node's zone, if zones are known.
     fn zone(&self, _node: NodeId) -> Option<&Name> {
         None
+    }
+    /// The replicated length of node leases.
+    fn timing(&self) -> LeaseTiming {
+        LeaseTiming::Metro
+    }
+    /// Whether a node has confirmed that its workloads no longer rely on its last quiet time.
+    fn has_ended_quiet(&self, _node: NodeId) -> bool {
+        false
     }
 }
 
@@ -40,4 +49,24 @@ pub struct Quiet {
     pub until: Timestamp,
     /// What was left of it at the last stamp that this replica has applied.
     pub left_ms: u64,
+}
+
+/// What the log says of this node, as far as its own replica has applied it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Applied {
+    /// Index of the last entry applied here.
+    pub index: u64,
+    /// This node's own entry in the state; none before it has joined.
+    pub standing: Option<Standing>,
+}
+
+/// A node's own entry in the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Standing {
+    /// The registered incarnation; none before the first.
+    pub incarnation: Option<Incarnation>,
+    /// Generation of the node lease.
+    pub generation: Generation,
+    /// What the cluster believes of the node.
+    pub status: NodeStatus,
 }

@@ -43,6 +43,11 @@ pub struct RunFor {
     pub ms: u64,
 }
 
+/// Among a renewal's limits, this ID stands for the node lease, if that is longer than the default. No lease has it.
+///
+/// The leader states the length because a node's replica may lag behind the setting.
+pub(super) const NODE_LEASE: LeaseId = LeaseId { cell: 0, index: 0 };
+
 /// The leader's yes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Renewed {
