@@ -20,6 +20,9 @@ use crate::node_lease::NodeSurroundings;
 pub type NodeReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
 /// Its node lease.
 pub type NodeKeeper = Keeper<NodeSurroundings>;
+/// Its part in announced restarts.
+#[doc(hidden)]
+pub type NodeRestarts = crate::restart::Restarts<NodeSurroundings, TokioRuntime>;
 
 /// Why the node stops by itself.
 #[derive(Debug, Clone)]

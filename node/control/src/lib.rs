@@ -19,6 +19,8 @@ pub mod inventory;
 pub mod maintenance;
 pub mod members;
 pub mod node_lease;
+#[doc(hidden)]
+pub mod restart;
 pub mod retention;
 pub mod scheduler;
 mod script;

@@ -5,6 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use holdfast_consensus::leadership::Lead;
@@ -14,12 +15,14 @@ use holdfast_consensus::nodelease::thread::{Duty, Keeper, Leadership, Surroundin
 use holdfast_consensus::replica::Replica;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_proto::command::{Command, by_node};
-use holdfast_proto::fields::Fields;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::{BootProof, NodeAddress};
+use holdfast_proto::node_lease::NodeLeaseAction;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
+use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
 use holdfast_storage::types::Types;
 use openraft::AsyncRuntime;
@@ -36,6 +39,7 @@ type Confirm = Arc<dyn Fn() -> BoxFuture<'static, Option<u64>> + Send + Sync>;
 
 /// Refusals in a row after which a person is told, each time: a start that is only behind has caught up by then.
 const TOLD_EVERY: u32 = 20;
+const REPORT_RETRY: Duration = Duration::from_millis(500);
 
 /// What the node lease of this node looks at and speaks to.
 pub struct NodeSurroundings {
@@ -137,6 +141,35 @@ pub fn last_heard<S: Surroundings, RT: AsyncRuntime>(
     move |node| {
         let keeper = keeper.upgrade().filter(|_| state().cluster.level >= version::BILLING)?;
         keeper.last_heard(node)
+    }
+}
+
+/// Replicates whether this node is configured with `timing = "wan"`.
+#[doc(hidden)]
+pub async fn report_timing<RT: AsyncRuntime>(
+    me: NodeId,
+    incarnation: Incarnation,
+    wan: bool,
+    state: ReadState,
+    propose: Arc<dyn Propose>,
+) {
+    // Until the state has this daemon's registration, it may also lack an earlier daemon's report.
+    let is_current = |state: &State| {
+        state.cluster.level >= version::RESILIENCE
+            && state
+                .nodes
+                .get(&me)
+                .is_some_and(|node| node.incarnation == Some(incarnation))
+    };
+    loop {
+        if is_current(&state()) {
+            if state().fields_of(&Entity::Node(me)).wan.unwrap_or(false) == wan {
+                return;
+            }
+            let report = NodeLeaseAction::ReportWan(me, incarnation, wan);
+            log(propose.propose(by_node(me, report.into())).await);
+        }
+        RT::sleep(REPORT_RETRY).await;
     }
 }
 

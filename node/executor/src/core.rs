@@ -195,6 +195,17 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
+    /// Like [`Self::bind`], for a running daemon. Returns whether every supervisor has acknowledged the deadline.
+    pub(crate) fn shorten(&mut self, until_boot_ms: u64) -> Result<bool, JournalError> {
+        // A run that is not adopted gets no renewals, and would be killed within its grace period.
+        let is_renewed = |actual: &Actual| matches!(actual, Actual::Running { adopted: true, .. } | Actual::Ended(_));
+        if !self.launching.is_empty() || !self.actual.values().all(is_renewed) {
+            return Ok(false);
+        }
+        self.bind(until_boot_ms)?;
+        Ok(self.actual.values().all(is_renewed))
+    }
+
     /// Acts on what is known. An error is a fault of this node's disk: the daemon must stop, the supervisors go on.
     pub fn turn(&mut self, inputs: Inputs<'_>) -> Result<Turn, JournalError> {
         let mut turn = Turn::default();

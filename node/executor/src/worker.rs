@@ -51,6 +51,10 @@ pub trait Surroundings: Send + 'static {
         None
     }
 
+    /// Called after each turn under a renewal. `shorten` lowers all workloads' deadlines, and returns whether that is confirmed.
+    #[doc(hidden)]
+    fn follow_restarts(&mut self, _shorten: &mut dyn FnMut(u64) -> bool) {}
+
     /// When the newest reading of a card was taken, boot clock, if a kernel ran in the period that it covers.
     fn computed_ms(&self, device: DeviceId) -> Option<u64>;
 
@@ -162,6 +166,12 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
         if let Some((node, state)) = applied {
             if authority.permit_until_ms.is_some_and(|until| now_ms < until) {
                 commands.extend(self.reporter.requested(&mut self.core, &state, node, now_ms));
+                let mut shortened = Ok(false);
+                self.surroundings.follow_restarts(&mut |until_ms| {
+                    shortened = self.core.shorten(until_ms);
+                    matches!(shortened, Ok(true))
+                });
+                shortened?;
             }
             let measure = |command| measured(command, self.core.processes(), &state, now_ms);
             commands = commands.into_iter().map(measure).collect();

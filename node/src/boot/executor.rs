@@ -9,7 +9,7 @@ use std::time::Duration;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::Propose;
 use holdfast_control::check::Checks;
-use holdfast_control::context::NodeKeeper;
+use holdfast_control::context::{NodeKeeper, NodeRestarts};
 use holdfast_control::view::authority;
 use holdfast_device::monitor::Gpus;
 use holdfast_device::telemetry::task::SharedTelemetry;
@@ -38,6 +38,7 @@ pub(super) struct ExecutorSurroundings {
     pub(super) me: NodeId,
     pub(super) state: ReadState,
     pub(super) keeper: Arc<NodeKeeper>,
+    pub(super) restarts: Arc<NodeRestarts>,
     pub(super) propose: Arc<dyn Propose>,
     pub(super) engine: Arc<Engine>,
     pub(super) jobs: Arc<Jobs>,
@@ -95,6 +96,11 @@ impl Surroundings for ExecutorSurroundings {
 
     fn applied(&self) -> Option<(NodeId, Arc<State>)> {
         Some((self.me, (self.state)()))
+    }
+
+    fn follow_restarts(&mut self, shorten: &mut dyn FnMut(u64) -> bool) {
+        let _on_runtime = self.runtime.enter();
+        self.restarts.follow(shorten);
     }
 
     fn computed_ms(&self, device: DeviceId) -> Option<u64> {

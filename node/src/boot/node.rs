@@ -9,19 +9,15 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
 use holdfast_base::identity::draw_incarnation;
-use holdfast_consensus::Outcome;
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::nodelease::thread::LeaseRuntime;
 use holdfast_control::certificate::Signer;
-use holdfast_control::context::{Fatal, NodeKeeper, NodeReplica, Shared, Stopper};
+use holdfast_control::context::{Fatal, NodeReplica, NodeRestarts, Shared, Stopper};
 use holdfast_control::{certificate, host, retention, scheduler};
 use holdfast_executor::worker::Worker;
 use holdfast_job::backup;
 use holdfast_net::Class;
-use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::label::Label;
-use holdfast_proto::limits::NODE_QUIET_MS_MAX;
-use holdfast_proto::time::Span;
 use holdfast_storage::source::ReadState;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
@@ -34,8 +30,8 @@ use super::{api, device, genesis, recover, workloads};
 use crate::cli::daemon::{DaemonError, Ready};
 use crate::config::Config;
 
-/// Longest wait for the log to take a planned silence; without a quorum nobody would be told anyway.
-const QUIET_WITHIN: Duration = Duration::from_secs(3);
+/// Longest wait for the log to take the gateway's last usage.
+const FLUSH_WITHIN: Duration = Duration::from_secs(3);
 /// How often a node without a leader says what it waits for, in the time after its start.
 const WAITING_EVERY: Duration = Duration::from_secs(3);
 /// Silence up to which a leader counts as there.
@@ -168,7 +164,7 @@ async fn tell_waiting(state: ReadState, replica: Weak<NodeReplica>) {
 
 /// What runs once the node is founded or admitted.
 struct Running {
-    keeper: Arc<NodeKeeper>,
+    restarts: Arc<NodeRestarts>,
     worker: Arc<Worker>,
     /// Sampling ends when this is dropped, and with it the inventory.
     devices: device::Devices,
@@ -193,7 +189,7 @@ impl Running {
         shared
             .replica
             .set_gate(Arc::new(move |envelope| gate.admits(&envelope.command)));
-        let (worker, engine, jobs) =
+        let (worker, engine, jobs, restarts) =
             workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, link)?;
         workloads::start_duties(shared, beginning, duties, &keeper, &worker);
         device::report(config, &devices, shared);
@@ -224,7 +220,7 @@ impl Running {
             (Served(engine), jobs),
         )?;
         Ok(Self {
-            keeper,
+            restarts,
             worker,
             devices,
             stop_api,
@@ -279,31 +275,8 @@ async fn prepare_stop(
     // Concurrently, because each may take most of the unit's `TimeoutStopSec`.
     let (why, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
     if why.is_none() {
-        let metered = tokio::time::timeout(QUIET_WITHIN, running.gateway.0.flush());
-        let _ = tokio::join!(take_quiet(shared, running), metered);
+        let metered = tokio::time::timeout(FLUSH_WITHIN, running.gateway.0.flush());
+        let _ = tokio::join!(running.restarts.announce(!running.worker.work().is_empty()), metered);
     }
     why
-}
-
-/// A planned stop goes through the log first, so that nobody is frozen or moved by it.
-async fn take_quiet(shared: &Shared, running: &Running) {
-    if running.worker.work().is_empty() {
-        return;
-    }
-    let asked_ms = shared.clock.boot_ms();
-    let command = Command::QuietNode {
-        node: shared.me,
-        incarnation: shared.incarnation,
-        span: Span(NODE_QUIET_MS_MAX),
-    };
-    let told = shared.propose.propose(by_node(shared.me, command));
-    if matches!(
-        tokio::time::timeout(QUIET_WITHIN, told).await,
-        Ok(Outcome::Applied { .. })
-    ) {
-        running.keeper.quiet(asked_ms, NODE_QUIET_MS_MAX);
-        running.worker.waker().wake();
-        // One turn of the executor tells the supervisors; it is given the time of two.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
 }

@@ -6,9 +6,9 @@ use holdfast_base::env::Clock;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, LeaseRuntime};
 use holdfast_consensus::nodelease::{AskerSetup, Timing};
-use holdfast_control::context::{NodeKeeper, Shared};
+use holdfast_control::context::{NodeKeeper, NodeRestarts, Shared};
 use holdfast_control::executor::watch_executor;
-use holdfast_control::node_lease::{DutyTask, NodeSurroundings, last_heard, tell_leaders};
+use holdfast_control::node_lease::{DutyTask, NodeSurroundings, last_heard, report_timing, tell_leaders};
 use holdfast_executor::core::Core;
 use holdfast_executor::journal::Journal;
 use holdfast_executor::launch::Launcher;
@@ -21,6 +21,7 @@ use holdfast_job::Jobs;
 use holdfast_proto::id::BootId;
 use holdfast_proto::limits::NODE_TTL_MS;
 use holdfast_proto::node::BootProof;
+use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::disk::Disk;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::mpsc;
@@ -66,7 +67,7 @@ fn boot_proof(clock: &dyn Clock) -> BootProof {
     }
 }
 
-type Executor = (Arc<Worker>, Arc<Engine>, Arc<Jobs>);
+type Executor = (Arc<Worker>, Arc<Engine>, Arc<Jobs>, Arc<NodeRestarts>);
 
 /// Starts the executor, with the checkpoints of what it runs.
 pub(super) fn start_executor(
@@ -98,8 +99,20 @@ pub(super) fn start_executor(
     )
     .map_err(|error| failed(&error))?;
     core.gpus = devices.gpus();
-    core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
-        .map_err(|error| failed(&error))?;
+    // Below this version, registering ends the last daemon's quiet time at once.
+    if (parts.state)().cluster.level < RESILIENCE {
+        core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
+            .map_err(|error| failed(&error))?;
+    }
+    let restarts = Arc::new(NodeRestarts {
+        me: parts.me,
+        incarnation: parts.incarnation,
+        state: parts.state.clone(),
+        clock: parts.clock.clone(),
+        keeper: Arc::downgrade(keeper),
+        propose: Arc::downgrade(&parts.propose),
+        progress: Default::default(),
+    });
     let (engine, starts) =
         checkpoints::start(parts, beginning, &folder, &link.router).map_err(|error| failed(&error))?;
     let jobs =
@@ -108,6 +121,7 @@ pub(super) fn start_executor(
         me: parts.me,
         state: parts.state.clone(),
         keeper: keeper.clone(),
+        restarts: restarts.clone(),
         propose: parts.propose.clone(),
         engine: engine.clone(),
         jobs: jobs.clone(),
@@ -123,7 +137,7 @@ pub(super) fn start_executor(
     let worker = Arc::new(worker);
     devices.load(worker.at_work());
     watch_executor(parts, &worker);
-    Ok((worker, engine, jobs))
+    Ok((worker, engine, jobs, restarts))
 }
 
 /// Proposes what the node lease asks for.
@@ -149,4 +163,12 @@ pub(super) fn start_duties(
     };
     let last_heard = last_heard(Arc::downgrade(keeper), parts.state.clone());
     tokio::spawn(task.run_with::<TokioRuntime>(duties, last_heard));
+    let wan = beginning.config.timing == crate::config::Timing::Wan;
+    tokio::spawn(report_timing::<TokioRuntime>(
+        parts.me,
+        parts.incarnation,
+        wan,
+        parts.state.clone(),
+        parts.propose.clone(),
+    ));
 }

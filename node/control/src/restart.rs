@@ -1,0 +1,161 @@
+//! Carries workloads through an announced restart: that of their own daemon, or that of the voters who renew the node lease.
+//!
+//! A node takes a quiet time through the log, and only then extends its supervisors' deadlines. Afterwards it shortens the
+//! deadlines, and only then ends the quiet time. So leaders always wait for at least as long as a workload may run.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use holdfast_base::env::Clock;
+use holdfast_consensus::nodelease::thread::{Keeper, Surroundings};
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::limits::NODE_QUIET_MS_MAX;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::NodeLeaseAction;
+use holdfast_proto::time::Span;
+use holdfast_proto::version::RESILIENCE;
+use holdfast_storage::machine::State;
+use holdfast_storage::source::ReadState;
+use openraft::AsyncRuntime;
+
+/// Longest wait for the log, and for other nodes. Without a quorum nobody would be told anyway.
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(3);
+/// Two turns of the executor, which passes a new deadline on to the supervisors.
+const SETTLE: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(25);
+/// A quiet time with less than this left was taken for an earlier restart.
+const FRESH_MS: u64 = NODE_QUIET_MS_MAX - 10_000;
+
+/// What a node's executor and its shutdown share.
+#[derive(Debug, Default)]
+pub struct Progress {
+    is_stopping: bool,
+    is_proposing: bool,
+    /// The deadlines that an earlier daemon left have been shortened.
+    has_shortened: bool,
+}
+
+/// One daemon's part in announced restarts. It keeps neither the node lease nor the replica alive.
+pub struct Restarts<S, RT> {
+    /// This node.
+    pub me: NodeId,
+    /// This start of its daemon.
+    pub incarnation: Incarnation,
+    /// Reads the applied state.
+    pub state: ReadState,
+    /// The boot clock.
+    pub clock: Arc<dyn Clock>,
+    /// The node lease.
+    pub keeper: Weak<Keeper<S, RT>>,
+    /// Proposes through the leader.
+    pub propose: Weak<dyn Propose>,
+    /// Starts as the default.
+    pub progress: Mutex<Progress>,
+}
+
+impl<S: Surroundings, RT: AsyncRuntime> Restarts<S, RT> {
+    /// Announces this daemon's stop. If the quorum stops with it, waits until the other nodes have taken their quiet times.
+    pub async fn announce(&self, has_work: bool) {
+        self.progress().is_stopping = true;
+        let own = async { has_work && self.take_quiet().await };
+        let others = RT::timeout(ANNOUNCE_WITHIN, self.announce_voter());
+        let (own, others) = futures_util::future::join(own, others).await;
+        if own || matches!(others, Ok(true)) {
+            RT::sleep(SETTLE).await;
+        }
+    }
+
+    /// Returns whether other nodes have taken a quiet time.
+    async fn announce_voter(&self) -> bool {
+        let votes = |state: &State| state.cluster.level >= RESILIENCE && state.cluster.voters.contains(&self.me);
+        let stopping = NodeLeaseAction::Stopping(self.me, self.incarnation);
+        if !votes(&(self.state)()) || !self.commit(stopping.into()).await {
+            return false;
+        }
+        loop {
+            let state = (self.state)();
+            let nodes = state.nodes.keys().copied();
+            let others = Vec::from_iter(nodes.filter(|node| *node != self.me && has_workloads(&state, *node)));
+            let fresh = Some(state.applied.stamp.plus(Span(FRESH_MS)));
+            let is_quiet = |node: &NodeId| state.quiet_of(*node) >= fresh;
+            if state.is_stopping(self.me) && (!state.is_quorum_stopping() || others.iter().all(is_quiet)) {
+                return state.is_quorum_stopping() && !others.is_empty();
+            }
+            RT::sleep(POLL).await;
+        }
+    }
+
+    /// Follows the voters' restarts, and ends a quiet time that is no longer needed.
+    ///
+    /// Only the executor's thread may call it, between turns and under a renewal: then no longer deadline is on its way to a
+    /// supervisor.
+    pub fn follow(self: &Arc<Self>, shorten: &mut dyn FnMut(u64) -> bool) {
+        let (mut progress, state) = (self.progress(), (self.state)());
+        let is_free = !progress.is_stopping && !progress.is_proposing && state.cluster.level >= RESILIENCE;
+        let Some(keeper) = self.keeper.upgrade().filter(|_| is_free) else {
+            return;
+        };
+        let mut end = None;
+        if state.is_quorum_stopping() {
+            if !has_workloads(&state, self.me) || keeper.deadline_ms() > Some(self.clock.boot_ms() + FRESH_MS) {
+                return;
+            }
+        } else {
+            end = state.quiet_of(self.me);
+            if end.is_some() || !progress.has_shortened {
+                progress.has_shortened = keeper.end_quiet().is_some_and(shorten);
+            }
+            if end.is_none() || !progress.has_shortened {
+                return;
+            }
+        }
+        progress.is_proposing = true;
+        let this = self.clone();
+        drop(RT::spawn(async move {
+            match end {
+                Some(until) => {
+                    this.commit(NodeLeaseAction::EndQuiet(this.me, this.incarnation, until).into())
+                        .await
+                }
+                None => this.take_quiet().await,
+            };
+            // Lets this replica apply it, and paces retries.
+            RT::sleep(SETTLE).await;
+            this.progress().is_proposing = false;
+        }));
+    }
+
+    async fn take_quiet(&self) -> bool {
+        let asked_ms = self.clock.boot_ms();
+        let (node, incarnation, span) = (self.me, self.incarnation, Span(NODE_QUIET_MS_MAX));
+        let is_taken = self
+            .commit(Command::QuietNode {
+                node,
+                incarnation,
+                span,
+            })
+            .await;
+        if let Some(keeper) = self.keeper.upgrade().filter(|_| is_taken) {
+            keeper.quiet(asked_ms, span.0);
+        }
+        is_taken
+    }
+
+    async fn commit(&self, command: Command) -> bool {
+        let Some(propose) = self.propose.upgrade() else {
+            return false;
+        };
+        let outcome = RT::timeout(ANNOUNCE_WITHIN, propose.propose(by_node(self.me, command))).await;
+        matches!(outcome, Ok(Outcome::Applied { .. }))
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn has_workloads(state: &State, node: NodeId) -> bool {
+    state.status_of(node) == NodeStatus::Ready && !state.leases_on(node).is_empty()
+}
