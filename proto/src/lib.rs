@@ -26,9 +26,13 @@ pub mod device;
 pub mod displacement;
 pub mod download;
 pub mod event;
+#[doc(hidden)]
+pub mod failover;
 pub mod fields;
 pub mod fleet;
 pub mod frame;
+#[doc(hidden)]
+pub mod gang_report;
 pub mod gate;
 pub mod host;
 pub mod id;
@@ -42,6 +46,7 @@ pub mod link;
 pub mod node;
 pub mod node_lease;
 pub mod origin;
+pub mod outage;
 pub mod placement;
 pub mod preemption;
 pub mod rejection;

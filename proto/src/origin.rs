@@ -142,7 +142,8 @@ fn of_customer(action: &CustomerAction) -> Allowed<'_> {
 fn of_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
     use NodeLeaseAction as Action;
     match action {
-        Action::ReportWan(node, ..) | Action::Stopping(node, _) | Action::EndQuiet(node, ..) => Allowed::Node(node),
+        Action::ReportWan(node, ..) | Action::Stopping(node, _) => Allowed::Node(node),
+        Action::Reconnect(node, ..) | Action::EndQuiet(node, ..) => Allowed::Node(node),
         Action::LeaveTiming(_) => Allowed::Voter,
     }
 }
@@ -150,14 +151,15 @@ fn of_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
 fn of_setting(setting: &Setting) -> Allowed<'_> {
     match setting {
         Setting::Secret { tenant, .. } | Setting::SshKey(tenant, ..) => Allowed::TenantOf(tenant),
-        Setting::Image { .. } | Setting::Template(..) => Allowed::Operator,
+        Setting::Image { .. } | Setting::Template(..) | Setting::Demote { .. } => Allowed::Operator,
         Setting::Volume(_, action) if let VolumeAction::Report(copy, _) = &**action => Allowed::Node(copy.node),
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
         Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
         Setting::Customer(action) => of_customer(action),
+        Setting::Reports(..) => Allowed::Voter,
         Setting::NodeLease(action) => of_node_lease(*action),
         Setting::Progress { .. } | Setting::Gate(GateAction::ReleaseTask(_)) => Allowed::LeaseOwner,
-        Setting::Gate(GateAction::Advance(_) | GateAction::Forget(_)) => Allowed::Voter,
+        Setting::Gate(GateAction::Advance(_) | GateAction::Forget(_)) | Setting::Standby(..) => Allowed::Voter,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
         Setting::Downloads(node, _) | Setting::Checks(node, _) | Setting::Fleet(FleetAction::ReportQuiet(node, _)) => {
             Allowed::Node(*node)

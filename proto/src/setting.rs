@@ -8,6 +8,7 @@ use crate::billing::account::Cause;
 use crate::check::CheckResult;
 use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
+use crate::gang_report::{GangAttempt, Report};
 use crate::gate::GateAction;
 use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
@@ -109,6 +110,17 @@ pub enum Setting {
     Gate(GateAction),
     /// A command about node leases.
     NodeLease(NodeLeaseAction),
+    /// The leader passes on the reports of a gang's ranks. Each is decided on its own, and a rejected one is skipped.
+    Reports(GangAttempt, Vec<(NodeId, Report)>),
+    /// The first step in removing a voter: it is cordoned, and the leader takes its vote away.
+    Demote {
+        /// The voter.
+        node: NodeId,
+        /// Whether its removal may lose the last replica of stored data.
+        accept_data_loss: bool,
+    },
+    /// The leader names the node of each rank in the placement that would replace this one.
+    Standby(LeaseId, Epoch, Vec<NodeId>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -14,6 +14,8 @@ pub mod clock_skew;
 pub mod compaction;
 pub mod config;
 pub mod forward;
+mod gather;
+mod handover;
 pub mod leadership;
 mod learners;
 pub mod membership;

@@ -16,6 +16,7 @@ use holdfast_proto::id::NodeId;
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
+use holdfast_storage::source::ReadState;
 use holdfast_storage::types::{Reply, Types};
 use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, Instant as _, Raft, ReadPolicy};
@@ -25,6 +26,8 @@ use openraft_rt::watch::WatchReceiver;
 
 use crate::clock::ClusterClock;
 use crate::clock_skew::Walls;
+use crate::gather::Gatherer;
+use crate::handover::ReadDepartures;
 use crate::leadership::{Confirmed, Lead, Leadership, Pulse, leading};
 use crate::proposer::{Pending, Proposer, QUEUE, Returned, STOPPED, Submitted, Trims};
 use crate::quorum::Heartbeats;
@@ -68,6 +71,8 @@ where
     answered: Arc<Heartbeats<RT>>,
     signs: Arc<Signs<RT>>,
     gate: OnceLock<Gate>,
+    gatherer: OnceLock<Gatherer>,
+    pub(crate) departures: OnceLock<ReadDepartures>,
 }
 
 impl<RT, SM> Replica<RT, SM>
@@ -109,6 +114,8 @@ where
             answered,
             signs,
             gate: OnceLock::new(),
+            gatherer: OnceLock::new(),
+            departures: OnceLock::new(),
         })
     }
 
@@ -153,6 +160,14 @@ where
         );
     }
 
+    /// Gathers gangs' reports whenever this replica leads. The caller spawns the returned task.
+    #[doc(hidden)]
+    pub fn gather_reports(&self, state: ReadState) -> BoxFuture<'static, ()> {
+        let (gatherer, task) = Gatherer::new::<RT>(self.me, state, self.queue.clone());
+        assert!(self.gatherer.set(gatherer).is_ok(), "a replica has one gatherer");
+        Box::pin(task)
+    }
+
     /// Asks the gate while this replica leads. A follower proposes nothing, so it judges nothing.
     pub(crate) fn admits(&self, envelope: &Envelope) -> Result<(), String> {
         match self.gate.get().filter(|_| self.leadership().is_self) {
@@ -163,6 +178,11 @@ where
 
     /// Hands a command of so many bytes to this replica's own openraft, once.
     pub(crate) async fn submit(&self, envelope: Envelope, bytes: usize) -> Submitted {
+        if let Some(gatherer) = self.gatherer.get().filter(|_| self.leadership().own_term_applied)
+            && let Some(submitted) = gatherer.submit(&envelope).await
+        {
+            return submitted;
+        }
         let returned = self.submit_many(vec![envelope], bytes).await.pop();
         returned.map_or_else(|| Submitted::Unknown(STOPPED.into()), |(submitted, _)| submitted)
     }
@@ -306,7 +326,12 @@ where
         self.ask_within(TRY_WAIT, leader, question).await
     }
 
-    async fn ask_within(&self, wait: Duration, leader: NodeId, question: &Question) -> Result<Answer, NetError> {
+    pub(crate) async fn ask_within(
+        &self,
+        wait: Duration,
+        leader: NodeId,
+        question: &Question,
+    ) -> Result<Answer, NetError> {
         let call = self
             .transport
             .call(leader, Class::Control, frame::encode(kind::QUESTION, question));

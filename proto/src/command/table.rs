@@ -166,7 +166,9 @@ impl Command {
             Self::CreateAccessToken(token) if token.role == Role::Member => Some(SELF_SERVICE),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
             Self::Set { setting } => match &**setting {
-                Setting::NodeLease(_) => Some(crate::version::RESILIENCE),
+                Setting::NodeLease(_) | Setting::Reports(..) | Setting::Demote { .. } | Setting::Standby(..) => {
+                    Some(crate::version::RESILIENCE)
+                }
                 Setting::Gate(_) => Some(crate::version::ARRAYS),
                 Setting::Customer(_) => Some(SELF_SERVICE),
                 Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => {

@@ -16,6 +16,7 @@ mod customer;
 mod device;
 mod displace;
 mod drain;
+mod failover;
 mod fees;
 mod fields;
 mod fleet;
@@ -34,6 +35,7 @@ mod payment;
 mod placement;
 mod preempt;
 mod refund;
+mod removal;
 mod reservation;
 mod rewind;
 mod runtime;
@@ -145,7 +147,9 @@ fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> R
     match setting {
         Setting::Customer(action) => customer::decide(draft, who, action),
         Setting::Gate(action) => gate::decide(draft, who, *action),
+        Setting::Reports(gang, reports) => attempt::gathered(draft, *gang, reports),
         Setting::NodeLease(action) => node_lease::decide(draft, *action),
+        Setting::Demote { node, accept_data_loss } => removal::demote(draft, *node, *accept_data_loss),
         Setting::Fleet(action) => fleet::decide(draft, action),
         Setting::Volume(name, action) => volume::decide(draft, project, name, action),
         _ => job::set(draft, who, setting),

@@ -216,6 +216,14 @@ impl State {
         self.books.attempts.contains_key(&(lease, epoch))
     }
 
+    /// Whether a rank's run time is requested now; `None` once its exit is settled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn requests_run_time(&self, lease: LeaseId, epoch: Epoch, node: NodeId) -> Option<bool> {
+        let rank = self.books.attempts.get(&(lease, epoch))?.ranks.get(&node)?;
+        (!rank.exited).then_some(rank.asked)
+    }
+
     /// Returns the runs whose time a node is to report now, and for each whether the log has given up waiting for its exit.
     #[doc(hidden)]
     pub fn requested_run_times(&self, node: NodeId) -> impl Iterator<Item = (LeaseId, Epoch, Attempt, bool)> {

@@ -6,13 +6,14 @@
 use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
+use holdfast_proto::gang_report::{GangAttempt, Report};
 use holdfast_proto::id::{Attempt, Epoch, Incarnation, LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
-use holdfast_proto::limits::{NODE_LAUNCH_FAILURES_MAX, TEXT_BYTES_MAX};
+use holdfast_proto::limits::{LEASE_DEVICES_MAX, NODE_LAUNCH_FAILURES_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Placement, Run};
@@ -20,6 +21,7 @@ use super::fields::take_retry;
 use super::node::is_present;
 use super::runtime::Unsettled;
 use super::settle::{end, end_attempt, leave_faulty_gpu, migrate, settle};
+use super::shape;
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>) -> Result<(), Rejection> {
     match command {
@@ -37,12 +39,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>
             node,
         } => match time {
             None => started(draft, *lease, *epoch, *attempt, *node),
-            Some(time) => {
-                if let Some(rank) = Unsettled::find(draft, *lease, *epoch, *node) {
-                    rank.runs(draft, *attempt, time);
-                }
-                Ok(())
-            }
+            Some(time) => running(draft, *lease, *epoch, *attempt, *node, time),
         },
         Command::ReportExited {
             lease,
@@ -53,6 +50,41 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>
         } => exited(draft, *lease, *epoch, *attempt, *node, exit, time),
         _ => unreachable!("decide.rs routes reports of members only"),
     }
+}
+
+/// Decides the reports that the leader has gathered, as if each were an entry of its own.
+pub(super) fn gathered(draft: &mut Draft, gang: GangAttempt, reports: &[(NodeId, Report)]) -> Result<(), Rejection> {
+    shape::level(draft.level(), RESILIENCE, "this setting")?;
+    shape::within("number of reports", reports.len(), 1..=LEASE_DEVICES_MAX as usize)?;
+    let GangAttempt { lease, epoch, attempt } = gang;
+    for (node, report) in reports {
+        let before = draft.cursor();
+        let decided = draft.node(*node).map(drop).and_then(|()| match report {
+            Report::Prepared(incarnation) => prepared(draft, lease, epoch, attempt, *node, *incarnation),
+            Report::Started => started(draft, lease, epoch, attempt, *node),
+            Report::Running(time) => running(draft, lease, epoch, attempt, *node, *time),
+            Report::Exited(exit, time) => exited(draft, lease, epoch, attempt, *node, exit, *time),
+        });
+        assert!(
+            decided.is_ok() || draft.cursor() == before,
+            "a report is rejected before its first event"
+        );
+    }
+    Ok(())
+}
+
+fn running(
+    draft: &mut Draft,
+    id: LeaseId,
+    epoch: Epoch,
+    attempt: Attempt,
+    node: NodeId,
+    time: RunTime,
+) -> Result<(), Rejection> {
+    if let Some(rank) = Unsettled::find(draft, id, epoch, node) {
+        rank.runs(draft, attempt, time);
+    }
+    Ok(())
 }
 
 /// Refuses what the lease's state does not allow.
@@ -123,6 +155,8 @@ fn prepared(
     if member.prepared == Some(incarnation) {
         return Ok(());
     }
+    // While it is shared, folding the event would copy the lease with all its members.
+    drop(lease);
     draft.emit(Event::AllocationPrepared {
         lease: id,
         epoch,
@@ -146,6 +180,7 @@ fn started(draft: &mut Draft, id: LeaseId, epoch: Epoch, attempt: Attempt, node:
         Run::Started(_) => return Ok(()),
         Run::Idle | Run::Exited(_) => return Err(wrong_state(&lease, "only an accepted member can start")),
     }
+    drop(lease);
     draft.emit(Event::AllocationStarted {
         lease: id,
         epoch,
@@ -238,6 +273,7 @@ fn exited(
         }
     }
     let was_over = placement.over && !unaccepted;
+    drop(lease);
     draft.emit(Event::AllocationExited {
         lease: id,
         epoch,

@@ -180,11 +180,18 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         }
         Setting::Template(name, template) => return super::link::set_template(draft, name, template.as_deref()),
         Setting::SshKey(tenant, name, line) => return super::ssh::set_key(draft, who, tenant, name, line.as_deref()),
+        Setting::Standby(lease, epoch, nodes) => return super::failover::set_standby(draft, *lease, *epoch, nodes),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked, None),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
-        Setting::Fleet(_) | Setting::Volume(..) | Setting::Customer(_) | Setting::Gate(_) | Setting::NodeLease(_) => {
+        Setting::Fleet(_)
+        | Setting::Volume(..)
+        | Setting::Customer(_)
+        | Setting::Gate(_)
+        | Setting::NodeLease(_)
+        | Setting::Reports(..)
+        | Setting::Demote { .. } => {
             unreachable!("decide.rs routes these to their own rules")
         }
     };

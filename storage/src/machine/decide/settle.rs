@@ -99,7 +99,9 @@ fn accept(draft: &mut Draft, id: LeaseId) {
         let heard = node.is_some_and(|node| node.status == NodeStatus::Ready && node.incarnation.is_some_and(prepared));
         heard && !member.may_run() && member.lost.is_none()
     };
-    if lease.earlier.is_empty() && placement.members.iter().all(ready) {
+    // First the test without look-ups, because this runs for every rank of a gang.
+    let reported = placement.members.iter().all(|member| member.prepared.is_some());
+    if reported && lease.earlier.is_empty() && placement.members.iter().all(ready) {
         let (token, epoch, attempt) = (placement.token, placement.epoch, placement.attempt.next());
         draft.emit(Event::StartAccepted {
             lease: id,

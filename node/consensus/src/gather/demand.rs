@@ -1,0 +1,103 @@
+//! Which of a gang's reports can wait for those of the other ranks.
+
+use holdfast_proto::gang_report::{GangAttempt, Report};
+use holdfast_proto::id::NodeId;
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::placement::Exit;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::{Lease, Member, Placement, Run};
+
+/// What the applied state makes of a report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Demand {
+    /// The lease advances only with the last of its kind.
+    Awaited,
+    /// It would change nothing: its node has yet to apply the entry that carried it.
+    Duplicate,
+    /// It must be decided now.
+    Urgent,
+}
+
+/// A placement on several nodes.
+pub(super) struct Gang<'a> {
+    state: &'a State,
+    lease: &'a Lease,
+    placement: &'a Placement,
+    named: GangAttempt,
+}
+
+impl<'a> Gang<'a> {
+    pub(super) fn find(state: &'a State, named: GangAttempt) -> Option<Self> {
+        let lease: &Lease = state.leases.get(&named.lease)?;
+        let placement = lease.placements().find(|placement| placement.epoch == named.epoch)?;
+        (placement.members.len() > 1).then_some(Self {
+            state,
+            lease,
+            placement,
+            named,
+        })
+    }
+
+    pub(super) fn members(&self) -> &[Member] {
+        &self.placement.members
+    }
+
+    pub(super) fn is_urgent(&self, node: NodeId, report: &Report) -> bool {
+        let member = self.placement.member(node);
+        member.is_none_or(|member| self.demand(member, report) == Demand::Urgent)
+    }
+
+    pub(super) fn demand(&self, member: &Member, report: &Report) -> Demand {
+        let is_named = self.placement.attempt == self.named.attempt;
+        let is_past = self.placement.attempt > self.named.attempt;
+        let has_exited = matches!(member.run, Run::Exited(_));
+        let (is_duplicate, may_wait) = match report {
+            Report::Prepared(incarnation) => (
+                is_past || (is_named && member.prepared == Some(*incarnation)),
+                self.lease.status == LeaseStatus::Placed,
+            ),
+            Report::Started => (
+                is_past || (is_named && (has_exited || matches!(member.run, Run::Started(_)))),
+                self.lease.status == LeaseStatus::Starting,
+            ),
+            Report::Running(_) => (is_named && !self.owes(member, report), true),
+            Report::Exited(exit, _) => (
+                is_named && has_exited && self.run_time_request(member).is_none(),
+                match exit {
+                    // These blame the node, and their time decides the bill.
+                    Exit::Vanished | Exit::LaunchFailed(_) => false,
+                    // The first failure stops the other ranks.
+                    _ => exit.is_success() || self.placement.over || self.lease.end_reason().is_some(),
+                },
+            ),
+        };
+        if is_duplicate {
+            Demand::Duplicate
+        } else if may_wait && is_named && self.owes(member, report) {
+            Demand::Awaited
+        } else {
+            Demand::Urgent
+        }
+    }
+
+    /// Whether a report of this kind can be expected from the member.
+    pub(super) fn expects(&self, member: &Member, kind: &Report) -> bool {
+        let node = || self.state.nodes.get(&member.allocation.node);
+        self.owes(member, kind) && node().is_some_and(|node| node.status == NodeStatus::Ready)
+    }
+
+    fn owes(&self, member: &Member, kind: &Report) -> bool {
+        match kind {
+            Report::Prepared(_) => member.prepared.is_none(),
+            Report::Started => matches!(member.run, Run::Accepted(_)),
+            Report::Running(_) => self.run_time_request(member) == Some(true),
+            Report::Exited(..) => member.may_run(),
+        }
+    }
+
+    fn run_time_request(&self, member: &Member) -> Option<bool> {
+        self.state
+            .requests_run_time(self.named.lease, self.named.epoch, member.allocation.node)
+    }
+}

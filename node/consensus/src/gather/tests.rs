@@ -1,0 +1,131 @@
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use holdfast_proto::command::Command;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::{Attempt, Cursor, Digest, Epoch, Era, FencingToken, LeaseId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::time::Timestamp;
+use serde_json::{Value, json};
+
+use super::*;
+
+type Rt = openraft_rt_tokio::TokioRuntime;
+
+const NAMED: GangAttempt = GangAttempt {
+    lease: LeaseId { era: Era(0), index: 7 },
+    epoch: Epoch(1),
+    attempt: Attempt(1),
+};
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+fn fold(state: &mut State, kind: &str, mut event: Value) {
+    (event["type"], event["lease"]) = (json!(kind), json!(NAMED.lease));
+    (event["epoch"], event["attempt"]) = (json!(1), json!(1));
+    let event: Event = serde_json::from_value(event).unwrap();
+    state.fold(&EventRecord {
+        cursor: Cursor::default(),
+        at: Timestamp(0),
+        request: None,
+        event,
+    });
+}
+
+fn set_status(state: &mut State, node: NodeId, status: NodeStatus) {
+    Arc::make_mut(state.nodes.get_mut(&node).unwrap()).status = status;
+}
+
+/// A gang on three nodes, whose start has been accepted.
+fn starting() -> State {
+    let mut state = State::default();
+    (state.cluster.level, state.cluster.voters) = (RESILIENCE, vec![NODES[0]]);
+    let lease = json!({
+        "tenant": "blue", "kind": "job", "tariff": 1,
+        "request": {
+            "devices_min": 3, "devices_max": 3, "models": [], "same_model": false, "single_node": false,
+            "cpu_milli_per_device": 0, "memory_mib_per_device": 0, "zones": [], "spread": "pack",
+        },
+        "terms": { "duration": 1, "plan": "on-demand", "isolation": "freeze", "priority": 0, "grace": 0 },
+        "workload": { "command": [], "environment": [], "checkpoints": false },
+    });
+    fold(&mut state, "lease-requested", lease);
+    let ranks = NODES.map(|node| json!({ "node": node, "rank": 0, "devices": [], "cpu_milli": 0, "memory_mib": 0 }));
+    let token = FencingToken { era: Era(0), index: 8 };
+    let placement = json!({ "token": token, "allocations": ranks, "micros_per_hour": 0 });
+    fold(&mut state, "placement-committed", placement);
+    for node in NODES {
+        let spec = json!({
+            "node": node, "label": "n", "zone": "a", "role": "replica", "key": Digest([0; 32]),
+            "address": { "host": "n", "main_port": 1, "lease_port": 2, "bulk_port": 3 },
+        });
+        fold(&mut state, "node-joined", json!({ "spec": spec }));
+        set_status(&mut state, node, NodeStatus::Ready);
+        let prepared = json!({ "node": node, "follows": 0, "incarnation": "i-0000000000000001" });
+        fold(&mut state, "allocation-prepared", prepared);
+    }
+    fold(&mut state, "start-accepted", json!({}));
+    state
+}
+
+/// Start reports of these nodes, in a window that is far from its end.
+fn batch(nodes: &[u64]) -> Batch<Rt> {
+    let mut open = BTreeMap::new();
+    for node in nodes {
+        hold::<Rt>(&mut open, (NAMED, NodeId(*node), Report::Started, oneshot::channel().0));
+    }
+    let mut batch = open.remove(&NAMED).unwrap().remove(0);
+    batch.opened += Duration::from_secs(3_600);
+    batch
+}
+
+#[test]
+fn a_batch_waits_for_reachable_ranks_until_its_window_ends() {
+    let mut state = starting();
+    assert!(batch(&[1, 2, 3]).review(&state, NAMED));
+    let mut partial = batch(&[1, 2, 2]);
+    assert!(!partial.review(&state, NAMED));
+    partial.opened = <Rt as AsyncRuntime>::Instant::now() - WINDOW_MAX;
+    assert!(partial.review(&state, NAMED));
+    set_status(&mut state, NODES[2], NodeStatus::Unreachable);
+    assert!(batch(&[1, 2]).review(&state, NAMED));
+}
+
+#[test]
+fn a_report_that_the_state_has_is_not_proposed_again() {
+    let (mut state, mut batch) = (starting(), batch(&[1, 2, 3]));
+    fold(&mut state, "allocation-started", json!({ "node": NODES[0] }));
+    assert!(batch.review(&state, NAMED));
+    assert!(batch.held.keys().eq(&NODES[1..]));
+}
+
+#[test]
+fn first_failures_node_faults_and_reports_for_another_node_are_never_held() {
+    let is_held = |state: &State, sender: NodeId, exit: Exit| {
+        let (state, (proposer, _queue)) = (Arc::new(state.clone()), <Rt as AsyncRuntime>::Mpsc::channel(1));
+        let (gatherer, _task) = Gatherer::new::<Rt>(NODES[0], Arc::new(move || state.clone()), proposer);
+        let (GangAttempt { lease, epoch, attempt }, node) = (NAMED, NODES[1]);
+        let envelope = by_node(
+            sender,
+            Command::ReportExited {
+                lease,
+                epoch,
+                attempt,
+                node,
+                exit,
+            },
+        );
+        gatherer.submit(&envelope).now_or_never().is_none()
+    };
+    let exits =
+        |state: &State| [Exit::Code(0), Exit::Code(1), Exit::Vanished].map(|exit| is_held(state, NODES[1], exit));
+    let mut state = starting();
+    assert_eq!(exits(&state), [true, false, false]);
+    assert!(!is_held(&state, NODES[2], Exit::Code(0)));
+    fold(&mut state, "attempt-ended", json!({}));
+    assert_eq!(exits(&state), [true, true, false]);
+    state.cluster.level = RESILIENCE - 1;
+    assert_eq!(exits(&state), [false; 3]);
+}
