@@ -19,7 +19,10 @@ mod jobs;
 mod join;
 mod link;
 mod logging;
+mod metrics;
 mod node;
+mod priority;
+mod raft_directory;
 mod recover;
 mod restore;
 mod settings;
@@ -27,6 +30,7 @@ mod shutdown;
 mod sockets;
 mod ssh;
 mod storage;
+mod support;
 mod workloads;
 
 use std::ffi::OsString;
@@ -72,6 +76,7 @@ impl Daemon for RealDaemon {
             Origin::Existing => bootstrap::resume(&config)?,
         };
         disk::make_room(beginning.folder.root());
+        raft_directory::place(&beginning.config, beginning.file.node)?;
         beginning.keep()?;
         Ok(Serving {
             cluster: beginning.identity.cluster,

@@ -20,6 +20,9 @@ const LINGER_DIVISOR: u32 = 16;
 /// The same for heartbeats. After two silent seconds, a learner reports that it has no leader.
 const HEARTBEAT_GAP_EACH: Duration = Duration::from_millis(20);
 const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(900);
+/// From this many learners on, their responses to heartbeats reach openraft together, this long after the round began.
+const ALIGNED_FROM: usize = 16;
+const ALIGNED_AFTER: Duration = Duration::from_millis(20);
 /// A learner that is sent this many entries at once is catching up, and is not held back.
 const CATCHING_UP_ENTRIES: usize = 1_024;
 /// Snapshots on their way to learners at once. More would only slow each other and the leader's log.
@@ -68,6 +71,17 @@ impl<RT: AsyncRuntime> Learners<RT> {
                 true
             }
             None => true,
+        }
+    }
+
+    /// Holds a learner's response back for the others'. Each turn of openraft's loop rebuilds the metrics of all nodes.
+    pub(crate) async fn align_response(&self, node: u64, sent: RT::Instant) {
+        let is_aligned = {
+            let all = self.all();
+            all.len() >= ALIGNED_FROM && all.contains_key(&node)
+        };
+        if is_aligned {
+            RT::sleep_until(sent + ALIGNED_AFTER).await;
         }
     }
 

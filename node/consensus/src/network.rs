@@ -78,6 +78,7 @@ impl<RT: AsyncRuntime, D> Network<RT, D> {
         PeerNetwork {
             to: NodeId(to),
             heartbeats,
+            skipped: None,
             transport: self.transport.clone(),
             files: self.files.clone(),
             promises: self.promises.clone(),
@@ -108,6 +109,8 @@ where
 pub struct PeerNetwork<RT: AsyncRuntime, D> {
     to: NodeId,
     heartbeats: bool,
+    /// When a heartbeat to this learner was last left out.
+    skipped: Option<RT::Instant>,
     transport: Arc<dyn Transport>,
     files: Arc<dyn SnapshotFiles<D>>,
     promises: Arc<Promises>,
@@ -162,6 +165,7 @@ where
         let answer = self.call(wire::append(&rpc), option.hard_ttl()).await?;
         let result = wire::read_appended::<RT>(&answer).map_err(|error| unreadable(&error))?;
         checked::<RT>(&self.promises, self.to, rpc.vote.leader_id, before, &result)?;
+        self.answered.learners.align_response(self.to.0, sent).await;
         let follows = !matches!(result, Err(StreamAppendError::HigherVote(_)));
         self.answered.note(self.to.0, rpc.vote.leader_id, sent, follows);
         Ok(match result {
@@ -184,8 +188,16 @@ where
         if self.heartbeats {
             // openraft sends each round of confirmation to learners too. No response is made up for one that is left out.
             if !self.answered.learners.is_heartbeat_due(self.to.0) {
-                let none: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
-                return Box::pin(std::future::ready(Ok(none)));
+                return Box::pin(async move {
+                    // While rounds follow each other closely, the learner's task sleeps through them, within openraft's timeout.
+                    let pause = option.hard_ttl() * 3 / 4;
+                    if self.skipped.is_some_and(|skipped| skipped.elapsed() < pause / 3) {
+                        RT::sleep(pause).await;
+                    }
+                    self.skipped = Some(RT::Instant::now());
+                    let none: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
+                    Ok(none)
+                });
             }
             return stream_append_sequential(self, input, option);
         }

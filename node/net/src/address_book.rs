@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeAddress;
 use tokio::sync::watch;
 
 use crate::Lane;
+use crate::learners::Learners;
 
 /// A place where a node may answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,9 +38,16 @@ struct Entry {
 #[derive(Debug, Default)]
 pub struct AddressBook {
     entries: RwLock<BTreeMap<NodeId, Entry>>,
+    learners: Arc<Learners>,
 }
 
 impl AddressBook {
+    /// The nodes that do not vote.
+    #[doc(hidden)]
+    pub fn learners(&self) -> &Arc<Learners> {
+        &self.learners
+    }
+
     /// Takes over a committed address. An unchanged one keeps what was learned since.
     pub fn commit(&self, node: NodeId, address: &NodeAddress) {
         self.change(node, |entry| {

@@ -8,6 +8,8 @@
 pub mod address_book;
 pub mod connection_limit;
 #[doc(hidden)]
+pub mod learners;
+#[doc(hidden)]
 pub mod linger;
 pub mod quic;
 pub mod rate_limit;

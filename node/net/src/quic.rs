@@ -207,7 +207,14 @@ fn bind_lane(
         packet_bytes_max: usize::try_from(config.get_max_udp_payload_size()).unwrap_or(usize::MAX),
     };
     let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(on)).map_err(listen)?;
+    // The other lanes share no thread with Raft.
+    let learners = if lane == Lane::Main {
+        setup.book.learners().clone()
+    } else {
+        Arc::default()
+    };
     let serving = Serving {
+        learners: learners.clone(),
         lane,
         book: setup.book.clone(),
         admission: setup.admission.clone(),
@@ -226,6 +233,7 @@ fn bind_lane(
         book: setup.book.clone(),
         admission: setup.admission.clone(),
         runtime: runtime.clone(),
+        learners,
         slots: Slots::default(),
     }))
 }

@@ -19,7 +19,7 @@ use holdfast_consensus::{config as consensus_config, start, wire};
 use holdfast_control::certificate::Signer;
 use holdfast_control::context::{Fatal, Shared, Stopper};
 use holdfast_control::discovery::Whereabouts;
-use holdfast_control::{certificate, discovery, duplicate, members, view};
+use holdfast_control::{certificate, departure, discovery, duplicate, members, view};
 use holdfast_job::voter;
 use holdfast_net::Class;
 use holdfast_net::address_book::{AddressBook, Admission};
@@ -64,8 +64,10 @@ impl Link {
         lease_runtime: &LeaseRuntime,
         bulk_runtime: &Handle,
         gateway_runtime: &Handle,
+        learners_runtime: &Handle,
     ) -> Result<Self, DaemonError> {
         let (book, admission) = (Arc::new(AddressBook::default()), Arc::new(Admission::default()));
+        book.learners().run_on(learners_runtime);
         // Only a directory that has been in use can be a copy.
         admission.set_quarantined(beginning.file.established);
         for Peer { node, address } in &beginning.peers {
@@ -144,6 +146,8 @@ impl Link {
             }),
         });
         let started = started.await.map_err(|error| DaemonError::failed(&error))?;
+        let (replica, state) = (&started.replica, storage.state.clone());
+        replica.follow_departures(move || departure::departures(&state()));
         let questions = KindRouter::default()
             .with(wire::kind::QUESTION, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))
@@ -167,6 +171,7 @@ impl Link {
         }
         self.meet(&beginning.config.node.peers);
         discovery::look_for_others(shared, self.book.clone());
+        departure::stop_when_revoked(shared, self.quic.clone());
         Ok(())
     }
 

@@ -3,22 +3,20 @@
 //! The order is that of need: storage, sockets, consensus, the node lease, the executor and its devices, and the
 //! interface last. What fails while it runs (a disk, a superseded start) is told once, and stops the node.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
 use holdfast_base::identity::draw_incarnation;
-use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::nodelease::thread::LeaseRuntime;
 use holdfast_control::certificate::Signer;
-use holdfast_control::context::{Fatal, NodeReplica, NodeRestarts, Shared, Stopper};
-use holdfast_control::{certificate, host, retention, scheduler};
+use holdfast_control::context::{Fatal, NodeRestarts, Shared, Stopper};
+use holdfast_control::{certificate, departure, host, incident, retention, scheduler};
 use holdfast_executor::worker::Worker;
 use holdfast_job::backup;
 use holdfast_net::Class;
 use holdfast_proto::label::Label;
-use holdfast_storage::source::ReadState;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
@@ -32,41 +30,58 @@ use crate::config::Config;
 
 /// Longest wait for the log to take the gateway's last usage.
 const FLUSH_WITHIN: Duration = Duration::from_secs(3);
-/// How often a node without a leader says what it waits for, in the time after its start.
-const WAITING_EVERY: Duration = Duration::from_secs(3);
-/// Silence up to which a leader counts as there.
-const HEARD_WITHIN_MS: u64 = 2_000;
 /// Threads for requests, the scheduler and transfers: the rest of a large machine belongs to its tenants.
 const WORKERS_MAX: usize = 8;
 
 /// Runs the node until it is told to stop, or cannot go on.
 pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonError> {
+    super::logging::history::start(&beginning.folder.part("support"));
     super::logging::init(&beginning.config.log);
     if let Some(url) = &beginning.config.proxy {
         holdfast_api::delivery::proxy::Proxy::configure(url, &beginning.config.no_proxy);
     }
     super::disk::make_room(beginning.folder.root());
+    let _log_lock = super::raft_directory::place(&beginning.config, beginning.file.node)?;
+    crate::cli::service::require_raft_mount(super::raft_directory::external(beginning.folder.root()).as_deref());
+    if let Err(error) = holdfast_executor::priority::protect_daemon() {
+        tracing::debug!(%error, "cannot lower the daemon's OOM score");
+    }
     beginning.keep()?;
     let consensus = runtime("raft", 1)?;
+    let learners = runtime("learners", 1)?;
     let rest = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
     let gateway = runtime("gateway", beginning.config.gateway.threads.get().into())?;
-    let result = consensus.block_on(live(beginning, ready, rest.handle(), gateway.handle()));
+    let result = consensus.block_on(live(
+        beginning,
+        ready,
+        rest.handle(),
+        gateway.handle(),
+        learners.handle(),
+    ));
+    super::logging::history::finish(result.as_ref().err().map(|error| &*error.reason));
     gateway.shutdown_background();
+    learners.shutdown_background();
     rest.shutdown_timeout(Duration::from_secs(2));
     consensus.shutdown_timeout(Duration::from_secs(2));
     result
 }
 
 /// Consensus and its connections have one thread of their own: a message passes through half a dozen tasks, and waking
-/// another thread for each costs more than the message (an idle node took a third more). Requests, the scheduler and
-/// transfers are kept off it.
+/// another thread for each costs more than the message (an idle node took a third more). Requests, the scheduler,
+/// transfers and the connections to learners are kept off it.
 fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let built = builder.worker_threads(workers).thread_name(name).enable_all().build();
     built.map_err(|error| DaemonError::failed(&error))
 }
 
-async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &Handle) -> Result<(), DaemonError> {
+async fn live(
+    beginning: Beginning,
+    ready: Ready<'_>,
+    rest: &Handle,
+    gateway: &Handle,
+    learners: &Handle,
+) -> Result<(), DaemonError> {
     let config = beginning.config.clone();
     let (clock, entropy): (Arc<dyn Clock>, Arc<dyn Entropy>) = (Arc::new(OsClock), Arc::new(OsEntropy));
     let (stopper, mut stopped) = Stopper::channel();
@@ -76,7 +91,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
         applied = (storage.state)().applied.index,
         "loaded the snapshot and Raft log"
     );
-    let link = Link::bind(&beginning, &lease_runtime, rest, gateway)?;
+    let link = Link::bind(&beginning, &lease_runtime, rest, gateway, learners)?;
     let (keys, host) = (
         beginning.folder.part("identity"),
         beginning.sockets.address.host.clone(),
@@ -99,6 +114,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
         stopper,
         host: Default::default(),
     };
+    super::priority::follow(&shared, &Handle::current(), lease_runtime.handle(), learners).await;
     link.connect(&beginning, &shared).await?;
     signer.start(&shared);
     tracing::info!("Raft started; probing isolation support and looking for running workloads");
@@ -123,7 +139,6 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
         Ok(()) => beginning.operator_delivered(),
         Err(error) => tracing::error!(error = %error.told(), "cannot report node readiness"),
     }
-    rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
     let mut why = wait_stop(&mut stopped).await;
     if why.is_none() {
         why = prepare_stop(&shared, &running, &mut stopped).await;
@@ -131,39 +146,15 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
     stop(running, link, consensus, shared, storage).await;
     match why {
         None => Ok(()),
+        // The systemd unit does not restart a daemon that exits with 77.
+        Some(Fatal(reason)) if reason == departure::REMOVED => Err(DaemonError { reason, exit_code: 77 }),
         Some(Fatal(reason)) => Err(DaemonError { reason, exit_code: 70 }),
-    }
-}
-
-/// Says what a node that serves still waits for: without a leader it answers nothing fresh and starts no work, and a
-/// person who has just started it is told why.
-async fn tell_waiting(state: ReadState, replica: Weak<NodeReplica>) {
-    let mut told = false;
-    loop {
-        tokio::time::sleep(WAITING_EVERY).await;
-        let Some(replica) = replica.upgrade() else { return };
-        let leads = replica.leadership().leader.is_some();
-        if leads && replica.heard_ms_ago().is_some_and(|silent| silent < HEARD_WITHIN_MS) {
-            if told {
-                tracing::info!("leader found; this node is participating");
-            }
-            return;
-        }
-        let now = state();
-        let voters = now.cluster.voters.iter().filter_map(|voter| now.nodes.get(voter));
-        let voters: Vec<String> = voters
-            .map(|voter| format!("{} at {}", voter.spec.label, voter.spec.address))
-            .collect();
-        tracing::info!(
-            "waiting for a leader: a quorum of voters must be running and connected ({})",
-            voters.join(", ")
-        );
-        told = true;
     }
 }
 
 /// What runs once the node is founded or admitted.
 struct Running {
+    _incident_log: tokio::task::JoinSet<Option<()>>,
     restarts: Arc<NodeRestarts>,
     worker: Arc<Worker>,
     /// Sampling ends when this is dropped, and with it the inventory.
@@ -183,8 +174,9 @@ impl Running {
     ) -> Result<Self, DaemonError> {
         let devices = device::start(beginning, shared);
         let devices = devices.map_err(|error| DaemonError::failed(&error))?;
-        let (keeper, duties) = workloads::start_keeper(shared, lease_runtime);
+        let (keeper, duties) = workloads::start_keeper(shared, lease_runtime, &storage.timings);
         link.router.register(Class::Lease, keeper.clone());
+        tokio::spawn(shared.replica.gather_reports(shared.state.clone()));
         let gate = keeper.clone();
         shared
             .replica
@@ -201,8 +193,12 @@ impl Running {
             started.map_err(|error| DaemonError::refused(&*error))?;
         }
         certificate::keep_authority_key(shared, beginning.folder.part("identity").join("ca.key"));
-        let (days, mib) = (config.events.retention_days, config.events.retention_mib);
-        tokio::spawn(retention::run(storage.events.clone(), shared.state.clone(), days, mib));
+        tokio::spawn(retention::run_with_telemetry(
+            storage.events.clone(),
+            shared.state.clone(),
+            (config.events.retention_days, config.events.retention_mib),
+            (config.events.telemetry_days, config.events.telemetry_mib),
+        ));
         let source = backup::Source {
             me: shared.me,
             state: shared.state.clone(),
@@ -220,6 +216,7 @@ impl Running {
             (Served(engine), jobs),
         )?;
         Ok(Self {
+            _incident_log: incident::start(shared, &keeper, &worker),
             restarts,
             worker,
             devices,
@@ -276,7 +273,9 @@ async fn prepare_stop(
     let (why, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
     if why.is_none() {
         let metered = tokio::time::timeout(FLUSH_WITHIN, running.gateway.0.flush());
-        let _ = tokio::join!(running.restarts.announce(!running.worker.work().is_empty()), metered);
+        let announced = running.restarts.announce(!running.worker.work().is_empty());
+        let _ = tokio::join!(announced, incident::announce_stop(shared), metered);
+        departure::resign(shared).await;
     }
     why
 }

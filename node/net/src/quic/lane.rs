@@ -12,13 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_base::identity::certificate::cluster_name;
 use holdfast_proto::id::{ClusterId, NodeId};
-use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, VarInt};
+use quinn::{ClientConfig, Connecting, Connection, Endpoint, RecvStream, SendStream, VarInt};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::runtime::Destination;
 use super::serve::identify;
 use super::wire::{CALL, lost, read_answer, with_causes, write_frame};
 use crate::address_book::{AddressBook, Admission, Place};
+use crate::learners::Learners;
 use crate::tls::dialled_name;
 use crate::{Class, NetError};
 
@@ -43,6 +45,7 @@ pub(super) struct Dialler {
     pub(super) book: Arc<AddressBook>,
     pub(super) admission: Arc<Admission>,
     pub(super) runtime: Handle,
+    pub(super) learners: Arc<Learners>,
     pub(super) slots: Slots,
 }
 
@@ -134,7 +137,7 @@ impl Dialler {
         *slot = Slot::Dialling(dialled.clone());
         drop(slots);
         let lane = self.clone();
-        self.runtime.spawn(async move {
+        self.learners.runtime_of(to).unwrap_or(&self.runtime).spawn(async move {
             let result = lane.dial(to, class).await;
             lane.slots.set(
                 to,
@@ -155,7 +158,10 @@ impl Dialler {
         };
         let attempt = async {
             let at = resolve(&place).await?;
-            self.connect(at, class, &dialled_name(to, self.cluster)).await
+            let destination = Destination::default();
+            destination.follow(to, &self.learners);
+            let connecting = destination.start(|| self.begin_handshake(at, class, &dialled_name(to, self.cluster)))?;
+            connecting.await.map_err(|error| error.to_string())
         };
         let result = match tokio::time::timeout(DIAL_WAIT, attempt).await {
             Ok(result) => result,
@@ -171,16 +177,19 @@ impl Dialler {
     }
 
     pub(super) async fn connect(&self, at: SocketAddr, class: Class, name: &str) -> Result<Connection, String> {
+        let connecting = self.begin_handshake(at, class, name)?;
+        connecting.await.map_err(|error| error.to_string())
+    }
+
+    fn begin_handshake(&self, at: SocketAddr, class: Class, name: &str) -> Result<Connecting, String> {
         let config = self
             .clients
             .get(&class)
             .ok_or("traffic class is not served on this socket")?
             .clone();
-        let connecting = self
-            .endpoint
+        self.endpoint
             .connect_with(config, at, name)
-            .map_err(|error| error.to_string())?;
-        connecting.await.map_err(|error| error.to_string())
+            .map_err(|error| error.to_string())
     }
 
     /// Finds out which node of the cluster answers at a place, and remembers it.

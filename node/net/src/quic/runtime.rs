@@ -4,21 +4,24 @@
 //! does not wake a sleeping node.
 //!
 //! A connection is encrypted by the task that drives it. Whose connection it is shows in its handshake only, so that task can go on on another
-//! runtime afterwards: what clients read is not encrypted on the thread of consensus.
+//! runtime afterwards: what clients and learners read is not encrypted on the thread of consensus.
 
 use std::cell::RefCell;
 use std::future::Future;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use holdfast_proto::id::NodeId;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use tokio::runtime::Handle;
 use tokio::time::{Sleep, sleep_until};
+
+use crate::learners::Learners;
 
 /// The most that the kernel hands over as one datagram, however many it has joined.
 const JOINED_BYTES_MAX: usize = 65_535;
@@ -34,7 +37,8 @@ struct Alarm {
 impl AsyncTimer for Alarm {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         let Self { handle, sleep } = &mut *self;
-        let _inside = handle.enter();
+        // The timer moves with its connection.
+        let _inside = Handle::try_current().is_err().then(|| handle.enter());
         sleep.set(sleep_until(at.into()));
     }
 
@@ -86,35 +90,74 @@ impl AsyncUdpSocket for Snug {
     }
 }
 
-/// Where the task of an accepted connection goes on, once that is known.
+/// Where the tasks of a connection run. A task moves between two polls.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Destination(Arc<OnceLock<Handle>>);
+pub(super) struct Destination(Arc<Mutex<Route>>);
+
+#[derive(Debug, Default)]
+enum Route {
+    /// The lane's runtime.
+    #[default]
+    Home,
+    Fixed(Handle),
+    /// The learners' runtime for as long as the node is one.
+    Peer(NodeId, Arc<Learners>),
+}
 
 thread_local! {
-    /// That of the connection that is being accepted in this thread: quinn starts its task before it returns.
-    static ACCEPTED: RefCell<Option<Destination>> = const { RefCell::new(None) };
+    /// That of the connection that is being started in this thread: quinn spawns its task before it returns.
+    static STARTING: RefCell<Option<Destination>> = const { RefCell::new(None) };
 }
 
 impl Destination {
-    /// Accepts a connection whose task goes here.
-    pub(super) fn accept<T>(&self, accept: impl FnOnce() -> T) -> T {
-        ACCEPTED.set(Some(self.clone()));
-        let accepted = accept();
-        ACCEPTED.take();
-        accepted
+    /// Accepts or dials a connection whose task goes here.
+    pub(super) fn start<T>(&self, start: impl FnOnce() -> T) -> T {
+        STARTING.set(Some(self.clone()));
+        let started = start();
+        STARTING.take();
+        started
     }
 
-    /// Says where it is, once. The task goes there with its next turn.
+    /// Moves the tasks to a runtime.
     pub(super) fn say(&self, runtime: &Handle) {
-        // A second word changes nothing.
-        let _ = self.0.set(runtime.clone());
+        *self.route() = Route::Fixed(runtime.clone());
+    }
+
+    /// Moves the tasks whenever the peer gains or loses its vote.
+    pub(super) fn follow(&self, peer: NodeId, learners: &Arc<Learners>) {
+        *self.route() = Route::Peer(peer, learners.clone());
+    }
+
+    /// Runs a task here; `home` is the lane's runtime.
+    pub(super) fn spawn(&self, home: &Handle, task: Task) {
+        let away = self.away();
+        away.as_ref().unwrap_or(home).spawn(Travelling {
+            task: Some(task),
+            destination: self.clone(),
+            home: home.clone(),
+            is_away: away.is_some(),
+        });
+    }
+
+    fn away(&self) -> Option<Handle> {
+        match &*self.route() {
+            Route::Home => None,
+            Route::Fixed(runtime) => Some(runtime.clone()),
+            Route::Peer(peer, learners) => learners.runtime_of(*peer).cloned(),
+        }
+    }
+
+    fn route(&self) -> MutexGuard<'_, Route> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A task that goes on elsewhere when it is told to.
+/// A task that follows its destination.
 struct Travelling {
     task: Option<Task>,
     destination: Destination,
+    home: Handle,
+    is_away: bool,
 }
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -123,10 +166,10 @@ impl Future for Travelling {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if let Some(runtime) = self.destination.0.get().cloned()
+        if self.destination.away().is_some() != self.is_away
             && let Some(task) = self.task.take()
         {
-            runtime.spawn(task);
+            self.destination.spawn(&self.home, task);
         }
         match &mut self.task {
             Some(task) => task.as_mut().poll(context),
@@ -153,13 +196,10 @@ impl Runtime for OnRuntime {
     }
 
     fn spawn(&self, task: Task) {
-        match ACCEPTED.take() {
-            None => self.handle.spawn(task),
-            Some(destination) => self.handle.spawn(Travelling {
-                task: Some(task),
-                destination,
-            }),
-        };
+        match STARTING.take() {
+            None => drop(self.handle.spawn(task)),
+            Some(destination) => destination.spawn(&self.handle, task),
+        }
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -210,7 +250,7 @@ mod tests {
             }
         };
         let destination = Destination::default();
-        destination.accept(|| quinn.spawn(Box::pin(task)));
+        destination.start(|| quinn.spawn(Box::pin(task)));
         turn.send(()).unwrap();
         assert_eq!(told.blocking_recv().unwrap(), "here");
         // A task moves between polls. The only worker runs this once the poll that answered has returned.
@@ -218,8 +258,19 @@ mod tests {
         destination.say(there.handle());
         turn.send(()).unwrap();
         assert_eq!(told.blocking_recv().unwrap(), "there");
-        // Nothing is accepted any more.
-        assert!(ACCEPTED.take().is_none());
+        // A peer's connection follows its vote, in both directions.
+        let learners = Arc::new(Learners::default());
+        learners.run_on(there.handle());
+        for (learner, thread) in [(2, "here"), (1, "there"), (2, "here")] {
+            for runtime in [&here, &there] {
+                runtime.block_on(runtime.spawn(async {})).unwrap();
+            }
+            learners.set([NodeId(learner)].into());
+            destination.follow(NodeId(1), &learners);
+            turn.send(()).unwrap();
+            assert_eq!(told.blocking_recv().unwrap(), thread);
+        }
+        assert!(STARTING.take().is_none());
     }
 
     /// Seen in other systems: a driver that said that it sends batches refused them, and nothing was sent any more.

@@ -20,6 +20,7 @@ use super::runtime::Destination;
 use super::wire::{CALL, CHANNEL, CLIENT, StreamSink, StreamSource, read_frame, take_end, write_answer};
 use crate::address_book::{AddressBook, Admission};
 use crate::connection_limit::Places;
+use crate::learners::Learners;
 use crate::router::{Router, SendAway};
 use crate::{CLIENT_ALPN, Channel, Class, Lane};
 
@@ -47,6 +48,7 @@ pub(super) struct Serving {
     pub(super) runtime: Handle,
     /// Where the connections of clients go that read much, with their encryption: how much that is, is no matter of consensus.
     pub(super) clients: Handle,
+    pub(super) learners: Arc<Learners>,
     pub(super) strangers: Arc<Places>,
     /// Identifies this process to probes.
     pub(super) process: u64,
@@ -57,27 +59,36 @@ impl Serving {
     pub(super) async fn run(self: Arc<Self>, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
             let serving = self.clone();
-            self.runtime.spawn(async move {
-                let destination = Destination::default();
-                let accepted = async { destination.accept(|| incoming.accept())?.await };
-                match accepted.await {
-                    Ok(connection) if protocol(&connection).as_deref() == Some(CLIENT_ALPN) => {
-                        let clients = serving.clients.clone();
-                        let send_away: SendAway = Arc::new(move || destination.say(&clients));
-                        serving.serve_client(connection, send_away).await;
+            // Only the handshake proves who calls, but it is also the costly part, so the address decides where it runs.
+            let mut heard = self.book.heard().into_iter();
+            let likely = heard.find_map(|(node, at)| (at == incoming.remote_address()).then_some(node));
+            let destination = Destination::default();
+            if let Some(node) = likely {
+                destination.follow(node, &self.learners);
+            }
+            likely
+                .map_or(&self.runtime, |node| self.runtime_of(node))
+                .spawn(async move {
+                    let accepted = async { destination.start(|| incoming.accept())?.await };
+                    match accepted.await {
+                        Ok(connection) if protocol(&connection).as_deref() == Some(CLIENT_ALPN) => {
+                            let clients = serving.clients.clone();
+                            let send_away: SendAway = Arc::new(move || destination.say(&clients));
+                            serving.serve_client(connection, send_away).await;
+                        }
+                        Ok(connection) => serving.serve(connection, destination).await,
+                        // Strangers are expected on an open port; the verifier has logged why a node was refused.
+                        Err(error) => tracing::debug!(%error, "cannot accept a connection"),
                     }
-                    Ok(connection) => {
-                        destination.say(&serving.runtime);
-                        serving.serve(connection).await;
-                    }
-                    // Strangers are expected on an open port; the verifier has logged why a node was refused.
-                    Err(error) => tracing::debug!(%error, "cannot accept a connection"),
-                }
-            });
+                });
         }
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection) {
+    fn runtime_of(&self, peer: NodeId) -> &Handle {
+        self.learners.runtime_of(peer).unwrap_or(&self.runtime)
+    }
+
+    async fn serve(self: Arc<Self>, connection: Connection, destination: Destination) {
         if let (Some(probe::ALPN), Some(peer)) = (protocol(&connection).as_deref(), certified(&connection)) {
             return probe::respond(&connection, peer, self.process, &self.book).await;
         }
@@ -93,6 +104,12 @@ impl Serving {
             connection.set_max_concurrent_bi_streams(RELAYED_MAX);
         }
         self.book.hear(peer, self.lane, connection.remote_address());
+        destination.follow(peer, &self.learners);
+        let home = self.runtime.clone();
+        destination.spawn(&home, Box::pin(self.serve_streams(connection, peer, class)));
+    }
+
+    async fn serve_streams(self: Arc<Self>, connection: Connection, peer: NodeId, class: Class) {
         let accept = async {
             tokio::select! {
                 biased;
@@ -100,7 +117,13 @@ impl Serving {
                 _ = connection.closed() => return,
             }
             while let Ok((send, recv)) = connection.accept_bi().await {
-                self.runtime.spawn(self.clone().serve_stream(peer, class, send, recv));
+                // Whoever sends Raft's requests is a voter, whatever this replica has applied so far.
+                let runtime = if class == Class::Control {
+                    self.runtime_of(peer)
+                } else {
+                    &self.runtime
+                };
+                runtime.spawn(self.clone().serve_stream(peer, class, send, recv));
             }
         };
         tokio::select! {

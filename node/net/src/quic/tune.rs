@@ -25,7 +25,7 @@ use crate::{Class, Lane};
 const MTU_MAX: u16 = 6_500;
 /// Socket buffers of the bulk lane; the system's default loses packets.
 const BULK_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// Socket buffers of the main lane: an append of many entries arrives in one burst.
+/// Socket buffers of the main and the lease lane: a large append, or the renewals of many nodes, arrive in one burst.
 const MAIN_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// So many packets may wait for one acknowledgement (for 25 ms at most), where others send one for every second packet. Questions and
 /// answers are short here and acknowledge each other; a packet that only acknowledges wakes both ends for nothing.
@@ -171,9 +171,8 @@ fn idle(time: Duration) -> IdleTimeout {
 pub(super) fn bind(at: SocketAddr, lane: Lane) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(at)?;
     let bytes = match lane {
-        Lane::Main => MAIN_BUFFER_BYTES,
+        Lane::Main | Lane::Lease => MAIN_BUFFER_BYTES,
         Lane::Bulk => BULK_BUFFER_BYTES,
-        Lane::Lease => return Ok(socket),
     };
     // Only a privileged process may pass the system's limit; the plain option then takes what is allowed.
     #[cfg(target_os = "linux")]

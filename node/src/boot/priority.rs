@@ -1,0 +1,67 @@
+//! Raises the priority of the threads that heartbeats and node renewals depend on.
+//!
+//! It needs `CAP_SYS_NICE` or a suitable `RLIMIT_NICE`. Without either, they keep the daemon's priority.
+
+use holdfast_control::context::Shared;
+use nix::libc;
+use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
+use rustix::thread::gettid;
+use tokio::runtime::Handle;
+
+/// How far below the daemon's nice value the threads run. A voter's delay affects the whole cluster, a learner's only itself.
+const VOTER_BOOST: i32 = 15;
+const LEARNER_BOOST: i32 = 5;
+/// The learners' connections run at this much less. They share locks with the Raft thread, so they must not starve either.
+const CONNECTIONS_HANDICAP: i32 = 5;
+const LOG_THREAD: &str = "holdfast-log";
+
+/// Keeps the priorities in step with this node's vote. Each of the runtimes has one thread.
+pub(super) async fn follow(shared: &Shared, raft: &Handle, lease: &Handle, learners: &Handle) {
+    let mut threads = Vec::from_iter(find_thread(LOG_THREAD).map(|thread| (thread, 0)));
+    for (runtime, handicap) in [(raft, 0), (lease, 0), (learners, CONNECTIONS_HANDICAP)] {
+        // Not by name, which a runtime's blocking threads share.
+        threads.extend(runtime.spawn(async move { (gettid(), handicap) }).await.ok());
+    }
+    threads.retain(|(thread, _)| stop_inheritance(*thread));
+    let base = getpriority_process(Some(getpid())).unwrap_or(0);
+    let (me, state, mut arranged) = (shared.me, shared.state.clone(), shared.source.arranged());
+    tokio::spawn(async move {
+        let mut current = 0;
+        loop {
+            let boost = if state().cluster.voters.contains(&me) {
+                VOTER_BOOST
+            } else {
+                LEARNER_BOOST
+            };
+            if std::mem::replace(&mut current, boost) != boost {
+                for (thread, handicap) in &threads {
+                    if let Err(error) = setpriority_process(Some(*thread), base - boost + handicap) {
+                        tracing::debug!(%error, "cannot raise a thread's priority");
+                    }
+                }
+            }
+            if arranged.changed().await.is_none() {
+                return;
+            }
+        }
+    });
+}
+
+fn find_thread(name: &str) -> Option<Pid> {
+    let mut tasks = std::fs::read_dir("/proc/self/task").ok()?.flatten();
+    let task =
+        tasks.find(|task| std::fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name))?;
+    Pid::from_raw(task.file_name().to_str()?.parse().ok()?)
+}
+
+/// Makes the threads and processes that this thread starts lose a negative nice value. Fails under any scheduling policy but the
+/// default, which would be the operator's choice.
+fn stop_inheritance(thread: Pid) -> bool {
+    let (thread, priority) = (thread.as_raw_nonzero().get(), 0_i32);
+    let policy = libc::SCHED_OTHER | libc::SCHED_RESET_ON_FORK;
+    // SAFETY: the kernel's `sched_param` is one integer, which it only reads. The calls are raw because musl's wrappers are stubs.
+    unsafe {
+        libc::syscall(libc::SYS_sched_getscheduler, thread) == libc::c_long::from(libc::SCHED_OTHER)
+            && libc::syscall(libc::SYS_sched_setscheduler, thread, policy, &raw const priority) == 0
+    }
+}
