@@ -9,9 +9,10 @@ use holdfast_client::event::Item;
 use holdfast_client::wire::cluster::{Applied, ClusterView};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_proto::event::Event;
-use holdfast_proto::id::Cursor;
+use holdfast_proto::id::{Cursor, NodeId};
 use procfs::process::Process;
 use reqwest::Method;
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde_json::{Value, json};
 
 use super::{BenchError, ms, percentile, resident_mib};
@@ -33,6 +34,28 @@ pub(super) struct ClusterFlags {
     /// Writes, each sent when the one before is acknowledged.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     writes: u64,
+    /// Run the voters on one core and the other daemons on the rest, as if the voters had their own machine.
+    #[arg(long)]
+    reserve_core: bool,
+}
+
+/// Splits the cores that this process may use into the first and the rest.
+fn split_cores() -> Result<[CpuSet; 2], BenchError> {
+    let (mut first, mut rest) = (CpuSet::new(), sched_getaffinity(None).unwrap_or_default());
+    let core = (0..CpuSet::MAX_CPU).find(|core| rest.is_set(*core) && rest.count() > 1);
+    let core = core.ok_or_else(|| BenchError::Void("--reserve-core needs at least two cores".to_owned()))?;
+    first.set(core);
+    rest.unset(core);
+    Ok([first, rest])
+}
+
+/// Threads and workloads that the daemon starts later inherit the cores.
+fn pin(pid: i32, cores: &CpuSet) {
+    let tasks = Process::new(pid).and_then(|process| process.tasks());
+    for task in tasks.into_iter().flatten().flatten() {
+        // The thread may have ended.
+        let _ = sched_setaffinity(Pid::from_raw(task.tid), cores);
+    }
 }
 
 /// The scheduler's own count, because clock ticks miss most of many short wake-ups.
@@ -49,15 +72,21 @@ fn cpu_us(pids: &[i32]) -> u64 {
 }
 
 pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Value, BenchError> {
+    let cores = flags.reserve_core.then(split_cores).transpose()?;
     let cluster = large::start(program, flags.nodes).await?;
     let client = cluster.client().map_err(BenchError::Void)?;
     tokio::time::sleep(SETTLE).await;
     let first: ClusterView = client.get("/v1/cluster").await?.body;
-    let leader = first
-        .leader
-        .and_then(|leader| cluster.nodes()[cluster.index_of(&leader.to_string())?].pid());
+    let pid_of = |node: NodeId| cluster.nodes()[cluster.index_of(&node.to_string())?].pid();
+    let leader = first.leader.and_then(pid_of);
     let leader = [leader.ok_or_else(|| BenchError::Void("there is no leader".to_owned()))?];
     let all: Vec<i32> = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
+    if let Some([reserved, rest]) = &cores {
+        let voters: Vec<i32> = first.voters.iter().copied().filter_map(pid_of).collect();
+        for pid in &all {
+            pin(*pid, if voters.contains(pid) { reserved } else { rest });
+        }
+    }
 
     let before = [&leader[..], &all].map(cpu_us);
     tokio::time::sleep(Duration::from_secs(flags.idle_s)).await;
@@ -81,21 +110,27 @@ pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Valu
     took_us.sort_unstable();
 
     let gpus = (u32::from(flags.nodes) * large::GPUS).min(holdfast_proto::limits::LEASE_DEVICES_MAX);
+    let term = client.get::<ClusterView>("/v1/cluster").await?.body.term;
     // A machine that is too slow for the gang has still measured the rest.
-    let gang_us = tokio::time::timeout(GANG_WITHIN, gang(&client, gpus)).await.ok();
-    let gang_s = gang_us.transpose()?.map(|us| ms(us / 1_000));
+    let started = tokio::time::timeout(GANG_WITHIN, gang(&client, gpus)).await.ok();
+    let (gang_s, gang_entries) = started
+        .transpose()?
+        .map(|(us, entries)| (ms(us / 1_000), entries))
+        .unzip();
     let last = client.get::<ClusterView>("/v1/cluster").await.ok();
+    let elections_since = |term: u64| last.as_ref().map(|last| last.body.term.saturating_sub(term));
     let resident = all.iter().copied().map(resident_mib).max();
     cluster.stop().await;
     Ok(json!({
         "nodes": flags.nodes, "gpus": gpus, "idle_leader_percent": idle_leader, "idle_all_percent": idle_all,
         "leader_cpu_ms_per_write": ms(write_us), "write_p50_ms": ms(percentile(&took_us, 500)), "gang_s": gang_s,
-        "resident_mib_max": resident, "elections": last.map(|last| last.body.term - first.term),
+        "resident_mib_max": resident, "elections": elections_since(first.term),
+        "gang_elections": elections_since(term), "gang_entries": gang_entries, "reserved_core": flags.reserve_core,
     }))
 }
 
-/// Returns the microseconds from the request until every member runs.
-async fn gang(client: &Client, gpus: u32) -> Result<u64, BenchError> {
+/// Returns the microseconds and the log entries, of any kind, from the request until every member runs.
+async fn gang(client: &Client, gpus: u32) -> Result<(u64, u64), BenchError> {
     let order = LeaseOrder::new(gpus, 600_000, ["sleep", "600"].map(str::to_owned).into());
     let began_us = OsClock.boot_us();
     let lease = client
@@ -113,7 +148,7 @@ async fn gang(client: &Client, gpus: u32) -> Result<u64, BenchError> {
     loop {
         match events.next().await? {
             Item::Event(event) if matches!(event.data, Event::LeaseActivated { .. }) => {
-                return Ok(OsClock.boot_us() - began_us);
+                return Ok((OsClock.boot_us() - began_us, event.id.index - lease.index + 1));
             }
             Item::Event(event) if matches!(event.data, Event::LeaseEnded { .. }) => {
                 return Err(BenchError::Void("the gang did not start".to_owned()));
