@@ -28,6 +28,7 @@ use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::link::{Port, Template};
 use crate::node_lease::LeaseTiming;
+use crate::outage::Outage;
 use crate::service_options::ServiceOptions;
 use crate::setting::Sealed;
 use crate::ssh::SshKey;
@@ -262,10 +263,22 @@ fields! {
     wan: bool = version::RESILIENCE;
     /// Cluster: the length of its node leases.
     lease_timing: LeaseTiming = version::RESILIENCE;
-    /// Node: the last daemon that announced its stop while it was a voter.
+    /// Node: the last daemon that announced its stop.
     stopping: Incarnation = version::RESILIENCE;
     /// Node: its daemon is back, but its workloads may run without a renewal until this time. 0 once they no longer do.
     extended_until: Timestamp = version::RESILIENCE;
+    /// Node: it is being removed, and gets no vote until this time.
+    leaving_until: Timestamp = version::RESILIENCE;
+    /// Lease: it fails over once one of its nodes has been silent for this long, in milliseconds.
+    failover_after_ms: u64 = version::RESILIENCE;
+    /// Lease: the node of each rank if it fails over. Empty once it has, or has resumed.
+    standby: Vec<NodeId> = version::RESILIENCE;
+    /// Node: the log index at which it last was in contact again, having stayed up while the voters restarted.
+    reconnected: u64 = version::RESILIENCE;
+    /// Cluster: the end of the last time without a quorum that long node leases outlasted.
+    quorum_since: Timestamp = version::RESILIENCE;
+    /// Lease: its latest outages, oldest first.
+    outages: Vec<Outage> = version::RESILIENCE;
 }
 
 impl Fields {
@@ -303,11 +316,13 @@ impl Fields {
         let network = self.host.iter().flat_map(|host| &host.network_problem);
         let rdma = self.host.iter().flat_map(|host| &host.rdma_problem);
         let ssh = self.host.iter().flat_map(|host| &host.ssh);
+        let disk = self.host.iter().filter(|host| host.disk_full);
         versions
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))
             .chain(rdma.map(|_| version::ACCOUNTING))
             .chain(ssh.map(|_| version::WORKSPACES))
+            .chain(disk.map(|_| version::RESILIENCE))
             .fold(version::FIELDS, u32::max)
     }
 }

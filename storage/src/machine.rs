@@ -17,6 +17,7 @@ pub mod download;
 mod draft;
 mod encode;
 mod evolve;
+mod failover;
 mod fields;
 mod fleet;
 pub mod gate;
@@ -42,6 +43,7 @@ pub mod tenancy;
 mod token;
 pub mod view;
 pub mod volume;
+mod voters;
 
 use std::sync::Arc;
 

@@ -68,6 +68,7 @@ impl Scheduler {
         board.between_tries = 0;
         for lease in found.iter().filter_map(|id| state.leases.get(id)) {
             if lease.queue_key().is_some()
+                && state.failover_wait(lease, stamp).is_none()
                 && self.is_undecided(board, lease.id())
                 && let Try::Placed(allocations) = self.plan(board, state, lease, stamp)
             {
@@ -134,7 +135,7 @@ impl Scheduler {
                 }
                 continue;
             }
-            if self.held_back(now_ms, id) {
+            if self.held_back(now_ms, id) || scan.state.failover_wait(lease, stamp).is_some() {
                 continue;
             }
             plans += 1;

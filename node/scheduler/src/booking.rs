@@ -85,7 +85,8 @@ fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> 
     let unable = state.unable_to_start(made.reservation);
     let broken: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
     let reason = trouble(state, made, &broken)?;
-    if state.claimants(made.reservation).any(|lease| lease.stays()) {
+    let mut claimants = state.claimants(made.reservation);
+    if claimants.any(|lease| lease.stays() || state.failover_wait(lease, now).is_some()) {
         return None;
     }
     let mut others = state.clone();

@@ -113,7 +113,8 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         None => Limits::default().narrow(state, lease, &mut ask).err(),
     };
     let held = request::ready(state, &mut Limits::default(), lease, now).err();
-    let limited = held
+    let limited = crate::failover::reason(state, lease, now)
+        .or(held)
         .filter(|reason| matches!(reason, Reason::Billing(_) | Reason::Unfit { .. }))
         .or(limited);
     if ask.request.is_cpu_only() {

@@ -99,6 +99,11 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         }
         starts.insert(lease.id(), from);
     }
+    for lease in queue {
+        if let Some(((until, _), start)) = state.failover_wait(lease, now).zip(starts.get_mut(&lease.id())) {
+            *start = until.max(*start);
+        }
+    }
     Forecast {
         starts,
         from,

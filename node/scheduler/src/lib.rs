@@ -18,6 +18,7 @@ mod demand;
 pub mod drain;
 mod elastic;
 pub mod explain;
+mod failover;
 mod fit;
 mod fleet;
 pub mod forecast;
@@ -109,6 +110,8 @@ struct Flight {
     epoch: Epoch,
     allocations: Vec<Allocation>,
     proposed_ms: u64,
+    /// It is only held, while its lease waits for a lost node.
+    is_standby: bool,
 }
 
 impl Flight {
@@ -172,7 +175,7 @@ impl Scheduler {
         // First, so that what ends after a month does is billed to the next one.
         let mut commands = self.billing.step(now_ms, stamp, state);
         commands.extend(self.ends(now_ms, stamp, state));
-        self.forget(now_ms, state);
+        self.forget(now_ms, stamp, state);
         commands.extend(self.raise(now_ms, state));
         commands.extend(self.lease_timer.step(now_ms, state));
         commands.extend(self.drains.step(now_ms, stamp, state));
@@ -238,12 +241,13 @@ impl Scheduler {
         commands
     }
 
-    fn forget(&mut self, now_ms: u64, state: &State) {
+    fn forget(&mut self, now_ms: u64, stamp: Timestamp, state: &State) {
         let before = self.placing.len();
         self.placing.retain(|lease, flight| {
             let waits = state
                 .leases
                 .get(lease)
+                .filter(|lease| !flight.is_standby || state.failover_wait(lease, stamp).is_some())
                 .is_some_and(|lease| lease.is_placeable() && lease.epoch < flight.epoch);
             let flies = waits && now_ms < flight.proposed_ms + FLIGHT_MS;
             if !flies {
@@ -273,7 +277,7 @@ impl Scheduler {
     fn placements(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         self.learn(state);
         // What was proposed waits as well until that shows.
-        let waiting = state.queue(stamp, PLANNED_MAX + self.placing.len());
+        let waiting = failover::standby_first(state, state.queue(stamp, PLANNED_MAX + self.placing.len()));
         let truncated = waiting.len() == PLANNED_MAX + self.placing.len();
         if waiting.is_empty() {
             self.backlog = Backlog::default();
@@ -287,12 +291,8 @@ impl Scheduler {
         let mut board = Board::new(current);
         let (mut commands, mut tries, mut asks_left) = (Vec::new(), 0, GIVE_WAY_TRIES_MAX);
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
-        let mut vacancies = Vec::from_iter(
-            state
-                .services
-                .values()
-                .flat_map(|service| state.vacancies(service, stamp)),
-        );
+        let services = state.services.values();
+        let mut vacancies = Vec::from_iter(services.flat_map(|service| state.vacancies(service, stamp)));
         for &lease in &waiting {
             for vacancy in vacancies.extract_if(.., |vacancy| services::goes_before(state, vacancy, lease)) {
                 board.hold(state, vacancy);
@@ -300,7 +300,8 @@ impl Scheduler {
                 self.look_again(now_ms + TIMED_MS);
             }
             let id = lease.id();
-            if self.placing.contains_key(&id) || self.held_back(now_ms, id) {
+            let is_skipped = self.placing.contains_key(&id) || self.held_back(now_ms, id);
+            if is_skipped || self.stand_by(now_ms, stamp, state, &mut board, lease) {
                 continue;
             }
             if let Some(until) = state.launch_backoff(lease).filter(|until| stamp < *until) {
@@ -332,6 +333,7 @@ impl Scheduler {
                 Try::Kept(reserved) => commands.extend(self.defer(now_ms, lease, || reserved)),
             }
         }
+        commands.extend(self.report_waits(stamp, state, &waiting));
         let blocked = waiting.iter().any(|lease| !self.placing.contains_key(&lease.id()));
         if blocked && (truncated || board.between_tries == BETWEEN_TRIES_MAX) {
             commands.extend(self.scan_backlog(now_ms, stamp, state, &mut board));
@@ -357,6 +359,7 @@ impl Scheduler {
             epoch,
             allocations: allocations.clone(),
             proposed_ms: now_ms,
+            is_standby: false,
         };
         self.placing.insert(lease, flight);
         Command::CommitPlacement {

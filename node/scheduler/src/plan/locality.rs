@@ -23,6 +23,8 @@ use crate::plan::{allocations, is_open};
 struct Locality<'a> {
     /// Its last placement, by rank.
     previous: &'a [Member],
+    /// The nodes that have prefetched for it, by rank.
+    standby: &'a [NodeId],
     /// The checkpoint that it would resume from.
     shards: &'a [Shard],
     /// How much of its images, inputs, models and volumes each node has.
@@ -34,6 +36,7 @@ struct Locality<'a> {
 /// What a node has of one rank's checkpoint, best first.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Affinity {
+    Standby,
     Survivor,
     Holder,
     None,
@@ -58,7 +61,9 @@ impl<'a> Locality<'a> {
                 *bytes = bytes.saturating_add(shard.bytes);
             }
         }
-        (last.is_some() || checkpoint.is_some() || !downloads.is_empty()).then(|| Self {
+        let standby = state.standby_of(lease);
+        (last.is_some() || checkpoint.is_some() || !downloads.is_empty() || !standby.is_empty()).then(|| Self {
+            standby,
             previous: last.map_or(&[], |last| &last.members),
             shards: checkpoint.map_or(&[], |checkpoint| &checkpoint.shards),
             downloads,
@@ -68,6 +73,7 @@ impl<'a> Locality<'a> {
 
     fn has(&self, affinity: Affinity, rank: u32, node: NodeId) -> bool {
         match affinity {
+            Affinity::Standby => self.standby.get(rank as usize) == Some(&node),
             Affinity::Survivor => self
                 .previous
                 .get(rank as usize)
@@ -89,7 +95,7 @@ impl<'a> Locality<'a> {
         zones: usize,
     ) -> Option<Vec<(NodeId, u32)>> {
         let (mut shares, mut used) = (BTreeMap::new(), BTreeSet::new());
-        for affinity in [Affinity::Survivor, Affinity::Holder, Affinity::None] {
+        for affinity in [Affinity::Standby, Affinity::Survivor, Affinity::Holder, Affinity::None] {
             for (rank, &size) in (0..).zip(sizes) {
                 let allows = |zone: &ZoneId| match spread {
                     Spread::Pack => used.contains(zone) || used.len() < zones,
@@ -149,7 +155,8 @@ pub(crate) fn closeness<'a>(ask: &Demand<'a>) -> impl Fn(NodeId) -> Option<(bool
         let locality = locality.as_ref()?;
         let bytes = locality.downloads.get(&node).copied().unwrap_or(0);
         let has_checkpoint = locality.has(Affinity::Holder, 0, node);
-        Some((locality.working_copy == Some(node), has_checkpoint, bytes))
+        let is_prepared = locality.working_copy == Some(node) || locality.has(Affinity::Standby, 0, node);
+        Some((is_prepared, has_checkpoint, bytes))
     }
 }
 

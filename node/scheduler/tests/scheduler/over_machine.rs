@@ -24,6 +24,7 @@ mod backlog;
 mod booked;
 mod cases;
 mod cpu_only;
+mod failover;
 mod fields;
 mod forecast;
 mod gates;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::billing::Action;
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
-use holdfast_proto::command::Command;
+use holdfast_proto::command::{Command, CreateLease};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::host::HostReport;
-use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
+use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
 use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
 use holdfast_proto::placement::master_port;
@@ -60,6 +60,7 @@ const LEASE_FIELDS: &[&str] = &[
     "after_any",
     "lease_inputs",
     "wait_for_quota",
+    "failover_after_ms",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -119,7 +120,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     };
     let request = &create.request;
     shape::request(draft.level(), request)?;
-    check_failover(draft, &create.tenant, fields)?;
+    check_failover(draft, create, fields)?;
     if let Some(timeout) = fields.stall_ms.map(Span) {
         shape::within("stall timeout", timeout, stall::TIMEOUTS)?;
         if create.kind != LeaseKind::Job {
@@ -159,7 +160,8 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     }
 }
 
-fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(), Rejection> {
+fn check_failover(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
+    super::failover::check_wait(create, Span(fields.failover_after_ms.unwrap_or(0)))?;
     shape::text("checkpoint_dir", fields.checkpoint_dir.as_deref().unwrap_or_default())?;
     shape::within("retries", fields.retries.unwrap_or(0), 0..=RETRIES_MAX)?;
     shape::within(
@@ -168,7 +170,7 @@ fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(
         Span(0)..=RETENTION_MAX,
     )?;
     fields.resume_from.xor(fields.late_resume()).map_or(Ok(()), |source| {
-        checkpoint::inheritance(draft, tenant, source).map(drop)
+        checkpoint::inheritance(draft, &create.tenant, source).map(drop)
     })
 }
 

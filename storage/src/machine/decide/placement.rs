@@ -90,6 +90,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     }
     assign_network(draft, &lease, allocations.len());
     forget_image_nodes(draft, id);
+    super::failover::clear_standby(draft, id);
     // Its grace period is held back from now on, and the next placement must see what that leaves.
     if draft.state().billed_grace(&lease) > Span(0) && draft.state().books.account(tenant).is_limited() {
         account::review(draft, Some(tenant));

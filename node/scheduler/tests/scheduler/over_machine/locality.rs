@@ -44,7 +44,8 @@ fn fail_over(nodes: usize, spread: Spread, rank: usize, holder: impl Fn(u64) -> 
         .apply(Principal::Node(lost), Command::ChangeCheckpoints { lease, change })
         .unwrap();
     cluster.lose(lost);
-    cluster.now_ms += 1_000;
+    cluster.settle(&mut scheduler);
+    cluster.now_ms += holdfast_proto::failover::WAIT_DEFAULT.0;
     cluster.settle(&mut scheduler);
     (before, cluster.nodes_of(lease))
 }

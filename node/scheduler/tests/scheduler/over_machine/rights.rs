@@ -36,7 +36,7 @@ impl Cluster {
     }
 
     /// A member of a lease that must stop proves that it has.
-    fn stop_on(&mut self, lease: LeaseId, node: NodeId) {
+    pub(super) fn stop_on(&mut self, lease: LeaseId, node: NodeId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let exited = Command::ReportExited {
             lease,

@@ -1,0 +1,84 @@
+//! Holds a replacement for a lease that waits for a lost node, without committing it.
+//!
+//! The replacement is a placement in flight that was never proposed, so every other plan avoids it. Like any flight it expires
+//! and is planned again, which notices a standby node that has failed. Only its nodes are logged: they prefetch the lease's data,
+//! and later plans prefer them, also under a new leader.
+
+use std::sync::Arc;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::failover::STANDBY;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+
+use crate::Scheduler;
+use crate::board::{Board, Try};
+use crate::reason::Reason;
+
+/// Moves leases with standby nodes to the head of the queue, so that nobody takes those between two plans.
+pub(crate) fn standby_first<'a>(state: &State, mut queue: Vec<&'a Arc<Lease>>) -> Vec<&'a Arc<Lease>> {
+    queue.sort_by_key(|lease| state.standby_of(lease).is_empty() || lease.right().plan == Plan::Spot);
+    queue
+}
+
+/// Says which node a lease waits for, if it does.
+pub(crate) fn reason(state: &State, lease: &Lease, now: Timestamp) -> Option<Reason> {
+    let (until, node) = state.failover_wait(lease, now)?;
+    let (label, until) = (
+        &state.nodes.get(&node)?.spec.label,
+        Timestamp(until.0 - until.0 % 1_000),
+    );
+    let text = format!("{label} is unreachable; failing over at {until} unless it returns");
+    Some(Reason::everywhere(text))
+}
+
+impl Scheduler {
+    /// Returns whether a lease waits for a node, and holds its replacement if that is due. Nothing is preempted for it.
+    pub(crate) fn stand_by(
+        &mut self,
+        now_ms: u64,
+        stamp: Timestamp,
+        state: &State,
+        board: &mut Board,
+        lease: &Lease,
+    ) -> bool {
+        let Some((until, _)) = state.failover_wait(lease, stamp) else {
+            return false;
+        };
+        let left = until.since(stamp);
+        self.look_again(now_ms + left.0);
+        if left > STANDBY {
+            self.look_again(now_ms + left.0 - STANDBY.0);
+        } else if let Try::Placed(allocations) = self.plan(board, state, lease, stamp) {
+            self.commit(now_ms, board, state, lease, allocations);
+            self.placing
+                .entry(lease.id())
+                .and_modify(|flight| flight.is_standby = true);
+        }
+        true
+    }
+
+    /// Logs the node that each lease waits for and its standby nodes, where they have changed.
+    pub(crate) fn report_waits(&self, stamp: Timestamp, state: &State, waiting: &[&Arc<Lease>]) -> Vec<Command> {
+        let mut commands = Vec::new();
+        for lease in waiting {
+            let (id, reason) = (lease.id(), reason(state, lease, stamp).map(|reason| reason.to_string()));
+            if let Some(reason) = reason.filter(|reason| lease.reason.as_ref() != Some(reason)) {
+                commands.push(Command::DeferPlacement { lease: id, reason });
+            }
+            let nodes = match self.placing.get(&id) {
+                Some(flight) if flight.is_standby => flight.nodes().collect(),
+                Some(_) => continue,
+                None => Vec::new(),
+            };
+            if nodes != state.standby_of(lease) {
+                let setting = Box::new(Setting::Standby(id, lease.epoch, nodes));
+                commands.push(Command::Set { setting });
+            }
+        }
+        commands
+    }
+}

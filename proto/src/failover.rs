@@ -1,0 +1,14 @@
+//! Limits of the time for which a lease waits for a silent node before it fails over.
+
+use crate::time::Span;
+
+/// The default for a lease on several nodes: an interruption of 10 s, and the time to reconnect after it.
+pub const WAIT_DEFAULT: Span = Span::seconds(14);
+
+/// The longest wait. The other ranks hold their GPUs unbilled, and frozen workloads are killed after twice this time.
+pub const WAIT_MAX: Span = Span::seconds(300);
+
+/// For how long before the end of the wait replacement GPUs are held.
+pub const STANDBY: Span = WAIT_DEFAULT;
+
+const _: () = assert!(2 * WAIT_MAX.0 <= crate::limits::FREEZE_MS_MAX);

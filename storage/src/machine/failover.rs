@@ -1,0 +1,87 @@
+//! Queries over the wait before a failover.
+//!
+//! A lease that has lost a node keeps its placement until the scheduler commits another, and resumes if the node returns first.
+//! The wait only delays that commit, so fencing does not depend on it.
+
+use holdfast_proto::failover::WAIT_DEFAULT;
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::{Isolation, LeaseKind, LeaseStatus};
+use holdfast_proto::limits::{NODE_LOST_WAIT_MS, NODE_SILENCE_MS, NODE_TTL_MS};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RESILIENCE;
+
+use super::state::{Lease, State};
+
+#[doc(hidden)]
+impl State {
+    /// Returns for how long a node of the lease's current placement may be silent before the lease fails over.
+    #[must_use]
+    pub fn failover_after(&self, lease: &Lease) -> Span {
+        let resumes = lease.requested.kind != LeaseKind::Service && lease.requested.terms.isolation != Isolation::Stop;
+        match self.lease_fields(lease.id()).failover_after_ms {
+            Some(wait) => Span(wait),
+            None if self.cluster.level >= RESILIENCE && resumes && lease.nodes().nth(1).is_some() => WAIT_DEFAULT,
+            None => Span(0),
+        }
+    }
+
+    /// Returns until when a lease waits for a silent node, and the node, if it still does at `now`.
+    #[must_use]
+    pub fn failover_wait(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, NodeId)> {
+        // An attempt that is still starting has no work to lose.
+        let placement = lease.placement.as_ref().filter(|placement| placement.activated)?;
+        let can_resume = lease.status == LeaseStatus::Migrating && placement.attempt_runs() && !placement.given_up;
+        if !can_resume || lease.nodes().any(|node| self.drains.contains_key(&node)) {
+            return None;
+        }
+        let lost_after_ms = NODE_LOST_WAIT_MS - NODE_TTL_MS + self.lease_timing().ttl_ms();
+        let wait_ms = Some(self.failover_after(lease).0).filter(|wait_ms| *wait_ms > lost_after_ms)?;
+        let deadline = |id: NodeId| {
+            let node = self.nodes.get(&id)?;
+            let silent_ms = match node.status {
+                NodeStatus::Unreachable => NODE_SILENCE_MS,
+                NodeStatus::Lost => lost_after_ms,
+                _ => return None,
+            };
+            let until = node.since.plus(Span(wait_ms - silent_ms));
+            lease.awaits(id).then_some((until, id))
+        };
+        let first = lease.nodes().filter_map(deadline).min();
+        first.filter(|(until, _)| now < *until)
+    }
+
+    /// Returns a lease's status for users: it is frozen, not migrating, while it waits for a node.
+    #[must_use]
+    pub fn reported_status(&self, lease: &Lease, now: Timestamp) -> LeaseStatus {
+        self.failover_wait(lease, now)
+            .map_or(lease.status, |_| LeaseStatus::Frozen)
+    }
+
+    /// Returns the node of each rank in the placement to which a lease would fail over; empty if none is planned.
+    #[must_use]
+    pub fn standby_of(&self, lease: &Lease) -> &[NodeId] {
+        match lease.status {
+            LeaseStatus::Migrating => self.lease_fields(lease.id()).standby.as_deref().unwrap_or_default(),
+            _ => &[],
+        }
+    }
+
+    /// Returns the leases for which a node stands by, each with the rank that it would take over.
+    #[must_use]
+    pub fn standby_on(&self, node: NodeId) -> Vec<(LeaseId, u32)> {
+        // Found through the lost nodes, because the queue may be long.
+        let lost = self.nodes.values().filter(|other| other.status == NodeStatus::Lost);
+        let rank_in = |id: LeaseId| {
+            let lease = self.leases.get(&id)?;
+            let (rank, _) = (0..)
+                .zip(self.standby_of(lease))
+                .find(|(_, planned)| **planned == node)?;
+            lease.nodes().all(|member| member != node).then_some((id, rank))
+        };
+        let mut ranks = Vec::from_iter(lost.flat_map(|lost| self.leases_on(lost.spec.node)).filter_map(rank_in));
+        ranks.sort_unstable();
+        ranks.dedup();
+        ranks
+    }
+}
