@@ -377,7 +377,7 @@ pub struct Transfer {
     pub lease: LeaseId,
     /// Its owner.
     pub tenant: TenantId,
-    /// `replicate`, `repair`, `restore` or `download`.
+    /// `replicate`, `repair`, `prefetch`, `restore` or `download`.
     pub purpose: String,
     /// Nodes that have sent data.
     pub from: Vec<NodeId>,

@@ -33,6 +33,7 @@ use crate::placeholder::{Placeholder, fill, upkeep};
 use crate::pressure::Pressure;
 use crate::rdma::Links;
 use crate::record::Record;
+use crate::restore::prefetch::Prefetches;
 use crate::stage::Arrivals;
 use crate::wire::{Reply, Request};
 use crate::{exit, lock, restore};
@@ -60,6 +61,7 @@ pub struct Engine {
     jobs: Jobs,
     links: Links,
     arrivals: Arrivals,
+    prefetches: Prefetches,
     pub(crate) maintenance: Maintenance,
 }
 
@@ -70,6 +72,7 @@ impl Engine {
             running: Mutex::default(),
             jobs: Jobs::default(),
             arrivals: Arrivals::default(),
+            prefetches: Prefetches::default(),
             links: Links::default(),
             maintenance: Maintenance::default(),
         })
@@ -136,6 +139,7 @@ impl Engine {
         older.follow(state, if upgraded { &[] } else { runs }, |run| {
             self.directory(run).join(CHECKPOINTS_DIR)
         });
+        self.prefetches.follow(&self.context, state);
         lock(&self.running).retain(|_, running| running.member.is_current(state));
         for run in runs {
             self.member(state, *run);

@@ -4,6 +4,7 @@
 
 mod defer;
 mod keep;
+pub(crate) mod prefetch;
 mod shortcuts;
 
 use std::collections::BTreeMap;

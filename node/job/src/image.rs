@@ -52,11 +52,7 @@ pub(crate) fn ensure(
     shift: Option<IdMap>,
 ) -> io::Result<Unpacked> {
     let parts = preparation.parts;
-    let source = image.pinned.clone().or(image
-        .archive
-        .as_ref()
-        .map(|archive| format!("{tenant} {}", archive.root.digest)));
-    let source = source.unwrap_or_default();
+    let source = source_of(tenant, image);
     let mut directory = claim(preparation, image, secrets, &source)?;
     if let Some(own) = parts.private_image(tenant, &source) {
         directory = claim(preparation, image, secrets, &own)?;
@@ -73,22 +69,44 @@ pub(crate) fn ensure(
     })
 }
 
+/// Pulls an image into the cache, from which it may be evicted at any time. Blocks.
+pub(crate) fn prefetch(preparation: &Preparation<'_>, image: &Image, secrets: &Values) -> io::Result<()> {
+    let (parts, tenant) = (preparation.parts, preparation.tenant);
+    let source = source_of(tenant, image);
+    let directory = parts.image_directory(&parts.private_image(tenant, &source).unwrap_or(source));
+    pull_once(preparation, image, secrets, &directory)?;
+    // Not with its parents, which would bring an evicted image back as an empty one.
+    let _ = fs::create_dir(directory.join(TENANTS_DIR));
+    fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")
+}
+
+fn source_of(tenant: &TenantId, image: &Image) -> String {
+    let uploaded = || Some(format!("{tenant} {}", image.archive.as_ref()?.root.digest));
+    image.pinned.clone().or_else(uploaded).unwrap_or_default()
+}
+
 /// Returns the directory of `source`, with the image in it and protected from eviction.
 fn claim(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source: &str) -> io::Result<PathBuf> {
-    let (parts, tenant) = (preparation.parts, preparation.tenant);
+    let parts = preparation.parts;
     let directory = parts.image_directory(source);
     let link = parts.directory(preparation.run).join(USED_LINKS[0]);
     if link.read_link().is_ok_and(|claimed| claimed != directory) {
         fs::remove_file(&link)?;
     }
     scratch::claim(&directory, &link)?;
+    pull_once(preparation, image, secrets, &directory).map(|()| directory)
+}
+
+/// Pulls an image unless it is cached, or another pull brings it.
+fn pull_once(preparation: &Preparation<'_>, image: &Image, secrets: &Values, directory: &Path) -> io::Result<()> {
+    let tenant = preparation.tenant;
     // Before the claim on the image, so that a tenant's wait for its turn holds up no other tenant.
     let waiting = || {
         preparation.progress(|| format!("Waiting for other pulls before {}", image.name));
         preparation.check(0)
     };
     let _turn = (!directory.exists()).then(|| PULLS.take(tenant, waiting)).transpose()?;
-    while !lock(&PULLING).insert(directory.clone()) {
+    while !lock(&PULLING).insert(directory.to_owned()) {
         preparation.check(0)?;
         preparation.progress(|| format!("Waiting for another lease's pull of {}", image.name));
         std::thread::sleep(WAIT);
@@ -97,10 +115,10 @@ fn claim(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source:
     let pulled = if directory.exists() {
         Ok(())
     } else {
-        pull(preparation, tenant, image, secrets, &directory)
+        pull(preparation, tenant, image, secrets, directory)
     };
-    lock(&PULLING).remove(&directory);
-    pulled.map(|()| directory)
+    lock(&PULLING).remove(directory);
+    pulled
 }
 
 fn pull(

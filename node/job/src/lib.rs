@@ -57,6 +57,7 @@ mod scratch;
 mod secret;
 mod service;
 mod slots;
+mod standby;
 mod tool;
 pub mod tree;
 mod trial;

@@ -31,6 +31,8 @@ pub(crate) struct Preparation<'a> {
     pub(crate) is_disk_full: Cell<bool>,
     /// It has failed in a way that no retry can change.
     pub(crate) is_final: Cell<bool>,
+    /// It began before the run was placed. It has no directory, reports nothing, and frees no disk space.
+    pub(crate) is_standby: bool,
 }
 
 impl<'a> Preparation<'a> {
@@ -47,6 +49,7 @@ impl<'a> Preparation<'a> {
             shows_warnings: Cell::new(rank == 0),
             is_disk_full: Cell::new(false),
             is_final: Cell::new(false),
+            is_standby: false,
         }
     }
 
@@ -58,7 +61,12 @@ impl<'a> Preparation<'a> {
             .get(&self.run.lease)
             .filter(|lease| lease.end_reason().is_none());
         let placement = lease.and_then(|lease| lease.placement.as_ref());
-        if !placement.is_some_and(|placement| placement.epoch == self.run.epoch && !placement.given_up) {
+        let placement = placement.filter(|placement| placement.epoch == self.run.epoch && !placement.given_up);
+        let is_wanted = match placement {
+            Some(placement) => !self.is_standby || placement.member(self.parts.node).is_some(),
+            None => self.is_standby && lease.is_some_and(|lease| state.standby_of(lease).contains(&self.parts.node)),
+        };
+        if !is_wanted {
             return Err(io::Error::other("the lease has ended or moved"));
         }
         if self.parts.clock.boot_ms() > self.began_ms + PREPARE_MS_MAX {
@@ -66,6 +74,9 @@ impl<'a> Preparation<'a> {
                 "not ready after {} minutes",
                 PREPARE_MS_MAX / 60_000
             )));
+        }
+        if self.is_standby {
+            return self.parts.check_room(bytes);
         }
         let room = scratch::make_room(self.parts, self.tenant, bytes);
         self.is_disk_full.set(
@@ -78,7 +89,7 @@ impl<'a> Preparation<'a> {
     /// Reports, unless a report is recent. Rank 0 speaks for a gang.
     pub(crate) fn progress(&self, text: impl FnOnce() -> String) {
         let now_ms = self.parts.clock.boot_ms();
-        if self.rank == 0 && now_ms >= self.next_report_ms.get() {
+        if self.rank == 0 && !self.is_standby && now_ms >= self.next_report_ms.get() {
             self.next_report_ms.set(now_ms + REPORT_EVERY_MS);
             self.parts.report(self.run, &text());
         }

@@ -32,6 +32,7 @@ use crate::devices::Devices;
 use crate::output::Member;
 use crate::prepare::Wanted;
 use crate::scratch::{self, storage};
+use crate::standby::Standby;
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
 use crate::{files, fpga, lock, mirror, probe, trial, volume, volume_files};
@@ -44,6 +45,7 @@ pub struct Jobs {
     parts: Arc<Parts>,
     members: Mutex<BTreeMap<RunKey, Arc<Member>>>,
     uploads: Uploads,
+    standby: Standby,
     commands: Commands,
     devices: Arc<Devices>,
     /// Makes the probe repeat its trials.
@@ -63,9 +65,12 @@ impl Jobs {
         let (local, interval_ms) = (volume::Local(Arc::downgrade(&parts)), parts.config.snapshot_interval_ms);
         let volumes = || Volumes::start(parts.engine.clone(), Arc::new(local), interval_ms);
         parts.working_copies.get_or_init(volumes);
+        let (owner, report) = (Arc::downgrade(&parts), host.clone());
+        std::thread::Builder::new()
+            .name("scratch-collect".to_owned())
+            .spawn(move || scratch::collect(&owner, &report))?;
         for (name, task) in [
-            ("scratch-collect", scratch::collect as fn(&_)),
-            ("scratch-watch", scratch::watch),
+            ("scratch-watch", scratch::watch as fn(&_)),
             ("device-reset", fpga::sweep),
             ("registry-watch", crate::registry_watch::watch),
         ] {
@@ -97,6 +102,7 @@ impl Jobs {
             parts,
             members: Mutex::default(),
             uploads: Uploads::default(),
+            standby: Standby::default(),
             commands: Commands::default(),
             devices,
             launch_failed,
@@ -132,6 +138,7 @@ impl Jobs {
     /// Follows the runs that exist on this node.
     pub fn follow(&self, state: &State, runs: &[RunKey]) {
         self.parts.volumes().follow(state);
+        self.standby.follow(&self.parts, state);
         let mut members = lock(&self.members);
         members.retain(|_, member| member.is_current(state));
         for run in runs {

@@ -43,7 +43,7 @@ pub(crate) enum Request {
         name: String,
         value: String,
     },
-    /// Returns the `Values` that a lease needs, to a node that it is placed on.
+    /// Returns the `Values` that a lease needs, to a node that it is placed on. A standby node gets only the registry login.
     Reveal(LeaseId),
     /// Returns a tenant's `Values` for buckets, to a node that may vote or that holds one of its mirrored volumes.
     RevealBucket(TenantId),
@@ -121,22 +121,7 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             parts.entropy.fill(&mut nonce);
             Ok(json!(Keys::load(&parts.data)?.seal(&tenant, &name, value, nonce)))
         }
-        Request::Reveal(lease) => {
-            let placed = state
-                .leases
-                .get(&lease)
-                .filter(|found| !found.status.is_ended() && found.nodes().any(|node| node == from));
-            let (found, job) = placed
-                .zip(state.job_of(lease))
-                .ok_or_else(|| JobError::Invalid(format!("{lease} is not placed on this node")))?;
-            let tenant = &found.requested.tenant;
-            let owner = Owner::new(&state, tenant, state.owner_of(lease.index));
-            let mut values = open(parts, &state, tenant, &owner.needed(&state, job)?)?;
-            if job.mpi {
-                values.insert(KEY_VARIABLE.to_owned(), Keys::load(&parts.data)?.of_gang(lease));
-            }
-            Ok(json!(values))
-        }
+        Request::Reveal(lease) => Ok(json!(open_for_lease(parts, &state, from, lease)?)),
         Request::Resolve {
             tenant,
             reference,
@@ -169,6 +154,24 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             "a worker may not delete another node's files".to_owned(),
         )),
     }
+}
+
+fn open_for_lease(parts: &Parts, state: &State, from: NodeId, lease: LeaseId) -> Result<Values, JobError> {
+    let elsewhere = || JobError::Invalid(format!("{lease} is not placed on this node"));
+    let live = state.leases.get(&lease).filter(|found| !found.status.is_ended());
+    let (found, job) = live.zip(state.job_of(lease)).ok_or_else(elsewhere)?;
+    let tenant = &found.requested.tenant;
+    let owner = Owner::new(state, tenant, state.owner_of(lease.index));
+    if found.nodes().all(|node| node != from) {
+        let image = job.image.as_ref().filter(|_| state.standby_of(found).contains(&from));
+        let login = image.ok_or_else(elsewhere)?.pinned.as_ref().map(|_| REGISTRY_AUTH);
+        return open(parts, state, tenant, &owner.credentials(state, login.as_slice()));
+    }
+    let mut values = open(parts, state, tenant, &owner.needed(state, job)?)?;
+    if job.mpi {
+        values.insert(KEY_VARIABLE.to_owned(), Keys::load(&parts.data)?.of_gang(lease));
+    }
+    Ok(values)
 }
 
 fn open_for_mirror(

@@ -1,0 +1,53 @@
+//! Pulls the images of the leases for which this node stands by. An image that is not needed after all stays in the cache.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use holdfast_executor::assignment::RunKey;
+use holdfast_proto::id::{Attempt, LeaseId};
+use holdfast_storage::machine::State;
+
+use crate::context::Parts;
+use crate::preparation::Preparation;
+use crate::{image, lock, voter};
+
+/// The leases that this node stood by for at the last look.
+#[derive(Default)]
+pub(crate) struct Standby(Mutex<Vec<LeaseId>>);
+
+impl Standby {
+    /// Starts one pull for each new lease. After a failure, the run's own preparation tries again.
+    pub(crate) fn follow(&self, parts: &Arc<Parts>, state: &State) {
+        let leases = Vec::from_iter(state.standby_on(parts.node).into_iter().map(|(lease, _)| lease));
+        let known = std::mem::replace(&mut *lock(&self.0), leases.clone());
+        for lease in leases.into_iter().filter(|lease| !known.contains(lease)) {
+            let shared = parts.clone();
+            parts.runtime.spawn_blocking(move || {
+                if let Err(error) = pull(&shared, lease) {
+                    tracing::info!(%lease, %error, "image not prefetched for a failover");
+                }
+            });
+        }
+    }
+}
+
+fn pull(parts: &Parts, id: LeaseId) -> io::Result<()> {
+    let state = (parts.state)();
+    let image = state.job_of(id).and_then(|job| job.image.clone());
+    let Some((lease, image)) = state.leases.get(&id).cloned().zip(image) else {
+        return Ok(());
+    };
+    drop(state);
+    let run = RunKey {
+        lease: id,
+        epoch: lease.epoch.next(),
+        attempt: Attempt(1),
+    };
+    let mut preparation = Preparation::new(parts, &lease.requested.tenant, run, 0);
+    preparation.is_standby = true;
+    image::prefetch(
+        &preparation,
+        &image,
+        &voter::reveal(parts, id).map_err(io::Error::other)?,
+    )
+}
