@@ -156,9 +156,12 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             notes,
         } = self.core.turn(inputs)?;
         let surroundings = &self.surroundings;
-        let ended = self
-            .core
-            .end_queued(now_ms, &duties, |device| surroundings.computed_ms(device))?;
+        let computed_ms = |device| surroundings.computed_ms(device);
+        let ended = self.core.end_queued_after(now_ms, &duties, computed_ms, |lease| {
+            let state = applied.as_ref().map(|(_, state)| state);
+            let wait = state.and_then(|state| Some(state.failover_after(state.leases.get(&lease)?)));
+            wait.map_or(0, |wait| wait.0)
+        })?;
         for note in notes.into_iter().chain(ended) {
             tracing::warn!("{note}");
         }

@@ -4,17 +4,23 @@
 //! kernels with it: by the time that the lease may run elsewhere, nothing of it computes here. The rule: this needs no renewal, because
 //! it only ends what the deadline has stopped.
 //!
+//! A lease with a failover wait is spared for that long, because NCCL kernels spin until their peer responds. They may thus outlast a
+//! failover by some seconds. That is safe: they reach only the memory of their own attempt, whose frozen processes can save
+//! nothing, and whose checkpoints and outputs are fenced.
+//!
 //! Not here: work with a part of a card. Readings are the card's, so its kernels cannot be told from those of others.
 
 use std::collections::BTreeSet;
 
 use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
-use holdfast_proto::id::DeviceId;
+use holdfast_proto::id::{DeviceId, LeaseId};
 
 use super::{Actual, Core, Duties, JournalError, Order, Processes, duty_of};
 
 /// Time for queued kernels to drain.
 const DRAIN_MS: u64 = 1_000;
+/// Time for a node that returns at the end of a failover wait to catch up and thaw.
+const RECONNECT_MS: u64 = 5_000;
 
 impl<P: Processes> Core<P> {
     /// Kills frozen work whose cards are still computing when they should have drained, and says so. `computed_ms` is when a card's
@@ -24,6 +30,17 @@ impl<P: Processes> Core<P> {
         now_ms: u64,
         duties: &Duties,
         computed_ms: impl Fn(DeviceId) -> Option<u64>,
+    ) -> Result<Vec<String>, JournalError> {
+        self.end_queued_after(now_ms, duties, computed_ms, |_| 0)
+    }
+
+    /// As [`Self::end_queued`], given each lease's failover wait.
+    pub(crate) fn end_queued_after(
+        &mut self,
+        now_ms: u64,
+        duties: &Duties,
+        computed_ms: impl Fn(DeviceId) -> Option<u64>,
+        wait_ms: impl Fn(LeaseId) -> u64,
     ) -> Result<Vec<String>, JournalError> {
         self.notice_freezes(now_ms, duties, &computed_ms)?;
         let frozen = |actual: &Actual| {
@@ -50,8 +67,12 @@ impl<P: Processes> Core<P> {
             let Some(duty) = duty_of(duties, run).filter(|duty| duty.work.part.is_none()) else {
                 continue;
             };
+            let spared_ms = match wait_ms(run.lease) {
+                0 => DRAIN_MS,
+                wait_ms => wait_ms + RECONNECT_MS,
+            };
             // The reading must cover no moment before the time to drain was over.
-            let drained_ms = since_ms.saturating_add(DRAIN_MS + SAMPLE_PERIOD_MS);
+            let drained_ms = since_ms.saturating_add(spared_ms + SAMPLE_PERIOD_MS);
             let mut devices = duty.work.allocation.devices.iter();
             if let Some(device) = devices.find(|device| computed_ms(**device).is_some_and(|at_ms| at_ms >= drained_ms))
             {

@@ -711,3 +711,18 @@ fn frozen_work_whose_kernels_do_not_drain_is_killed_unless_others_compute_on_its
         assert_eq!(world.calls().len(), usize::from(killed));
     }
 }
+
+#[test]
+fn spinning_kernels_are_spared_for_the_failover_wait() {
+    let mut world = World::new();
+    let duty = world.duty(Standing::Current, 1, MemberRun::Started);
+    Arc::make_mut(&mut duty.work).allocation.devices = vec![holdfast_proto::id::DeviceId([1; 16])];
+    world.core.processes().set(run(3, 1), FROZEN);
+    world.authority.permit_until_ms = None;
+    world.turn();
+    for (now_ms, killed) in [(0, 0), (1_000, 0), (20_999, 0), (21_000, 1)] {
+        let core = &mut world.core;
+        let ended = core.end_queued_after(now_ms, &world.duties, |_| Some(now_ms), |_| 14_000);
+        assert_eq!(ended.unwrap().len(), killed, "{now_ms}");
+    }
+}
