@@ -186,6 +186,9 @@ impl Archived {
             mounts: Vec::new(),
             progress: None,
             stall: None,
+            failover_after_ms: None,
+            failover_at_ms: None,
+            standby: Vec::new(),
             goodput: None,
             gpus_checked_ms: None,
         };

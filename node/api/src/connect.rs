@@ -38,7 +38,8 @@ pub(crate) struct ConnectQuery {
 }
 
 fn check_running(state: &holdfast_storage::machine::State, lease: &Lease) -> Result<(), Failure> {
-    let (id, status) = (lease.id(), status_name(lease.status));
+    let id = lease.id();
+    let status = status_name(state.reported_status(lease, state.applied.stamp));
     let (code, detail) = match lease.status {
         LeaseStatus::Active => return Ok(()),
         LeaseStatus::Ending(_) | LeaseStatus::Ended(_)

@@ -130,6 +130,9 @@ fn outdated(problem: &Problem) -> Option<String> {
     if problem.code == NO_SUCH_PATH && detail.contains("endpoint") {
         return Some(format!("the node does not support this command ({detail}); {UPGRADE}"));
     }
+    if detail.contains("unknown field `failover_after_ms`") {
+        return Some(format!("the node does not support --failover-after; {UPGRADE}"));
+    }
     [
         "array",
         "matrix",

@@ -29,6 +29,10 @@ pub struct JobArgs {
     /// --retries left, or else exit with 124 [default: only warn, after 15m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     stall: Option<Span>,
+    /// Stay frozen until a node has been unreachable for this long, up to 5m, before restarting on other nodes [default: 14s on
+    /// several nodes, 0 on one].
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_zero)]
+    failover_after: Option<Span>,
     /// Send an email when the lease ends: to you, or without single sign-on to the tenant's contact.
     #[arg(long)]
     notify: bool,
@@ -218,6 +222,13 @@ pub(super) fn check_secrets(names: &[String]) -> Result<(), CliError> {
     Ok(())
 }
 
+fn duration_or_zero(text: &str) -> Result<Span, String> {
+    match text.trim() {
+        "0" => Ok(Span(0)),
+        text => duration::parse(text),
+    }
+}
+
 impl JobArgs {
     /// Returns the paths at which inputs appear.
     pub(super) fn input_paths(&self) -> Vec<&str> {
@@ -238,7 +249,7 @@ impl JobArgs {
         self.volume.iter().find(covers).map(|volume| volume.source.as_str())
     }
 
-    /// The array, how the image is run, the stall timeout, and the email at the end.
+    /// The array, how the image is run, the timeouts, and the email at the end.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         let has_image = self.image.is_some() || self.workspace.is_some();
         if !has_image && (self.args || self.entrypoint.is_some()) {
@@ -252,6 +263,7 @@ impl JobArgs {
         options.from_workspace.clone_from(&self.workspace);
         options.notify = self.notify.then_some(true);
         options.stall_ms = self.stall.map(|timeout| timeout.0);
+        options.failover_after_ms = self.failover_after.map(|wait| wait.0);
         (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
         let has_program = command.first().is_some_and(|program| !program.starts_with('-'));
         // Otherwise the working directory is /workspace, and a cluster of an earlier release can take the lease.

@@ -241,7 +241,7 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
     ]
 }
 
-fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 4] {
+fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 6] {
     let (stall, when) = (lease.stall.unwrap_or_default(), |at| render::when(at, &console.zone));
     let caveat = if stall.undetectable {
         ", but a stall cannot be detected on these devices"
@@ -250,6 +250,13 @@ fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, Stri
     };
     let stalled = |since| format!("no output, no checkpoint and flat, low GPU power since {}", when(since));
     [
+        (
+            "fails over",
+            lease
+                .failover_after_ms
+                .map(|ms| format!("once a node has been unreachable for {}", Span(ms))),
+        ),
+        ("standby", Some(lease.standby.join(", "))),
         (
             "stall limit",
             stall.timeout_ms.map(|ms| format!("{}{caveat}", Span(ms))),

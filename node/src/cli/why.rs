@@ -3,8 +3,10 @@
 use clap::Args;
 use holdfast_client::Client;
 use holdfast_client::wire::account::LeaseWithNotice;
-use holdfast_client::wire::event::LeaseHistory;
+use holdfast_client::wire::event::{HistoryWithOutages, OutageView};
 use holdfast_client::wire::preview::Preview;
+use holdfast_client::wire::report::{SlaReport, SlaRow};
+use holdfast_proto::time::Span;
 use serde_json::json;
 
 use super::console::Console;
@@ -20,6 +22,32 @@ pub struct WhyArgs {
     pub lease: Which,
 }
 
+/// Lists the outages, and then the totals of `sla`, which include any that are no longer listed.
+fn outages(console: &Console<'_>, outages: &[OutageView], months: &[SlaRow]) -> String {
+    let listed = outages.iter().map(|outage| {
+        let (from, cause) = (
+            render::when(outage.from_ms, &console.zone),
+            render::plain(&outage.cause),
+        );
+        match outage.down_ms {
+            Some(ms) => format!("outage at {from} for {}: {cause}\n", Span(ms)),
+            None => format!("outage since {from}: {cause}\n"),
+        }
+    });
+    let mut months = Vec::from_iter(months.iter().filter(|row| row.outages > 0));
+    months.sort_by_key(|row| row.month);
+    let totals = months.into_iter().map(|row| {
+        let noun = if row.outages == 1 { "outage" } else { "outages" };
+        format!(
+            "downtime in {}: {} in {} {noun}\n",
+            row.month,
+            Span(row.down_ms),
+            row.outages
+        )
+    });
+    listed.chain(totals).collect()
+}
+
 /// Tells the history of a lease.
 ///
 /// # Errors
@@ -31,7 +59,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
         }
         located => located.lease()?,
     };
-    let history: LeaseHistory = client.get(&format!("/v1/leases/{lease}/events")).await?.body;
+    let history: HistoryWithOutages = client.get(&format!("/v1/leases/{lease}/events")).await?.body;
     let shown = client
         .get::<LeaseWithNotice>(&format!("/v1/leases/{lease}"))
         .await
@@ -44,6 +72,9 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
     {
         value[key] = view[key].clone();
     }
+    // Not every token may read billing reports.
+    let sla = client.get::<SlaReport>(&format!("/v1/sla?lease={lease}")).await;
+    let months = sla.map(|sla| sla.body.leases).unwrap_or_default();
     console.show(&value, |console, _| {
         let widest = history
             .lines
@@ -59,7 +90,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
                 render::plain(&line.text)
             )
         };
-        history.lines.iter().map(line).collect()
+        String::from_iter(history.lines.iter().map(line)) + &outages(console, &history.outages, &months)
     })?;
     if console.json {
         return Ok(());
@@ -84,6 +115,11 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
         && let Some(notice) = show::notice(console, shown).filter(|_| shown.lease.end_reason.is_none())
     {
         return console.print(&format!("now: {notice}\n"));
+    }
+    if let Some(view) = shown.as_ref().map(|shown| &shown.lease)
+        && let Some(reason) = view.failover_at_ms.and(view.waits_because.as_ref())
+    {
+        return console.print(&format!("now: frozen; {}\n", render::plain(reason)));
     }
     // Only a lease that waits has more to tell, and only a node that knows how to.
     match client.get::<Preview>(&format!("/v1/leases/{lease}/preview")).await {

@@ -27,7 +27,7 @@ pub(crate) fn status(state: &State, lease: &Lease) -> LeaseStatus {
     let runs = |array| running(state, array).next().is_some();
     match lease.status {
         LeaseStatus::Pending if state.array(lease.id()).is_some_and(runs) => LeaseStatus::Active,
-        status => status,
+        _ => state.reported_status(lease, state.applied.stamp),
     }
 }
 

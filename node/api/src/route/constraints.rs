@@ -93,6 +93,7 @@ fn lease_rules() -> Vec<Rule> {
         ("LeaseOrder", "priority", range(0, u8::MAX)),
         ("LeaseOrder", "grace_ms", range(0, 3_600_000)),
         ("LeaseOrder", "retries", range(0, RETRIES_MAX)),
+        ("LeaseOrder", "failover_after_ms", range(0, holdfast_proto::failover::WAIT_MAX)),
         ("LeaseOrder", "stall_ms", range(TIMEOUTS.start().0, TIMEOUTS.end().0)),
         ("LeaseOrder", "keep_checkpoints_ms", range(0, RETENTION_MAX)),
         ("LeaseOrder", "command", json!({ "maxItems": WORKLOAD_WORDS_MAX, "items": no_nul })),

@@ -163,7 +163,8 @@ fn rollback(state: &State, volume: VolumeRef<'_>) -> Option<RollbackView> {
 
 fn state_of(state: &State, volume: VolumeRef<'_>, is_unsaved: bool, is_read: bool) -> VolumeState {
     let is_workspace = volume.name.kind == VolumeKind::Workspace;
-    match state.writer_of(volume).map(|lease| lease.status) {
+    let writer = state.writer_of(volume);
+    match writer.map(|lease| state.reported_status(lease, state.applied.stamp)) {
         Some(_) if !is_workspace => VolumeState::InUse,
         Some(LeaseStatus::Pending | LeaseStatus::Migrating) => VolumeState::Queued,
         Some(LeaseStatus::Placed | LeaseStatus::Starting) => VolumeState::Starting,

@@ -398,6 +398,15 @@ pub struct LeaseView {
     /// Present if it has a stall timeout or has stalled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stall: Option<StallView>,
+    /// For how long one of its nodes may be unreachable before it fails over; absent if it does not wait, or has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_after_ms: Option<u64>,
+    /// When it fails over, while it waits for a lost node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_at_ms: Option<u64>,
+    /// The nodes that prepare to take over meanwhile.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standby: Vec<String>,
     /// Absent in lists, before its first placement, and once its first events have expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goodput: Option<Goodput>,

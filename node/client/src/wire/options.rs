@@ -62,6 +62,9 @@ options! {
         workspace_outputs: Vec<String> => workspace_outputs;
         /// Restarts a job that shows no progress for this long, or ends it as failed if it has no retries left.
         stall_ms: u64 => stall_ms;
+        /// Keeps the lease frozen until a node has been unreachable for this long, before it fails over. The default is 14,000 on
+        /// several nodes and 0 on one. At most 14,000 for spot, and 0 for a service or with isolation `stop`.
+        failover_after_ms: u64 => failover_after_ms;
         /// Charges nothing for its GPU time. Only an operator may set this, and the lease cannot be spot or be renewed.
         unbilled: bool => unbilled;
         /// Runs in a private copy of this workspace's current files, in its image.

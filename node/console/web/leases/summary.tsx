@@ -101,6 +101,11 @@ export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
   return (
     <>
       <Stop lease={lease} />
+      {lease.failover_at_ms && (
+        <p class="callout warn" role="alert">
+          {t("Frozen: {reason}", { reason: waits_because ?? "" })}
+        </p>
+      )}
       {stall?.since_ms && (
         <p class="callout warn" role="alert">
           {t("Stalled: no output, no checkpoint and flat, low GPU power since {time}.", { time: time(stall.since_ms) })}
@@ -168,6 +173,8 @@ export function Details({ lease }: { lease: LeaseView }): JSX.Element {
           row(t("Image"), job?.image?.name),
           row(t("Secrets"), job?.secrets?.join(", ")),
           row(t("GPU checks last passed"), lease.gpus_checked_ms, time),
+          row(t("Fails over after"), lease.failover_after_ms, duration),
+          row(t("Standby nodes"), lease.standby?.join(", ")),
           row(t("Stall limit"), lease.stall?.timeout_ms, duration),
           row(t("Retries used"), failover?.retries, (allowed) => `${failover?.retries_used} / ${allowed}`),
         ]}

@@ -29,6 +29,9 @@ export const health = {
   Recomputation: "重复计算",
   Stall: "停滞",
   "Stall limit": "停滞时限",
+  "Fails over after": "故障转移等待时间",
+  "Standby nodes": "备用节点",
+  "Frozen: {reason}": "已冻结：{reason}",
   "Stalled: no output, no checkpoint and flat, low GPU power since {time}.":
     "作业停滞：自 {time} 起没有输出和检查点，GPU 功耗持续偏低。",
   "A stall cannot be detected on these devices.": "无法在这些设备上检测停滞。",

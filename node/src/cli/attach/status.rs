@@ -32,6 +32,10 @@ pub(super) struct Status {
     /// A stop notice is in force.
     warned: bool,
     failed_at_gate: bool,
+    /// The lease is frozen, and has a failover wait.
+    may_resume: bool,
+    /// The line that announces its failover, kept until that happens.
+    failover: Option<String>,
     /// Causes of failure, kept for the next status line so that they follow the output.
     failures: Vec<String>,
 }
@@ -47,6 +51,8 @@ impl Status {
             launched: false,
             warned: false,
             failed_at_gate: false,
+            may_resume: false,
+            failover: None,
             failures: Vec::new(),
         }
     }
@@ -84,10 +90,31 @@ impl Status {
                 self.placement += &format!(", resuming from {}", checkpoint_label(name, restore.step));
             }
         }
-        match self.line(event) {
+        let line = self.line(event);
+        match self.delay_failover(event, line) {
             Some(line) => self.failures.drain(..).chain([line]).collect(),
             None => Vec::new(),
         }
+    }
+
+    /// A lease that waits for a lost node is logged as migrating before it is known whether it will.
+    fn delay_failover(&mut self, event: &Event, line: Option<String>) -> Option<String> {
+        match event {
+            Event::LeaseFrozen { .. } => {
+                self.may_resume = self.view.as_ref().is_some_and(|view| view.failover_after_ms.is_some());
+            }
+            Event::LeaseMigrating { .. } if self.may_resume => {
+                self.failover = line;
+                return None;
+            }
+            Event::LeaseThawed { .. } => (self.may_resume, self.failover) = (false, None),
+            Event::AttemptEnded { .. } | Event::PlacementCommitted { .. } => {
+                self.may_resume = false;
+                return self.failover.take();
+            }
+            _ => {}
+        }
+        line
     }
 
     fn line(&mut self, event: &Event) -> Option<String> {

@@ -30,7 +30,7 @@ use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 16] = [
+const UNFIT: [(&str, &str); 17] = [
     ("array", "--array"),
     ("matrix", "--matrix"),
     ("after", "--after"),
@@ -44,6 +44,7 @@ const UNFIT: [(&str, &str); 16] = [
     ("entrypoint", "--entrypoint"),
     ("args", "--args"),
     ("stall", "--stall"),
+    ("failover_after", "--failover-after"),
     ("notify", "--notify"),
     ("public_port", "--public-port"),
     ("template", "--template"),

@@ -29,6 +29,7 @@ class StartOptions(TypedDict, total=False):
     outputs: Sequence[str] | None
     retries: int | None
     stall: Duration | None
+    failover_after: Duration | None
     grace: Duration | None
     spot: bool | None
     max_price: Amount | None
@@ -177,6 +178,7 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "resume_from": ("resume_from", _same),
     "retries": ("retries", _same),
     "stall": ("stall_ms", _units.duration_ms),
+    "failover_after": ("failover_after_ms", lambda wait: 0 if wait in (0, "0") else _units.duration_ms(wait)),
     "grace": ("grace_ms", _units.duration_ms),
     "spot": ("plan", lambda spot: "spot" if spot else "on-demand"),
     "max_price": ("spot_ceiling_micros", lambda amount: _units.scaled(amount, 1_000_000, "max_price")),
