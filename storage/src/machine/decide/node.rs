@@ -12,11 +12,10 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{ACCOUNTING, FLEETS};
 
 use super::super::draft::Draft;
-use super::super::meter;
 use super::super::state::{Lease, Node};
 use super::node_lease::carry_quiet;
 use super::settle::{migrate, settle};
-use super::{fields, shape};
+use super::{fields, removal, shape};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> Result<(), Rejection> {
     match command {
@@ -39,7 +38,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             work,
         } => returned(draft, *node, *incarnation, *generation, work),
         Command::CordonNode { node, cordoned, reason } => cordon(draft, *node, *cordoned, reason),
-        Command::RemoveNode { node } => remove(draft, *node, fields.accept_data_loss == Some(true)),
+        Command::RemoveNode { node } => removal::remove(draft, *node, fields.accept_data_loss == Some(true)),
         Command::QuietNode {
             node,
             incarnation,
@@ -256,7 +255,8 @@ fn unreachable(
     }
     let credits = last_heard
         .filter(|_| draft.level() >= ACCOUNTING)
-        .map(|heard| draft.state().posted_after(node, meter::failed_at(heard, draft.at())));
+        .map(|heard| draft.state().failed_at(heard, draft.at()))
+        .map(|failed| draft.state().posted_after(node, failed));
     draft.emit(Event::NodeUnreachable { node, generation });
     super::fees::post(draft, credits.unwrap_or_default());
     for lease in draft.state().leases_on(node) {
@@ -326,6 +326,7 @@ fn returned(
             .is_some_and(|lease| thaws(draft, lease))
         {
             draft.emit(Event::LeaseThawed { lease, node });
+            super::failover::clear_standby(draft, lease);
         }
         settle(draft, lease);
     }
@@ -367,34 +368,6 @@ fn cordon(draft: &mut Draft, node: NodeId, cordoned: bool, reason: &str) -> Resu
         cordoned,
         reason: reason.to_owned(),
     });
-    Ok(())
-}
-
-/// Takes a node out for good. One that is lost cannot come back for its work any more, so its leases move.
-fn remove(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
-    let in_use = |holds: String, next: &str| {
-        let next = next.to_owned();
-        Err(Rejection::NodeInUse { node, holds, next })
-    };
-    if draft.state().cluster.voters.contains(&node) {
-        return in_use("votes".to_owned(), "let another node vote in its place first");
-    }
-    let leases = draft.state().leases_on(node);
-    if !leases.is_empty() && known.status != NodeStatus::Lost {
-        let named: Vec<String> = leases.iter().take(8).map(ToString::to_string).collect();
-        return in_use(
-            format!("runs {}", named.join(", ")),
-            "release its leases or let them end first",
-        );
-    }
-    if draft.level() >= ACCOUNTING && !accepts_loss {
-        draft.state().check_replicas(node)?;
-    }
-    draft.emit(Event::NodeRemoved { node });
-    for lease in leases {
-        migrate(draft, lease, &format!("node {} was removed", known.spec.label));
-    }
     Ok(())
 }
 
