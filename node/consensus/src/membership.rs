@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use holdfast_net::NetError;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{NodeId, ZoneId};
@@ -24,10 +24,12 @@ use openraft_rt::watch::WatchReceiver;
 
 use crate::acknowledged::{Promises, TOLD_EVERY};
 use crate::clock_skew::Walls;
+use crate::forward::AuthorityKey;
+use crate::handover::is_safe;
 use crate::leadership::{Leadership, leading};
 use crate::replica::Replica;
 use crate::stamp::TRUST_MS;
-use crate::voters::{Candidate, plan};
+use crate::voters::{Candidate, Departures, plan};
 use crate::wire::{Answer, Question};
 use crate::{Outcome, Propose};
 
@@ -84,6 +86,7 @@ where
     replica: Arc<Replica<RT, SM>>,
     picture: ReadPicture,
     promises: Arc<Promises>,
+    key: AuthorityKey,
     walls: Walls<RT>,
     /// The leadership, and since when.
     led: Option<(LeaderId, RT::Instant)>,
@@ -119,12 +122,18 @@ where
             replica,
             picture,
             promises,
+            key: Arc::new(|| None),
             walls,
             led: None,
             walls_at: RT::Instant::now(),
             suspects: BTreeSet::new(),
             told: (Promised::new(), RT::Instant::now()),
         }
+    }
+
+    /// Lets it keep the CA key among the voters.
+    pub(crate) fn with_key(self, key: AuthorityKey) -> Self {
+        Self { key, ..self }
     }
 
     /// Runs until openraft stops.
@@ -156,11 +165,20 @@ where
     async fn step(&mut self, metrics: &RaftMetrics<Types<RT>>) {
         let picture = (self.picture)();
         let members = members(metrics);
-        let candidates = self.candidates(&picture, metrics);
+        let departures = self.replica.departures.get().and_then(|read| read());
+        let voters = BTreeSet::from_iter(metrics.membership_config.voter_ids().map(NodeId));
+        let mut candidates = self.candidates(&picture, metrics);
+        for learner in candidates.iter_mut().filter(|one| !voters.contains(&one.node)) {
+            learner.may_vote &= departures
+                .as_ref()
+                .is_none_or(|all| !all.departing.contains(&learner.node));
+        }
         if let Some(change) = next_change(&picture, &members, &candidates) {
             self.change(change).await;
-        } else if members.voters.len() == 1 {
+        } else if !voters.iter().eq(&picture.voters) {
             self.record_voters(&picture, metrics).await;
+        } else if let Some(departures) = departures {
+            self.depart(&departures, &candidates, &voters, metrics).await;
         }
         self.tell_promises(metrics);
         if self.walls_at.elapsed() >= WALLS_EVERY {
@@ -169,12 +187,51 @@ where
         }
     }
 
+    /// Takes one step in moving leadership, and then votes, off the nodes that are drained or being removed.
+    async fn depart(
+        &self,
+        departures: &Departures,
+        candidates: &[Candidate],
+        voters: &BTreeSet<NodeId>,
+        metrics: &RaftMetrics<Types<RT>>,
+    ) {
+        let me = self.replica.me;
+        let fit = candidates
+            .iter()
+            .filter(|one| one.alive && one.caught_up)
+            .map(|one| one.node);
+        let responsive =
+            BTreeSet::from_iter(fit.filter(|node| *node == me || self.silence(*node, metrics) <= ALIVE_WITHIN));
+        let mut heirs = &(voters & &responsive) & &departures.successors;
+        if departures.departing.contains(&me) && !heirs.is_empty() {
+            // A leader needs the key to sign webhooks.
+            if (self.key)().is_some() {
+                let has_key = self.replica.key_holders(&heirs).await;
+                heirs.retain(|node| has_key.get(node) == Some(&true));
+            }
+            // A new voter has not been told yet.
+            let promised = Question::Promised(self.promises.lasting().into_iter().collect());
+            let told = Vec::from_iter(
+                heirs
+                    .iter()
+                    .map(|heir| self.replica.ask_within(PERIOD, *heir, &promised)),
+            );
+            join_all(told).await;
+            self.replica.hand_over(&heirs).await;
+        } else if let Some(next) = departures.plan(candidates, voters, &responsive, me) {
+            let mut has_key = self.replica.key_holders(&(&(voters | &next) & &responsive)).await;
+            has_key.insert(me, (self.key)().is_some());
+            // The responses took time, in which an operator may have drained or removed another node.
+            let is_current = self.replica.departures.get().and_then(|read| read()).as_ref() == Some(departures);
+            if is_current && is_safe(voters, &next, &has_key) {
+                let next = next.into_iter().map(|node| node.0).collect();
+                self.change(Change::Vote(next)).await;
+            }
+        }
+    }
+
     fn candidates(&self, picture: &Picture, metrics: &RaftMetrics<Types<RT>>) -> Vec<Candidate> {
         let broken = self.promises.broken();
-        let behind = metrics
-            .cluster_committed
-            .map_or(0, |committed| committed.index)
-            .saturating_sub(BEHIND_MAX);
         let judge = |known: &Known| {
             let me = known.node == self.replica.me;
             let silence = self.silence(known.node, metrics);
@@ -186,17 +243,13 @@ where
             } else {
                 heard
             };
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|all| all.get(&known.node.0).copied().flatten());
             Candidate {
                 node: known.node,
                 zone: known.zone.clone(),
                 may_vote: known.role != NodeRole::Worker,
                 removed: known.removed,
                 alive: me || (alive && !broken.contains(&known.node)),
-                caught_up: me || matched.is_some_and(|matched| matched.index >= behind),
+                caught_up: me || is_caught_up(known.node, metrics),
                 witness: known.role == NodeRole::Witness,
             }
         };
@@ -318,6 +371,13 @@ where
             Outcome::Unknown { reason } => tracing::debug!(%reason, "retrying leader command"),
         }
     }
+}
+
+/// Whether this replica leads, and the node has nearly all of its log.
+pub(crate) fn is_caught_up<RT: AsyncRuntime>(node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> bool {
+    let committed = metrics.cluster_committed.map_or(0, |committed| committed.index);
+    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&node.0)?);
+    matched.is_some_and(|matched| matched.index + BEHIND_MAX >= committed)
 }
 
 /// openraft's membership in the form that is planned with.

@@ -208,7 +208,8 @@ where
 
     let compared = Arc::new(Compared::new(parts.hashes));
     agreement::start(Agreement::new(replica.clone(), compared.clone(), parts.on_diverged));
-    crate::membership::start(Membership::new(replica.clone(), parts.picture, promises.clone()));
+    let membership = Membership::new(replica.clone(), parts.picture, promises.clone());
+    crate::membership::start(membership.with_key(parts.authority_key.clone()));
     let questions = Arc::new(QuestionService {
         replica: replica.clone(),
         may_vote: parts.may_vote,

@@ -2,14 +2,20 @@
 //!
 //! Owns the choice of voters: a pure function from a picture of the nodes to the set that should vote, or to no change. Called by the
 //! leader's membership duty. The one rule: a set never gets worse. A node becomes a voter only after it has caught up; a voter leaves only
-//! for one that is better placed, because it is lost and another can stand in, or because it was removed.
+//! for one that is better placed, because it is lost and another can stand in, or because it was removed. Drains and removals
+//! have their own plan in `departure`.
 //!
 //! One voter up to two nodes (two voters would stop when either does), then three, five from five on, and seven only where there are
 //! seven zones or more to gain from it.
 
+mod departure;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::id::{NodeId, ZoneId};
+
+#[doc(hidden)]
+pub use self::departure::Departures;
 
 /// What the choice needs to know of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +55,7 @@ pub fn plan(candidates: &[Candidate], voters: &BTreeSet<NodeId>) -> Option<BTree
         .collect();
     let size = wanted(&ready, &staying);
 
-    let chosen = choose(&ready, &staying, &known, size);
+    let chosen = choose(&ready, &staying, &known, size, None);
     if chosen.is_empty() || chosen == *voters {
         return None;
     }
@@ -82,12 +88,13 @@ fn wanted(ready: &[&Candidate], staying: &BTreeSet<NodeId>) -> usize {
     grown.max(staying.len())
 }
 
-/// Picks `size` voters: each from the zone that has the fewest so far; heard ones first, then present voters, then witnesses.
+/// Picks `size` voters: after `first`, each from the zone that has the fewest so far; heard ones first, then present voters, then witnesses.
 fn choose(
     ready: &[&Candidate],
     staying: &BTreeSet<NodeId>,
     known: &BTreeMap<NodeId, &Candidate>,
     size: usize,
+    first: Option<NodeId>,
 ) -> BTreeSet<NodeId> {
     let mut pool: BTreeMap<NodeId, &Candidate> = ready.iter().map(|candidate| (candidate.node, *candidate)).collect();
     for node in staying {
@@ -103,6 +110,7 @@ fn choose(
             // A present voter that lags for a moment is no worse than others; one that is not heard is.
             let heard = candidate.alive;
             (
+                first != Some(candidate.node),
                 !heard,
                 in_zone.get(&candidate.zone).copied().unwrap_or(0),
                 !stays,
@@ -140,8 +148,8 @@ mod tests {
     use super::*;
 
     /// Reads `1a 2b* 3c! 4d- 5ew 6ft 7gx`: node and zone, then `*` votes, `!` unheard, `-` not caught up, `w` witness, `t` worker
-    /// (never votes), `x` removed. Expects the voters in the same short form, or `same`.
-    fn check(picture: &str, expected: &str) {
+    /// (never votes), `x` removed.
+    pub(super) fn parse(picture: &str) -> (Vec<Candidate>, BTreeSet<NodeId>) {
         let mut voters = BTreeSet::new();
         let mut candidates = Vec::new();
         for word in picture.split_whitespace() {
@@ -163,14 +171,22 @@ mod tests {
                 witness: has('w'),
             });
         }
-        let planned = plan(&candidates, &voters).map_or("same".to_owned(), |voters| {
+        (candidates, voters)
+    }
+
+    pub(super) fn listed(planned: Option<BTreeSet<NodeId>>) -> String {
+        planned.map_or("same".to_owned(), |voters| {
             voters
                 .iter()
                 .map(|node| node.0.to_string())
                 .collect::<Vec<_>>()
                 .join(" ")
-        });
-        assert_eq!(planned, expected, "{picture}");
+        })
+    }
+
+    fn check(picture: &str, expected: &str) {
+        let (candidates, voters) = parse(picture);
+        assert_eq!(listed(plan(&candidates, &voters)), expected, "{picture}");
     }
 
     #[test]

@@ -1,0 +1,124 @@
+//! Leadership transfer (Raft dissertation, section 3.10), and the checks before a voter is demoted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use holdfast_base::identity::secret::Secret;
+use holdfast_net::NetError;
+use holdfast_proto::id::NodeId;
+use holdfast_storage::types::Types;
+use openraft::AsyncRuntime;
+use openraft::storage::RaftStateMachine;
+use openraft_rt::watch::WatchReceiver;
+
+use crate::leadership::{Lead, Leadership};
+use crate::membership::is_caught_up;
+use crate::replica::Replica;
+use crate::voters::Departures;
+use crate::wire::{Answer, Question};
+
+/// A node that takes longer to respond is not relied on.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
+/// Longest wait for the successor's election.
+const ELECTED_WITHIN: Duration = Duration::from_secs(2);
+
+/// Reads the departures from applied state; `None` in a cluster version that has none.
+pub(crate) type ReadDepartures = Arc<dyn Fn() -> Option<Departures> + Send + Sync>;
+
+impl<RT, SM> Replica<RT, SM>
+where
+    RT: AsyncRuntime,
+    SM: RaftStateMachine<Types<RT>>,
+{
+    /// Makes the membership duty follow drains and removals.
+    #[doc(hidden)]
+    pub fn follow_departures(&self, read: impl Fn() -> Option<Departures> + Send + Sync + 'static) {
+        let is_first = self.departures.set(Arc::new(read)).is_ok();
+        assert!(is_first, "departures are wired once, while the node boots");
+    }
+
+    /// If this replica leads, transfers leadership to the first voter among `successors` that responds.
+    #[doc(hidden)]
+    pub async fn hand_over(&self, successors: &BTreeSet<NodeId>) {
+        let (metrics, before) = (self.raft.metrics().borrow_watched().clone(), self.leadership());
+        let voters = metrics.membership_config.voter_ids().map(NodeId);
+        let able = voters.filter(|node| *node != self.me && successors.contains(node) && is_caught_up(*node, &metrics));
+        // openraft cannot cancel a transfer: if it fails, nothing commits until an election timeout. So only a fresh response counts.
+        let mut asked = FuturesUnordered::from_iter(able.map(|node| async move {
+            let response = self.ask_within(RESPONSE_WITHIN, node, &Question::Wall).await;
+            response.ok().map(|_| node)
+        }));
+        while let Some(response) = asked.next().await {
+            let Some(successor) = response else { continue };
+            tracing::info!(%successor, "handing over leadership");
+            if self.raft.trigger().transfer_leader(successor.0).await.is_ok() {
+                // After the timeout, an ordinary election settles it.
+                let _ = RT::timeout(ELECTED_WITHIN, self.until_succeeded(before)).await;
+            }
+            return;
+        }
+    }
+
+    async fn until_succeeded(&self, mut seen: Leadership) {
+        while seen.leader.is_none_or(|leader| leader == self.me) {
+            seen = self.changed(seen).await;
+        }
+    }
+
+    /// Returns the other nodes among `nodes` that respond, and whether each has the CA key.
+    pub(crate) async fn key_holders(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, bool> {
+        let ask = |node: NodeId| async move {
+            match self.ask_within(RESPONSE_WITHIN, node, &Question::AuthorityKey).await {
+                Ok(Answer::AuthorityKey(key)) => Some((node, !Secret::new(key).expose().is_empty())),
+                Err(NetError::Refused { .. }) => Some((node, false)),
+                _ => None,
+            }
+        };
+        let others = Vec::from_iter(nodes.iter().copied().filter(|node| *node != self.me).map(ask));
+        join_all(others).await.into_iter().flatten().collect()
+    }
+}
+
+/// Whether both halves of the joint configuration have a responding quorum, and no holder of the CA key goes before the voters that
+/// stay have it. `has_key` lists the nodes that have just responded.
+pub(crate) fn is_safe(old: &BTreeSet<NodeId>, new: &BTreeSet<NodeId>, has_key: &BTreeMap<NodeId, bool>) -> bool {
+    let has_quorum = |set: &BTreeSet<NodeId>| 2 * has_key.keys().filter(|node| set.contains(node)).count() > set.len();
+    let holder_goes = old.difference(new).any(|node| has_key.get(node) == Some(&true));
+    let all_have_it = old.intersection(new).filter_map(|node| has_key.get(node)).min() == Some(&true);
+    has_quorum(old) && has_quorum(new) && (all_have_it || !holder_goes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_waits_for_both_quorums_and_for_the_key() {
+        let set = |digits: &str| BTreeSet::from_iter(digits.bytes().map(|digit| NodeId(digit.into())));
+        for (old, new, responding, holders, safe) in [
+            ("123", "2", "123", "12", true),
+            ("123", "2", "123", "13", false),
+            ("123", "2", "2", "2", false),
+            ("123", "2", "13", "13", false),
+            ("123", "124", "1234", "123", true),
+            ("123", "145", "123", "123", false),
+            ("1", "12", "12", "1", true),
+            ("1", "12", "1", "1", false),
+            // Waiting cannot bring back a key that is lost.
+            ("123", "2", "23", "", true),
+        ] {
+            let has_key = set(responding)
+                .into_iter()
+                .map(|node| (node, set(holders).contains(&node)));
+            assert_eq!(
+                is_safe(&set(old), &set(new), &has_key.collect()),
+                safe,
+                "{old} to {new}: {responding}, {holders}"
+            );
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Chooses the voters when some are drained or removed. Unlike the ordinary plan, it may choose fewer.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::id::NodeId;
+
+use super::{Candidate, choose, wanted};
+
+/// What applied state says about drains and removals.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Departures {
+    /// Nodes that are drained or being removed. They hand over leadership, and are not promoted.
+    pub departing: BTreeSet<NodeId>,
+    /// Those of them that must give up their vote.
+    pub yielding: BTreeSet<NodeId>,
+    /// The other nodes that may vote and are up.
+    pub successors: BTreeSet<NodeId>,
+}
+
+impl Departures {
+    /// Returns the next set of voters, if one must go or their number is even. The set always includes the leader, and a quorum of
+    /// it is `responsive`.
+    pub(crate) fn plan(
+        &self,
+        candidates: &[Candidate],
+        voters: &BTreeSet<NodeId>,
+        responsive: &BTreeSet<NodeId>,
+        leader: NodeId,
+    ) -> Option<BTreeSet<NodeId>> {
+        if voters.is_disjoint(&self.yielding) && !voters.len().is_multiple_of(2) {
+            return None;
+        }
+        let is_eligible = |one: &&Candidate| match voters.contains(&one.node) {
+            true => !one.removed && !self.yielding.contains(&one.node),
+            false => self.successors.contains(&one.node) && responsive.contains(&one.node),
+        };
+        let pool = Vec::from_iter(candidates.iter().filter(is_eligible).map(|one| Candidate {
+            alive: responsive.contains(&one.node),
+            ..one.clone()
+        }));
+        // A node that is still catching up must not cost the cluster its fault tolerance.
+        let live = pool.iter().filter(|one| one.alive).count();
+        if live == 0 || (live < 3 && self.successors.len() >= 3) {
+            return None;
+        }
+        let all = Vec::from_iter(&pool);
+        let size = wanted(&all, &BTreeSet::new()).min(2 * live - 1);
+        let known = pool.iter().map(|one| (one.node, one)).collect();
+        let chosen = choose(&all, voters, &known, size, Some(leader));
+        // Only a voter can fetch the CA key and take over leadership, so the successors first vote beside this leader.
+        let next = if chosen.contains(&leader) {
+            chosen
+        } else {
+            &chosen | voters
+        };
+        (next != *voters).then_some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{listed, parse};
+    use super::*;
+
+    /// Further marks: `L` leads, `d` is drained and keeps any vote, `y` must yield its vote.
+    fn planned(picture: &str) -> String {
+        let (candidates, voters) = parse(picture);
+        let marked = |marks: &[char], has: bool| {
+            let words = picture.split_whitespace().zip(&candidates);
+            let found = words.filter(|(word, _)| word[2..].contains(marks) == has);
+            BTreeSet::from_iter(found.map(|(_, one)| one.node))
+        };
+        let departures = Departures {
+            departing: marked(&['d', 'y'], true),
+            yielding: marked(&['y'], true),
+            successors: marked(&['d', 'y', '!', 't', 'x'], false),
+        };
+        let leader = marked(&['L'], true).pop_first().expect("a leader");
+        listed(departures.plan(&candidates, &voters, &marked(&['!', '-'], false), leader))
+    }
+
+    #[test]
+    fn voters_leave_without_risk_to_the_quorum() {
+        for (why, picture, expected) in [
+            ("nobody yields", "1a*L 2b* 3c*d", "same"),
+            ("a spare takes over", "1a*L 2b* 3c*y 4c", "1 2 4"),
+            ("five stay five", "1a*L 2b* 3c* 4a* 5b*y 6c", "1 2 3 4 6"),
+            ("seven become five", "1a*L 2b* 3c* 4d* 5e* 6f* 7g*y", "1 2 3 4 5"),
+            ("five become three, in three zones", "1a*L 2a* 3b* 4c* 5c*y", "1 3 4"),
+            ("the leader stays", "1a* 2a*L 3b* 4c* 5c*y", "2 3 4"),
+            ("three become one", "1a* 2b*L 3c*y", "2"),
+            ("live ones before zones", "1a*!y 2b*! 3c*L 4c* 5c*", "3 4 5"),
+            ("two of three are a quorum", "1a*L 2b* 3c*y 4a*! 5b*!", "1 2 4"),
+            ("one of three is not", "1a*L 2b*y 3c*y 4a*! 5b*!", "1"),
+            ("a spare is catching up", "1a*L 2b* 3c*y 4c-", "same"),
+            ("no spare is eligible", "1a*L 2b* 3c*y 4cd 5ct 6c! 7cx", "1"),
+            ("a successor votes first", "1a*Ly 2b", "1 2"),
+            ("then it must lead", "1a*Ly 2b*", "same"),
+            ("then it votes alone", "1a*y 2b*L", "2"),
+            ("a cancelled handover", "1a*L 2b*", "1"),
+            ("all voters are drained", "1a*Ly 2b*y 3c*y 4a", "1 2 3 4"),
+            ("no successor responds", "1a*Ly 2b-", "same"),
+        ] {
+            assert_eq!(planned(picture), expected, "{why}");
+        }
+    }
+}
