@@ -211,6 +211,9 @@ class Cluster:
         for lease in self.json("leases")["leases"]:
             self.cli("release", lease["id"])
         wait(lambda: all(node["status"] == "ready" for node in self.view().values()), "all nodes")
+        # Drains may have left a single voter.
+        if sum(node["role"] != "worker" for node in self.view().values()) >= 3:
+            wait(lambda: sum(node["voter"] for node in self.view().values()) >= 3, "three voters")
         wait(lambda: not self.json("leases")["leases"], "all leases to end")
 
     def cli(

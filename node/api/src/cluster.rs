@@ -32,6 +32,8 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
     if caller.role == Role::Operator {
         status.warnings.extend(replica_warnings(&reading.state));
         status.warnings.extend(launch_warning(&reading.state));
+        status.warnings.extend(disk_warning(&reading.state));
+        status.warnings.extend(drained_quorum_warning(&reading.state));
     }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
     Ok(reading.answer(&status))
@@ -40,7 +42,10 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
 /// The part of the status that any token may read.
 pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
     let warning = too_few_nodes(state).or_else(|| no_spare_voter(state));
-    let clock = clock::view(api).await;
+    let mut clock = clock::view(api).await;
+    if let Some(clock) = &mut clock {
+        clock.node_lease_ms = Some(state.lease_timing().ttl_ms());
+    }
     ClusterStatus {
         cluster: view(api, state).await,
         warnings: clock.iter().filter_map(clock::warning).chain(warning).collect(),
@@ -101,6 +106,25 @@ fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
     })
 }
 
+fn drained_quorum_warning(state: &Machine) -> Option<ClusterWarning> {
+    let voters = state.cluster.voters.iter();
+    let drained = voters.filter(|node| state.drains.contains_key(node) && state.is_up(**node));
+    let nodes = name_some(drained.filter_map(|node| Some(&state.nodes.get(node)?.spec.label)))?;
+    (!state.has_lasting_quorum()).then(|| ClusterWarning {
+        code: "quorum-draining".to_owned(),
+        message: format!("the quorum depends on draining or drained nodes: {nodes}"),
+    })
+}
+
+fn disk_warning(state: &Machine) -> Option<ClusterWarning> {
+    let full = state.present_nodes().filter(|node| state.is_disk_full(node.spec.node));
+    let nodes = name_some(full.map(|node| &node.spec.label))?;
+    Some(ClusterWarning {
+        code: "disk-full".to_owned(),
+        message: format!("the disk is too full to start workloads on {nodes}; free space there"),
+    })
+}
+
 /// The fewest voters that survive the loss of one.
 const VOTERS_MIN: usize = 3;
 
@@ -128,9 +152,13 @@ pub(crate) fn too_few_nodes(state: &Machine) -> Option<ClusterWarning> {
 /// Warns if every voter that runs is needed for the quorum.
 fn no_spare_voter(state: &Machine) -> Option<ClusterWarning> {
     let running = running_voters(state);
+    let remedy = match state.cluster.voters.len() < VOTERS_MIN && !state.drains.is_empty() {
+        true => "uncordon or replace the drained nodes",
+        false => "start or replace the nodes that are down",
+    };
     (running.len() <= state.cluster.voters.len() / 2 + 1).then(|| {
         single_point_of_failure(format!(
-            "single point of failure: the cluster stops if {} fails; start or replace the nodes that are down",
+            "single point of failure: the cluster stops if {} fails; {remedy}",
             running.join(" or "),
         ))
     })

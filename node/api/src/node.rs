@@ -74,7 +74,7 @@ pub async fn uncordon(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Removes a node permanently.
+/// Removes a node permanently. A voter first hands over its vote.
 #[utoipa::path(delete, path = "/v1/nodes/{node}", tag = "nodes",
     params(("node" = String, Path, description = "Node ID or label")),
     responses((status = 200, description = "Node removed", body = Applied)))]
@@ -119,10 +119,12 @@ pub(crate) async fn abandon(
 }
 
 /// Adds the remedy to a rejected removal.
-fn guided(state: &Machine, failure: Failure) -> Failure {
+pub(crate) fn guided(state: &Machine, failure: Failure) -> Failure {
     let remedy = match &failure.problem().rejection {
-        // The vote moves by itself, but only away from a node that is gone.
-        Some(Rejection::NodeInUse { node, .. }) if state.cluster.voters.contains(node) => {
+        // In older cluster versions, the vote moves only away from a node that is gone.
+        Some(Rejection::NodeInUse { node, .. })
+            if state.cluster.level < version::RESILIENCE && state.cluster.voters.contains(node) =>
+        {
             ": stop its daemon and wait until `holdfast nodes` shows it as lost and another node as voter (join a node \
              first if none can take over); then remove it"
         }

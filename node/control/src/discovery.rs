@@ -92,7 +92,7 @@ pub fn look_for_others(shared: &Shared, book: Arc<AddressBook>) {
 }
 
 /// Whether a leader was heard lately; `None` when the replica has ended.
-fn is_led(replica: &Weak<NodeReplica>) -> Option<bool> {
+pub(crate) fn is_led(replica: &Weak<NodeReplica>) -> Option<bool> {
     let replica = replica.upgrade()?;
     let heard = replica.heard_ms_ago().is_some_and(|silent| silent < SILENT_MS);
     Some(heard && replica.leadership().leader.is_some())

@@ -108,9 +108,11 @@ impl LeaderDuty {
             }
             let idle = now.leases.len() == now.ended.len()
                 && !now.meters_reservations(now.applied.stamp, soon)
+                && !now.nodes.keys().any(|node| now.is_leaving(*node))
                 && !now.awaits_deletion();
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
+            commands.retain(|one| !matches!(one, Command::FinishDrain { node } if now.awaits_handover(*node, self.me)));
             if clock.awaits_jump() {
                 commands.retain_mut(|command| hold_start(command, &now, inherited));
             }

@@ -25,6 +25,7 @@ const DRAIN_HELP: &str = "\
 The node is cordoned immediately. A lease that has a checkpoint, or has not started, moves as soon as it fits elsewhere.
 Others run until the deadline, then get their grace period and are rescheduled. A workload always stops before its
 replacement starts. `holdfast uncordon NODE` cancels the drain; draining again sets a new deadline.
+The node hands over leadership, and its vote if three others can vote or the quorum would depend on it.
 
 Ctrl-C only stops watching. Exit code 0 means the node is drained (with --detach, that the drain has started).";
 
@@ -84,18 +85,18 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
             });
         }
     }
-    let (mut told, mut reported) = (Vec::new(), None);
+    let (mut told, mut reported) = (Vec::new(), Vec::new());
     loop {
         let view: DrainView = client.get(&path).await?.body;
         for line in news(&mut told, &view.leases) {
             console.tell(&line);
         }
         if view.leases.is_empty() {
-            let line = replica_news(client, &view).await;
-            if let Some(line) = line.filter(|line| Some(line) != reported.as_ref()) {
-                console.tell(&line);
-                reported = Some(line);
+            let lines = dependencies(client, &view).await.unwrap_or_default();
+            for line in lines.iter().filter(|line| !reported.contains(*line)) {
+                console.tell(line);
             }
+            reported = lines;
         }
         if view.drained_ms.is_some() {
             return console.show(&view, |_, _| format!("{name} is drained: no leases remain"));
@@ -104,17 +105,25 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
     }
 }
 
-/// Describes the data that only draining nodes hold. The drain does not depend on this request.
-async fn replica_news(client: &Client, view: &DrainView) -> Option<String> {
+/// Describes the data and the votes that draining nodes still hold. The drain does not depend on this request.
+async fn dependencies(client: &Client, view: &DrainView) -> Option<Vec<String>> {
     let status: ClusterStatus = client.get("/v1/cluster").await.ok()?.body;
-    let warning = status
-        .warnings
-        .iter()
-        .find(|warning| warning.code == "replicas-draining")?;
-    Some(match view.drained_ms {
-        Some(_) => format!("warning: {}; keep their disks", warning.message),
-        None => format!("{}; waiting for a copy on a node with free disk space", warning.message),
-    })
+    let warning = |code: &str| Some(&status.warnings.iter().find(|warning| warning.code == code)?.message);
+    let is_drained = view.drained_ms.is_some();
+    let data = warning("replicas-draining").map(|message| match is_drained {
+        true => format!("warning: {message}; keep their disks"),
+        false => format!("{message}; waiting for a copy on a node with free disk space"),
+    });
+    let vote = match warning("quorum-draining") {
+        _ if !status.cluster.voters.contains(&view.node) => None,
+        Some(message) if is_drained => Some(format!("warning: {message}; the cluster stops without them")),
+        Some(message) => Some(format!("{message}; waiting for another node to take over")),
+        None => is_drained.then(|| {
+            let name = render::plain(&view.label);
+            format!("{name} keeps its vote; while it is off, the cluster tolerates one failure fewer")
+        }),
+    };
+    Some(data.into_iter().chain(vote).collect())
 }
 
 /// What is new since the last look: leases in another state, and those that are gone.

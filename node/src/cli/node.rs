@@ -56,7 +56,7 @@ pub enum NodeCommand {
     Remove(NodeArgs),
     /// Return a quarantined or suspect GPU to service after a reset or repair.
     ClearGpu(super::gpu::ClearArgs),
-    /// Remove a node permanently.
+    /// Remove a node permanently; a voter hands over its vote first.
     #[command(name = "remove")]
     RemoveWith(RemoveArgs),
     /// Take a GPU out of service until it is cleared; its leases move.
@@ -134,10 +134,11 @@ fn row(node: &NodeView) -> Vec<String> {
     if let Some(offset) = node.clock_offset_ms {
         notes.push(format!("clock off by {offset} ms"));
     }
+    let is_full = node.host.as_ref().is_some_and(|host| host.disk_full);
     vec![
         node.label.to_string(),
         node.zone.to_string(),
-        word(&node.status),
+        word(&node.status) + if is_full { ",disk-full" } else { "" },
         votes,
         format!("{}/{}", node.devices_free, node.devices),
         node.isolation.as_ref().map(word).unwrap_or_default(),

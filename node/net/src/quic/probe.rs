@@ -23,6 +23,8 @@ use crate::{Class, Lane};
 pub(super) const ALPN: &[u8] = b"holdfast/probe/1";
 /// The TLS alert with which a node of an earlier release rejects a probe.
 const NO_APPLICATION_PROTOCOL: u8 = 120;
+/// The TLS alert with which members reject a removed node.
+const CERTIFICATE_REVOKED: u8 = 44;
 const RESPONSE_BYTES_MAX: usize = 4_096;
 
 /// The probing side of one process.
@@ -91,6 +93,24 @@ impl Quic {
             Some(Place::Named(host.to_owned(), port.parse().ok()?))
         };
         Some(text.lines().skip(1).filter_map(place).collect())
+    }
+
+    /// Whether `peer` proves its identity and then rejects this node as removed from the cluster.
+    #[doc(hidden)]
+    pub async fn is_revoked_by(&self, peer: NodeId) -> bool {
+        for place in self.main.book.places(peer, Lane::Main) {
+            let closed = async {
+                let (at, name) = (resolve(&place).await.ok()?, dialled_name(peer, self.main.cluster));
+                let connecting = self.main.endpoint.connect_with(self.prober.config.clone(), at, &name);
+                // In TLS 1.3, the client finishes its handshake before the server checks its certificate.
+                let connection = connecting.ok()?.await.ok()?;
+                Some(connection.closed().await)
+            };
+            if let Ok(Some(ConnectionError::ConnectionClosed(close))) = timeout(DIAL_WAIT, closed).await {
+                return close.error_code == TransportErrorCode::crypto(CERTIFICATE_REVOKED);
+            }
+        }
+        false
     }
 
     /// Checks that no other process with this node's certificate responds at any of `places`.

@@ -1,0 +1,99 @@
+//! What precedes a node's removal: a voter is demoted, and a node that is asked to remove itself passes the request on.
+
+use std::time::Duration;
+
+use axum::extract::{Path, Request, State};
+use axum::response::Response;
+use holdfast_proto::command::Command;
+use holdfast_proto::id::{NodeId, RequestId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::version::RESILIENCE;
+use holdfast_storage::machine::state::RequestName;
+use tokio::time::{sleep, timeout};
+
+use crate::auth::Caller;
+use crate::body::Named;
+use crate::command::{Done, issue_again, rehearse};
+use crate::problem::Failure;
+use crate::{Api, node, voter, worker};
+
+/// Less than a client waits for one response.
+const DEMOTED_WITHIN: Duration = Duration::from_secs(12);
+const POLL: Duration = Duration::from_millis(50);
+
+/// Serves both routes that remove a node.
+pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(id): Named,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let parts = api.parts();
+    // The node may just have become a voter. Without a leader, the proposal reports that.
+    let _ = timeout(parts.limits.read_timeout, parts.linearize.linearize()).await;
+    let state = parts.committed.state();
+    // A retry cannot look up the name of the node that it has removed.
+    if let Some(answer) = state.requests.get(&RequestName::of(&caller.principal(), id)) {
+        let (index, events) = (answer.index, Vec::new());
+        return match answer.refused.as_deref().cloned() {
+            Some(rejection) => Err(node::guided(&state, Failure::refused(rejection, Some(index)))),
+            None => Ok(Done {
+                request: id,
+                index,
+                events,
+            }
+            .applied()),
+        };
+    }
+    let node = node::find(&state, &name)?;
+    if state.cluster.level >= RESILIENCE {
+        let demoted = demote(&api, &caller, id, node, ACCEPTS_LOSS).await;
+        demoted.map_err(|failure| node::guided(&state, failure))?;
+    }
+    // The leader disconnects a removed node before it can respond to that node's proposal.
+    if node == parts.node && !voter::is_voter(&api) && parts.standing.leadership().leader != Some(node) {
+        return worker::relay(&api, request).await;
+    }
+    let path = Path(node.to_string());
+    match ACCEPTS_LOSS {
+        true => node::abandon(State(api), caller, Named(id), path).await,
+        false => node::remove(State(api), caller, Named(id), path).await,
+    }
+}
+
+/// Returns once the node has no vote. Nothing is recorded under the request's ID, which the removal itself needs.
+async fn demote(
+    api: &Api,
+    caller: &Caller,
+    id: RequestId,
+    node: NodeId,
+    accept_data_loss: bool,
+) -> Result<(), Failure> {
+    let state = || api.parts().committed.state();
+    let votes = || state().cluster.voters.contains(&node);
+    let steps = async {
+        while state().may_inherit_vote(node) {
+            sleep(POLL).await;
+        }
+        if votes() {
+            let setting = Box::new(Setting::Demote { node, accept_data_loss });
+            let command = Command::Set { setting };
+            // This keeps a waiting client's retries out of the log.
+            rehearse(api, caller, &state(), command.clone())?;
+            issue_again(api, caller, id, command).await?;
+        }
+        while votes() {
+            sleep(POLL).await;
+        }
+        Ok(())
+    };
+    timeout(DEMOTED_WITHIN, steps).await.unwrap_or_else(|_| {
+        let holds = "is needed for the quorum".to_owned();
+        let next =
+            "check in `holdfast nodes` that the others are ready, then try again, or cancel with `holdfast uncordon`"
+                .to_owned();
+        Err(Failure::refused(Rejection::NodeInUse { node, holds, next }, None))
+    })
+}
