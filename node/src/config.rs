@@ -177,6 +177,10 @@ pub struct EventConfig {
     pub retention_days: u32,
     /// Most bytes of events that are kept, in MiB.
     pub retention_mib: u64,
+    /// Days that telemetry is kept, if fewer.
+    pub telemetry_days: Option<u32>,
+    /// Only this much of the newest events keeps its telemetry, in MiB.
+    pub telemetry_mib: Option<u64>,
 }
 
 /// Disk space that is allocated in advance: four segments and the reserve.
@@ -188,6 +192,9 @@ pub struct StorageConfig {
     pub segment_mib: u32,
     /// Space that is freed for a start on a full disk, in MiB; three segments when absent.
     pub reserve_mib: Option<u32>,
+    /// The directory into which the Raft log moves at the next start; when absent, it stays where it is.
+    #[serde(deserialize_with = "absolute_path")]
+    pub raft_directory: Option<PathBuf>,
 }
 
 impl Default for StorageConfig {
@@ -195,7 +202,16 @@ impl Default for StorageConfig {
         Self {
             segment_mib: 64,
             reserve_mib: None,
+            raft_directory: None,
         }
+    }
+}
+
+fn absolute_path<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
+    let path = PathBuf::deserialize(deserializer)?;
+    match path.is_absolute() {
+        true => Ok(Some(path)),
+        false => Err(D::Error::custom("expected an absolute path")),
     }
 }
 
@@ -311,6 +327,8 @@ impl Default for EventConfig {
         Self {
             retention_days: 30,
             retention_mib: 10 * 1_024,
+            telemetry_days: None,
+            telemetry_mib: None,
         }
     }
 }

@@ -5,16 +5,17 @@
 //! appended to at apply, an older one is filled until it meets the next ([`EventLog::gap`], [`EventLog::fill`]).
 //!
 //! The rules: only retention removes events; a reader gets every event after its cursor in order, or is told which ones
-//! are not here and where to go on.
+//! are not here and where to go on. Telemetry may expire earlier, so its readers also check the telemetry floor.
 
 mod chapter;
 mod fill;
 mod record;
+mod telemetry;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use holdfast_proto::event::EventRecord;
@@ -143,6 +144,9 @@ struct Book {
     chapters: RwLock<Vec<Bound>>,
     /// See [`EventLog::trim`].
     trims: AtomicBool,
+    telemetry_floor: Mutex<Cursor>,
+    /// Keeps the removal and the compaction of segments apart.
+    expiring: Mutex<()>,
 }
 
 /// A chapter in its place.
@@ -154,24 +158,28 @@ struct Bound {
     chapter: Arc<Chapter>,
     /// No replica has the events between the chapter before and this one any more. Found out again after a restart.
     is_torn: bool,
+    /// Only expired telemetry lies between the chapter before and this one.
+    is_joined: bool,
 }
 
 impl Bound {
     /// Reports whether this chapter goes on where the one before ends.
     fn follows(&self, before: &Self) -> bool {
-        before.chapter.last() >= self.base
+        self.is_joined || before.chapter.last() >= self.base
     }
 }
 
 /// The folder of a chapter that a snapshot has begun names the last position before it.
 const CHAPTER: &str = "after-";
+/// An empty file in the directory of a chapter that [is joined](Bound::is_joined).
+const JOINED: &str = "joined";
 
 fn chapter_dir(dir: &Path, base: Cursor) -> PathBuf {
     dir.join(format!("{CHAPTER}{}-{}", base.index, base.sub))
 }
 
-fn chapter_base(name: &str) -> Option<Cursor> {
-    let (index, sub) = name.strip_prefix(CHAPTER)?.split_once('-')?;
+fn position_in(name: &str, prefix: &str) -> Option<Cursor> {
+    let (index, sub) = name.strip_prefix(prefix)?.split_once('-')?;
     Some(Cursor {
         index: index.parse().ok()?,
         sub: sub.parse().ok()?,
@@ -185,10 +193,11 @@ fn is_segment(name: &str) -> bool {
 impl EventLog {
     /// Opens the log in `dir`, or makes it there.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Self, Found), OpenError> {
-        let mut places = find_chapters(&*disk, dir).map_err(|source| journal::OpenError::Folder {
+        let failed = |source| journal::OpenError::Folder {
             dir: dir.to_owned(),
             source,
-        })?;
+        };
+        let mut places = find_chapters(&*disk, dir).map_err(failed)?;
         places.sort_unstable();
         let mut chapters = Vec::with_capacity(places.len());
         let mut newest = None;
@@ -196,6 +205,7 @@ impl EventLog {
             let (chapter, found) = Chapter::open(disk.clone(), &dir, options, (base, Timestamp(0)))?;
             newest = Some(found);
             chapters.push(Bound {
+                is_joined: disk.list(&dir).map_err(failed)?.iter().any(|name| name == JOINED),
                 base,
                 dir: dir.into(),
                 chapter: Arc::new(chapter),
@@ -204,6 +214,8 @@ impl EventLog {
         }
         let found = newest.expect("there is always a chapter");
         let book = Book {
+            telemetry_floor: Mutex::new(telemetry::find_floor(&disk.list(dir).map_err(failed)?)),
+            expiring: Mutex::default(),
             disk,
             dir: dir.to_owned(),
             options,
@@ -286,11 +298,13 @@ impl EventLog {
             dir: dir.into(),
             chapter: Arc::new(chapter),
             is_torn: false,
+            is_joined: false,
         })
     }
 
     /// Removes the oldest events that retention lets go: closed segments, and chapters that it wants nothing of.
     pub fn retain(&self, retention: Retention) -> Result<(), WriteError> {
+        let _expiring = self.book.expiring.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let chapters = self.chapters().clone();
             let [oldest, rest @ ..] = &chapters[..] else {
@@ -321,7 +335,7 @@ impl EventLog {
             source,
         };
         let names = disk.list(&oldest.dir).map_err(|source| failed(&oldest.dir, source))?;
-        for name in names.iter().filter(|name| is_segment(name)) {
+        for name in names.iter().filter(|name| is_segment(name) || *name == JOINED) {
             let file = oldest.dir.join(name);
             disk.remove(&file).map_err(|source| failed(&file, source))?;
         }
@@ -352,6 +366,11 @@ impl EventLog {
             whole -= 1;
         }
         chapters[whole].chapter.floor()
+    }
+
+    /// Returns the position up to which no event is left, and none will be backfilled.
+    pub(crate) fn expired(&self) -> Cursor {
+        self.chapters()[0].chapter.floor()
     }
 
     /// Returns the next `limit` events after a cursor if all that follow it are in memory.
@@ -405,7 +424,7 @@ impl EventLog {
         match here.chapter.last() {
             // It has been filled since it was read.
             last if last > after => Ok(after),
-            last if last >= gone => Ok(gone),
+            last if last >= gone || next.is_joined => Ok(gone),
             _ if next.is_torn => Err(EventsError::Compacted { gone }),
             _ => Err(EventsError::Reset { gone }),
         }
@@ -417,7 +436,7 @@ fn find_chapters(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(Cursor, PathBuf
     disk.create_dir(dir)?;
     let names = disk.list(dir)?;
     let mut chapters = Vec::new();
-    for base in names.iter().filter_map(|name| chapter_base(name)) {
+    for base in names.iter().filter_map(|name| position_in(name, CHAPTER)) {
         let folder = chapter_dir(dir, base);
         if disk.list(&folder)?.iter().any(|name| is_segment(name)) {
             chapters.push((base, folder));

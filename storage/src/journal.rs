@@ -8,6 +8,7 @@
 //! later call fails too (a failed fsync is never tried again); records never span segments; a segment is synced before
 //! the next one is written, so only the last one can be torn by a crash.
 
+mod compact;
 mod error;
 mod reader;
 mod record;
@@ -15,13 +16,14 @@ mod recover;
 mod scan;
 mod segment;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use crate::disk::{Disk, DiskFile};
 
+pub(crate) use compact::Compaction;
 pub(crate) use error::describe;
 pub use error::{OpenError, ReadError, WriteError};
 pub use reader::Reader;
@@ -76,6 +78,7 @@ pub struct Journal {
     dir: PathBuf,
     options: Options,
     sealed: BTreeMap<u32, Summary>,
+    compacted: BTreeSet<u32>,
     active: Active,
     spare: Arc<Mutex<SpareSlot>>,
     /// The highest segment that a [`SpareJob`] was given out for.
@@ -297,6 +300,7 @@ impl Journal {
                 return Err(self.stop(WriteError::Remove { file, source }));
             }
             self.sealed.remove(&number);
+            self.compacted.remove(&number);
             held_files(&self.files).remove(&number);
         }
         Ok(())
@@ -317,7 +321,7 @@ impl Journal {
 
     /// Returns how many bytes the segments take on disk, the spare not counted.
     pub fn disk_bytes(&self) -> u64 {
-        (self.sealed.len() as u64 + 1) * u64::from(self.options.segment_bytes)
+        self.segments().map(|summary| self.bytes_of(&summary)).sum()
     }
 
     /// Returns how many bytes are staged or written and not durable yet.

@@ -68,6 +68,11 @@ pub trait CommittedSource: Send + Sync + 'static {
     /// Returns the last position whose events are gone from this replica.
     fn events_floor(&self) -> Cursor;
 
+    /// Returns the position up to which telemetry may be missing among the other events.
+    fn telemetry_floor(&self) -> Cursor {
+        Cursor::default()
+    }
+
     /// Returns the newest position at which every replica keeps its state for comparison; `None` before the first.
     fn hash_point(&self) -> Option<Cursor>;
 
@@ -155,6 +160,10 @@ impl CommittedSource for Published {
 
     fn events_floor(&self) -> Cursor {
         self.events.floor()
+    }
+
+    fn telemetry_floor(&self) -> Cursor {
+        self.events.telemetry_floor()
     }
 
     fn hash_point(&self) -> Option<Cursor> {

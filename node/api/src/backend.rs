@@ -58,6 +58,11 @@ pub trait Committed: Send + Sync + 'static {
     /// The last position whose events are gone from here.
     fn floor(&self) -> Cursor;
 
+    /// The position up to which telemetry may be missing among the other events. Ask after reading them.
+    fn telemetry_floor(&self) -> Cursor {
+        Cursor::default()
+    }
+
     /// Waits until there may be an event after the position.
     fn grown(&self, after: Cursor) -> BoxFuture<'_, ()>;
 

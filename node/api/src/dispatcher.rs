@@ -84,9 +84,14 @@ async fn keep_delivering(api: Api) {
             at_work.entry(key.clone()).or_insert_with(begin);
         }
         let applied = state.applied.index;
+        // Who leads may change without an entry, which matters only if there are webhooks.
+        let pause = if state.webhooks.is_empty() {
+            Duration::MAX
+        } else {
+            PAUSE
+        };
         drop(state);
-        // Who leads may change without an entry.
-        let _ = timeout(PAUSE, api.parts().committed.advanced(applied)).await;
+        let _ = timeout(pause, api.parts().committed.advanced(applied)).await;
         sleep(GATHER).await;
     }
 }
@@ -186,7 +191,13 @@ impl Round<'_> {
             return self.course.ended();
         };
         let state = self.parts.committed.state();
-        match records.iter().find(|record| self.wants(&state, record, logged, hook)) {
+        let found = records.iter().find(|record| self.wants(&state, record, logged, hook));
+        let reached = Some(found.map_or(last, |record| record.cursor));
+        let floor = self.parts.committed.telemetry_floor();
+        if let Some(floor) = self.filter(logged, hook).lost_telemetry(floor, after, reached) {
+            return self.course.lost(floor, format!("telemetry up to {floor} has expired"));
+        }
+        match found {
             Some(record) => self.course.found(record.cursor),
             None => {
                 self.course.passed(last, logged, now);
@@ -202,7 +213,11 @@ impl Round<'_> {
         if record.event.subscription() == Some(&self.key) {
             return matches!(record.event, Event::WebhookTested { .. });
         }
-        let filter = self.filter.get_or_insert_with(|| {
+        self.filter(logged, hook).passes(state, record)
+    }
+
+    fn filter(&mut self, logged: &Subscribed, hook: &Hooked) -> &mut Filter {
+        self.filter.get_or_insert_with(|| {
             let caller = Caller {
                 token: hook.token,
                 // The owner's rights, also where an operator has made it.
@@ -211,8 +226,7 @@ impl Round<'_> {
                 project: None,
             };
             Filter::of_subscription(caller, &logged.filter).for_reader(fragment::version(&hook.url).unwrap_or_default())
-        });
-        filter.passes(state, record)
+        })
     }
 
     /// Signs with the current secret, then with each replaced one whose overlap has not ended.

@@ -47,6 +47,8 @@ struct Page<'a> {
     events: Vec<CloudEventRef<'a>>,
     next: Cursor,
     end: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    telemetry_expired: Option<Cursor>,
 }
 
 /// Where to begin, and in which form.
@@ -134,6 +136,9 @@ pub async fn asked(
         }
     };
     filter.strict = query.strict;
+    if beginning == Beginning::Start && query.limit.is_none() {
+        filter.telemetry_from = api.parts().committed.telemetry_floor();
+    }
     check_cluster(api, query.cluster.as_deref())?;
     if let Beginning::After(after) = beginning {
         check_past(api, after).await?;
@@ -262,6 +267,7 @@ async fn page(
         events: Vec::new(),
         next: after,
         end: false,
+        telemetry_expired: None,
     };
     let mut looked_at = 0;
     while passed.len() < limit && looked_at < PAGE_SCAN_MAX {
@@ -286,6 +292,7 @@ async fn page(
             }
         }
     }
+    page.telemetry_expired = filter.lost_telemetry(committed.telemetry_floor(), after, Some(page.next));
     let shown = passed
         .iter()
         .map(|record| CloudEventRef::of(&source, record).strict(filter.strict));

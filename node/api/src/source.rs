@@ -97,6 +97,10 @@ impl Committed for Indexed {
         self.source.events_floor()
     }
 
+    fn telemetry_floor(&self) -> Cursor {
+        self.source.telemetry_floor()
+    }
+
     fn grown(&self, after: Cursor) -> BoxFuture<'_, ()> {
         let (source, mut applied) = (self.source.clone(), self.source.applied());
         Box::pin(async move {

@@ -57,6 +57,7 @@ pub struct World {
     machine: Mutex<Machine>,
     records: Mutex<Vec<Arc<EventRecord>>>,
     compacted: Mutex<Option<Cursor>>,
+    telemetry_floor: OnceLock<Cursor>,
     /// It was a snapshot that dropped them, not retention.
     stepped_over: AtomicBool,
     applied: watch::Sender<u64>,
@@ -189,6 +190,10 @@ impl Committed for World {
         self.compacted.lock().unwrap().unwrap_or_default()
     }
 
+    fn telemetry_floor(&self) -> Cursor {
+        self.telemetry_floor.get().copied().unwrap_or_default()
+    }
+
     fn grown(&self, after: Cursor) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut applied = self.applied.subscribe();
@@ -261,6 +266,7 @@ impl World {
             machine: Mutex::default(),
             records: Mutex::default(),
             compacted: Mutex::default(),
+            telemetry_floor: OnceLock::new(),
             stepped_over: AtomicBool::new(false),
             applied: watch::Sender::new(0),
             leaderless: AtomicBool::new(false),
@@ -534,6 +540,12 @@ impl World {
     pub fn compact(&self, through: Cursor) {
         *self.compacted.lock().unwrap() = Some(through);
         self.records.lock().unwrap().retain(|record| record.cursor > through);
+    }
+
+    /// Puts the telemetry floor behind the last event.
+    pub fn expire_telemetry(&self) -> Cursor {
+        let Cursor { index, sub } = self.state_cursor();
+        *self.telemetry_floor.get_or_init(|| Cursor { index, sub: sub + 1 })
     }
 
     /// Drops events up to a position as a snapshot would.

@@ -74,9 +74,13 @@ impl<RT: AsyncRuntime> Service for PastService<RT> {
 
 fn read(events: &EventLog, after: Cursor) -> Result<EventsGiven, EventsError> {
     match events.copy_after(after, PIECE_BYTES) {
-        Ok(events) => Ok(EventsGiven::Events(
-            events.into_iter().map(|event| event.frame).collect(),
-        )),
+        Ok(found) => {
+            let frames = found.into_iter().map(|event| event.frame).collect();
+            Ok(match events.telemetry_floor() {
+                floor if after < floor => EventsGiven::WithoutTelemetry(frames, floor),
+                _ => EventsGiven::Events(frames),
+            })
+        }
         Err(EventsError::Compacted { gone } | EventsError::Reset { gone }) => Ok(EventsGiven::Gone(gone)),
         Err(error) => Err(error),
     }
@@ -90,13 +94,32 @@ pub(crate) struct Past {
 }
 
 impl Past {
-    async fn ask<RT: AsyncRuntime>(&self, node: NodeId, after: Cursor) -> Result<EventsGiven, NetError> {
+    /// Fetches events, and adopts the sender's telemetry floor as far as they are wanted, which is `upto` if set.
+    async fn ask<RT: AsyncRuntime>(
+        &self,
+        node: NodeId,
+        after: Cursor,
+        upto: Option<Cursor>,
+    ) -> Result<EventsGiven, NetError> {
         let lost = |why: String| NetError::Lost { node, why };
         let request = frame::encode(kind::EVENTS_WANTED, &EventsWanted { after });
         let call = self.transport.call(node, Class::Events, request);
         let answer = RT::timeout(ANSWER_WAIT, call).await;
         let answer = answer.map_err(|_| lost("request timed out".into()))??;
-        frame::decode(kind::EVENTS_GIVEN, &answer).map_err(|error| lost(error.to_string()))
+        let given = frame::decode(kind::EVENTS_GIVEN, &answer).map_err(|error| lost(error.to_string()))?;
+        let EventsGiven::WithoutTelemetry(frames, floor) = given else {
+            return Ok(given);
+        };
+        let floor = upto.map_or(floor, |Cursor { index, sub }| {
+            floor.min(Cursor {
+                index,
+                sub: sub.saturating_add(1),
+            })
+        });
+        let events = self.events.clone();
+        let raised = RT::spawn_blocking(move || events.raise_telemetry_floor(floor)).await;
+        raised.flatten().map_err(|error| lost(error.to_string()))?;
+        Ok(EventsGiven::Events(frames))
     }
 
     /// Fetches the events of the entries up to `upto`, which this replica has acknowledged and not applied, before a snapshot of
@@ -110,7 +133,7 @@ impl Past {
                     return;
                 }
                 let left = Duration::from_millis(give_up_ms.saturating_sub(self.clock.boot_ms()));
-                let asked = RT::timeout(left, self.ask::<RT>(node, self.events.last())).await;
+                let asked = RT::timeout(left, self.ask::<RT>(node, self.events.last(), None)).await;
                 match asked {
                     Ok(Ok(EventsGiven::Events(events))) if !events.is_empty() => {
                         if let Err(error) = self.append::<RT>(events, upto).await {
@@ -215,7 +238,7 @@ where
         let Some(others) = self.others() else { return false };
         let (mut gone, mut all_lack_them) = (gap.upto, true);
         for node in others {
-            match self.past.ask::<RT>(node, gap.after).await {
+            match self.past.ask::<RT>(node, gap.after, Some(gap.upto)).await {
                 Ok(EventsGiven::Events(events)) if !events.is_empty() => {
                     let bytes = events.iter().map(Bytes::len).sum::<usize>();
                     match self.past.fill::<RT>(gap, events).await {
@@ -268,5 +291,73 @@ where
             }
             Err(_) => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use holdfast_base::env::OsClock;
+    use holdfast_net::Channel;
+    use holdfast_proto::event::Event;
+    use holdfast_proto::time::Timestamp;
+    use holdfast_storage::disk::memory::MemoryDisk;
+    use holdfast_storage::event_log::{Options, Retention};
+    use openraft_rt_tokio::TokioRuntime;
+
+    use super::*;
+
+    struct Direct(Arc<PastService<TokioRuntime>>);
+
+    impl Transport for Direct {
+        fn call(&self, to: NodeId, _: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
+            let response = self.0.clone().call(to, request);
+            Box::pin(async { Ok(response.await.unwrap()) })
+        }
+
+        fn open(&self, _: NodeId, _: Class) -> BoxFuture<'static, Result<Channel, NetError>> {
+            unreachable!("a backfill opens no stream")
+        }
+    }
+
+    #[tokio::test]
+    async fn the_telemetry_floor_comes_with_backfilled_events() {
+        let options = Options {
+            segment_bytes: 4096,
+            recent_max: 4,
+        };
+        let open = |seed| EventLog::open(Arc::new(MemoryDisk::new(seed)), "/events".as_ref(), options);
+        let ([source, events], node, at) = ([1, 2].map(|seed| open(seed).unwrap().0), NodeId(1), Timestamp(0));
+        for index in 1..200 {
+            let (cursor, request, rollups) = (Cursor { index, sub: 0 }, None, Vec::new());
+            let event = Event::RollupReported { node, rollups };
+            source
+                .append(vec![EventRecord {
+                    cursor,
+                    at,
+                    request,
+                    event,
+                }])
+                .unwrap();
+        }
+        let none = Retention {
+            bytes_max: 0,
+            since: at,
+        };
+        while source.expire_telemetry(none, 0).unwrap() {}
+        events.reset(Cursor { index: 101, sub: 0 }, at).unwrap();
+        let past = Past {
+            events,
+            transport: Arc::new(Direct(Arc::new(PastService::new(source)))),
+            clock: Arc::new(OsClock),
+        };
+        while let Some(gap) = past.events.gap() {
+            let given = past.ask::<TokioRuntime>(node, gap.after, Some(gap.upto)).await.unwrap();
+            let EventsGiven::Events(frames) = given else {
+                panic!("{given:?}")
+            };
+            past.fill::<TokioRuntime>(gap, frames).await.unwrap();
+        }
+        assert_eq!(past.events.telemetry_floor(), Cursor { index: 101, sub: 1 });
     }
 }

@@ -263,6 +263,8 @@ pub enum EventsGiven {
     Events(Vec<Bytes>),
     /// Some of those that follow are not there, up to this one.
     Gone(Cursor),
+    /// As `Events`, but telemetry up to this position has expired. From cluster version 24 on.
+    WithoutTelemetry(Vec<Bytes>, Cursor),
 }
 
 /// A question to the leader.

@@ -231,6 +231,7 @@ async fn stop(running: Running, link: Link, consensus: NodeConsensus, shared: Sh
     // Nobody listens when the interface has stopped before.
     let _ = running.stop_api.send(true);
     drop(running);
+    super::logging::shutdown::mute_raft();
     // openraft says why it had stopped before; it is being stopped now.
     let _ = shared.replica.raft().shutdown().await;
     link.quic.close().await;

@@ -162,9 +162,9 @@ pub async fn events(args: EventsArgs, client: &Client, console: &mut Console<'_>
                 let event = CloudEvent::from(*told);
                 args.print(&event, &labels, console)?;
             }
-            Item::Compacted(next) => {
-                console.tell(&format!("events up to {next} are no longer retained; skipping them"))
-            }
+            Item::Compacted(next) => console.tell(&format!(
+                "some events up to {next} are no longer retained; skipping them"
+            )),
             Item::Bookmark(_) => {}
         }
     }
@@ -187,6 +187,9 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
         }
         for event in &page.events {
             args.print(event, labels, console)?;
+        }
+        if let Some(floor) = page.telemetry_expired {
+            console.tell(&format!("telemetry up to {floor} is no longer retained"));
         }
         if page.end {
             return Ok(());

@@ -194,7 +194,9 @@ async fn read_for_ever(
                 acks.written(at);
             }
             Item::Compacted(next) => {
-                console.tell(&format!("events up to {next} are no longer retained; skipping them"));
+                console.tell(&format!(
+                    "some events up to {next} are no longer retained; skipping them"
+                ));
                 acks.written(next);
             }
             Item::Bookmark(next) => acks.passed(next),
@@ -221,6 +223,9 @@ async fn read_page_by_page(
             acks.written(event.id);
         }
         acks.passed(page.next);
+        if let Some(floor) = page.telemetry_expired {
+            console.tell(&format!("telemetry up to {floor} is no longer retained"));
+        }
         if page.end {
             return Ok(());
         }

@@ -11,8 +11,9 @@ mod read;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
@@ -20,7 +21,7 @@ use holdfast_proto::time::Timestamp;
 
 use super::{EventsError, Found, OpenError, Options, Retention, record};
 use crate::disk::Disk;
-use crate::journal::{self, Journal, Objection, Position, RecordRef, Scan, SpareJob, WriteError};
+use crate::journal::{self, Compaction, Journal, Objection, Position, RecordRef, Scan, SpareJob, WriteError};
 
 /// A place to begin a scan is kept for about each this many bytes of a segment.
 const LANDMARK_BYTES: u32 = 64 << 10;
@@ -38,6 +39,8 @@ const WRITE_DUE_BYTES: usize = 32 << 10;
 pub(super) struct Chapter {
     core: Mutex<Core>,
     reader: journal::Reader,
+    /// Readers hold it while they use offsets, which a compaction changes. Taken before `core`.
+    offsets: RwLock<()>,
 }
 
 #[derive(Debug)]
@@ -110,6 +113,7 @@ impl Chapter {
             Self {
                 core: Mutex::new(core),
                 reader,
+                offsets: RwLock::default(),
             },
             found,
         ))
@@ -202,9 +206,44 @@ impl Chapter {
                 keep_from = summary.segment;
                 break;
             }
-            bytes = bytes.saturating_sub(u64::from(core.options.segment_bytes));
+            bytes = bytes.saturating_sub(core.journal.bytes_of(&summary));
         }
         core.remove_before(keep_from)
+    }
+
+    pub(super) fn next_compaction(&self) -> Option<Compaction> {
+        held(&self.core).journal.next_compaction()
+    }
+
+    pub(super) fn uncompacted_bytes(&self) -> u64 {
+        held(&self.core).journal.uncompacted_bytes()
+    }
+
+    /// Deletes a segment's telemetry, once `announce` has recorded the position that follows it.
+    pub(super) fn drop_telemetry(
+        &self,
+        compaction: &Compaction,
+        announce: impl FnOnce(Cursor) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut floor = Cursor::default();
+        let compacted = compaction.copy(|record| {
+            let is_telemetry = record::is_telemetry(record);
+            if is_telemetry {
+                floor = record::last_cursor(record);
+                floor.sub += 1;
+            }
+            !is_telemetry
+        })?;
+        announce(floor)?;
+        compaction.commit()?;
+        let _offsets = self.offsets.write().unwrap_or_else(PoisonError::into_inner);
+        let (mut core, segment) = (held(&self.core), compaction.summary.segment);
+        let replaced = core.journal.adopt(compacted);
+        core.landmarks.remove(&segment);
+        core.stops.retain(|stop| stop.segment != segment);
+        // Closing the old file frees its blocks, for which no append should wait.
+        drop((core, replaced));
+        Ok(())
     }
 
     /// Returns how many bytes the log's segments take on disk.

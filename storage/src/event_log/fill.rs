@@ -2,13 +2,14 @@
 //!
 //! Whoever fetches them asks [`EventLog::gap`], and brings what it got to [`EventLog::fill`]. What was written before
 //! a crash is there after it, so the gap is then smaller. The one rule: nothing comes in that is not the next whole entry,
-//! and a gap is closed only by the very event that it was known to end with.
+//! and a gap is closed only by the very event that it was known to end with, or by a later one if that was expired telemetry.
 
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::Timestamp;
 
-use super::{EventLog, EventsError, OpenError, RawEvent};
+use super::{EventLog, EventsError, JOINED, OpenError, RawEvent, chapter_dir};
+use crate::disk::Open;
 use crate::journal::WriteError;
 
 /// Events that this replica lacks between others that it has.
@@ -70,7 +71,10 @@ impl EventLog {
     ///
     /// # Errors
     /// [`FillError::Contradicts`] when they cannot be the missing ones; nothing is kept of them then.
-    pub fn fill(&self, gap: Gap, events: Vec<EventRecord>) -> Result<(), FillError> {
+    pub fn fill(&self, gap: Gap, mut events: Vec<EventRecord>) -> Result<(), FillError> {
+        let beyond = events.iter().position(|event| event.cursor.index > gap.upto.index);
+        let beyond = beyond.filter(|_| gap.upto < self.telemetry_floor());
+        events.truncate(beyond.unwrap_or(events.len()));
         let entries = entries(gap, events)?;
         let chapter = {
             let chapters = self.chapters();
@@ -85,6 +89,21 @@ impl EventLog {
         chapter.fill(&entries)?;
         if chapter.last() >= gap.upto {
             chapter.sync()?;
+        } else if beyond.is_some() {
+            chapter.sync()?;
+            self.join(gap.upto)?;
+        }
+        Ok(())
+    }
+
+    /// Closes the gap before a chapter, although its last events are missing.
+    fn join(&self, base: Cursor) -> Result<(), WriteError> {
+        let (disk, dir) = (&self.book.disk, chapter_dir(&self.book.dir, base));
+        let file = dir.join(JOINED);
+        let created = disk.open(&file, Open::Create).and_then(|_| disk.sync_dir(&dir));
+        created.map_err(|source| WriteError::Sync { file, source })?;
+        for bound in self.chapters_mut().iter_mut() {
+            bound.is_joined |= bound.base == base;
         }
         Ok(())
     }

@@ -6,9 +6,10 @@
 use std::borrow::Borrow;
 
 use bytes::Bytes;
-use holdfast_proto::event::EventRecord;
+use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame::{self, FrameError};
 use holdfast_proto::id::Cursor;
+use holdfast_proto::topic::Topic;
 
 use crate::journal::{Record, RecordRef};
 
@@ -22,6 +23,19 @@ const TRIMMED_EVENTS: u8 = 18;
 /// Whether a record holds the events of an entry.
 pub(super) fn has_events(kind: u8) -> bool {
     matches!(kind, EVENTS | TRIMMED_EVENTS)
+}
+
+/// Whether a record holds telemetry and nothing else.
+pub(super) fn is_telemetry(record: RecordRef<'_>) -> bool {
+    let mut all = true;
+    let check = |frame: &[u8]| {
+        let tag = frame::peek_kind(frame)
+            .ok()
+            .map(|kind| kind.wrapping_sub(frame::kind::EVENT));
+        let mut known = Event::TABLE.iter();
+        all &= known.any(|(known, _, topic)| *topic == Topic::Telemetry && Some(*known) == tag);
+    };
+    has_events(record.kind) && frames(record, check).is_ok() && all
 }
 
 /// Why a record of the event log has no events in it.

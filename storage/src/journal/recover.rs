@@ -85,6 +85,7 @@ struct Opened {
     seal: Option<Summary>,
     /// The header is damaged, and there is nothing behind it: there is no more to lose.
     blank: bool,
+    compacted: bool,
 }
 
 impl Opened {
@@ -182,6 +183,7 @@ pub(super) fn recover(
         dir: dir.to_owned(),
         options,
         sealed,
+        compacted: opened.iter().filter(|it| it.compacted).map(|it| it.segment).collect(),
         active,
         spare: Arc::new(Mutex::new(SpareSlot { made, ready })),
         spare_asked: made,
@@ -242,6 +244,7 @@ fn open_blank(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Res
         bytes: options.segment_bytes,
         seal: None,
         blank: true,
+        compacted: false,
     };
     let size = opened.file.size().map_err(|source| opened.read_error(source))?;
     let fits = size <= u64::from(opened.bytes);
@@ -272,6 +275,7 @@ fn first_segment(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Opened
         bytes,
         seal: None,
         blank: false,
+        compacted: false,
     })
 }
 
@@ -308,6 +312,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> R
         bytes,
         seal,
         blank: false,
+        compacted: header[segment::COMPACTED] == 1,
     })
 }
 

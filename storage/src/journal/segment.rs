@@ -24,6 +24,9 @@ const MAGIC: &[u8; 7] = b"HFJRNL\x00";
 pub(super) const VERSION: u8 = 1;
 const SEAL_MAGIC: u64 = u64::from_le_bytes(*b"HFSEALED");
 
+/// The byte of the header that is 1 in a compacted segment.
+pub(super) const COMPACTED: usize = 32;
+
 /// What a segment holds, from its seal or from a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
@@ -100,6 +103,14 @@ fn encode_header(segment: u32, bytes: u32, purpose: &str) -> Vec<u8> {
     out.resize(60, 0);
     let sum = crc32c::crc32c(&out);
     out.extend_from_slice(&sum.to_le_bytes());
+    out
+}
+
+pub(super) fn compacted_header(segment: u32, bytes: u32, purpose: &str) -> Vec<u8> {
+    let mut out = encode_header(segment, bytes, purpose);
+    out[COMPACTED] = 1;
+    let sum = crc32c::crc32c(&out[..60]);
+    out[60..].copy_from_slice(&sum.to_le_bytes());
     out
 }
 

@@ -12,3 +12,4 @@ mod machine;
 mod raft_log;
 mod snapshot;
 mod support;
+mod telemetry;

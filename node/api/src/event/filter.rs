@@ -65,6 +65,8 @@ pub struct Filter {
     reader_version: u32,
     /// The reader wants JSON that conforms strictly to CloudEvents.
     pub(super) strict: bool,
+    /// The reader asked for whatever is retained, so it expects no telemetry up to here.
+    pub(super) telemetry_from: Cursor,
 }
 
 fn volume_owner(event: &Event) -> Option<&TenantId> {
@@ -103,6 +105,7 @@ impl Filter {
             tags: None,
             reader_version: version::READER_DEFAULT,
             strict: false,
+            telemetry_from: Cursor::default(),
             caller,
         };
         filter.with_tags()
@@ -195,6 +198,15 @@ impl Filter {
                 }
                 event => event.lease().is_some_and(|lease| self.belongs(state, lease, tenant)),
             })
+    }
+
+    /// Returns the telemetry floor if a read from `after` to `last` crosses it, and the reader wants telemetry. It learns of the
+    /// loss there, once it has had all other events, so that resuming at the floor skips nothing.
+    pub(crate) fn lost_telemetry(&self, floor: Cursor, after: Cursor, last: Option<Cursor>) -> Option<Cursor> {
+        let wants = |tag| self.lease.is_none() && self.wants_kind(tag, Topic::Telemetry);
+        let is_crossed = after.max(self.telemetry_from) < floor && Some(floor) < last;
+        let sees_gpus = self.caller.sees_all() && self.tenant.is_none();
+        (is_crossed && ((wants(ROLLUP) && sees_gpus) || wants(SERVICE_METERED))).then_some(floor)
     }
 
     fn wants_kind(&self, tag: u16, topic: Topic) -> bool {

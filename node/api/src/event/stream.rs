@@ -247,7 +247,9 @@ impl Feed {
         let place = self.far.then(|| pieces.try_acquire_owned().ok()).flatten();
         if place.is_some() && self.form == Form::Frames && self.filter.judges_by_tag().is_some() {
             let read = self.api.parts().committed.raw_events(self.after, PIECE_BYTES).await;
-            if let Some(events) = read.map_err(Stop::of)? {
+            if let Some(events) = read.map_err(Stop::of)?
+                && self.lost_telemetry(events.last().map(|event| event.cursor)).is_none()
+            {
                 return self.pass_raw(&events, place).await;
             }
         }
@@ -263,7 +265,17 @@ impl Feed {
         if lines.is_empty() {
             return self.idle(left).await;
         }
+        if let Some(floor) = self.lost_telemetry(lines.last().map(|line| line.record.cursor)) {
+            let below = lines.partition_point(|line| line.record.cursor < floor);
+            self.pass_on(clock, &lines[..below], place).await?;
+            return Err(Stop::Compacted(floor));
+        }
         self.pass_on(clock, &lines, place).await
+    }
+
+    fn lost_telemetry(&self, last: Option<Cursor>) -> Option<Cursor> {
+        let floor = self.api.parts().committed.telemetry_floor();
+        self.filter.lost_telemetry(floor, self.after, last)
     }
 
     /// How long the token that opened the stream still holds; `None` when it does not.

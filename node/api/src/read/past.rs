@@ -50,6 +50,10 @@ async fn fold(api: &Api, mut state: Arc<State>, index: u64) -> Result<Arc<State>
     let committed = &api.parts().committed;
     loop {
         let records = committed.events(state.cluster.cursor, PAGE).await.map_err(gone)?;
+        let through = committed.telemetry_floor();
+        if state.cluster.cursor < through {
+            return Err(gone(HistoryError::Compacted { through }));
+        }
         let past = Arc::make_mut(&mut state);
         let mut ended = records.is_empty();
         for record in &records {

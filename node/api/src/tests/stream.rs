@@ -628,3 +628,30 @@ async fn whoever_takes_gzip_is_sent_each_event_at_once_and_pages_at_a_fraction()
     let small = zip("/v1/cluster").send().await.unwrap();
     assert!(!small.headers().contains_key("content-encoding"));
 }
+
+#[tokio::test]
+async fn only_a_reader_of_telemetry_learns_that_it_expired_and_misses_nothing_else() {
+    let world = World::start().await;
+    note(&world, "before");
+    let floor = world.expire_telemetry();
+    note(&world, "after");
+    let client = world.client(Some(&world.operator));
+    for (query, told) in [("", Some(floor)), ("topic=cluster", None)] {
+        let (mut stream, mut seen) = (client.events(query, Some(Cursor::default())), Vec::new());
+        while seen.last().is_none_or(|text| text != "after") {
+            match stream.next().await.unwrap() {
+                Item::Compacted(next) => seen.push(next.to_string()),
+                Item::Event(event) if let Event::Annotated { text, .. } = &event.data => seen.push(text.clone()),
+                _ => {}
+            }
+        }
+        assert_eq!(
+            seen.concat(),
+            format!("before{}after", told.map(|at| at.to_string()).unwrap_or_default())
+        );
+        let page: EventPage = client.get(&format!("/v1/events?limit=99&{query}")).await.unwrap().body;
+        assert_eq!(page.telemetry_expired, told);
+    }
+    let error = client.get::<serde_json::Value>("/v1/state?at=2").await.unwrap_err();
+    assert_eq!(error.problem().unwrap().code, "compacted");
+}

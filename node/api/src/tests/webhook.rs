@@ -396,3 +396,25 @@ async fn a_receiver_gets_no_environment_values() {
         [("PASSWORD".to_owned(), "[redacted]".to_owned())]
     );
 }
+
+#[tokio::test]
+async fn expired_telemetry_is_one_dead_letter_for_those_who_want_it() {
+    let (world, client) = world().await;
+    note(&world, "before");
+    world.expire_telemetry();
+    note(&world, "after");
+    for (name, types, letters) in [("notes", "annotated", 0), ("both", "annotated,rollup-reported", 1)] {
+        let mut receiver = Receiver::listen().await;
+        make(
+            &client,
+            &receiver.url,
+            json!({ "name": name, "type": types, "from": "start" }),
+        )
+        .await
+        .unwrap();
+        for expected in ["before", "after"] {
+            assert!(matches!(receiver.next().await.event(), Event::Annotated { text, .. } if text == expected));
+        }
+        until(&client, name, |view| view.dead_letters.len() == letters).await;
+    }
+}

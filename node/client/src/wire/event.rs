@@ -246,6 +246,10 @@ pub struct EventPage {
     pub next: Cursor,
     /// Nothing was left to read when the page was made.
     pub end: bool,
+    /// Telemetry up to this position has expired, and is missing from this page or earlier ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub telemetry_expired: Option<Cursor>,
 }
 
 /// Types of events.
@@ -271,6 +275,33 @@ pub struct LeaseHistory {
     /// Where to go on: read strictly after this.
     #[schema(value_type = String)]
     pub next: Cursor,
+}
+
+/// The history of a lease in words, with its outages.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = LeaseHistory)]
+pub struct HistoryWithOutages {
+    /// One line for each event, in log order.
+    pub lines: Vec<HistoryLine>,
+    /// Where to go on: read strictly after this.
+    #[schema(value_type = String)]
+    pub next: Cursor,
+    /// The latest outages that `/v1/sla` counts, oldest first. Every page has them all.
+    #[serde(default)]
+    pub outages: Vec<OutageView>,
+}
+
+/// An outage of a lease.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OutageView {
+    /// When it began, in Unix milliseconds.
+    pub from_ms: u64,
+    /// Its duration; null while it lasts.
+    pub down_ms: Option<u64>,
+    /// The fault that began it, in words.
+    pub cause: String,
 }
 
 /// One event in words.

@@ -4,7 +4,7 @@
 //! start is read from its beginning once, and every reader that comes back begins where it stopped. The one rule: a reader gets every
 //! event after its cursor in order, or is told that they are gone.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use holdfast_proto::event::EventRecord;
@@ -38,6 +38,7 @@ struct Route {
 impl Chapter {
     /// Returns the next `limit` events after a cursor; fewer only where the chapter ends.
     pub(in super::super) fn after(&self, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
+        let _offsets = self.offsets.read().unwrap_or_else(PoisonError::into_inner);
         let mut events = Vec::new();
         loop {
             let after = events.last().map_or(after, |event: &Arc<EventRecord>| event.cursor);
@@ -81,6 +82,7 @@ impl Chapter {
 
     /// The same also for events that are in memory too, always whole entries; none where the chapter ends.
     pub(in super::super) fn copy_after(&self, after: Cursor, bytes: usize) -> Result<Vec<RawEvent>, EventsError> {
+        let _offsets = self.offsets.read().unwrap_or_else(PoisonError::into_inner);
         loop {
             let route = {
                 let mut core = held(&self.core);
