@@ -92,6 +92,8 @@ struct Store {
     /// sled's own file, to sync what sled does not.
     file: File,
     fold: Fold,
+    /// What had expired when it was last pruned.
+    pruned: Cursor,
 }
 
 impl Index {
@@ -198,6 +200,10 @@ impl Index {
                 false => store.fold.write(&store.db),
             }
         })?;
+        let expired = self.events.expired();
+        if std::mem::replace(&mut store.pruned, expired) < expired {
+            guarded(|| store.fold.prune(&store.db, expired))?;
+        }
         let caught_up = CaughtUp {
             events: events.len(),
             full: events.len() == BATCH_EVENTS,
@@ -247,7 +253,8 @@ impl Index {
         })?;
         let file = File::open(self.dir.join("db")).map_err(failed)?;
         let fold = Fold::new(position);
-        Ok(Store { db, file, fold })
+        let pruned = Cursor::default();
+        Ok(Store { db, file, fold, pruned })
     }
 
     /// Keeps one damaged store beside, for whoever wants to look into it.

@@ -252,6 +252,41 @@ impl Fold {
         }
     }
 
+    /// Drops the leases whose ends have expired from the event log, and the positions of expired events.
+    pub(super) fn prune(&mut self, db: &sled::Db, expired: Cursor) -> sled::Result<()> {
+        self.write(db)?;
+        let live_bytes = &mut self.position.live_bytes;
+        let mut remove = |key: &[u8]| {
+            let bytes = db.remove(key)?.map_or(0, |value| key.len() + value.len());
+            *live_bytes = live_bytes.saturating_sub(bytes as u64);
+            Ok::<_, sled::Error>(())
+        };
+        for entry in db.range(vec![ENDED]..=with_cursor(vec![ENDED], expired)) {
+            let (key, value) = entry?;
+            let ended: EndedLease = frame::decode(FRAME, &value).map_err(|error| corrupt(&error))?;
+            remove(&with_cursor(tenant_key(&ended.tenant), ended.end))?;
+            remove(&key)?;
+        }
+        let is_expired = |positions: &[u8]| cursor_at_end(positions).is_none_or(|last| last <= expired);
+        let younger = lease_key(EVENTS, LeaseId::from_index(expired.index + 1));
+        let mut previous = Vec::new();
+        for entry in db.range(vec![EVENTS]..younger) {
+            let (key, positions) = entry?;
+            let lease = &key[..key.len() - CURSOR_BYTES];
+            // The first key of a lease that remains stays too: by it, readers learn that its history is incomplete.
+            let stays = std::mem::replace(&mut previous, lease.to_vec()) != lease && {
+                let newest = db.scan_prefix(lease).values().next_back().transpose()?;
+                newest.is_some_and(|newest| !is_expired(&newest))
+                    || db.contains_key([&[LIVING], &lease[1..]].concat())?
+            };
+            if is_expired(&positions) && !stays {
+                remove(&key)?;
+            }
+        }
+        db.insert([POSITION], frame::encode(FRAME, &self.position).to_vec())?;
+        Ok(())
+    }
+
     /// Writes everything, and how far it is, in one atomic batch; goes on from there.
     pub(super) fn write(&mut self, db: &sled::Db) -> sled::Result<()> {
         if self.taken == 0 {

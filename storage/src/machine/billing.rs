@@ -11,6 +11,7 @@ pub(super) mod holdback;
 pub mod import;
 mod issue;
 mod journal;
+mod outages;
 mod period;
 mod price;
 pub(super) mod reopen;
@@ -29,6 +30,7 @@ use holdfast_proto::billing::ledger::{Book, Entry, ImportPosition, Item, Kind, R
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{Policy, SpotPrice, TariffChange};
 use holdfast_proto::device::ModelName;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, Epoch, LeaseId, NodeId, ProjectId, ReservationId, TenantId};
 use holdfast_proto::time::{Span, Timestamp};
 
@@ -75,6 +77,9 @@ macro_rules! book_maps {
         $each!(27, user_spend);
         $each!(28, user_usage);
         $each!(29, deposits);
+        $each!(30, obsolete);
+        // 31 is the kind of segments.
+        $each!(32, tombstones);
     };
 }
 pub(super) use book_maps;
@@ -132,6 +137,10 @@ pub struct Books {
     pub(super) deposits: Map<(TenantId, String), i64>,
     /// Here because callers construct the state itself, which therefore cannot have a private field.
     pub(super) gates: super::gate::Gates,
+    /// What will be forgotten, and for how many whole months it has been obsolete.
+    pub(super) obsolete: Map<Entity, u8>,
+    /// Removed nodes that are forgotten.
+    pub(super) tombstones: Map<NodeId, ()>,
 }
 
 stored! {

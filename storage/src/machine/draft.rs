@@ -139,6 +139,9 @@ impl<'a> Draft<'a> {
 
     /// Returns a node that belongs to the cluster.
     pub(super) fn node(&self, node: NodeId) -> Result<Arc<Node>, Rejection> {
+        if self.state.books.tombstones.contains_key(&node) {
+            return Err(Rejection::NodeRemoved { node });
+        }
         let known = self.state.nodes.get(&node).ok_or(Rejection::NodeUnknown { node })?;
         match known.status {
             NodeStatus::Removed => Err(Rejection::NodeRemoved { node }),

@@ -112,8 +112,22 @@ where
         if some.is_empty() {
             return Ok(());
         }
-        out(&frame::encode(kind, &some))?;
+        put_entries(out, kind, some)?;
     }
+}
+
+/// Splits entries that are too large to be read back together, such as spot leases with months of price changes.
+fn put_entries<T, E>(out: &mut impl Sink<E>, kind: u16, mut entries: Vec<T>) -> Result<(), E>
+where
+    Vec<T>: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
+{
+    match frame::encode(kind, &entries) {
+        whole if whole.len() <= holdfast_proto::limits::FRAME_BYTES_MAX || entries.len() == 1 => return out(&whole),
+        _ => {}
+    }
+    let rest = entries.split_off(entries.len() / 2);
+    put_entries(out, kind, entries)?;
+    put_entries(out, kind, rest)
 }
 
 fn take<K, V, T>(map: &mut Map<K, V>, payload: &[u8], shared: impl Fn(T) -> V) -> Result<(), FrameError>

@@ -7,6 +7,7 @@
 mod billing;
 mod cluster;
 mod coverage;
+mod forget;
 mod gate;
 mod index;
 mod lease;
@@ -41,6 +42,9 @@ impl State {
         coverage::close(self, record);
         billing::fold(self, record);
         self.evolve(record);
+        if let Some(node) = record.event.reconnected() {
+            self.change_node(node, |node| node.quiet_until = None);
+        }
         gate::fold(self, record);
         runtime::fold(self, record);
         volume::fold(self, record);

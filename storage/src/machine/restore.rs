@@ -12,6 +12,7 @@ use std::sync::Arc;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, Epoch, Era};
 use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::outage::OutageCause;
 
 use super::calendar::Reserved;
 use super::map::Map;
@@ -78,6 +79,7 @@ impl State {
         }
         state.empty_stores(state.applied.stamp);
         state.books.attempts = Map::default();
+        state.books.tombstones = Map::default();
         state.reindex();
         state.count_reserved(state.applied.stamp);
         state
@@ -98,7 +100,7 @@ impl State {
             exit_code: None,
             ..lease.clone()
         };
-        self.begin_outage(id, self.applied.stamp);
+        self.begin_outage(id, self.applied.stamp, OutageCause::Restored);
         if let Some(line) = meter::line(lease, self.applied.stamp) {
             self.bill_line(&line, self.applied.stamp, None);
             waiting.meter.charge(&line);

@@ -62,7 +62,7 @@ pub struct State {
     pub applied: Position,
     /// What the cluster is.
     pub cluster: ClusterState,
-    /// Nodes, removed ones too: their ids never come back.
+    /// Nodes, including those removed in the last three months.
     pub nodes: Map<NodeId, Arc<Node>>,
     /// Every device that a present node has reported, and who holds it.
     pub devices: Map<DeviceId, Arc<Slot>>,

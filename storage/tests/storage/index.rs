@@ -362,3 +362,40 @@ fn events_that_another_replica_gave_later_are_folded_too() {
     assert_answers(&index);
     assert_eq!(index.position().unwrap(), (whole.last(), None));
 }
+
+#[test]
+fn a_lease_leaves_the_index_with_its_events() {
+    let (dir, log) = (tempfile::tempdir().unwrap(), log());
+    let index = Index::new(&dir.path().join("index"), log.clone());
+    for lease in 100..200 {
+        append(&log, lease, vec![requested(lease, "blue"), charged(1, 1), ended(lease)]);
+        catch_up(&index);
+        index.position().unwrap();
+    }
+    log.retain(Retention {
+        bytes_max: 3 * 4096,
+        since: Timestamp(0),
+    })
+    .unwrap();
+    append(&log, 200, vec![ended(1)]);
+    assert!(!catch_up(&index));
+    let kept = log.floor().index + 1..200;
+    assert!(kept.start > 150);
+    let listed = index.ended(None, None, 1_000).unwrap();
+    assert!(
+        listed
+            .iter()
+            .rev()
+            .map(|ended| ended.lease.index)
+            .eq(kept.clone().chain([1]))
+    );
+    assert_eq!(listed[0].charged_micros, 100);
+    let positions = |lease| {
+        index
+            .events_of(LeaseId::from_index(lease), Cursor::default(), 1_000)
+            .unwrap()
+            .len()
+    };
+    // The long lease keeps its first key, with its request and a charge.
+    assert_eq!([2, 3, 150, 1].map(positions), [0, 1, 0, 2 + kept.count() + 1]);
+}

@@ -6,6 +6,7 @@ mod checkpoint;
 mod customer;
 mod examples;
 mod forged;
+mod growth;
 mod invoices;
 mod random;
 mod randomized;

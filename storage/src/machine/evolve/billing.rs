@@ -17,7 +17,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::ReservationCharge;
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, BILLING};
+use holdfast_proto::version::{ACCOUNTING, BILLING, RESILIENCE};
 
 use super::super::billing::import::{past_end, past_entry};
 use super::super::billing::{Accrued, Books, Head, Refunded, Store, Tab, update};
@@ -396,6 +396,9 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
 fn closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
     super::owner::close_month(state, month);
     let (end, policy) = (state.books.month_end(month), state.current_policy().clone());
+    if state.cluster.level >= RESILIENCE {
+        super::forget::close_month(state, end);
+    }
     let next_start = state.books.month_start(next);
     let mut records: Vec<Record> = state.lease_months(end).map(Record::Lease).collect();
     let mut billed: Vec<&TenantId> = state
