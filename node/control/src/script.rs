@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use holdfast_executor::priority::Demotion;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
 
@@ -51,6 +52,7 @@ pub(crate) async fn recorded_exit(exit_file: &Path) -> Option<u8> {
 
 /// Returns the failure, if any, and stdout with stderr. The output goes to a file, which a daemon that the program starts may keep open.
 pub(crate) async fn run(mut command: Command, limit: Duration) -> (Option<String>, String) {
+    Demotion::default().before_exec(command.as_std_mut());
     let mut output = Vec::new();
     let running = async {
         let mut file = std::fs::File::from(rustix::fs::memfd_create("output", rustix::fs::MemfdFlags::CLOEXEC)?);

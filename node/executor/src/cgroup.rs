@@ -19,6 +19,9 @@ use crate::cgroup::spec::{GroupChoice, GroupLimits};
 
 pub(crate) mod delegation;
 pub mod hierarchy;
+#[doc(hidden)]
+pub mod protection;
+mod reserve;
 pub mod spec;
 
 use self::hierarchy::{Hierarchies, Version};
@@ -90,6 +93,9 @@ impl Group {
             }
         }
         group.set_limits(limits);
+        if let Some(Err(error)) = group.seats.get("memory").map(reserve::limit_sum) {
+            group.missing.push(format!("reserved memory: {error}"));
+        }
         group
     }
 

@@ -56,6 +56,17 @@ pub fn is_running(folder: &Path) -> bool {
     !folder.join(record::EXIT_FILE).exists() && running(folder).is_ok()
 }
 
+/// Gives a run's supervisor and guard this daemon's OOM score. An earlier release may have started them.
+pub fn protect_supervisor(folder: &Path) -> io::Result<()> {
+    let run = running(folder)?;
+    // Such a guard would pass the score on to a workload that it has yet to start.
+    let guard = (!run.group.pids().is_empty()).then_some(run.guard_pid);
+    guard
+        .into_iter()
+        .chain([run.pid])
+        .try_for_each(crate::priority::share_score)
+}
+
 /// The pids in a run's cgroup.
 pub fn pids(folder: &Path) -> Vec<i32> {
     running(folder).map(|run| run.group.pids()).unwrap_or_default()
@@ -264,7 +275,7 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
         }
     };
     rlimits::raise();
-    process::yield_memory(&spec);
+    process::demotion(&spec).into_helpers().apply();
     let is_container = setup.container.is_some();
     if is_container {
         container::share_streams()?;

@@ -25,6 +25,8 @@ pub mod launch_config;
 pub mod log_store;
 #[doc(hidden)]
 pub mod notice;
+#[doc(hidden)]
+pub mod priority;
 pub mod processes;
 pub mod procfs;
 mod run_time;

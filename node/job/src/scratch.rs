@@ -23,10 +23,13 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::log_store::{RETIRED_DIR, is_log};
+use holdfast_executor::priority::demote_child;
 use holdfast_executor::supervised::TRASH_DIR;
 use holdfast_executor::supervisor::record::{CLAIM_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE};
+use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, TenantId};
+use tokio::sync::watch::Sender;
 
 pub(crate) use self::pressure::watch;
 use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, USED_LINKS, size};
@@ -165,7 +168,9 @@ pub(crate) fn delete(paths: &[PathBuf]) {
         .args(["-rf", "--one-file-system", "--"])
         .args(paths)
         .stdin(Stdio::null())
-        .status();
+        .spawn()
+        .inspect(demote_child)
+        .and_then(|mut child| child.wait());
     if !status.as_ref().is_ok_and(|status| status.success()) {
         tracing::warn!(?status, "cannot delete old scratch files");
     }
@@ -186,7 +191,11 @@ fn du_each(unit: &str, directories: &[&Path]) -> Vec<(PathBuf, u64)> {
         .args(["-sx", unit, "--"])
         .args(directories)
         .stdin(Stdio::null())
-        .output();
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .inspect(demote_child)
+        .and_then(|child| child.wait_with_output());
     let text = output
         .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         .unwrap_or_default();
@@ -463,8 +472,19 @@ fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64, evicted: u64) -> io::Re
     parts.check_room(bytes)
 }
 
+/// Reports whether the disk is too full to start workloads, even after eviction.
+fn report_full(parts: &Parts, host: &Sender<HostReport>) {
+    let is_full = parts.check_room(0).is_err();
+    if host.send_if_modified(|host| std::mem::replace(&mut host.disk_full, is_full) != is_full) {
+        match is_full {
+            true => tracing::warn!("the disk of {} is too full to start workloads", parts.data.display()),
+            false => tracing::info!("the disk has room for workloads again"),
+        }
+    }
+}
+
 /// Housekeeping and eviction, on a thread of their own because deleting can take minutes. Ends with the node.
-pub(crate) fn collect(parts: &Weak<Parts>) {
+pub(crate) fn collect(parts: &Weak<Parts>, host: &Sender<HostReport>) {
     let (mut next_tidy_ms, mut evicted_at, mut unswept) = (0, u64::MAX, Vec::new());
     while let Some(parts) = parts.upgrade() {
         let (disk, due) = (Disk::of(&parts), parts.clock.boot_ms() >= next_tidy_ms);
@@ -478,6 +498,7 @@ pub(crate) fn collect(parts: &Weak<Parts>) {
             storage::tidy(&parts);
             logs::tidy(&parts, &mut unswept);
             tidy(&parts);
+            report_full(&parts, host);
             next_tidy_ms = parts.clock.boot_ms() + TIDY_EVERY_MS;
         }
         drop(parts);

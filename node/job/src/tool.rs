@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use holdfast_base::env::Clock;
+use holdfast_executor::priority::Demotion;
 
 /// The only variables of the daemon that a program sees. No credentials are among them.
 const PASSED: [&str; 6] = [
@@ -67,6 +68,7 @@ pub(crate) fn command(program: &Path, directory: &Path) -> Command {
         .env("TMPDIR", directory)
         .current_dir(directory)
         .stdin(Stdio::null());
+    Demotion::default().into_helpers().before_exec(&mut command);
     // SAFETY: the closure makes one system call. The signal follows this thread, which waits for the child.
     unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?)) };
     command

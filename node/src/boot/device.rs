@@ -7,7 +7,7 @@ use holdfast_control::check::Checks;
 use holdfast_control::context::Shared;
 #[doc(hidden)]
 pub use holdfast_control::inventory::InventoryTask;
-use holdfast_control::telemetry::{report as report_telemetry, report_leaks};
+use holdfast_control::telemetry::{report_in_slots, report_leaks, slots};
 use holdfast_control::{health, maintenance, sensors, stall};
 use holdfast_device::DeviceProbe;
 use holdfast_device::declared::Declared;
@@ -128,11 +128,12 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
         let state = graded();
         state.devices.get(&device).map(|slot| state.passive_grade(slot))
     });
-    tokio::spawn(report_telemetry::<TokioRuntime>(
+    tokio::spawn(report_in_slots::<TokioRuntime>(
         me,
         devices.telemetry(),
         applied,
         propose.clone(),
+        slots(state.clone(), &*shared.clock),
     ));
 
     watch_health(config, devices, shared);
@@ -183,7 +184,7 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
 fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inventory {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let all_mib = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total() / (1 << 20));
-    let level = super::isolation::probe(shared);
+    let level = super::isolation::probe(shared, &config.data);
     let memory = u32::try_from(all_mib - all_mib / MEMORY_KEPT).unwrap_or(u32::MAX);
     tracing::info!(?level, "probed host resources and isolation");
     Inventory {

@@ -1,14 +1,32 @@
 //! Probes workload isolation at startup and publishes the limits that are not enforced.
 
+use std::fs;
+use std::path::Path;
+
 use holdfast_control::context::Shared;
-use holdfast_executor::isolation;
+use holdfast_executor::cgroup::protection;
 use holdfast_executor::isolation::Isolation;
 use holdfast_executor::launch_config::Outfit;
 use holdfast_executor::supervisor::record::Namespace;
+use holdfast_executor::{enter, isolation};
 use holdfast_proto::node::IsolationLevel;
 
+/// Protects the daemon and the supervisors that it found, and records for `doctor` what is in force.
+fn protect(data: &Path, found: &Isolation) {
+    for run in fs::read_dir(data.join("executor")).into_iter().flatten().flatten() {
+        // Most runs have ended.
+        let _ = enter::protect_supervisor(&run.path());
+    }
+    let in_force = protection::establish(found.cpu, found.memory);
+    // On a full disk, `doctor` reports none.
+    let _ = fs::write(
+        data.join(crate::doctor::protection::FILE),
+        serde_json::json!(in_force).to_string(),
+    );
+}
+
 /// Fills in the host report and returns the level for the inventory.
-pub(super) fn probe(shared: &Shared) -> IsolationLevel {
+pub(super) fn probe(shared: &Shared, data: &Path) -> IsolationLevel {
     let root = Outfit::group_root_of(shared.me);
     let found = std::env::current_exe().and_then(|program| isolation::report(&program, &root));
     let found = found.unwrap_or_else(|error| Isolation {
@@ -19,6 +37,7 @@ pub(super) fn probe(shared: &Shared) -> IsolationLevel {
         pids: false,
         missing: vec![format!("the isolation probe failed: {error}")],
     });
+    protect(data, &found);
     let unenforced = found.unenforced_limits();
     if !unenforced.is_empty() {
         let (limits, reason) = (unenforced.join(", "), found.missing.join("; "));

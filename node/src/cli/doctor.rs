@@ -18,7 +18,7 @@ use super::error::CliError;
 use super::init::NodeFlags;
 use super::interrupt::{Interrupts, interrupted};
 use super::render;
-use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, rdma};
+use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, protection, rdma};
 
 /// Options of `holdfast doctor`.
 #[derive(Debug, Args)]
@@ -121,6 +121,7 @@ async fn run(args: DoctorArgs, console: &mut Console<'_>) -> Result<Vec<Check>, 
         args.timeout.0,
     ));
     checks.extend(node::ports(&config, daemon.is_some()));
+    checks.extend(protection::checks(&config.data, daemon, &args.sysfs));
     checks.extend([host::disk(&config.data), host::clock()]);
     let credentials = credentials(console).map(|found| Ok(found?));
     checks.extend(cluster::checks(credentials, &*console.clock, timeout).await);

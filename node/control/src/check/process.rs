@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::maybe_done;
 use holdfast_base::text;
 use holdfast_device::cuda;
+use holdfast_executor::priority::Demotion;
 use holdfast_proto::check::CheckOutcome;
 use holdfast_proto::time::Span;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -113,6 +114,7 @@ fn spawn(check: &Check, env: BTreeMap<String, String>) -> io::Result<(Child, pip
     let (reader, writer) = io::pipe()?;
     let reader = pipe::Receiver::from_owned_fd(reader.into())?;
     let mut command = Command::new(program);
+    Demotion::default().before_exec(command.as_std_mut());
     command.args(arguments).env_remove("CUDA_VISIBLE_DEVICES").envs(env);
     command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
     Ok((

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! holdfast.slice/holdfast-workloads-ID.scope/supervisors
+//! holdfast.slice/holdfast-workloads-ID.scope/helpers
 //! holdfast.slice/holdfast-workloads-ID.scope/holdfast-NODE/RUN
 //! ```
 
@@ -23,7 +24,8 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
-use super::hierarchy::{DAEMON_LEAF, Hierarchies, SUPERVISORS_LEAF};
+use super::hierarchy::{DAEMON_LEAF, HELPERS_LEAF, Hierarchies, SUPERVISORS_LEAF};
+use super::reserve;
 use crate::procfs;
 
 /// What systemd sends to every process of the scope to stop it. Programs ignore it by default, so the supervisor learns
@@ -32,7 +34,7 @@ pub(crate) const STOP_SIGNAL: Signal = Signal::SIGURG;
 
 /// Names the cgroup that a new supervisor moves into.
 const LEAF_VARIABLE: &str = "HOLDFAST_SUPERVISOR_CGROUP";
-const SLICE: &str = "holdfast.slice";
+pub(super) const SLICE: &str = "holdfast.slice";
 /// Slightly above the timeout of a D-Bus call, so that systemd's own error comes first.
 const SYSTEMD_TIMEOUT_MS: u16 = 30_000;
 /// Reports that it runs, then waits for the end of its input or for [`STOP_SIGNAL`].
@@ -69,6 +71,24 @@ pub(crate) fn assign(command: &mut Command) -> io::Result<Option<String>> {
 /// Moves this supervisor into the cgroup that [`assign`] chose, if any.
 pub(crate) fn enter_assigned() -> io::Result<()> {
     std::env::var_os(LEAF_VARIABLE).map_or(Ok(()), |leaf| fs::write(Path::new(&leaf).join("cgroup.procs"), "0"))
+}
+
+fn with_scope(path: impl FnOnce(&Scope) -> PathBuf) -> Option<PathBuf> {
+    match &*DELEGATION.lock().unwrap_or_else(PoisonError::into_inner) {
+        Some(Delegation::Scope(scope)) => Some(path(scope)),
+        _ => None,
+    }
+}
+
+/// The slice of this daemon's scope, if it has one.
+pub(super) fn slice() -> Option<PathBuf> {
+    with_scope(|scope| scope.manager.join(SLICE))
+}
+
+/// The cgroup for the helper programs of this daemon or supervisor.
+pub(crate) fn helpers() -> Option<PathBuf> {
+    let leaf = with_scope(|scope| scope.leaf.clone()).or_else(|| Some(Hierarchies::read().unified()?.1.to_owned()))?;
+    (leaf.ends_with(SUPERVISORS_LEAF) || leaf.ends_with(DAEMON_LEAF)).then(|| leaf.with_file_name(HELPERS_LEAF))
 }
 
 /// The scopes of all of this user's daemons, including daemons that have exited.
@@ -147,9 +167,11 @@ impl Scope {
 
 fn start_scope(manager: &Path) -> io::Result<(Anchor, PathBuf)> {
     let name = scope_name("workloads");
+    let memory_min = reserve::supervisor_bytes(reserve::host_bytes());
     let properties = [
         "Delegate=yes".to_owned(),
         "TasksMax=infinity".to_owned(),
+        format!("MemoryMin={memory_min}"),
         format!("KillSignal={STOP_SIGNAL}"),
         format!("TimeoutStopSec={NODE_QUIET_MS_MAX}ms"),
         "After=network.target remote-fs.target".to_owned(),
@@ -165,6 +187,7 @@ fn start_scope(manager: &Path) -> io::Result<(Anchor, PathBuf)> {
     let anchor = Anchor::start(command.args(ANCHOR))?;
     let leaf = manager.join(SLICE).join(name).join(SUPERVISORS_LEAF);
     move_to(&leaf, anchor.0.id().cast_signed())?;
+    reserve::favour(&leaf, memory_min);
     Ok((anchor, leaf))
 }
 
@@ -209,7 +232,7 @@ fn scope_name(purpose: &str) -> String {
     format!("holdfast-{purpose}-{}.scope", hex::encode(id))
 }
 
-fn systemd_tool(program: &str) -> Command {
+pub(super) fn systemd_tool(program: &str) -> Command {
     let mut command = Command::new(program);
     let uid = geteuid();
     if !uid.is_root() {

@@ -40,6 +40,8 @@ pub struct Hierarchies(Vec<Hierarchy>);
 pub(super) const DAEMON_LEAF: &str = "daemon";
 /// The leaf that holds the supervisors in a delegated scope.
 pub(super) const SUPERVISORS_LEAF: &str = "supervisors";
+/// The unprotected leaf beside either, for programs that work for tenants outside their leases.
+pub(super) const HELPERS_LEAF: &str = "helpers";
 
 impl Hierarchies {
     /// Reads them from `/proc`. Empty when there are none.

@@ -226,7 +226,6 @@ impl Guard<'_> {
     pub(super) fn run(mut self) -> i32 {
         let _ = nix::sys::prctl::set_name(c"holdfast-guard");
         let own_mounts = self.is_init && own_proc();
-        process::yield_memory(self.spec);
         if !self.is_init {
             // Orphans of the work come here and not to the machine's init.
             let _ = nix::sys::prctl::set_child_subreaper(true);
@@ -323,6 +322,7 @@ impl Guard<'_> {
         }
         let guard = nix::unistd::getpid();
         let Side::Parent(launcher) = process::split()? else {
+            process::demotion(self.spec).into_helpers().apply();
             let [stdout, stderr] = &self.output;
             let redirected = nix::unistd::dup2_stdout(stdout).and(nix::unistd::dup2_stderr(stderr));
             // runc stays outside the cgroup, and puts the workload into it.
@@ -380,6 +380,7 @@ impl Guard<'_> {
             .current_dir(process::work_dir(self.spec, self.folder))
             .stdout(self.output[0].try_clone()?)
             .stderr(self.output[1].try_clone()?);
+        process::demotion(self.spec).before_exec(&mut command);
         // SAFETY: runs in the forked child before exec; the guard has one thread, so no lock can be held, and the
         // closure only makes system calls.
         unsafe {

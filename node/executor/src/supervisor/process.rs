@@ -21,6 +21,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use super::record::{Namespace, WORK_DIR};
 use super::setup::{WORKSPACE_PATH, WORKSPACE_VARIABLE};
 use super::spec::{NamespaceChoice, Spec};
+use crate::priority::Demotion;
 
 /// A close-on-exec pipe; both ends as files.
 pub(super) fn pipe(flags: OFlag) -> io::Result<(File, File)> {
@@ -107,11 +108,11 @@ pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
         .unwrap_or_else(|| folder.join(WORK_DIR))
 }
 
-/// For a lease without GPUs, makes this process and its children the first that the kernel kills when the host runs out of memory.
-pub(crate) fn yield_memory(spec: &Spec) {
-    if spec.is_cpu_only() {
-        // Raising the score needs no privilege. Without it, the workload is still within its memory limit.
-        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+/// What a lease's processes give up. Those of a lease without GPUs are killed first when the host runs out of memory.
+pub(crate) fn demotion(spec: &Spec) -> Demotion {
+    match spec.is_cpu_only() {
+        true => Demotion::expendable(),
+        false => Demotion::default(),
     }
 }
 

@@ -11,6 +11,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::{enter_bundle, network};
+use crate::priority::Demotion;
 use crate::supervisor::process::try_in_child;
 use crate::supervisor::setup::{NETWORK_FILE, ProcessNetwork, STAGE};
 
@@ -19,6 +20,7 @@ pub(in crate::supervisor) fn enter(plan: &ProcessNetwork, folder: &Path, mut out
     unshare(CloneFlags::CLONE_NEWUTS)?;
     // In a child, because it changes the umask and the current directory.
     try_in_child(|| {
+        Demotion::default().into_helpers().apply();
         create(plan, folder).inspect_err(|error| drop(writeln!(output, "holdfast: cannot set up the network: {error}")))
     })?;
     let namespace = File::open(Path::new(STAGE).join(NETWORK_FILE))?;

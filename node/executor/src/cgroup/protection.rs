@@ -1,0 +1,129 @@
+//! Favours the daemon's cgroup over its workloads, and reads back what is in force.
+//!
+//! Weights act among siblings, and the daemon and its workloads part at the top of the tree. So the workloads' slice gets a low
+//! weight; a high one on the service would do nothing on cgroup v2, and would pass to the workloads on v1. The daemon sets all
+//! of it at run time, because the sizes depend on the host, and an installed unit may be older than the program.
+
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::delegation::{self, SLICE};
+use super::hierarchy::{DAEMON_LEAF, Hierarchies, Version};
+use super::read;
+use super::reserve::{available_bytes, daemon_bytes, favour, host_bytes, number, supervisor_bytes};
+use super::spec::GroupChoice;
+
+const DEFAULT_WEIGHT: u64 = 100;
+/// Supervisors are in the slice too, and a workload must run to be frozen, so it is not lower.
+const SLICE_CPU_WEIGHT: u64 = 25;
+const SLICE_IO_WEIGHT: u64 = 10;
+
+/// Which protections are in force.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Protection {
+    /// The daemon outweighs all workloads together.
+    pub cpu_weight: bool,
+    /// Likewise, on disks that honour weights.
+    pub io_weight: bool,
+    /// The sum of workloads is limited to less than the host has.
+    pub memory_limit: bool,
+    /// The daemon's pages are exempt from reclaim.
+    pub memory_min: bool,
+}
+
+/// Call it after the isolation probe, which obtains the cgroups and finds whether leases have `cpu` and `memory` limits. Blocks.
+pub fn establish(cpu: bool, memory: bool) -> Protection {
+    let hierarchies = Hierarchies::read();
+    let Some((mount, own)) = hierarchies.unified() else {
+        let base = hierarchies.base("memory", GroupChoice::V1);
+        return Protection {
+            // The leases' common parent competes with each of the daemon's threads as one task.
+            cpu_weight: cpu,
+            memory_limit: memory && base.is_some_and(|(_, base)| number(&base, "memory.use_hierarchy") == Some(1)),
+            ..Protection::default()
+        };
+    };
+    let mut found = Protection::default();
+    if let Some(slice) = delegation::slice() {
+        if let Err(error) = configure_units(mount, own) {
+            tracing::warn!(%error, "cannot reserve resources for the daemon");
+        }
+        let is_low = |file| weight(&slice, file).is_some_and(|weight| weight < DEFAULT_WEIGHT);
+        (found.cpu_weight, found.io_weight) = (is_low("cpu.weight"), is_low("io.weight"));
+        found.memory_limit = number(&slice, "memory.max").is_some_and(|bytes| bytes < host_bytes());
+    } else if own.ends_with(DAEMON_LEAF) {
+        favour(own, daemon_bytes(available_bytes(own, Version::V2)));
+        let is_high = |file| weight(own, file) > Some(DEFAULT_WEIGHT);
+        (found.cpu_weight, found.io_weight) = (is_high("cpu.weight"), is_high("io.weight"));
+        found.memory_limit = memory;
+    }
+    // A cgroup's protection is capped by that of each ancestor below the root.
+    found.memory_min =
+        own != mount && lineage(mount, own).all(|dir| !matches!(read(dir, "memory.min").trim(), "" | "0"));
+    found
+}
+
+fn lineage<'a>(mount: &'a Path, own: &'a Path) -> impl Iterator<Item = &'a Path> {
+    own.ancestors().take_while(move |dir| *dir != mount)
+}
+
+/// Reads `100`, or `default 100`.
+fn weight(dir: &Path, file: &str) -> Option<u64> {
+    read(dir, file).split_whitespace().find_map(|word| word.parse().ok())
+}
+
+fn configure_units(mount: &Path, own: &Path) -> io::Result<()> {
+    let total = host_bytes();
+    let limits = [
+        ("CPUWeight", SLICE_CPU_WEIGHT),
+        ("IOWeight", SLICE_IO_WEIGHT),
+        // On the slice, it also covers the scopes of earlier daemons.
+        ("MemoryMax", total - daemon_bytes(total)),
+        ("MemoryMin", supervisor_bytes(total)),
+    ];
+    set_defaults(SLICE, &limits)?;
+    // A login session, or another program's service, is not ours to configure.
+    if own.ends_with("holdfast.service") && nix::unistd::geteuid().is_root() {
+        for unit in lineage(mount, own).filter_map(|dir| dir.file_name()?.to_str()) {
+            set_defaults(unit, &[("MemoryMin", daemon_bytes(total))])?;
+        }
+    }
+    Ok(())
+}
+
+/// Sets, until the next boot, those properties of a unit that the operator has not set.
+fn set_defaults(unit: &str, properties: &[(&str, u64)]) -> io::Result<()> {
+    let names = properties.iter().map(|(name, _)| format!("--property={name}"));
+    let shown = systemctl(&["show", unit], &Vec::from_iter(names))?;
+    let unset = properties.iter().filter(|(name, _)| is_unset(&shown, name));
+    let settings: Vec<String> = unset.map(|(name, value)| format!("{name}={value}")).collect();
+    if !settings.is_empty() {
+        systemctl(&["set-property", "--runtime", unit], &settings)?;
+    }
+    Ok(())
+}
+
+fn is_unset(shown: &str, name: &str) -> bool {
+    let mut values = shown.lines().filter_map(|line| line.split_once('='));
+    values
+        .any(|pair| pair.0 == name && matches!(pair, (_, "[not set]") | ("MemoryMax", "infinity") | ("MemoryMin", "0")))
+}
+
+fn systemctl(command: &[&str], arguments: &[String]) -> io::Result<String> {
+    let output = delegation::systemd_tool("systemctl")
+        .args(command)
+        .args(arguments)
+        .output()?;
+    if !output.status.success() {
+        let reason = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!(
+            "systemctl {}: {}",
+            command.join(" "),
+            reason.trim()
+        )));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}

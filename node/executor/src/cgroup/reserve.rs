@@ -1,0 +1,95 @@
+//! The memory that leases cannot take, and the weights of the cgroup that supervises them.
+
+use std::path::Path;
+use std::{fs, io};
+
+use super::hierarchy::{HELPERS_LEAF, SUPERVISORS_LEAF, Version};
+use super::{Seat, read};
+
+/// Half of the eighth that a node keeps from the scheduler by default, so that leases within their limits never meet it.
+const RESERVED_PART: u64 = 16;
+const RESERVED_BYTES_MAX: u64 = 4 << 30;
+/// Ten times the default, and the most that BFQ accepts.
+const FAVOURED_WEIGHT: &str = "1000";
+
+pub(super) fn host_bytes() -> u64 {
+    nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |host| host.ram_total())
+}
+
+/// The daemon's part of `total` bytes.
+pub(super) fn daemon_bytes(total: u64) -> u64 {
+    (total / RESERVED_PART).min(RESERVED_BYTES_MAX)
+}
+
+/// The supervisors' part, where they have a cgroup of their own.
+pub(super) fn supervisor_bytes(total: u64) -> u64 {
+    daemon_bytes(total) / 4
+}
+
+pub(super) fn number(dir: &Path, file: &str) -> Option<u64> {
+    read(dir, file).trim().parse().ok()
+}
+
+fn limit_file(version: Version) -> &'static str {
+    match version {
+        Version::V1 => "memory.limit_in_bytes",
+        Version::V2 => "memory.max",
+    }
+}
+
+/// The memory that a cgroup can use: the host's, or less in a container or a limited unit.
+pub(super) fn available_bytes(dir: &Path, version: Version) -> u64 {
+    let limits = dir.ancestors().filter_map(|dir| number(dir, limit_file(version)));
+    limits.fold(host_bytes(), u64::min)
+}
+
+/// Limits the parent of a lease's memory cgroup, and with it the sum of the node's leases.
+pub(super) fn limit_sum(lease: &Seat) -> io::Result<()> {
+    let root = lease.dir.parent().ok_or(io::ErrorKind::NotFound)?;
+    let base = root.parent().ok_or(io::ErrorKind::NotFound)?;
+    let total = available_bytes(base, lease.version);
+    // In a scope, the slice's limit has already taken the daemon's part off.
+    let reserved = match base.join(SUPERVISORS_LEAF).exists() {
+        true => supervisor_bytes(total),
+        false => daemon_bytes(total),
+    };
+    fs::write(root.join(limit_file(lease.version)), (total - reserved).to_string())
+}
+
+/// Favours a leaf of a delegated v2 subtree over the leases beside it, as far as the delegated controllers allow.
+pub(super) fn favour(leaf: &Path, memory_min: u64) {
+    let _ = fs::create_dir(leaf.with_file_name(HELPERS_LEAF));
+    for controller in ["+cpu", "+io", "+memory"] {
+        let _ = fs::write(leaf.with_file_name("cgroup.subtree_control"), controller);
+    }
+    for file in ["cpu.weight", "io.weight", "io.bfq.weight"] {
+        let _ = fs::write(leaf.join(file), FAVOURED_WEIGHT);
+    }
+    let _ = fs::write(leaf.join("memory.min"), memory_min.to_string());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_offer_fits_beside_the_reserves() {
+        for total in [1 << 30, 64 << 30, 2 << 40] {
+            assert!(daemon_bytes(total) + supervisor_bytes(total) < total / 8);
+        }
+    }
+
+    #[test]
+    fn the_reserve_comes_off_the_tightest_ancestor() {
+        let top = tempfile::tempdir().unwrap();
+        let (version, dir) = (Version::V2, top.path().join("base/root/lease"));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(top.path().join("memory.max"), "1600\n").unwrap();
+        fs::write(top.path().join("base/memory.max"), "max\n").unwrap();
+        let lease = Seat { version, dir };
+        for _ in 0..2 {
+            limit_sum(&lease).unwrap();
+            assert_eq!(number(&top.path().join("base/root"), "memory.max"), Some(1_500));
+        }
+    }
+}
