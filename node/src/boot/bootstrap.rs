@@ -82,6 +82,7 @@ pub(super) fn found_as(
     let (label, zone, simulate, script) = names(config)?;
     let sockets = open_sockets(config, None)?;
     let folder = DataFolder::create(&config.data, None)?;
+    super::raft_directory::check(config)?;
     let kept = kept(config, &sockets, zone.clone(), NodeRole::Replica, true, Vec::new());
     kept.write(&folder)?;
     let hosts = [sockets.address.host.clone()];
@@ -116,7 +117,7 @@ fn unfinished(config: &Config) -> Option<Result<Beginning, DaemonError>> {
 
 /// Finds the node in its data folder. What was said when it was made holds until something else is said.
 pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
-    let (folder, file) = DataFolder::open(&config.data).map_err(|error| DaemonError::refused(&error))?;
+    let (folder, file) = super::raft_directory::open(&config.data)?;
     let identity = Identity::load(&folder, &file).map_err(|error| DaemonError::failed(&error))?;
     let kept = Kept::read(&folder)?;
     let label = file.label.parse().map_err(|error| DaemonError::failed(&error))?;

@@ -6,6 +6,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use holdfast_api::backend::Footprint;
@@ -42,8 +43,27 @@ fn free_bytes(data: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Gives the reserve up when the disk is full; called before anything is written.
+/// The Raft log's directory, if it is linked to another filesystem. It then has a reserve of its own.
+fn log_disk(data: &Path) -> Option<PathBuf> {
+    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    super::raft_directory::external(data).filter(|log| device(log) != device(data))
+}
+
+/// Deletes a directory's reserve, if it has one.
+pub(super) fn release_reserve(directory: &Path) {
+    let _ = fs::remove_file(reserve(directory));
+    let _ = fs::remove_dir_all(inode_reserve(directory));
+}
+
+/// Gives a reserve up when its disk is full; called before anything is written.
 pub(super) fn make_room(data: &Path) {
+    make_room_in(data);
+    if let Some(log) = log_disk(data) {
+        tracing::warn_span!("raft_log", directory = ?log).in_scope(|| make_room_in(&log));
+    }
+}
+
+fn make_room_in(data: &Path) {
     if free_inodes(data).is_some_and(|free| free < RESERVE_INODES) {
         let released = fs::remove_dir_all(inode_reserve(data)).is_ok();
         tracing::warn!(released, "disk is out of inodes, or nearly; delete some files now");
@@ -71,6 +91,13 @@ pub(super) fn make_room(data: &Path) {
 
 /// Makes the reserve where it is missing and there is plenty of room.
 pub(super) fn hold_reserve(data: &Path, bytes: u64) {
+    hold_reserve_in(data, bytes);
+    if let Some(log) = log_disk(data) {
+        hold_reserve_in(&log, bytes);
+    }
+}
+
+fn hold_reserve_in(data: &Path, bytes: u64) {
     let inodes = inode_reserve(data);
     if free_inodes(data).is_some_and(|free| free > 4 * RESERVE_INODES) && fs::create_dir(&inodes).is_ok() {
         // A part of them still helps.
@@ -109,6 +136,7 @@ impl Footprint for DiskHere {
             index_bytes: folder_bytes(&self.data.join("index")),
             reserve_bytes: fs::metadata(reserve(&self.data)).map_or(0, |found| found.len()),
             free_bytes: free_bytes(&self.data).unwrap_or(0),
+            raft_free_bytes: log_disk(&self.data).map(|log| free_bytes(&log).unwrap_or(0)),
         }
     }
 }

@@ -38,6 +38,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
     let sockets = open_sockets(config, toward)?;
     let folder = DataFolder::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
+    super::raft_directory::check(config)?;
     let key_path = folder.part("identity").join("node.key");
     let key = pending_key(&key_path)?;
     let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());

@@ -44,7 +44,7 @@ type Log = raft_log::RaftLog<TokioRuntime>;
 
 /// Makes the folder's node the only voter; with `dry_run` only looks, and mends no more than every start does.
 pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, DaemonError> {
-    let (folder, file) = DataFolder::open(&config.data).map_err(|error| DaemonError::refused(&error))?;
+    let (folder, file) = super::raft_directory::open(&config.data)?;
     if Kept::read(&folder)?.role == NodeRole::Worker {
         return Err(refused(format!(
             "node {} is a worker and can never vote; recover from a replica or witness, or restore a backup",
@@ -52,6 +52,7 @@ pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, Daemon
         )));
     }
     disk::make_room(folder.root());
+    let _log_lock = super::raft_directory::claim(folder.root())?;
     super::briefly(recover_in(&folder, &file, dry_run))?
 }
 

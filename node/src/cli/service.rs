@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
+use holdfast_base::identity::data_dir::write_durably;
 use holdfast_client::Client;
 use holdfast_client::credentials::Credentials;
 use holdfast_client::wire::token::{TokenMade, TokenOrder};
@@ -23,6 +24,8 @@ const SERVICE: &str = "holdfast.service";
 /// Installed when no package has provided it.
 const UNIT: &str = include_str!("../../../deploy/holdfast.service");
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
+/// Written by the daemon, because a restart with a new configuration moves the log.
+const RAFT_DROP_IN: &str = "/etc/systemd/system/holdfast.service.d/20-raft.conf";
 /// The service's configuration, if it exists and `--config` names no other.
 const CONFIG: &str = "/etc/holdfast/holdfast.toml";
 /// Longer than a new node waits to be registered.
@@ -96,6 +99,36 @@ fn drop_in(data: &Path, paths: &[(&str, Option<PathBuf>)], credentials: &Path) -
     ))
 }
 
+/// If this process is the service, makes its unit wait for the Raft log's disk, and for no former one.
+pub(crate) fn require_raft_mount(log: Option<&Path>) {
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let in_unit = cgroups.lines().any(|line| Path::new(line).ends_with(SERVICE));
+    // On cgroup v1 workloads are in the unit too, but have none of its variables.
+    if in_unit
+        && std::env::var_os("INVOCATION_ID").is_some()
+        && let Err(error) = write_raft_drop_in(log)
+    {
+        tracing::warn!(error = %error.told(), "cannot update the unit; set RequiresMountsFor= to the Raft log's directory");
+    }
+}
+
+fn write_raft_drop_in(log: Option<&Path>) -> Result<(), CliError> {
+    let file = Path::new(RAFT_DROP_IN);
+    let log = log.map(|log| quoted("", log)).transpose()?;
+    let text = log.map(|log| format!("# Written by the Holdfast daemon.\n[Unit]\nRequiresMountsFor={log}\n"));
+    if text == std::fs::read_to_string(file).ok() {
+        return Ok(());
+    }
+    let written = match text {
+        Some(text) => {
+            std::fs::create_dir_all(file.with_file_name("")).and_then(|()| write_durably(file, text.as_bytes(), 0o644))
+        }
+        None => std::fs::remove_file(file),
+    };
+    written.map_err(CliError::at(file))?;
+    systemctl(&["daemon-reload"]).map(drop)
+}
+
 /// Quotes an absolute path as one word of a unit file.
 fn quoted(prefix: &str, path: &Path) -> Result<String, CliError> {
     let path = std::path::absolute(path).map_err(CliError::at(path))?;
@@ -117,6 +150,8 @@ fn start(drop_in: &str) -> Result<(), CliError> {
     std::fs::create_dir_all(&directory)
         .and_then(|()| std::fs::write(directory.join("10-node.conf"), drop_in))
         .map_err(CliError::at(&directory))?;
+    // It may name the lost disk of an earlier node.
+    write_raft_drop_in(None)?;
     // Clears the restart limit of an earlier attempt; it fails when the unit has never run.
     drop(systemctl(&["reset-failed", SERVICE]));
     systemctl(&["daemon-reload"])?;
