@@ -153,7 +153,7 @@ class Scenario:
         return [env, "--block-signal=TERM", "/usr/bin/python3", "-S", *map(str, job)]
 
     def zone(self, node: Node) -> str:
-        return "abc"[self.cluster.nodes.index(node)]
+        return "abcde"[self.cluster.nodes.index(node)]
 
     def lease(self, life: float = FOREVER, stops: list[tuple[int, int]] = STOPS, **members: Any) -> str | None:
         """Requests a lease. A prepaid tenant may be rejected."""
@@ -176,7 +176,9 @@ class Scenario:
         return [lease for lease in self.get("leases")["leases"] if lease["id"] in self.orders]
 
     def gang(self) -> dict[str, Any]:
-        return {"devices": 2, "nodes": min(2, len(self.cluster.nodes))}
+        # With the default wait, a gang outlasts most faults.
+        wait = {"failover_after_ms": 0} if self.seed % 2 else {}
+        return {"devices": 2, "nodes": min(2, len(self.cluster.nodes)), **wait}
 
     def release_early(self) -> None:
         """Releases a lease at once, or as soon as a node launches it."""
@@ -375,7 +377,7 @@ class Scenario:
         wait(lambda: not any(gpu["leased"] for gpu in self.get("gpus")["gpus"]), "every exit to be reported")
         wait(lambda: self.get("tenants/postpaid/account")["month"] == self.month, "the month end")
         sent = now()
-        self.request("PUT", "/v1/tenants/late", {})
+        self.request("PUT", f"/v1/tenants/late-{self.seed}", {})
         self.history.events = self.events()
         # Only a clock that lags stamps a request with a time before it was sent.
         stamps = [e.at for e in self.history.events if e.type == "tenant-set"]

@@ -53,7 +53,7 @@ def test_a_gang_survives_a_node_with_all_shards_and_its_replicas_are_rebuilt(clu
     script = f"""{CD} [ $HOLDFAST_EPOCH = 1 ] || {{ echo rank $HOLDFAST_RANK found $(cat step_5/*); exit; }}
     mkdir step_5; echo s$HOLDFAST_RANK >step_5/shard$HOLDFAST_RANK; {COMMIT} step_5
     until [ -e {gone} ]; do sleep 0.05; done; exit 1"""
-    lease = cluster.lease(script, "--checkpoints", "--nodes", 2, "--retries", 1, gpus="2xh100")
+    lease = cluster.lease(script, "--checkpoints", "--nodes", 2, "--retries", 1, "--failover-after=0", gpus="2xh100")
     wait(lambda: cluster.ok("logs", lease).count("step_5 committed") == 2, "both commits")
     assert "of work and resume from step_5\n" in cluster.ok("show", lease)
     assert "QUIC" in cluster.ok("transfers", lease)

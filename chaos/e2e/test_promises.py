@@ -10,13 +10,14 @@ import random
 import shutil
 import ssl
 import time
+import uuid
 from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 from urllib.request import Request, urlopen
 
 import pytest
 
-from cluster import HOST, Cluster, wait
+from cluster import HOST, LOCAL, Cluster, wait
 from extremes import Extremes
 from lab import lab
 from services import call
@@ -36,8 +37,8 @@ done"""
 
 
 @contextmanager
-def world(nodes):
-    """A voter and workers, each with a small disk and its own copies of the programs that it runs."""
+def world(nodes, voters=1):
+    """Each node has a small disk and its own copies of the programs that it runs. Several voters get a network."""
     with lab() as site, Cluster() as cluster, ExitStack() as disks:
         (journal := cluster.root / "journal").mkdir()
         journal.chmod(0o777)
@@ -54,11 +55,16 @@ def world(nodes):
             for name in PROGRAMS:
                 (programs / name).symlink_to(shutil.which(name))
             env = {"PATH": f"{programs}:{os.environ['PATH']}"}
-            node = cluster.add("--config", config, "--simulate", f"{GPUS}xh100", env=env, role="worker")
+            (boot := cluster.root / f"n{index}.boot").write_text(f"{uuid.uuid4()}\n")
+            machine = site.machine((boot, "/proc/sys/kernel/random/boot_id")) if voters > 1 else LOCAL
+            flags = ["--config", config, "--simulate", f"{GPUS}xh100"]
+            node = cluster.add(*flags, env=env, role="replica" if index < voters else "worker", machine=machine)
+            node.serve_flags = flags
             disks.callback(node.kill_workloads)
         await_sandboxes(cluster)
         cluster.ok("price", "set", "h100", "3.60")
-        yield SimpleNamespace(site=site, cluster=cluster, journal=journal, volume=["--volume", f"{journal}:/journal"])
+        volume, programs = ["--volume", f"{journal}:/journal"], sorted(cluster.root.glob("bin?"))
+        yield SimpleNamespace(site=site, cluster=cluster, journal=journal, volume=volume, programs=programs)
 
 
 def runs(world, lease, rank=0):
@@ -105,80 +111,83 @@ def greedy_workloads(world, marker, draw):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_neighbours(seed):
-    draw = random.Random(seed)
     with world(2) as here:
-        cluster, marker = here.cluster, here.site.marker(HOST)
-        (cluster.root / "marker").write_text("untouched")
-        blue, red = Tenant(cluster, "blue"), Tenant(cluster, "red")
-        writer = f"(while sleep 0.2; do head -c $(($(date +%s) % 30))M /dev/zero >data; done) & {JOURNAL}"
-        job = blue.start(writer, *here.volume, "--zone=a")
-        server = ["sh", "-c", "echo blue >index.html; exec /usr/bin/python3 -m http.server $PORT"]
-        blue.ok("service", "create", "web", "1xh100", "--zone=b", "--no-upload", "-y", "--wait", "--", *server)
-        key, served = blue.ok("service", "key", "create", "web").strip(), blue.ok("--json", "service", "show", "web")
+        judge_neighbours(here, random.Random(seed), here.site.marker(HOST), ("blue", "red"))
 
-        lease = {"devices": 1, "duration_ms": 3_600_000, "grace_ms": 0, "command": ["sleep", "3600"]}
-        own = []
-        known = {
-            "lease": [job, job],
-            "tenant": ["red", "blue"],
-            **dict.fromkeys(["service", "name", "webhook", "subscription"], ("web", "own")),
-            "url": [marker.url, marker.url.replace("http", "https")],
-            "models": [["h100"]],
-            "zones": [["a"], ["b"]],
-            "command": [lease["command"], ["true", "x" * 120_000]],
-        }
-        valid = {"LeaseOrder": lease, "ReservationOrder": {"devices": 1, "duration_ms": 3_600_000}}
-        extremes = Extremes(json.loads(cluster.http("GET", "/openapi.json", token=red.token)[1]), draw, known, valid)
-        # Signing out would revoke the tenant's own token.
-        operations = [operation for operation in extremes.operations() if operation[1] != "/v1/session"]
-        requests = [("POST", "/v1/leases", {**lease, **order}) for order in greedy_workloads(here, marker, draw)]
-        requests += [extremes.request("post", "/v1/leases") for _ in range(40)]
-        requests += [extremes.request(*operation) for operation in draw.sample(operations, 60)]
-        for method, target, body in requests:
-            with suppress(ConnectionError, ssl.SSLError):  # The node may close before it has read too large a body.
-                status, response = cluster.http(method, target, body, token=red.token)
-                assert status != 500, (method, target, response)
-                if status == 201 and target == "/v1/leases":
-                    own.append(json.loads(response)["lease"])
-        assert len(own) > 7
-        (red.project / "data").write_bytes(draw.randbytes(8 << 20))
-        red.cli(*run_args("true", "--detach"))
 
-        # Once its leases have done their worst, the GPUs that others cannot get are those that it pays for.
-        def settled():
-            leases = [lease for lease in cluster.json("leases")["leases"] if lease["tenant"] == "red"]
-            free = [shutil.disk_usage(node.data).free >> 20 for node in cluster.nodes]
-            return sorted((lease["id"], lease["status"]) for lease in leases), [mib // 40 for mib in free]
+def judge_neighbours(here, draw, marker, names):
+    cluster = here.cluster
+    (cluster.root / "marker").write_text("untouched")
+    blue, red = (Tenant(cluster, name) for name in names)
+    writer = f"(while sleep 0.2; do head -c $(($(date +%s) % 30))M /dev/zero >data; done) & {JOURNAL}"
+    job = blue.start(writer, *here.volume, "--zone=a")
+    server = ["sh", "-c", "echo blue >index.html; exec /usr/bin/python3 -m http.server $PORT"]
+    blue.ok("service", "create", "web", "1xh100", "--zone=b", "--no-upload", "-y", "--wait", "--", *server)
+    key, served = blue.ok("service", "key", "create", "web").strip(), blue.ok("--json", "service", "show", "web")
 
-        wait(lambda: settled() == (time.sleep(1.5), settled())[1], "the second tenant to settle")
-        for queued in cluster.json("leases")["leases"]:
-            if queued["tenant"] == "red" and queued["status"] == "pending":
-                cluster.http("DELETE", f"/v1/leases/{queued['id']}", token=red.token)
-        (blue.project / "data").write_bytes(draw.randbytes(4 << 20))
-        late = blue.start(JOURNAL, *here.volume)
-        try:
-            wait(lambda: cluster.json("show", late)["status"] != "pending", "a neighbour's GPUs", 6)
-        except TimeoutError:
-            held = cluster.json("leases")["leases"] + cluster.json("reservations")["reservations"]
-            paid = sum(one["micros_per_hour"] or 0 for one in held if one["tenant"] == "red")
-            assert paid >= PRICE * (2 * GPUS - 2) * 0.6, blue.ok("why", late)
-            cluster.ok("tenant", "suspend", "red")
-            for reservation in cluster.json("reservations")["reservations"]:
-                cluster.cli("unreserve", reservation["id"], "--yes")
-            for one in cluster.json("leases")["leases"]:
-                if one["tenant"] == "red":
-                    cluster.cli("release", one["id"])
-        advances(here, late)
+    lease = {"devices": 1, "duration_ms": 3_600_000, "grace_ms": 0, "command": ["sleep", "3600"]}
+    own = []
+    known = {
+        "lease": [job, job],
+        "tenant": [red.name, blue.name],
+        **dict.fromkeys(["service", "name", "webhook", "subscription"], ("web", "own")),
+        "url": [marker.url, marker.url.replace("http", "https")],
+        "models": [["h100"]],
+        "zones": [["a"], ["b"]],
+        "command": [lease["command"], ["true", "x" * 120_000]],
+    }
+    valid = {"LeaseOrder": lease, "ReservationOrder": {"devices": 1, "duration_ms": 3_600_000}}
+    extremes = Extremes(json.loads(cluster.http("GET", "/openapi.json", token=red.token)[1]), draw, known, valid)
+    # Signing out would revoke the tenant's own token.
+    operations = [operation for operation in extremes.operations() if operation[1] != "/v1/session"]
+    requests = [("POST", "/v1/leases", {**lease, **order}) for order in greedy_workloads(here, marker, draw)]
+    requests += [extremes.request("post", "/v1/leases") for _ in range(40)]
+    requests += [extremes.request(*operation) for operation in draw.sample(operations, 60)]
+    for method, target, body in requests:
+        with suppress(ConnectionError, ssl.SSLError):  # The node may close before it has read too large a body.
+            status, response = cluster.http(method, target, body, token=red.token)
+            assert status != 500, (method, target, response)
+            if status == 201 and target == "/v1/leases":
+                own.append(json.loads(response)["lease"])
+    assert len(own) > 7
+    (red.project / "data").write_bytes(draw.randbytes(8 << 20))
+    red.cli(*run_args("true", "--detach"))
 
-        advances(here, job)
-        assert list(runs(here, job)) == ["1.1"]
-        trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity/ca.crt")
-        url = json.loads(served)["urls"][0]
-        with urlopen(Request(f"{url}/", headers={"authorization": f"Bearer {key}"}), context=trust) as response:
-            assert response.read() == b"blue\n"
-        assert ((cluster.root / "marker").read_text(), marker.connections) == ("untouched", 0)
-        assert not (here.journal / "over-its-share").exists()
-        assert_nodes_serve(cluster)
+    # Once its leases have done their worst, the GPUs that others cannot get are those that it pays for.
+    def settled():
+        leases = [lease for lease in cluster.json("leases")["leases"] if lease["tenant"] == red.name]
+        free = [shutil.disk_usage(node.data).free >> 20 for node in cluster.nodes]
+        return sorted((lease["id"], lease["status"]) for lease in leases), [mib // 40 for mib in free]
+
+    wait(lambda: settled() == (time.sleep(1.5), settled())[1], "the second tenant to settle")
+    for queued in cluster.json("leases")["leases"]:
+        if queued["tenant"] == red.name and queued["status"] == "pending":
+            cluster.http("DELETE", f"/v1/leases/{queued['id']}", token=red.token)
+    (blue.project / "data").write_bytes(draw.randbytes(4 << 20))
+    late = blue.start(JOURNAL, *here.volume)
+    try:
+        wait(lambda: cluster.json("show", late)["status"] != "pending", "a neighbour's GPUs", 6)
+    except TimeoutError:
+        held = cluster.json("leases")["leases"] + cluster.json("reservations")["reservations"]
+        paid = sum(one["micros_per_hour"] or 0 for one in held if one["tenant"] == red.name)
+        assert paid >= PRICE * (2 * GPUS - 2) * 0.6, blue.ok("why", late)
+        cluster.ok("tenant", "suspend", red.name)
+        for reservation in cluster.json("reservations")["reservations"]:
+            cluster.cli("unreserve", reservation["id"], "--yes")
+        for one in cluster.json("leases")["leases"]:
+            if one["tenant"] == red.name:
+                cluster.cli("release", one["id"])
+    advances(here, late)
+
+    advances(here, job)
+    assert list(runs(here, job)) == ["1.1"]
+    trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity/ca.crt")
+    url = json.loads(served)["urls"][0]
+    with urlopen(Request(f"{url}/", headers={"authorization": f"Bearer {key}"}), context=trust) as response:
+        assert response.read() == b"blue\n"
+    assert ((cluster.root / "marker").read_text(), marker.connections) == ("untouched", 0)
+    assert not (here.journal / "over-its-share").exists()
+    assert_nodes_serve(cluster)
 
 
 def tenants_faults(archive, broken):
@@ -197,35 +206,45 @@ def tenants_faults(archive, broken):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_blame(seed, archive):
-    draw = random.Random(seed)
     with world(3) as here:
-        cluster, tenant = here.cluster, Tenant(here.cluster, "blue")
-        (broken := cluster.root / "broken.tar").write_bytes(archive.read_bytes()[: draw.randrange(512, 100_000)])
-        faults = draw.sample(tenants_faults(archive, broken), 4)
-        for lease in [tenant.start(script, *flags, "--zone=b") for script, flags in faults]:
-            ended = cluster.reaches(lease, "ended")
-            assert ended["exit_code"] not in (0, None) and (ended["epoch"], ended["attempt"]) == (1, 1)
-        assert_nodes_serve(cluster)
+        judge_blame(here, seed, archive)
 
-        # The job prefers the node that fails.
-        fault = ("slirp4netns", "power", "runc", "nft", "umoci", "ip")[seed % 6]
-        gpus = 2 if fault in ("nft", "ip") or draw.random() < 0.3 else 1
-        flags = [*here.volume, "--prefer=zone:c=100", "--nodes", gpus]
-        flags += ["--image", archive] if fault == "umoci" or draw.random() < 0.5 else []
-        if fault != "power":
-            (program := cluster.root / "bin2" / fault).unlink()
-            program.write_text("#!/bin/sh\necho Error: a library is missing >&2; exit 127\n")
-            program.chmod(0o755)
-        lease = tenant.start(JOURNAL, *flags, gpus=f"{gpus}xh100")
-        if fault == "power":
-            advances(here, lease)
-            cluster.nodes[2].power_off()
-            wait(lambda: (shown := cluster.json("show", lease))["epoch"] > 1 or shown["status"] == "ended", "the move")
-        advances(here, lease)
-        wait(lambda: cluster.json("show", lease)["status"] == "active", "the start")
-        (here.journal / f"{lease}.done").touch()
+
+def judge_blame(here, seed, archive):
+    draw, victim = random.Random(seed), here.cluster.nodes[-1]
+    cluster, tenant = here.cluster, Tenant(here.cluster, "blue")
+    (broken := cluster.root / "broken.tar").write_bytes(archive.read_bytes()[: draw.randrange(512, 100_000)])
+    faults = draw.sample(tenants_faults(archive, broken), 4)
+    for lease in [tenant.start(script, *flags, "--zone=b") for script, flags in faults]:
         ended = cluster.reaches(lease, "ended")
-        assert ended["exit_code"] == 0 and "n2" not in [member["label"] for member in ended["members"]]
-        # The journal misses the start of each run's shell, and its end.
-        journalled = sum(until - since + 1.5 for since, until in runs(here, lease).values())
-        assert cluster.json("bill", lease)["total_micros"] <= gpus * journalled * 1000
+        assert ended["exit_code"] not in (0, None) and (ended["epoch"], ended["attempt"]) == (1, 1)
+    assert_nodes_serve(cluster)
+
+    # The job prefers the node that fails.
+    fault = ("slirp4netns", "power", "runc", "nft", "umoci", "ip")[seed % 6]
+    gpus = 2 if fault in ("nft", "ip") or draw.random() < 0.3 else 1
+    flags = [
+        *here.volume,
+        f"--prefer=zone:{cluster.view()[victim.name]['zone']}=100",
+        "--nodes",
+        gpus,
+        "--failover-after=0",
+    ]
+    flags += ["--image", archive] if fault == "umoci" or draw.random() < 0.5 else []
+    if fault != "power":
+        (program := here.programs[-1] / fault).unlink()
+        program.write_text("#!/bin/sh\necho Error: a library is missing >&2; exit 127\n")
+        program.chmod(0o755)
+    lease = tenant.start(JOURNAL, *flags, gpus=f"{gpus}xh100")
+    if fault == "power":
+        advances(here, lease)
+        victim.power_off()
+        wait(lambda: (shown := cluster.json("show", lease))["epoch"] > 1 or shown["status"] == "ended", "the move")
+    advances(here, lease)
+    wait(lambda: cluster.json("show", lease)["status"] == "active", "the start")
+    (here.journal / f"{lease}.done").touch()
+    ended = cluster.reaches(lease, "ended")
+    assert ended["exit_code"] == 0 and victim.name not in [member["label"] for member in ended["members"]]
+    # The journal misses the start of each run's shell, and its end.
+    journalled = sum(until - since + 1.5 for since, until in runs(here, lease).values())
+    assert cluster.json("bill", lease)["total_micros"] <= gpus * journalled * 1000

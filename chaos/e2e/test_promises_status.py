@@ -33,14 +33,14 @@ def read(path):
         return b""
 
 
-def drained(cluster, draw):
+def drained(cluster, draw, flags=()):
     """Drains every holder of a finished job's results, and powers each off when it is called drained."""
     (source := cluster.root / "source").write_bytes(content := draw.randbytes(draw.choice([100, 300_000, 5_000_000])))
     (project := cluster.root / "project").mkdir()
     kind = draw.choice(["checkpoint", "output"])
     flag, target = ("--checkpoints", "$HOLDFAST_CHECKPOINT_DIR") if kind == "checkpoint" else ("--output=source", ".")
-    job = ["run", "1xh100", "--for=1h", "-y", "--name=results", flag, "--", "sh", "-c", f"cp {source} {target}"]
-    cluster.ok(*job, cwd=project)
+    job = ["run", "1xh100", "--for=1h", "-y", "--name=results", flag, *flags]
+    cluster.ok(*job, "--", "sh", "-c", f"cp {source} {target}", cwd=project)
     nodes = holders(cluster, content[:100])
     assert len(nodes) == 2
     drains = {node: cluster.spawn("node", "drain", node.name) for node in draw.sample(nodes, 2)}
@@ -58,7 +58,8 @@ def protected(cluster, draw):
     (journal := cluster.root / "journal").mkdir()
     ranks, least = range(draw.randint(1, 3)), draw.randint(1, 3)
     command = ["sh", "-c", TRAINER, cluster.binary, journal, draw.choice([0.2, 0.5, 1])]
-    lease = cluster.lease(command, "--checkpoints", "--nodes", len(ranks), gpus=f"{len(ranks)}xh100")
+    flags = ["--checkpoints", "--nodes", len(ranks), "--failover-after=0"]
+    lease = cluster.lease(command, *flags, gpus=f"{len(ranks)}xh100")
 
     def steps(epoch, rank):
         return [int(step) for step in read(journal / f"{epoch}-{rank}").split()]

@@ -41,7 +41,7 @@ class Job:
         await_sandboxes(cluster)
         cluster.ok("node", "drain", "n0")
         self.cluster, self.ranks, self.tenant = cluster, ranks, Tenant(cluster, "blue", *tenant_flags)
-        flags = ["--checkpoint-dir", "out", "--nodes", ranks, *["--spread"] * (ranks > 1)]
+        flags = ["--checkpoint-dir", "out", "--nodes", ranks, "--failover-after=0", *["--spread"] * (ranks > 1)]
         self.lease = self.tenant.start("sleep 3600", *flags, gpus=f"{ranks}xh100")
         cluster.reaches(self.lease, "active")
 

@@ -43,7 +43,7 @@ pub(super) async fn failover(program: &Path, mib: u64) -> Result<Figures> {
     )
     .await?;
     let scratch = cluster.path().to_owned();
-    let flags = "lease 4xh100 --nodes 4 --spread --for 2h -y -d --checkpoints -- sh -c".split(' ');
+    let flags = "lease 4xh100 --nodes 4 --spread --for 2h -y -d --checkpoints --failover-after 0 -- sh -c".split(' ');
     cluster
         .json(&flags.chain([SCRIPT, &scratch.to_string_lossy()]).collect::<Vec<_>>())
         .await?;
