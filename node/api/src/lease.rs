@@ -1,6 +1,7 @@
 //! `/v1/leases`: order, read, extend and give back.
 
 pub(crate) mod list;
+mod outage;
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_client::history::{memory_advice, sentence_naming};
 use holdfast_client::wire::checkpoint::Migration;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::event::{HistoryLine, LeaseHistory};
+use holdfast_client::wire::event::{HistoryLine, HistoryWithOutages};
 use holdfast_client::wire::goodput::StallView;
 use holdfast_client::wire::lease::{
     LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
@@ -226,7 +227,7 @@ pub struct HistoryQuery {
     params(("lease" = String, Path, description = "Lease ID"),
         ("after" = Option<String>, Query, description = "Only events after this position"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "Lease history", body = LeaseHistory)))]
+    responses((status = 200, description = "Lease history", body = HistoryWithOutages)))]
 pub async fn history(
     State(api): State<Api>,
     caller: Caller,
@@ -276,6 +277,7 @@ pub async fn history(
     let mut fields = archive::fields(lease, &records);
     fields.merge(reading.state.lease_fields(lease));
     let checkpoints = crate::checkpoint::Names::new(reading.state.checkpoints_of(lease), &records);
+    let isolation = outage::isolation(&reading.state, lease, &records);
     let lines = records
         .iter()
         .filter(|record| record.event.reader_version() <= version::READER_DEFAULT)
@@ -285,6 +287,7 @@ pub async fn history(
             checkpoint: checkpoints.of(&record.event).map(str::to_owned),
             text: notice::end_sentence(&record.event, stopped)
                 .or_else(|| gate_sentence(&record.event, &fields))
+                .or_else(|| outage::isolation_sentence(&record.event, isolation?, &name))
                 .unwrap_or_else(|| sentence_naming(&record.event, &name, &currency, checkpoints.of(&record.event)))
                 + &memory_advice(&record.event, &members)
                 + &cause(record)
@@ -295,7 +298,9 @@ pub async fn history(
             ),
         })
         .collect();
-    Ok(reading.answer(&LeaseHistory { lines, next }).into_response())
+    let outages = Vec::from_iter(fields.outages.iter().flatten().map(|one| outage::view(one, &name)));
+    let history = HistoryWithOutages { lines, next, outages };
+    Ok(reading.answer(&history).into_response())
 }
 
 /// Words the end of a gated lease, which its reason alone would misstate.
@@ -343,7 +348,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         project: requested.project.clone(),
         kind: requested.kind,
         label: requested.label.clone(),
-        status: status_name(lease.status).to_owned(),
+        status: status_name(state.reported_status(lease, state.applied.stamp)).to_owned(),
         since_ms: lease.since.0,
         end_reason: lease.end_reason(),
         waits_because: gates::reason(state, lease)
@@ -379,6 +384,9 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         mounts: state.mounts_of(lease.id()).to_vec(),
         progress: state.lease_fields(lease.id()).progress.clone(),
         stall: stall(state, lease),
+        failover_after_ms: Some(state.failover_after(lease).0).filter(|ms| *ms > 0 && !lease.status.is_ended()),
+        failover_at_ms: state.failover_wait(lease, state.applied.stamp).map(|(at, _)| at.0),
+        standby: standby(state, lease),
         goodput: None,
         gpus_checked_ms: state
             .checks_passed(devices(lease))
@@ -391,6 +399,12 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
 fn devices(lease: &Lease) -> impl Iterator<Item = DeviceId> {
     let members = lease.placement.iter().flat_map(|placement| &placement.members);
     members.flat_map(|member| member.allocation.devices.iter().copied())
+}
+
+fn standby(state: &Machine, lease: &Lease) -> Vec<String> {
+    let planned = state.standby_of(lease).iter().filter_map(|node| state.nodes.get(node));
+    let added = planned.filter(|node| lease.nodes().all(|member| member != node.spec.node));
+    added.map(|node| node.spec.label.to_string()).collect()
 }
 
 fn stall(state: &Machine, lease: &Lease) -> Option<StallView> {

@@ -111,19 +111,20 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
         lines.extend(array::show::failures(view, &array::failed(lease, client).await?, client).await);
         return console.print(&String::from_iter(lines.iter().map(|line| render::plain(line) + "\n")));
     }
-    if let Some(shown) = &shown
-        && let Some(notice) = show::notice(console, shown).filter(|_| shown.lease.end_reason.is_none())
-    {
-        return console.print(&format!("now: {notice}\n"));
-    }
-    if let Some(view) = shown.as_ref().map(|shown| &shown.lease)
-        && let Some(reason) = view.failover_at_ms.and(view.waits_because.as_ref())
-    {
-        return console.print(&format!("now: frozen; {}\n", render::plain(reason)));
+    if let Some(text) = shown.and_then(|shown| impending(console, &shown)) {
+        return console.print(&format!("now: {text}\n"));
     }
     // Only a lease that waits has more to tell, and only a node that knows how to.
     match client.get::<Preview>(&format!("/v1/leases/{lease}/preview")).await {
         Ok(preview) => console.print(&format!("now: {}", plan::told(console, &preview.body))),
         Err(_) => Ok(()),
     }
+}
+
+/// Describes the stop or the failover that a live lease is heading for.
+fn impending(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
+    let lease = &shown.lease;
+    let notice = show::notice(console, shown).filter(|_| lease.end_reason.is_none());
+    let wait = lease.failover_at_ms.and(lease.waits_because.as_ref());
+    notice.or(wait.map(|reason| format!("frozen; {}", render::plain(reason))))
 }

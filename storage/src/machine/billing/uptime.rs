@@ -7,19 +7,7 @@ use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
-use super::Tab;
 use crate::machine::state::{Lease, State};
-
-impl Tab {
-    /// Ends the outage, if there is one.
-    pub(in crate::machine) fn recover(&mut self, at: Timestamp, month_end: Timestamp) {
-        if let Some(since) = self.down_since.take() {
-            self.down.0 += at.min(month_end).since(since).0;
-            self.down_later.0 += at.since(since.max(month_end)).0;
-            self.up_since = at;
-        }
-    }
-}
 
 impl State {
     /// Returns from when a lease's availability counts in the open month; `None` before its first start.

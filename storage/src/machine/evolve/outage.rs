@@ -5,9 +5,11 @@
 
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::{BootId, LeaseId, NodeId};
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NODE_SILENCE_MS;
+use holdfast_proto::outage::OutageCause;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::RESILIENCE;
@@ -21,18 +23,19 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
             for id in state.leases_on(*node) {
                 if state.leases.get(&id).is_some_and(|lease| lease.awaits(*node)) {
                     // It has been silent for at least this long; `last_heard` follows if the leader knows better.
-                    state.begin_outage(id, Timestamp(at.0.saturating_sub(NODE_SILENCE_MS)));
+                    let fault = Timestamp(at.0.saturating_sub(NODE_SILENCE_MS));
+                    let fault = fault.min(quiet_end(state, *node).unwrap_or(fault));
+                    state.begin_outage(id, fault, OutageCause::Unreachable(*node));
                 }
             }
         }
         Event::FieldsSet(set) if let Some((node, heard)) = set.node().zip(set.fields.last_heard) => {
             for id in state.leases_on(node) {
                 if state.books.tab(id).down_since.is_some() {
-                    state.begin_outage(id, heard);
+                    state.begin_outage(id, heard, OutageCause::Unreachable(node));
                 }
             }
         }
-        Event::NodeRegistered { node, boot, .. } => overdue(state, *node, boot.boot, at, month_end),
         Event::SilenceEnded { since } => silence(state, *since, at, month_end),
         Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
         Event::PlacementAbandoned { lease, avoid, .. } => {
@@ -43,10 +46,11 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 excuse(state, *lease);
             }
         }
-        Event::LeaseMigrating { lease, .. } => state.begin_outage(*lease, at),
+        Event::LeaseMigrating { lease, .. } => state.begin_outage(*lease, at, OutageCause::Rescheduled),
         Event::AllocationExited {
             lease,
             epoch,
+            node,
             exit: exit @ (Exit::Vanished | Exit::Stopped),
             ..
         } => {
@@ -58,7 +62,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 // The restart that its node announced was a reboot.
                 let active = found.filter(|lease| lease.status == LeaseStatus::Active && *exit == Exit::Vanished);
                 let announced = active.and_then(|lease| lease.meter.open?.suspended);
-                state.begin_outage(*lease, announced.unwrap_or(at));
+                state.begin_outage(*lease, announced.unwrap_or(at), OutageCause::WorkloadLost(*node));
             }
         }
         Event::LeaseThawed { lease, .. } => {
@@ -69,7 +73,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .and_then(|lease| lease.placement.as_ref())
                 .is_some_and(runs)
             {
-                state.books.change_tab(*lease, |tab| tab.recover(at, month_end));
+                state.end_outage(*lease, at, month_end);
             }
         }
         Event::LeaseActivated { lease, .. } | Event::LeaseEnding { lease, .. } => {
@@ -78,12 +82,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .get(lease)
                 .and_then(|lease| lease.expires)
                 .map_or(at, |expires| expires.min(at));
-            state.books.change_tab(*lease, |tab| {
-                tab.recover(until, month_end);
-                tab.excused = false;
-            });
+            state.end_outage(*lease, until, month_end);
+            state.books.change_tab(*lease, |tab| tab.excused = false);
         }
-        _ => {}
+        event => overdue(state, event, at, month_end),
     }
 }
 
@@ -91,14 +93,21 @@ fn excuse(state: &mut State, lease: LeaseId) {
     state.books.change_tab(lease, |tab| tab.excused = true);
 }
 
+fn quiet_end(state: &State, node: NodeId) -> Option<Timestamp> {
+    let until = state.nodes.get(&node)?.quiet_until;
+    until.filter(|_| state.cluster.level >= RESILIENCE)
+}
+
 /// Workloads froze if an announced restart outlasted its quiet time. After a reboot, their exits start the outage instead.
-fn overdue(state: &mut State, node: NodeId, boot: BootId, at: Timestamp, month_end: Timestamp) {
-    let same_boot = state
-        .nodes
-        .get(&node)
-        .filter(|node| node.boot.is_some_and(|last| last.boot == boot));
-    let until = same_boot.and_then(|node| node.quiet_until);
-    let Some(until) = until.filter(|until| *until < at && state.cluster.level >= RESILIENCE) else {
+fn overdue(state: &mut State, event: &Event, at: Timestamp, month_end: Timestamp) {
+    let last_boot = |node: &NodeId| Some(state.nodes.get(node)?.boot?.boot);
+    let node = match event {
+        Event::NodeRegistered { node, boot, .. } if last_boot(node) == Some(boot.boot) => *node,
+        Event::NodeQuieted { node, .. } => *node,
+        _ if let Some(node) = event.reconnected() => node,
+        _ => return,
+    };
+    let Some(until) = quiet_end(state, node).filter(|until| *until < at) else {
         return;
     };
     for id in state.leases_on(node) {
@@ -107,8 +116,8 @@ fn overdue(state: &mut State, node: NodeId, boot: BootId, at: Timestamp, month_e
             .get(&id)
             .filter(|lease| lease.status == LeaseStatus::Active && !lease.runs_when_isolated());
         if let Some(end) = lease.and_then(|lease| lease.expires).filter(|expires| *expires > until) {
-            state.begin_outage(id, until);
-            state.books.change_tab(id, |tab| tab.recover(end.min(at), month_end));
+            state.begin_outage(id, until, OutageCause::RestartOverdue(node));
+            state.end_outage(id, end.min(at), month_end);
         }
     }
 }
@@ -121,31 +130,18 @@ fn silence(state: &mut State, since: Timestamp, at: Timestamp, month_end: Timest
         .collect();
     // A long node lease outlasts the shorter silences.
     let froze = at.since(since).0 > state.lease_timing().ttl_ms();
+    if !froze {
+        let (entity, mut fields) = (Entity::Cluster, Fields::default());
+        fields.quorum_since = Some(at);
+        state.set_fields(&FieldsSet { entity, fields });
+    }
     for (id, runs) in leases {
         if runs && froze {
-            state.begin_outage(id, since);
-            state.books.change_tab(id, |tab| tab.recover(at, month_end));
+            state.begin_outage(id, since, OutageCause::NoQuorum);
+            state.end_outage(id, at, month_end);
         }
         state.books.change_tab(id, |tab| {
             tab.stopping = tab.stopping.map(|stop| stop.plus(at.since(since)))
-        });
-    }
-}
-
-impl State {
-    /// Starts an outage, or moves the start of the current one back.
-    pub(in super::super) fn begin_outage(&mut self, id: LeaseId, fault: Timestamp) {
-        let lease = self.leases.get(&id).filter(|lease| lease.end_reason().is_none());
-        let Some(from) = lease.and_then(|lease| self.covered_from(lease)) else {
-            return;
-        };
-        self.books.change_tab(id, |tab| {
-            if !tab.excused {
-                let fault = fault.max(from).max(tab.up_since);
-                // One that continues an outage is not another.
-                tab.outages += u32::from(tab.down_since.is_none() && fault > tab.up_since);
-                tab.down_since = Some(tab.down_since.map_or(fault, |since| since.min(fault)));
-            }
         });
     }
 }

@@ -225,6 +225,8 @@ impl Rewind {
             self.by,
         );
         back(&mut fields.extended_until, self.by);
+        back(&mut fields.leaving_until, self.by);
+        self.clamp(&mut fields.quorum_since);
         self.clamp(fields.last_heard.iter_mut().chain(&mut fields.idle_warned));
         self.clamp(fields.stall.iter_mut().flat_map(|stall| &mut stall.since));
         // Clamped, they could pass for reports on a later attempt. Nodes send them again.
@@ -233,6 +235,9 @@ impl Rewind {
         self.clamp(risks.flat_map(|risk| &mut risk.warned));
         let steps = fields.maintenance.iter_mut().flat_map(|run| &mut run.steps);
         self.clamp(steps.map(|step| &mut step.since));
+        for outage in fields.outages.iter_mut().flatten() {
+            self.clamp(outage.until.iter_mut().chain([&mut outage.from]));
+        }
         self.volume(fields);
     }
 

@@ -256,6 +256,21 @@ fn an_outage_across_a_month_end_is_split_and_billed_to_neither_month() {
 }
 
 #[test]
+fn only_the_latest_outages_are_listed_but_all_are_counted() {
+    let mut desk = desk(90_000, 24);
+    let lease = desk.start("devices=1", "n1:0");
+    for _ in 0..40 {
+        desk.wait(2);
+        desk.0.now_ms += 10_000;
+        desk.say("tick");
+    }
+    let outages = desk.state().lease_fields(lease).outages.clone().unwrap();
+    assert_eq!((outages.len(), outages[31].until.unwrap().0), (32, desk.0.now_ms));
+    desk.exit(lease, "code:0");
+    assert_eq!(uptimes(desk.state())[0].outages, 40);
+}
+
+#[test]
 fn a_month_from_before_the_ledger_is_rounded_and_not_taxed() {
     let mut desk = desk(100, 12);
     let lease = desk.start("devices=1", "n1:0");

@@ -94,6 +94,8 @@ impl Player<'_> {
             }
             "boot" => return self.boot(&words),
             "funds" => return self.funds(&words),
+            "outages" => return self.outages(&words),
+            "uptime" => return self.uptime(&words),
             "grace" => return self.grace(&words),
             "subscribe-many" => return self.subscribe_many(&words),
             "show" => return self.show(&words),
@@ -309,6 +311,23 @@ impl Player<'_> {
         let lease = state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?;
         self.say(&state.granted_grace(lease).to_string());
         Ok(())
+    }
+
+    fn uptime(&mut self, words: &Words) -> Result<(), String> {
+        let state = self.world.machine.state();
+        let lease = state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?;
+        let uptime = state.uptime(lease, Timestamp(self.world.now_ms));
+        self.say(&format!("outages={} down={}", uptime.outages, uptime.down.0));
+        Ok(())
+    }
+
+    /// Prints a lease's outages, and then its totals.
+    fn outages(&mut self, words: &Words) -> Result<(), String> {
+        let fields = self.world.machine.state().lease_fields(self.world.lease(words)?);
+        for outage in fields.outages.clone().unwrap_or_default() {
+            self.say(&serde_json::to_string(&outage).unwrap());
+        }
+        self.uptime(words)
     }
 
     /// Makes subscriptions until an owner has so many.

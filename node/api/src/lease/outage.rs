@@ -1,0 +1,63 @@
+//! A lease's outages, and what an unreachable node does to its workload, in words.
+
+use std::sync::Arc;
+
+use holdfast_client::history::NodeLabel;
+use holdfast_client::wire::event::OutageView;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::Isolation;
+use holdfast_proto::limits::NODE_QUIET_MS_MAX;
+use holdfast_proto::outage::{Outage, OutageCause};
+use holdfast_proto::time::Span;
+use holdfast_storage::machine::State;
+
+pub(super) fn view(outage: &Outage, label: NodeLabel<'_>) -> OutageView {
+    let named = |node: NodeId| label(node).unwrap_or_else(|| node.to_string());
+    let cause = match outage.cause {
+        OutageCause::Unreachable(node) => format!("{} was unreachable", named(node)),
+        OutageCause::NoQuorum => "no quorum; voters were down, cut off or stalled by slow disks".to_owned(),
+        // The restart may have been a voter's, while this node stayed up.
+        OutageCause::RestartOverdue(node) => {
+            format!(
+                "{} waited more than {} for an announced restart",
+                named(node),
+                Span(NODE_QUIET_MS_MAX)
+            )
+        }
+        OutageCause::WorkloadLost(node) => format!("{} rebooted or stopped the workload", named(node)),
+        OutageCause::Restored => "the cluster was restored from a backup".to_owned(),
+        _ => "the lease had to be rescheduled".to_owned(),
+    };
+    OutageView {
+        from_ms: outage.from.0,
+        down_ms: outage.until.map(|until| until.since(outage.from).0),
+        cause,
+    }
+}
+
+/// Returns a lease's isolation policy, also once the state has forgotten the lease.
+pub(super) fn isolation(state: &State, lease: LeaseId, records: &[Arc<EventRecord>]) -> Option<Isolation> {
+    match &records.first()?.event {
+        Event::LeaseRequested(requested) => Some(requested.terms.isolation),
+        _ => Some(state.leases.get(&lease)?.requested.terms.isolation),
+    }
+}
+
+/// Words a freeze or a thaw by the lease's isolation policy, which the event lacks.
+pub(super) fn isolation_sentence(event: &Event, isolation: Isolation, label: NodeLabel<'_>) -> Option<String> {
+    let (node, text) = match (event, isolation) {
+        (Event::LeaseFrozen { node, .. }, Isolation::Freeze) => {
+            (node, "unreachable; workload presumed frozen, billing paused")
+        }
+        (Event::LeaseFrozen { node, .. }, Isolation::Stop) => {
+            (node, "unreachable; workload presumed stopped, billing paused")
+        }
+        (Event::LeaseFrozen { node, .. }, Isolation::Keep) => {
+            (node, "unreachable; the workload may keep running, and is billed later")
+        }
+        (Event::LeaseThawed { node, .. }, Isolation::Keep | Isolation::Stop) => (node, "reachable again"),
+        _ => return None,
+    };
+    Some(format!("{} is {text}", label(*node)?))
+}
