@@ -46,6 +46,9 @@ pub struct HostReport {
     /// Its SSH server; from cluster version [`crate::version::WORKSPACES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ssh: Option<SshServer>,
+    /// Its disk is too full to start workloads; from cluster version [`crate::version::RESILIENCE`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_full: bool,
 }
 
 /// Something that a node may offer to containers.

@@ -31,6 +31,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             report.gateway.take_if(|_| !supports(version::SERVICES));
             report.network_problem.take_if(|_| !supports(version::TENANCY));
             report.rdma_problem.take_if(|_| !supports(version::ACCOUNTING));
+            report.disk_full &= supports(version::RESILIENCE);
             for gpu in &mut report.gpus {
                 (gpu.minor, gpu.mig_instance) = (None, None);
             }
@@ -48,7 +49,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::WORKSPACES);
+            let settled = supports(version::RESILIENCE);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {
@@ -64,7 +65,10 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             }
             let running = match settled {
                 true => host.changed().await.is_ok(),
-                false => applied.changed().await.is_some(),
+                false => tokio::select! {
+                    changed = host.changed() => changed.is_ok(),
+                    index = applied.changed() => index.is_some(),
+                },
             };
             if !running {
                 return;

@@ -77,7 +77,7 @@ pub(crate) fn search(
     let best = nodes.into_iter().min_by_key(|node| {
         let id = node.spec.node;
         (
-            ask.failed_on.contains(&id) || state.fails_launches(id),
+            ask.failed_on.contains(&id) || state.fails_launches(id) || state.is_disk_full(id),
             Reverse(ask.prefer.map(|prefer| prefer.of_zone(&node.spec.zone))),
             Reverse(closeness(id)),
             state.cluster.voters.contains(&id),

@@ -70,7 +70,7 @@ impl<'a> Demand<'a> {
                 || state
                     .devices
                     .get(&device)
-                    .is_some_and(|slot| state.fails_launches(slot.node))
+                    .is_some_and(|slot| state.fails_launches(slot.node) || state.is_disk_full(slot.node))
         })
     }
 

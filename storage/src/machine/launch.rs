@@ -56,6 +56,13 @@ impl State {
             .is_some_and(|node| node.launch_failures >= NODE_LAUNCH_FAILURES_MAX)
     }
 
+    /// Whether a node has reported that its disk is too full to start workloads.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_disk_full(&self, node: NodeId) -> bool {
+        self.host_of(node).is_some_and(|host| host.disk_full)
+    }
+
     /// Returns the nodes that cannot start a waiting lease of a reservation, and whether that is an outage.
     #[doc(hidden)]
     #[must_use]
