@@ -58,6 +58,8 @@ pub(crate) struct Totals {
 pub(crate) struct Live {
     service: Arc<Service>,
     targets: Vec<Target>,
+    /// No instance runs, and none can start.
+    pub(crate) is_upload_lost: bool,
     outstanding: HashMap<LeaseId, Outstanding>,
     balancer: Balancer,
     pub(crate) open: u32,
@@ -151,6 +153,7 @@ impl Endpoint {
         let live = Live {
             service,
             targets: Vec::new(),
+            is_upload_lost: false,
             outstanding: HashMap::new(),
             balancer: Balancer::default(),
             open: 0,
@@ -345,6 +348,9 @@ impl Ticket {
                 false => service.status.problem.as_deref().unwrap_or_default(),
             };
             return Err(Error::NotRunning(cause.to_owned()));
+        }
+        if live.is_upload_lost {
+            return Err(Error::NotRunning("every replica of its upload is lost".to_owned()));
         }
         if OsClock.boot_us().saturating_sub(self.began_us) / 1_000 >= service.settings.queue_timeout_ms {
             return Err(Error::QueueTimeout);

@@ -28,6 +28,14 @@ pub(crate) struct Routes {
     pub(crate) locals: HashMap<LeaseId, Arc<Local>>,
 }
 
+/// Whether a service has no running instance and lacks the files for one, as after a restore. Requests would wait in vain.
+fn is_upload_lost(state: &State, service: &Service) -> bool {
+    let upload = || state.template_of(service.serving()?).fields.job?.upload;
+    service.desired > 0
+        && state.instances(service).all(|member| member.running().is_none())
+        && upload().is_some_and(|upload| upload.holders.is_empty())
+}
+
 impl Routes {
     /// Returns the table for a newer state.
     pub(crate) fn follow(&self, state: &State, node: NodeId, connect: &Connect) -> Self {
@@ -75,6 +83,7 @@ impl Routes {
             }
             next.first_targets
                 .extend(targets.first().map(|target| (name.clone(), target.clone())));
+            crate::lock(&endpoint.live).is_upload_lost = targets.is_empty() && is_upload_lost(state, service);
             endpoint.update(service.clone(), targets);
             let suspended = suspended_keys(state, name);
             let keys = service.keys.iter().filter(|(id, _)| !suspended.contains(id));

@@ -152,7 +152,15 @@ fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready:
     retrying
         .filter(|_| ready == 0)
         .or(service.status.problem.clone())
+        .or_else(|| queued(state, service).filter(|_| ready == 0))
         .or_else(|| Some(format!("it has no fallback: {}", lacks(service.fallback()?)?)))
+}
+
+/// Returns what the instances wait for, if none has been placed.
+fn queued(state: &State, service: &Service) -> Option<String> {
+    let furthest = state.instances(service).max_by_key(InstanceRef::phase)?;
+    let lease = furthest.lease.filter(|_| furthest.phase() == Phase::Queued)?;
+    lease.reason.clone()
 }
 
 /// Returns the error over which a node is retrying an instance's preparation, such as a secret that it cannot decrypt.

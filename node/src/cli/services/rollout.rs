@@ -34,7 +34,9 @@ pub(super) async fn follow(
                 console.tell(&line);
             }
         }
-        if let Some(why) = view.problem.as_ref().filter(|_| !detach && view.problem != problem) {
+        if let Some(why) = view.problem.as_ref().filter(|_| !detach && view.problem != problem)
+            && !(view.instances.iter()).any(|one| one.status == "queued" && one.problem.as_ref() == Some(why))
+        {
             console.tell(why);
         }
         problem.clone_from(&view.problem);

@@ -94,7 +94,11 @@ pub(super) fn list(console: &Console<'_>, list: &ServiceList) -> String {
         .services
         .iter()
         .map(|view| owner(view.owner.as_deref(), view.shared));
-    owned_table(console.width, &head, list.services.iter().map(row), owners)
+    let problems = list.services.iter().filter_map(|view| {
+        let problem = holdfast_base::text::plain(view.problem.as_ref()?);
+        Some(format!("{}/{}: {problem}\n", view.tenant, view.name))
+    });
+    owned_table(console.width, &head, list.services.iter().map(row), owners) + &String::from_iter(problems)
 }
 
 fn revision(view: &ServiceView) -> String {
