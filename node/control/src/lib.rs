@@ -9,12 +9,16 @@ pub mod certificate;
 pub mod check;
 pub mod clock;
 pub mod context;
+#[doc(hidden)]
+pub mod departure;
 pub mod discovery;
 pub mod duplicate;
 pub mod executor;
 pub mod fabric;
 pub mod health;
 pub mod host;
+#[doc(hidden)]
+pub mod incident;
 pub mod inventory;
 pub mod maintenance;
 pub mod members;

@@ -18,6 +18,7 @@ use rustls::ServerConfig;
 
 use super::bootstrap::Beginning;
 use super::link::Link;
+use crate::config::{Config, MAIN_PORT};
 
 /// A client takes two open files, and the log and the API need theirs.
 const FILES_PER_CLIENT: u64 = 4;
@@ -80,6 +81,16 @@ fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Re
     let (listener, former) = bind(sockets.listen.ip, config.port, &beginning.folder.part("gateway-port"))?;
     let mut address = sockets.address.clone();
     address.main_port = listener.local_addr()?.port();
+    let (wanted, used) = (config.port, address.main_port);
+    // Nodes that share a machine have their own main ports, and cannot all have the gateway's default.
+    let is_expected = sockets.listen.main_port != MAIN_PORT && wanted == Config::default().gateway.port;
+    match wanted == 0 || wanted == used {
+        true => {}
+        false if is_expected => tracing::info!("the gateway listens on port {used}, because {wanted} is taken"),
+        false => {
+            tracing::warn!("the gateway cannot use port {wanted} and listens on {used}; set `port` under [gateway]")
+        }
+    }
     let clients = getrlimit(Resource::Nofile)
         .current
         .map_or(CLIENTS_MAX, |files| CLIENTS_MAX.min(files / FILES_PER_CLIENT));
@@ -107,9 +118,6 @@ fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<(TcpListener, Opti
         && let Err(error) = write_durably(record, format!("{prefix}{used}\n").as_bytes(), 0o644)
     {
         tracing::warn!(%error, "cannot record the gateway's port; a restart may change it");
-    }
-    if wanted != 0 {
-        tracing::warn!("the gateway cannot use port {wanted} and listens on {used}; set `port` under [gateway]");
     }
     Ok((listener, None))
 }

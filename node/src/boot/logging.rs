@@ -1,6 +1,13 @@
-//! Sets up the daemon's log on standard error.
+//! Sets up the daemon's log on standard error, and its copy for support bundles.
+
+pub(super) mod history;
+mod one_line;
+mod redact;
+pub(super) mod shutdown;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::LogConfig;
 
@@ -12,6 +19,7 @@ const MOVED: &[(&str, &str)] = &[
     ("boot::fleet", "holdfast_tools::fleet::driver"),
     ("boot::label", "holdfast_control::host"),
     ("boot::lease", "holdfast_control::node_lease"),
+    ("boot::node", "holdfast_control::incident"),
     ("boot::scheduler", "holdfast_control::scheduler"),
     ("boot::storage", "holdfast_control::retention"),
     ("consensus", "holdfast_consensus"),
@@ -38,9 +46,18 @@ pub(super) fn init(config: &LogConfig) {
         .with_writer(std::io::stderr);
     // A second node in one process keeps the first one's subscriber.
     let _ = if config.json {
-        log.json().try_init()
+        log.json()
+            .finish()
+            .with(history::Recorder)
+            .with(shutdown::Filter)
+            .try_init()
     } else {
-        log.with_ansi(false).try_init()
+        let log = log.with_writer(|| one_line::OneLine(std::io::stderr()));
+        log.with_ansi(false)
+            .finish()
+            .with(history::Recorder)
+            .with(shutdown::Filter)
+            .try_init()
     };
 }
 

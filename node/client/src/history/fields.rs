@@ -4,13 +4,17 @@ use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::fleet::StepPhase;
 use holdfast_proto::gate::GateChange;
+use holdfast_proto::node_lease::LeaseTiming;
 
 /// `node` is the name of the entity, if that is a node.
 pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
     let fields = &set.fields;
     match &set.entity {
         _ if let Some(text) = super::customer::describe(set) => text,
+        _ if fields.standby.as_ref().is_some_and(Vec::is_empty) => "its standby nodes were released".to_owned(),
+        _ if fields.standby.is_some() => "standby nodes are preparing for a failover".to_owned(),
         _ if let Some(text) = of_gate(fields) => text,
+        _ if let Some(text) = of_node_lease(fields, node.as_deref().unwrap_or_default()) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
             Some(cause) => format!("new leases of {tenant} wait: {cause}"),
             None => format!("new leases of {tenant} may start again"),
@@ -54,6 +58,19 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(name) = &fields.snapshots_of => super::volume::told(name, fields),
         _ => of_node_or_lease(fields, node),
     }
+}
+
+fn of_node_lease(fields: &Fields, node: &str) -> Option<String> {
+    Some(match fields.lease_timing {
+        Some(LeaseTiming::Shortening(_)) => "node leases are being shortened".to_owned(),
+        Some(timing) => format!("node leases last {} s", timing.ttl_ms() / 1000),
+        _ if let Some(wan) = fields.wan => format!("{node} uses {} timing", if wan { "wan" } else { "metro" }),
+        _ if fields.leaving_until.is_some() => format!("voter {node} is being removed"),
+        _ if fields.stopping.is_some() => format!("the daemon on {node} is stopping"),
+        _ if fields.reconnected.is_some() => format!("{node} reconnected after the voters' restart"),
+        _ if fields.extended_until?.0 == 0 => format!("{node} ended its planned downtime"),
+        _ => format!("{node} is back from planned downtime"),
+    })
 }
 
 fn of_gate(fields: &Fields) -> Option<String> {

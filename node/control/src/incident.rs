@@ -1,0 +1,150 @@
+//! Writes elections, node losses, failovers, freezes and quarantines to the daemon's log.
+//!
+//! [`events`] words what the cluster has committed. [`contact`] covers what a node without a quorum can only see for itself.
+
+mod contact;
+mod events;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use holdfast_consensus::leadership::Lead;
+use holdfast_executor::worker::Worker;
+use holdfast_proto::command::by_node;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::limits::NODE_TTL_MS;
+use holdfast_proto::node_lease::NodeLeaseAction;
+use holdfast_proto::version::RESILIENCE;
+use holdfast_storage::machine::State;
+use tokio::task::JoinSet;
+
+use self::contact::{Contact, Observation};
+use crate::context::{NodeKeeper, Shared};
+
+/// Events read at once.
+const BATCH: usize = 1_024;
+/// Silence up to which a leader counts as reachable.
+const HEARD_WITHIN_MS: u64 = 2_000;
+/// How often a node without a renewal checks for one. With one, it sleeps until that would expire.
+const RECHECK_MS: u64 = 250;
+/// An event that is applied later than this, as after a partition, is logged with its own time.
+const LATE_MS: u64 = 5_000;
+/// How long a stop waits for an announcement that only the log needs.
+const ANNOUNCE_WITHIN: Duration = Duration::from_millis(500);
+/// Nodes or leases named in one line.
+const NAMED_MAX: usize = 8;
+
+#[derive(Debug, PartialEq, Eq)]
+struct Line {
+    is_fault: bool,
+    text: String,
+}
+
+impl Line {
+    fn log(&self) {
+        match self.is_fault {
+            true => tracing::warn!("{}", self.text),
+            false => tracing::info!("{}", self.text),
+        }
+    }
+}
+
+/// Logs until the returned tasks are dropped.
+pub fn start(shared: &Shared, keeper: &Arc<NodeKeeper>, worker: &Arc<Worker>) -> JoinSet<Option<()>> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(follow_events(shared.clone()));
+    tasks.spawn(follow_contact(
+        shared.clone(),
+        Arc::downgrade(keeper),
+        Arc::downgrade(worker),
+    ));
+    tasks
+}
+
+/// Announces a non-voter's orderly stop, so that the voters do not log it as a loss. A voter announces its own anyway.
+pub async fn announce_stop(shared: &Shared) {
+    let is_due = |state: &State| state.cluster.level >= RESILIENCE && !state.cluster.voters.contains(&shared.me);
+    if is_due(&(shared.state)()) {
+        let stopping = by_node(
+            shared.me,
+            NodeLeaseAction::Stopping(shared.me, shared.incarnation).into(),
+        );
+        let _ = tokio::time::timeout(ANNOUNCE_WITHIN, shared.propose.propose(stopping)).await;
+    }
+}
+
+async fn follow_events(shared: Shared) -> Option<()> {
+    let mut arranged = shared.source.arranged();
+    let incarnation = || (shared.state)().nodes.get(&shared.me)?.incarnation;
+    // Until this daemon leads or has registered, the replica is replaying history.
+    while !shared.replica.leadership().own_term_applied && incarnation() != Some(shared.incarnation) {
+        arranged.changed().await?;
+    }
+    let (mut cursor, mut describer) = ((shared.state)().cluster.cursor, events::Describer::default());
+    loop {
+        let state = (shared.state)();
+        let records = match shared.source.recent_events(cursor, BATCH) {
+            Some(records) => records,
+            None => {
+                let source = shared.source.clone();
+                let read = tokio::task::spawn_blocking(move || source.events(cursor, BATCH));
+                // A snapshot may have skipped them.
+                read.await.ok()?.unwrap_or_default()
+            }
+        };
+        let newest = state.cluster.cursor;
+        for record in records.iter().take_while(|record| record.cursor <= newest) {
+            if let Some(mut line) = describer.line(&state, shared.me, record) {
+                if shared.replica.clock().time().since(record.at).0 > LATE_MS {
+                    line.text += &format!(" (at {})", record.at);
+                }
+                line.log();
+            }
+        }
+        cursor = records.last().map_or(newest, |last| last.cursor.min(newest));
+        // Holding a state across the wait would pin its copy of every map.
+        drop((state, records));
+        if cursor == newest {
+            arranged.changed().await?;
+        }
+    }
+}
+
+async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<Worker>) -> Option<()> {
+    let mut contact = Contact::default();
+    loop {
+        let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
+        let (is_renewed, deadline_ms) = keeper
+            .upgrade()
+            .map(|keeper| (keeper.in_force(), keeper.deadline_ms()))?;
+        let observation = Observation {
+            now_ms,
+            leader: leadership.leader.map(|leader| (leader, leadership.term)),
+            has_quorum: is_renewed || shared.replica.heard_ms_ago().is_some_and(|ms| ms < HEARD_WITHIN_MS),
+            deadline_ms,
+            leases: worker.upgrade()?.work().iter().map(|work| work.lease).collect(),
+        };
+        contact
+            .lines(&(shared.state)(), &observation)
+            .iter()
+            .for_each(Line::log);
+        let left_ms = deadline_ms.filter(|_| is_renewed).map(|ms| ms.saturating_sub(now_ms));
+        let pause = Duration::from_millis(left_ms.map_or(RECHECK_MS, |ms| ms.clamp(1, NODE_TTL_MS)));
+        let _ = tokio::time::timeout(pause, shared.replica.changed(leadership)).await;
+    }
+}
+
+fn label(state: &State, node: NodeId) -> String {
+    let known = state.nodes.get(&node);
+    known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
+}
+
+/// Names the first few and counts the rest.
+fn list(all: impl Iterator<Item = String>) -> String {
+    let mut all = all.fuse();
+    let named = Vec::from_iter(all.by_ref().take(NAMED_MAX)).join(", ");
+    match all.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}

@@ -1,0 +1,146 @@
+//! Log lines for changes of this node's leader, quorum and node lease.
+
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::Isolation;
+use holdfast_proto::limits::NODE_QUIET_MS_MAX;
+use holdfast_proto::time::Span;
+use holdfast_storage::machine::State;
+
+use super::{Line, label, list};
+
+/// An ordinary start finds its leader within this time.
+const START_MS: u64 = 3_000;
+
+pub(super) struct Observation {
+    pub(super) now_ms: u64,
+    /// The last known leader and its term. Without a quorum it may be long gone.
+    pub(super) leader: Option<(NodeId, u64)>,
+    pub(super) has_quorum: bool,
+    /// The supervisors' deadline; `None` before the first renewal.
+    pub(super) deadline_ms: Option<u64>,
+    /// The leases with a workload on this node.
+    pub(super) leases: Vec<LeaseId>,
+}
+
+/// What has been logged so far.
+#[derive(Default)]
+pub(super) struct Contact {
+    leader: Option<(NodeId, u64)>,
+    no_quorum_since_ms: Option<u64>,
+    /// Whether the missing quorum was logged as a fault; `None` if it was not logged.
+    no_quorum_is_fault: Option<bool>,
+    expired_ms: Option<u64>,
+}
+
+impl Contact {
+    pub(super) fn lines(&mut self, state: &State, now: &Observation) -> Vec<Line> {
+        let quorum = match now.has_quorum {
+            true => self.leader(state, now),
+            false => self.no_quorum(state, now.now_ms),
+        };
+        quorum.into_iter().chain(self.node_lease(state, now)).collect()
+    }
+
+    fn leader(&mut self, state: &State, now: &Observation) -> Option<Line> {
+        // A node that is joining does not know the leader's label yet.
+        let (leader, term) = now.leader.filter(|_| now.deadline_ms.is_some())?;
+        let (before, name) = (self.leader.replace((leader, term)), label(state, leader));
+        self.no_quorum_since_ms = None;
+        let text = match (before, self.no_quorum_is_fault.take()) {
+            (Some(_), None) if before == now.leader => return None,
+            (Some(_), None) => format!("{name} was elected leader in term {term}"),
+            _ => format!("leader found: {name}, elected in term {term}"),
+        };
+        Some(Line { is_fault: false, text })
+    }
+
+    fn no_quorum(&mut self, state: &State, now_ms: u64) -> Option<Line> {
+        let waited_ms = now_ms - *self.no_quorum_since_ms.get_or_insert(now_ms);
+        let is_starting = self.leader.is_none();
+        let is_expected = is_starting || self.no_quorum_is_fault.is_some() || state.is_quorum_stopping();
+        let is_fault = !is_expected || waited_ms > NODE_QUIET_MS_MAX;
+        if (is_starting && waited_ms < START_MS) || self.no_quorum_is_fault >= Some(is_fault) {
+            return None;
+        }
+        self.no_quorum_is_fault = Some(is_fault);
+        let voters = state.cluster.voters.iter().filter_map(|voter| state.nodes.get(voter));
+        let voters = list(voters.map(|voter| format!("{} at {}", voter.spec.label, voter.spec.address)));
+        let text = match is_fault {
+            true => format!("quorum lost: this node is cut off, or too few voters respond ({voters})"),
+            false => format!("waiting for a leader: a quorum of voters must be running and connected ({voters})"),
+        };
+        Some(Line { is_fault, text })
+    }
+
+    fn node_lease(&mut self, state: &State, now: &Observation) -> Option<Line> {
+        let deadline_ms = now.deadline_ms?;
+        let is_fault = deadline_ms <= now.now_ms;
+        let text = if !is_fault {
+            let lapse = Span(now.now_ms - self.expired_ms.take()?);
+            format!("this node's lease was renewed after {lapse}; frozen workloads thaw unless they have moved")
+        } else if self.expired_ms.is_none() && !now.leases.is_empty() {
+            self.expired_ms = Some(deadline_ms);
+            let effect = |id: &LeaseId| match state.leases.get(id).map(|lease| lease.requested.terms.isolation) {
+                Some(Isolation::Keep) => format!("{id} keeps running"),
+                Some(Isolation::Stop) => format!("{id} is stopped"),
+                Some(Isolation::Freeze) | None => format!("{id} is frozen"),
+            };
+            format!("this node's lease expired: {}", list(now.leases.iter().map(effect)))
+        } else {
+            return None;
+        };
+        Some(Line { is_fault, text })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The second, the term of a reachable leader, the deadline's second, and the lines that are due.
+    type Step = (u64, Option<u64>, Option<u64>, &'static [(bool, &'static str)]);
+
+    fn play(steps: &[Step]) {
+        let mut contact = Contact::default();
+        for (second, term, deadline, expected) in steps {
+            let observation = Observation {
+                now_ms: second * 1_000,
+                leader: Some((NodeId(1), term.unwrap_or(0))),
+                has_quorum: term.is_some(),
+                deadline_ms: deadline.map(|second| second * 1_000),
+                leases: vec![LeaseId::from_index(7)],
+            };
+            let lines = contact.lines(&State::default(), &observation);
+            assert_eq!(lines.len(), expected.len(), "at {second} s: {lines:?}");
+            for (line, (is_fault, text)) in lines.iter().zip(*expected) {
+                assert!(line.is_fault == *is_fault && line.text.contains(text), "{line:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_election_partition_and_recovery_is_logged_once() {
+        play(&[
+            (0, None, None, &[]),
+            (1, Some(1), Some(5), &[(false, "leader found")]),
+            (4, Some(1), Some(8), &[]),
+            (6, Some(2), Some(9), &[(false, "was elected leader in term 2")]),
+            (9, None, Some(9), &[(true, "quorum lost"), (true, "lease-7 is frozen")]),
+            (10, None, Some(9), &[]),
+            (188, None, Some(9), &[]),
+            (189, Some(2), Some(193), &[(false, "leader found"), (false, "after 3m")]),
+            (193, None, Some(193), &[(true, "quorum lost"), (true, "expired")]),
+        ]);
+    }
+
+    #[test]
+    fn a_start_without_a_quorum_is_a_fault_only_after_two_minutes() {
+        play(&[
+            (0, None, None, &[]),
+            (3, None, None, &[(false, "waiting for a leader")]),
+            (120, None, None, &[]),
+            (121, None, None, &[(true, "quorum lost")]),
+            (122, None, None, &[]),
+        ]);
+    }
+}

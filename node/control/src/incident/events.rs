@@ -1,0 +1,152 @@
+//! Log lines for committed events. Voters log all of them, and other nodes those about themselves and their leases.
+
+use holdfast_proto::device::Grade;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::Isolation;
+use holdfast_proto::placement::Exit;
+use holdfast_storage::machine::State;
+
+use super::{Line, label, list};
+
+#[derive(Default)]
+pub(super) struct Describer {
+    /// The log index and lease of the last move that was asked for, and so is no failover.
+    planned: Option<(u64, LeaseId)>,
+}
+
+impl Describer {
+    /// `state` has applied the record, and possibly later ones.
+    pub(super) fn line(&mut self, state: &State, me: NodeId, record: &EventRecord) -> Option<Line> {
+        let (is_own, (is_fault, text)) = match record.event.lease() {
+            Some(lease) => {
+                let line = self.of_lease(state, lease, record)?;
+                (state.leases_on(me).contains(&lease), line)
+            }
+            None if let Event::SilenceEnded { since } = record.event => {
+                let text = format!("the quorum is back after {} without a commit", record.at.since(since));
+                (false, (false, text))
+            }
+            None => {
+                let (node, is_fault, text) = of_node(state, &record.event)?;
+                (node == me, (is_fault, format!("node {} {text}", label(state, node))))
+            }
+        };
+        (is_own || state.cluster.voters.contains(&me)).then_some(Line { is_fault, text })
+    }
+
+    fn of_lease(&mut self, state: &State, id: LeaseId, record: &EventRecord) -> Option<(bool, String)> {
+        let (lease, entry) = (state.leases.get(&id), Some((record.cursor.index, id)));
+        let freezes = lease.is_none_or(|lease| lease.requested.terms.isolation == Isolation::Freeze);
+        Some(match &record.event {
+            Event::LeaseEvicted { .. }
+            | Event::LeasePreempted { .. }
+            | Event::LeaseDisplaced { .. }
+            | Event::PlacementAbandoned { .. } => {
+                self.planned = entry;
+                return None;
+            }
+            Event::LeaseMigrating { reason, .. } => {
+                // The details may quote a tenant's files, and support bundles keep these lines.
+                let reason = reason.split(": ").next()?;
+                match self.planned == entry {
+                    true => (false, format!("{id} is moving: {reason}")),
+                    false => (true, format!("{id} is waiting for failover: {reason}")),
+                }
+            }
+            Event::LeaseFrozen { node, .. } => {
+                let status = if freezes { "frozen" } else { "cut off" };
+                (
+                    true,
+                    format!("{id} is {status}: {} does not respond", label(state, *node)),
+                )
+            }
+            Event::LeaseThawed { node, .. } => {
+                let status = if freezes { "thawed" } else { "reconnected" };
+                (false, format!("{id} is {status}: {} is back", label(state, *node)))
+            }
+            Event::AllocationExited {
+                node,
+                exit: Exit::Vanished,
+                ..
+            } => (true, format!("{id} lost its processes on {}", label(state, *node))),
+            Event::LeaseActivated { epoch, attempt, .. } if epoch.0 > 1 || attempt.0 > 1 => {
+                let nodes = list(lease?.nodes().map(|node| label(state, node)));
+                (
+                    false,
+                    format!("{id} is running again on {nodes} (epoch {epoch}, attempt {attempt})"),
+                )
+            }
+            _ => return None,
+        })
+    }
+}
+
+fn of_node(state: &State, event: &Event) -> Option<(NodeId, bool, String)> {
+    let is_planned = |node: &NodeId| {
+        let is_drained = state.drains.get(node).is_some_and(|drain| drain.drained.is_some());
+        is_drained || (state.is_stopping(*node) && state.leases_on(*node).is_empty())
+    };
+    Some(match event {
+        Event::NodeUnreachable { node, .. } if is_planned(node) => (*node, false, "is down as planned".to_owned()),
+        Event::NodeUnreachable { node, .. } => (*node, true, "is unreachable".to_owned()),
+        Event::NodeLost { node, .. } if !is_planned(node) => {
+            (*node, true, "is lost: its node lease expired".to_owned())
+        }
+        Event::NodeReturned { node, .. } => (*node, false, "has returned".to_owned()),
+        Event::DeviceGraded { node, edge } => {
+            let grade = format!("{:?}", edge.grade).to_lowercase();
+            // A GPU is often dirty for a moment after a healthy job.
+            let is_fault = !matches!(edge.grade, Grade::Healthy | Grade::Dirty);
+            (
+                *node,
+                is_fault,
+                format!("has a {grade} GPU, {}: {}", edge.device, edge.reason),
+            )
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::id::{Cursor, Epoch, Generation};
+    use holdfast_proto::time::Timestamp;
+
+    use super::*;
+
+    const VOTER: NodeId = NodeId(1);
+
+    /// Whether `me` logs each event as a fault; `None` if it does not log it.
+    fn faults<const N: usize>(me: NodeId, events: [(u64, Event); N]) -> [Option<bool>; N] {
+        let (mut state, mut describer) = (State::default(), Describer::default());
+        state.cluster.voters = vec![VOTER];
+        events.map(|(index, event)| {
+            let (cursor, at, request) = (Cursor { index, sub: 0 }, Timestamp(0), None);
+            let record = EventRecord {
+                cursor,
+                at,
+                request,
+                event,
+            };
+            Some(describer.line(&state, me, &record)?.is_fault)
+        })
+    }
+
+    #[test]
+    fn a_drain_is_no_failover() {
+        let (lease, epoch, node, reason) = (LeaseId::from_index(3), Epoch(1), NodeId(2), String::new());
+        let migrating = Event::LeaseMigrating { lease, epoch, reason };
+        let evicted = Event::LeaseEvicted { lease, epoch, node };
+        let events = [(5, evicted), (5, migrating.clone()), (9, migrating)];
+        assert_eq!(faults(VOTER, events), [None, Some(false), Some(true)]);
+    }
+
+    #[test]
+    fn only_voters_log_the_loss_of_another_node() {
+        let (node, generation) = (NodeId(2), Generation(1));
+        for (me, expected) in [(VOTER, Some(true)), (node, Some(true)), (NodeId(3), None)] {
+            assert_eq!(faults(me, [(5, Event::NodeLost { node, generation })]), [expected]);
+        }
+    }
+}
