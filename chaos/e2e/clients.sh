@@ -10,4 +10,4 @@ cp chaos/e2e/cloudevents/package*.json "$CACHE/cloudevents"
 npm ci --silent --ignore-scripts --prefix "$CACHE/cloudevents"
 tools_ready
 env -C chaos/e2e/cloudevents "$CACHE/cloudevents/node_modules/.bin/biome" lint --error-on-warnings
-NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 chaos/e2e/test_{openapi,cloudevents,limits,prometheus}.py
+NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 chaos/e2e/test_{openapi,cloudevents,limits,prometheus,alerts}.py

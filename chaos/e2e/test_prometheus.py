@@ -1,6 +1,7 @@
 """The shipped scrape configuration, alert rules and dashboard, against a real Prometheus."""
 
 import json
+import os
 import re
 import subprocess
 import urllib.parse
@@ -115,6 +116,11 @@ def test_alerts_use_real_series_and_notice_only_what_is_wrong(prometheus):
     expected = {"HoldfastNodeDown", "HoldfastNodeLost", "HoldfastWebhookFailing", "HoldfastTenantOutOfFunds"}
     # Requests fail while a lost leader is replaced.
     possible = expected | {"HoldfastApiErrors", "HoldfastLeaderFlapping"}
+    # These are true of a test machine that is overloaded or short of disk space.
+    possible |= {"HoldfastFsyncSlow", "HoldfastFsyncStalled", "HoldfastRenewalMarginLow"}
+    disk = os.statvfs(prometheus.cluster.root)
+    if disk.f_bavail < disk.f_blocks * 0.15 or disk.f_favail < disk.f_files * 0.1:
+        possible |= {"HoldfastDiskLow", "HoldfastDiskFull"}
     wait(lambda: expected <= {rule["name"] for rule in rules() if rule["alerts"]} <= possible, str(expected))
     assert {rule["health"] for rule in rules()} == {"ok"}
 

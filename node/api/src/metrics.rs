@@ -5,6 +5,8 @@
 
 mod accounts;
 pub(crate) mod histograms;
+#[doc(hidden)]
+pub mod timings;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -14,6 +16,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_base::exposition::{self, Exposition, Kind};
+use holdfast_client::wire::cluster::LEADER_SILENT_MS;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::status_name;
@@ -77,8 +80,13 @@ pub fn start(api: &Api) {
 /// Returns this node's Prometheus metrics.
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, description = "Series", body = String, content_type = "text/plain")))]
 pub async fn metrics(State(api): State<Api>) -> Response {
+    ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], text(&api).await).into_response()
+}
+
+pub(crate) async fn text(api: &Api) -> String {
     let parts = api.parts();
     let mut out = Exposition::default();
+    write_clock(&mut out, api);
     api.requests.write(&mut out);
 
     let busy = parts
@@ -103,7 +111,13 @@ pub async fn metrics(State(api): State<Api>) -> Response {
         "1 if this node is the leader, otherwise 0.",
         u64::from(leadership.leader == Some(parts.node)),
     );
-    let reading = read::stale(&api);
+    let is_heard = leadership.heard_ms_ago.is_some_and(|ms| ms <= LEADER_SILENT_MS);
+    out.gauge(
+        "holdfast_raft_leads_quorum",
+        "1 if this node is the leader and a quorum responds to it, otherwise 0.",
+        u64::from(leadership.leader == Some(parts.node) && is_heard),
+    );
+    let reading = read::stale(api);
     write_state(&mut out, &reading.state);
     // There are none below the cluster version that has billing.
     let accounts = account::views(&reading.state, reading.now, &|_| true).unwrap_or_default();
@@ -111,14 +125,27 @@ pub async fn metrics(State(api): State<Api>) -> Response {
     crate::fleet::write_metrics(&mut out, &reading.state);
     crate::mail::write_metrics(&mut out, &reading);
     if leadership.leader == Some(parts.node) {
-        crate::gpu_hours::write_metrics(&api, &reading, &mut out).await;
+        crate::gpu_hours::write_metrics(api, &reading, &mut out).await;
     }
     let mut out = out.into_text();
     api.histograms.write(&mut out);
     for source in &parts.metrics {
         source.write(&mut out);
     }
-    ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], out).into_response()
+    out
+}
+
+fn write_clock(out: &mut Exposition, api: &Api) {
+    let wall_ms = api.parts().clock.wall_ms() as f64;
+    out.gauge(
+        "holdfast_clock_seconds",
+        "Unix time by this node's wall clock.",
+        wall_ms / 1e3,
+    );
+    if let Some(time) = api.parts().standing.live_time() {
+        let help = "This node's wall clock minus cluster time; absent until the daemon has had a leader.";
+        out.gauge("holdfast_clock_offset_seconds", help, (wall_ms - time.0 as f64) / 1e3);
+    }
 }
 
 fn write_state(out: &mut Exposition, state: &Machine) {
@@ -128,13 +155,17 @@ fn write_state(out: &mut Exposition, state: &Machine) {
         state.applied.index,
     );
 
+    let ttl = state.lease_timing().ttl_ms() as f64 / 1e3;
+    out.gauge("holdfast_node_lease_duration_seconds", "Length of a node lease.", ttl);
+
     let mut leases: BTreeMap<&str, u64> = BTreeMap::new();
     for lease in state
         .leases
         .values()
         .filter(|lease| !lease.status.is_ended() && state.array(lease.id()).is_none())
     {
-        *leases.entry(status_name(lease.status)).or_default() += 1;
+        let status = state.reported_status(lease, state.applied.stamp);
+        *leases.entry(status_name(status)).or_default() += 1;
     }
     out.family("holdfast_leases", Kind::Gauge, "Live leases by status.");
     let all = [

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_api::backup::Backups;
+use holdfast_api::metrics::timings::Timings;
 use holdfast_base::identity::data_dir::{DataFolder, write_durably};
 use holdfast_storage::adapter::{Adapter, Folders};
 use holdfast_storage::disk::{Disk, RealDisk};
@@ -31,6 +32,7 @@ pub(super) struct Storage {
     pub(super) source: Arc<dyn CommittedSource>,
     pub(super) state: ReadState,
     pub(super) backups: Arc<Backups>,
+    pub(super) timings: Timings,
     machine: Option<Adapter<TokioRuntime>>,
 }
 
@@ -65,8 +67,9 @@ impl Storage {
         if let Some(repair) = &opened.repair {
             tracing::warn!(?repair, "truncated a torn write at the end of the Raft log");
         }
+        let timings = Timings::default();
         let (log, log_thread) = opened
-            .start_thread::<TokioRuntime>(None)
+            .start_thread::<TokioRuntime>(Some(Box::new(timings.clone())))
             .map_err(|error| failed(&error))?;
         let (mut machine, opening) = adapter.map_err(|error| failed(&error))?;
         for damaged in &opening.damaged {
@@ -92,6 +95,7 @@ impl Storage {
             state: Arc::new(move || reads.state()),
             source,
             backups: Arc::default(),
+            timings,
             machine: Some(machine),
         })
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use holdfast_api::metrics::timings::Timings;
 use holdfast_base::env::Clock;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, LeaseRuntime};
@@ -37,6 +38,7 @@ use crate::cli::daemon::DaemonError;
 pub(super) fn start_keeper(
     parts: &Shared,
     lease_runtime: &LeaseRuntime,
+    timings: &Timings,
 ) -> (Arc<NodeKeeper>, mpsc::UnboundedReceiver<Duty>) {
     let (surroundings, received) = NodeSurroundings::of(parts.me, &parts.replica, parts.state.clone());
     let boot = boot_proof(&*parts.clock);
@@ -54,6 +56,7 @@ pub(super) fn start_keeper(
         clock: parts.clock.clone(),
         entropy: parts.entropy.clone(),
     });
+    let task = super::metrics::observe_renewals(task, Arc::downgrade(&keeper), timings.clone());
     lease_runtime.handle().spawn(task);
     tokio::spawn(tell_leaders(Arc::downgrade(&keeper), parts.replica.clone()));
     (keeper, received)

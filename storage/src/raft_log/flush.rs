@@ -44,6 +44,9 @@ pub(super) trait Queue<RT: AsyncRuntime>: Send + Sync {
 
 /// Told about each sync, from the log thread; the node measures them with its clock.
 pub trait SyncObserver: Send {
+    /// A group is about to be written, which a stalled disk can block too.
+    #[doc(hidden)]
+    fn writes(&mut self) {}
     /// A group is written, its sync begins.
     fn begins(&mut self);
     /// The sync has ended and its jobs are completed.
@@ -88,6 +91,9 @@ fn drain<RT: AsyncRuntime>(
 ) {
     let mut preparing = None;
     while let Ok(first) = jobs.recv() {
+        if let Some(observer) = &mut observer {
+            observer.writes();
+        }
         let group = writer.write(group(std::iter::once(first).chain(jobs.try_iter())));
         if let Some(observer) = &mut observer {
             observer.begins();

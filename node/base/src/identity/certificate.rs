@@ -85,6 +85,13 @@ pub fn spki_of(certificate: &CertificateDer<'_>) -> Result<Vec<u8>, CertificateE
     Ok(parsed.public_key().raw.to_vec())
 }
 
+/// When any X.509 certificate expires, in Unix seconds.
+#[doc(hidden)]
+pub fn not_after_s(certificate: &CertificateDer<'_>) -> Option<i64> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some(parsed.validity().not_after.timestamp())
+}
+
 /// The cluster that an authority's certificate names.
 pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterId, CertificateError> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::Unreadable)?;

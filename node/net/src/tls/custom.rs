@@ -69,6 +69,12 @@ impl CustomCertificate {
         covers(&self.current(), host)
     }
 
+    /// The chain in use, leaf first.
+    #[doc(hidden)]
+    pub fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.current().cert.clone()
+    }
+
     /// Follows the files forever. While they are broken, the last good pair stays in use.
     pub async fn follow(self: Arc<Self>) {
         let mut reported = None;
