@@ -70,6 +70,7 @@ pub mod quote;
 pub mod read;
 #[doc(hidden)]
 pub mod recipe;
+mod removal;
 mod replica;
 #[doc(hidden)]
 pub mod report;
@@ -90,6 +91,8 @@ mod storage;
 #[doc(hidden)]
 pub mod storefront;
 pub mod subscription;
+#[doc(hidden)]
+pub mod support;
 mod telemetry;
 mod template;
 pub mod tenant;

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::Api;
 use crate::auth::grant;
+use crate::{Api, support};
 
 /// Frame kind of requests and responses. Their payload is JSON, so that members can be added.
 pub const KIND: u16 = frame::kind::NODE + 0xb0;
@@ -144,6 +144,7 @@ pub(crate) struct Peers {
     pub(crate) telemetry: OnceLock<SharedTelemetry>,
     pub(crate) check_logs: OnceLock<PathBuf>,
     pub(crate) scratch_mib: OnceLock<Option<u64>>,
+    pub(crate) support: OnceLock<(support::Sources, tokio::runtime::Handle)>,
     entries: watch::Sender<BTreeMap<NodeId, Entry>>,
     calls: Semaphore,
     retries: Semaphore,
@@ -156,6 +157,7 @@ impl Default for Peers {
             telemetry: OnceLock::new(),
             check_logs: OnceLock::new(),
             scratch_mib: OnceLock::new(),
+            support: OnceLock::new(),
             entries: watch::Sender::default(),
             calls: Semaphore::new(CALLS_MAX),
             retries: Semaphore::new(CALLS_MAX),
@@ -299,6 +301,9 @@ impl Service for Responder {
         }
         if let (Some(api), Some(log)) = (self.0.get().cloned(), decode::<CheckLog>(&request)) {
             return Box::pin(async move { log.read(&api).await.ok_or_else(|| Refusal("no output".to_owned())) });
+        }
+        if let (Some(api), Some(support::node::REQUEST)) = (self.0.get(), decode::<String>(&request).as_deref()) {
+            return Box::pin(support::node::respond(api.clone()));
         }
         let respond = move || {
             let api = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;

@@ -39,7 +39,7 @@ use crate::{
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, storage, upload};
 use crate::{audit, clock, fleet, gpu_hours, offer, recipe, replica, service, telemetry};
-use crate::{profile, storefront};
+use crate::{profile, storefront, support};
 
 /// One endpoint.
 pub struct Route {
@@ -198,6 +198,7 @@ fn monitoring_routes() -> Vec<Route> {
         route::<telemetry::series::__path_of_gpu, _, _>(Needs::Reads, telemetry::series::of_gpu),
         route::<telemetry::series::__path_of_lease, _, _>(Needs::Reads, telemetry::series::of_lease),
         route::<replica::__path_list, _, _>(Needs::Reads, replica::list),
+        route::<support::__path_bundle, _, _>(Needs::Operator, support::bundle),
         route::<audit::__path_recent, _, _>(Needs::AnyToken, audit::recent),
         route::<audit::__path_audit, _, _>(Needs::Operator, audit::audit),
     ]
@@ -316,8 +317,8 @@ fn cluster_routes() -> Vec<Route> {
         route::<node::__path_uncordon, _, _>(Needs::Operator, node::uncordon),
         route::<drain::__path_drain, _, _>(Needs::Operator, drain::drain),
         route::<drain::__path_drained, _, _>(Needs::Operator, drain::drained),
-        route::<node::__path_remove, _, _>(Needs::Operator, node::remove),
-route::<node::__path_abandon, _, _>(Needs::Operator, node::abandon),
+        route::<node::__path_remove, _, _>(Needs::Operator, crate::removal::remove::<false>),
+route::<node::__path_abandon, _, _>(Needs::Operator, crate::removal::remove::<true>),
         route::<gpu::__path_list, _, _>(Needs::Reads, gpu::list),
         route::<gpu::__path_grade, _, _>(Needs::Operator, gpu::grade),
 route::<gpu::__path_check, _, _>(Needs::Operator, gpu::check),

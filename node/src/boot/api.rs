@@ -45,6 +45,7 @@ use super::device::Devices;
 use super::disk::DiskHere;
 use super::gateway::NodeGateway;
 use super::link::Link;
+use super::metrics::{CertificateMetrics, DiskMetrics};
 use super::storage::Storage;
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
@@ -77,6 +78,7 @@ pub(super) fn start(
         .with_scratch_limit(config.workloads.scratch_mib)
         .with_tenant_limits(config.tenant_limits)
         .with_check_logs(devices.checks.logs.clone())
+        .with_support(super::support::sources(config))
         .with_backups(storage.backups.clone());
     link.responder
         .connect(&built, shared.transport.clone(), devices.telemetry());
@@ -123,6 +125,15 @@ fn build(
         }),
         Arc::new(JournalMetrics {
             log: storage.log.clone(),
+        }),
+        Arc::new(storage.timings.clone()),
+        Arc::new(DiskMetrics([
+            ("data", beginning.folder.root().to_owned()),
+            ("raft", beginning.folder.part("raft")),
+        ])),
+        Arc::new(CertificateMetrics {
+            identity: identity.clone(),
+            custom: beginning.sockets.certificate.clone(),
         }),
         storage.backups.clone(),
         gateway,

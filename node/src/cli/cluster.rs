@@ -70,6 +70,14 @@ pub enum ClusterCommand {
         #[arg(long, short)]
         yes: bool,
     },
+    /// Collect status, configuration, recent events, metrics and logs from all nodes into one archive.
+    ///
+    /// The archive excludes secrets, tokens and tenants' data. It needs an operator token and one reachable node, but no quorum.
+    /// Nodes that do not respond are listed as missing.
+    SupportBundle {
+        /// Output file, which must not exist, or a directory [default: holdfast-support-TIME.tar.gz].
+        file: Option<PathBuf>,
+    },
 }
 
 /// Who gives way to whom, for `--help`.
@@ -140,6 +148,7 @@ pub async fn cluster(command: ClusterCommand, client: &Client, console: &mut Con
         ClusterCommand::State => state(client, console).await,
         ClusterCommand::Preemption { keeps } => preemption(keeps, client, console).await,
         ClusterCommand::Backup { file } => backup::backup(&file, client, console).await,
+        ClusterCommand::SupportBundle { file } => super::support::bundle(file, console).await,
         ClusterCommand::SetTime { rewind, yes } => set_time(rewind, yes, client, console).await,
         other => unreachable!("{other:?} is not a client command"),
     }
@@ -198,6 +207,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
         let view = &status.cluster;
         let warnings: Vec<&str> = status.warnings.iter().map(|warning| &*warning.message).collect();
         let backup = status.backup.as_ref().map(|backup| last_backup(backup, console));
+        let node_lease = status.clock.and_then(|clock| clock.node_lease_ms).map(Span);
         let voters: Vec<String> = view.voters.iter().map(|node| labels.of(*node)).collect();
         render::fields(&[
             ("cluster", view.id.map(|id| id.to_string()).unwrap_or_default()),
@@ -217,6 +227,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
                 "index",
                 format!("{} at {}", view.applied, render::when(view.time_ms, &console.zone)),
             ),
+            ("node lease", node_lease.map(|ttl| ttl.to_string()).unwrap_or_default()),
             ("preemption", preempts(view.preemption_run_ms)),
             ("version", format!("{}, era {}", view.machine_level, view.era)),
             ("served by", labels.of(view.served_by)),
@@ -336,7 +347,8 @@ fn disk_use(disk: &Disk) -> String {
         ("free", disk.free_bytes),
     ];
     let words: Vec<String> = parts
-        .iter()
+        .into_iter()
+        .chain(disk.raft_free_bytes.map(|bytes| ("free for the log", bytes)))
         .map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20))
         .collect();
     words.join(", ")

@@ -28,6 +28,7 @@ pub(super) fn reads(command: &Command) -> bool {
                 webhook::WebhookCommand::List | webhook::WebhookCommand::Show(_)
             )
         }
+        Command::Cluster(Cluster::SupportBundle { .. }) => true,
         Command::Cluster(command) => matches!(command, Cluster::Status | Cluster::State | Cluster::Backup { .. }),
         Command::Nodes
         | Command::Gpus
