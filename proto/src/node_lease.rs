@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::event::Event;
 use crate::id::{Incarnation, NodeId};
 use crate::limits::NODE_TTL_MS;
 use crate::time::Timestamp;
@@ -32,6 +33,18 @@ impl LeaseTiming {
     }
 }
 
+impl Event {
+    /// Returns the node that is in contact again after the voters' restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reconnected(&self) -> Option<NodeId> {
+        match self {
+            Self::FieldsSet(set) => set.fields.reconnected.and(set.node()),
+            _ => None,
+        }
+    }
+}
+
 /// A command about node leases.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,8 +54,10 @@ pub enum NodeLeaseAction {
     ReportWan(NodeId, Incarnation, bool),
     /// The leader takes the step from this timing towards the configured one.
     LeaveTiming(LeaseTiming),
-    /// A voter's daemon is about to stop.
+    /// A daemon is about to stop.
     Stopping(NodeId, Incarnation),
+    /// A node that took the quiet time with this end for the voters' restart is renewed again.
+    Reconnect(NodeId, Incarnation, Timestamp),
     /// None of a node's workloads relies on the quiet time with this end any more.
     EndQuiet(NodeId, Incarnation, Timestamp),
 }

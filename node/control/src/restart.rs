@@ -97,28 +97,29 @@ impl<S: Surroundings, RT: AsyncRuntime> Restarts<S, RT> {
         let Some(keeper) = self.keeper.upgrade().filter(|_| is_free) else {
             return;
         };
-        let mut end = None;
-        if state.is_quorum_stopping() {
+        let action = if state.is_quorum_stopping() {
             if !has_workloads(&state, self.me) || keeper.deadline_ms() > Some(self.clock.boot_ms() + FRESH_MS) {
                 return;
             }
+            None
         } else {
-            end = state.quiet_of(self.me);
+            let end = state.quiet_of(self.me);
             if end.is_some() || !progress.has_shortened {
                 progress.has_shortened = keeper.end_quiet().is_some_and(shorten);
             }
-            if end.is_none() || !progress.has_shortened {
-                return;
-            }
-        }
+            let is_away = state.nodes.get(&self.me).is_some_and(|node| node.quiet_until.is_some());
+            Some(match end {
+                Some(until) if progress.has_shortened => NodeLeaseAction::EndQuiet(self.me, self.incarnation, until),
+                // Billing and failure detection do not wait for a slow launch or stop.
+                Some(until) if is_away => NodeLeaseAction::Reconnect(self.me, self.incarnation, until),
+                _ => return,
+            })
+        };
         progress.is_proposing = true;
         let this = self.clone();
         drop(RT::spawn(async move {
-            match end {
-                Some(until) => {
-                    this.commit(NodeLeaseAction::EndQuiet(this.me, this.incarnation, until).into())
-                        .await
-                }
+            match action {
+                Some(action) => this.commit(action.into()).await,
                 None => this.take_quiet().await,
             };
             // Lets this replica apply it, and paces retries.

@@ -44,6 +44,10 @@ impl ClusterView for LeaseView {
         self.0.lease_timing()
     }
 
+    fn is_back(&self, node: NodeId) -> bool {
+        self.0.nodes.get(&node).is_some_and(|node| node.quiet_until.is_none())
+    }
+
     fn has_ended_quiet(&self, node: NodeId) -> bool {
         self.0.quiet_of(node).is_none() && self.0.fields_of(&Entity::Node(node)).extended_until.is_some()
     }

@@ -58,8 +58,11 @@ impl Runways {
             };
             self.until_ms = state.leases_on(node).into_iter().filter_map(estimate).collect();
         }
+        // Deadlines stay long for a moment after the meters have resumed.
+        let is_extended = |lease: &Lease| lease.status == LeaseStatus::Active && state.quiet_of(node).is_some();
         for (id, until_ms) in &self.until_ms {
-            let lease = state.leases.get(id).filter(|lease| may_run_unobserved(lease));
+            let lease = state.leases.get(id);
+            let lease = lease.filter(|lease| may_run_unobserved(lease) || is_extended(lease));
             if let Some(end_ms) = lease.and(authority.run_until_ms.get_mut(id)) {
                 *end_ms = (*end_ms).min(*until_ms);
             }

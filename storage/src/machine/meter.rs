@@ -7,7 +7,6 @@
 use holdfast_proto::billing::ledger::DEVICE_TIME;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::lease::{EndReason, LeaseStatus};
-use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, Meter as MeterName, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 
@@ -33,11 +32,6 @@ pub(super) fn suspend(lease: &mut Lease, at: Timestamp) {
         open.suspended.get_or_insert(at);
         open.frozen = None;
     }
-}
-
-/// Returns from when a node that is found unreachable `at` is not billed. A new leader's record of it may be much older.
-pub(super) fn failed_at(last_heard: Timestamp, at: Timestamp) -> Timestamp {
-    last_heard.clamp(Timestamp(at.0.saturating_sub(SILENCE_MS_MIN)), at)
 }
 
 /// Goes on charging: all members are heard again. A lease on one node pays for the part of the gap in which its node

@@ -4,6 +4,7 @@ use holdfast_proto::fields::Entity;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::node_lease::LeaseTiming;
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::Timestamp;
 
 use super::State;
@@ -29,6 +30,19 @@ impl State {
         }
     }
 
+    /// Returns how long a node's failure can go unnoticed, including an election.
+    pub(super) fn detection_ms(&self) -> u64 {
+        self.lease_timing().ttl_ms().max(SILENCE_MS_MIN)
+    }
+
+    /// Returns from when a node that is found unreachable `at` is not billed. A new leader's record of it may be much older.
+    pub(super) fn failed_at(&self, last_heard: Timestamp, at: Timestamp) -> Timestamp {
+        let failed = last_heard.clamp(Timestamp(at.0.saturating_sub(self.detection_ms())), at);
+        // The meters have left out the time without a quorum already.
+        let metered = self.fields_of(&Entity::Cluster).quorum_since;
+        failed.max(metered.filter(|since| *since <= at).unwrap_or_default())
+    }
+
     /// Returns until when a node's workloads may run without a renewal, unless the node has ended that. It may be in the past.
     #[must_use]
     pub fn quiet_of(&self, node: NodeId) -> Option<Timestamp> {
@@ -37,7 +51,7 @@ impl State {
         announced.max(extended.filter(|until| until.0 > 0))
     }
 
-    /// Whether a voter's current daemon has announced its stop.
+    /// Whether a node's current daemon has announced its stop.
     #[must_use]
     pub fn is_stopping(&self, node: NodeId) -> bool {
         let stopping = self.fields_of(&Entity::Node(node)).stopping;

@@ -83,6 +83,9 @@ impl Notes {
                 }
                 Some(_) => {}
             }
+            if note.quiet.is_some() && view.is_back(node.node) {
+                note.quiet = note.quiet.map(QuietNote::end_early);
+            }
         });
         self.nodes.retain(|node, _| present.contains(node));
     }

@@ -21,6 +21,10 @@ pub trait ClusterView {
     fn timing(&self) -> LeaseTiming {
         LeaseTiming::Metro
     }
+    /// Whether a node is in contact again, so that its quiet time delays its loss but no longer excuses its silence.
+    fn is_back(&self, _node: NodeId) -> bool {
+        false
+    }
     /// Whether a node has confirmed that its workloads no longer rely on its last quiet time.
     fn has_ended_quiet(&self, _node: NodeId) -> bool {
         false

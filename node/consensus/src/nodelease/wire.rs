@@ -46,7 +46,10 @@ pub struct RunFor {
 /// Among a renewal's limits, this ID stands for the node lease, if that is longer than the default. No lease has it.
 ///
 /// The leader states the length because a node's replica may lag behind the setting.
-pub(super) const NODE_LEASE: LeaseId = LeaseId { cell: 0, index: 0 };
+pub(super) const NODE_LEASE: LeaseId = LeaseId {
+    cell: 0,
+    index: u64::MAX,
+};
 
 /// The leader's yes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]

@@ -8,7 +8,6 @@ use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Timestamp;
 
 use super::runtime::AttemptTab;
-use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
 /// The latest posted time of a reservation's GPUs on one node. Its layout is frozen once released.
@@ -86,7 +85,7 @@ impl State {
         let posted = Unconfirmed {
             item: self.lease_item(lease),
             micros_per_hour: tab.micros_per_hour,
-            from: meter::failed_at(responses.filter(|heard| *heard < until).max()?, until),
+            from: self.failed_at(responses.filter(|heard| *heard < until).max()?, until),
             until,
         };
         self.credit_from(posted, tab.started?.plus(tab.alive()))

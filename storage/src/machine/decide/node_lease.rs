@@ -1,8 +1,6 @@
 //! Decides the length of node leases, and the end of their extension for an announced restart.
 
-use holdfast_proto::event::Event;
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::NodeId;
 use holdfast_proto::node_lease::NodeLeaseAction;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
@@ -29,24 +27,19 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
             is_present(&*draft.node(node)?, incarnation)?;
             fields::change(draft, Entity::Node(node), |fields| fields.stopping = Some(incarnation));
         }
-        NodeLeaseAction::EndQuiet(node, incarnation, until) => {
+        NodeLeaseAction::Reconnect(node, incarnation, until) | NodeLeaseAction::EndQuiet(node, incarnation, until) => {
             let known = draft.node(node)?;
             is_present(&known, incarnation)?;
             // A delayed command must not end a later quiet time.
             if draft.state().quiet_of(node) != Some(until) {
                 return Ok(());
             }
-            // This daemon stayed up while the voters restarted. Billing resumes as after its own restart.
-            if let Some(boot) = known.boot.filter(|_| known.quiet_until.is_some()) {
-                let address = known.spec.address.clone();
-                draft.emit(Event::NodeRegistered {
-                    node,
-                    incarnation,
-                    boot,
-                    address,
-                });
-            }
-            extend(draft, node, Some(Timestamp(0)));
+            let (index, ends) = (draft.index(), matches!(action, NodeLeaseAction::EndQuiet(..)));
+            fields::change(draft, Entity::Node(node), |fields| {
+                // This daemon stayed up while the voters restarted. Billing resumes as after its own restart.
+                fields.reconnected = known.quiet_until.and(Some(index));
+                fields.extended_until = Some(if ends { Timestamp(0) } else { until });
+            });
         }
     }
     Ok(())
@@ -55,10 +48,7 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
 /// Keeps the quiet time of a node that is back in force for leaders, until the node has shortened its workloads' deadlines.
 pub(super) fn carry_quiet(draft: &mut Draft, before: &Node) {
     if draft.level() >= RESILIENCE {
-        extend(draft, before.spec.node, before.quiet_until);
+        let node = Entity::Node(before.spec.node);
+        fields::change(draft, node, |fields| fields.extended_until = before.quiet_until);
     }
-}
-
-fn extend(draft: &mut Draft, node: NodeId, until: Option<Timestamp>) {
-    fields::change(draft, Entity::Node(node), |fields| fields.extended_until = until);
 }

@@ -3,7 +3,6 @@
 use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::ReservationId;
-use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::ACCOUNTING;
 
@@ -37,7 +36,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let at = record.at;
     for (key, posted) in &state.books.unconfirmed.clone() {
         let is_credited = matches!(record.event, Event::NodeUnreachable { node, .. } if node == key.0);
-        if is_credited || at.0.abs_diff(posted.until.0) >= SILENCE_MS_MIN {
+        if is_credited || at.0.abs_diff(posted.until.0) >= state.detection_ms() {
             state.books.unconfirmed.remove(key);
         }
     }
@@ -48,9 +47,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::ReservationMoved { reservation, .. } => count(state, *reservation, at),
         Event::SilenceEnded { since } => change_all(state, |coverage| coverage.skip(*since, at)),
         Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
-            change_all(state, |coverage| coverage.backdate(at, meter::failed_at(heard, at)));
+            let fault = state.failed_at(heard, at);
+            change_all(state, |coverage| coverage.backdate(at, fault));
         }
-        Event::FieldsSet(set) if set.fields.host.is_some() => state.count_reserved(at),
+        Event::FieldsSet(set) if set.fields.host.is_some() || set.fields.reconnected.is_some() => state.count_reserved(at),
         Event::MachineLevelRaised { .. }
         | Event::NodeRegistered { .. }
         | Event::NodeUnreachable { .. }

@@ -95,15 +95,7 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
                 pause_for_restarts(state, key.0, record.at);
             }
         }
-        Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => {
-            for key in running_on(state, *node) {
-                change(state, key, AttemptTab::ask);
-                // The reports settle the gap, within the tenant's funds.
-                state.change_lease(key.0, |lease| {
-                    lease.meter.open.iter_mut().for_each(|open| open.frozen = None)
-                });
-            }
-        }
+        Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => request_reports(state, *node),
         Event::SilenceEnded { since } => {
             for key in state.books.attempts.clone().keys() {
                 change(state, *key, |tab| {
@@ -121,10 +113,23 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
     }
 }
 
+fn request_reports(state: &mut State, node: NodeId) {
+    for key in running_on(state, node) {
+        change(state, key, AttemptTab::ask);
+        // The reports settle the gap, within the tenant's funds.
+        state.change_lease(key.0, |lease| {
+            lease.meter.open.iter_mut().for_each(|open| open.frozen = None)
+        });
+    }
+}
+
 fn fields_set(state: &mut State, set: &FieldsSet, record: &EventRecord) {
+    if let Some(node) = record.event.reconnected() {
+        request_reports(state, node);
+    }
     if let Some((node, heard)) = set.node().zip(set.fields.last_heard) {
         for key in running_on(state, node) {
-            backdate(state, key, meter::failed_at(heard, record.at));
+            backdate(state, key, state.failed_at(heard, record.at));
         }
     }
     if let Some(status) = &set.fields.volume_status
