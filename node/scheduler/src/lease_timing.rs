@@ -30,3 +30,39 @@ impl LeaseTimer {
         (!waits && state.next_lease_timing().is_some()).then(|| NodeLeaseAction::LeaveTiming(timing).into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::event::{Event, EventRecord};
+    use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+
+    use super::*;
+
+    fn under(timing: LeaseTiming) -> State {
+        let (mut state, entity, mut fields) = (State::default(), Entity::Cluster, Fields::default());
+        fields.lease_timing = Some(timing);
+        state.fold(&EventRecord {
+            cursor: Default::default(),
+            at: Default::default(),
+            request: None,
+            event: Event::FieldsSet(Box::new(FieldsSet { entity, fields })),
+        });
+        state
+    }
+
+    #[test]
+    fn each_shortening_waits_out_the_long_leases() {
+        let mut timer = LeaseTimer::default();
+        for (now_ms, timing, leaves) in [
+            (50_000, LeaseTiming::Wan, true),
+            (60_000, LeaseTiming::Shortening(1), false),
+            (70_500, LeaseTiming::Shortening(1), false),
+            (71_000, LeaseTiming::Shortening(1), true),
+            (72_000, LeaseTiming::Shortening(2), false),
+            (90_000, LeaseTiming::Metro, false),
+        ] {
+            let expected = leaves.then(|| NodeLeaseAction::LeaveTiming(timing).into());
+            assert_eq!(timer.step(now_ms, &under(timing)), expected, "at {now_ms}");
+        }
+    }
+}

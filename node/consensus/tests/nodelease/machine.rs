@@ -7,7 +7,10 @@ use std::collections::BTreeSet;
 use holdfast_consensus::nodelease::server::{ClusterView, NodeView, Quiet};
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
+
+use crate::world::extensions::QUIET_MS;
 
 pub(crate) const NODES: usize = 3;
 pub(crate) const VOTERS: usize = 3;
@@ -39,6 +42,12 @@ pub(crate) struct ModelRules {
     pub(crate) supervisor: bool,
     /// The store is shown a token before its work starts.
     pub(crate) fence_first: bool,
+    /// A leader waits out the long leases before it proposes the short timing.
+    pub(crate) shortening_wait: bool,
+    /// A node shortens its supervisor's deadline before it proposes `EndQuiet`.
+    pub(crate) shorten_first: bool,
+    /// `EndQuiet` ends only the quiet time that it names.
+    pub(crate) named_quiet: bool,
 }
 
 impl ModelRules {
@@ -51,12 +60,20 @@ impl ModelRules {
         bound: true,
         supervisor: true,
         fence_first: true,
+        shortening_wait: true,
+        shorten_first: true,
+        named_quiet: true,
     };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
     Blank,
+    /// From one timing to the next.
+    Retime(LeaseTiming, LeaseTiming),
+    /// Node, incarnation, and the end of the quiet time.
+    Quiet(usize, u64, u64),
+    EndQuiet(usize, u64, u64),
     Register {
         node: usize,
         incarnation: u64,
@@ -105,6 +122,10 @@ pub(crate) struct NodeState {
     pub(crate) generation: u64,
     pub(crate) incarnation: u64,
     pub(crate) status: NodeStatus,
+    /// The end of its quiet time, until the node ends that.
+    pub(crate) quiet: Option<u64>,
+    /// It has not registered or returned since it took the quiet time.
+    is_away: bool,
 }
 
 /// A member of a placement.
@@ -127,6 +148,7 @@ pub(crate) struct Machine {
     pub(crate) attempt: u32,
     pub(crate) prepared: BTreeSet<usize>,
     pub(crate) members: Vec<Member>,
+    pub(crate) timing: LeaseTiming,
 }
 
 impl Machine {
@@ -145,7 +167,10 @@ impl Machine {
                 generation: 1,
                 incarnation: 1,
                 status: NodeStatus::Ready,
+                quiet: None,
+                is_away: false,
             }; NODES],
+            timing: LeaseTiming::Metro,
             epoch: 1,
             attempt: 1,
             prepared: BTreeSet::new(),
@@ -194,13 +219,14 @@ impl Machine {
     pub(crate) fn apply(&mut self, rules: ModelRules, command: &Command) {
         match *command {
             Command::Blank => {}
+            Command::Retime(..) | Command::Quiet(..) | Command::EndQuiet(..) => self.extend(rules, command),
             Command::Register {
                 node,
                 incarnation,
                 replaces,
             } => {
                 if self.nodes[node].incarnation == replaces {
-                    self.nodes[node].incarnation = incarnation;
+                    (self.nodes[node].incarnation, self.nodes[node].is_away) = (incarnation, false);
                     self.prepared.remove(&node);
                 }
             }
@@ -248,6 +274,25 @@ impl Machine {
                     .for_each(|m| (m.open, m.attempt) = (false, 0));
             }
         }
+    }
+
+    fn extend(&mut self, rules: ModelRules, command: &Command) {
+        match *command {
+            Command::Retime(from, to) if from == self.timing => self.timing = to,
+            Command::Quiet(node, incarnation, until) if self.nodes[node].incarnation == incarnation => {
+                (self.nodes[node].quiet, self.nodes[node].is_away) = (Some(until), true);
+            }
+            Command::EndQuiet(node, incarnation, until) if self.nodes[node].incarnation == incarnation => {
+                self.nodes[node]
+                    .quiet
+                    .take_if(|own| *own == until || !rules.named_quiet);
+            }
+            _ => {}
+        }
+    }
+
+    fn state_of(&self, node: NodeId) -> Option<&NodeState> {
+        self.nodes.get(usize::try_from(node.0).ok()?.checked_sub(11)?)
     }
 
     fn place(&mut self, rules: ModelRules, epoch: u32, nodes: &[usize]) {
@@ -299,6 +344,7 @@ impl Machine {
         let state = &mut self.nodes[node];
         if state.incarnation == incarnation && state.generation == generation && state.status != NodeStatus::Ready {
             (state.generation, state.status) = (generation + 1, NodeStatus::Ready);
+            state.is_away = false;
             let epoch = self.epoch;
             let back = |m: &&mut Member| rules.revive && (m.node, m.lost, m.epoch) == (node, true, epoch);
             self.members
@@ -315,8 +361,12 @@ impl ClusterView for Machine {
     }
 
     fn node(&self, node: NodeId) -> Option<NodeView> {
-        let state = self.nodes.get(usize::try_from(node.0).ok()?.checked_sub(11)?)?;
-        let quiet: Option<Quiet> = None;
+        let state = self.state_of(node)?;
+        // Voters take their notes after each entry, when all of it is left.
+        let quiet = state.quiet.map(|until| Quiet {
+            until: Timestamp(until),
+            left_ms: QUIET_MS,
+        });
         Some(NodeView {
             node,
             incarnation: Some(Incarnation(state.incarnation)),
@@ -324,6 +374,18 @@ impl ClusterView for Machine {
             status: state.status,
             quiet,
         })
+    }
+
+    fn timing(&self) -> LeaseTiming {
+        self.timing
+    }
+
+    fn is_back(&self, node: NodeId) -> bool {
+        self.state_of(node).is_some_and(|state| !state.is_away)
+    }
+
+    fn has_ended_quiet(&self, node: NodeId) -> bool {
+        self.state_of(node).is_some_and(|state| state.quiet.is_none())
     }
 
     fn for_each_limit(&self, _: NodeId, _: &mut dyn FnMut(LeaseId, Timestamp)) {}

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod asker_alone;
+mod extensions;
 mod healthy;
 mod machine;
 mod rules_alone;

@@ -9,16 +9,16 @@ use crate::world::{Letter, STEP_MS, Work, World};
 
 type Story = fn(&mut World);
 
-fn play(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6], story: Story) -> World {
+pub(crate) fn play(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6], story: Story) -> World {
     let mut world = World::new(rules, model, gang, rates);
     world.advance(1_000);
     story(&mut world);
     world
 }
 
-const EVEN: [u64; VOTERS + NODES] = [1_000; 6];
+pub(crate) const EVEN: [u64; VOTERS + NODES] = [1_000; 6];
 /// Fast voters, slow nodes: the least margin.
-const SLOW_NODES: [u64; VOTERS + NODES] = [1_100, 1_100, 1_100, 900, 900, 900];
+pub(crate) const SLOW_NODES: [u64; VOTERS + NODES] = [1_100, 1_100, 1_100, 900, 900, 900];
 
 /// Clean with the rule, a violation of that kind without it.
 fn needs(off: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, kind: &str, story: Story) {
@@ -29,7 +29,7 @@ fn needs(off: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, kind: &str, stor
     caught(&play(rules, ModelRules::ALL, gang, rates, story), kind);
 }
 
-fn needs_model(off: impl Fn(&mut ModelRules), gang: bool, kind: &str, story: Story) {
+pub(crate) fn needs_model(off: impl Fn(&mut ModelRules), gang: bool, kind: &str, story: Story) {
     let clean = play(Rules::ALL, ModelRules::ALL, gang, EVEN, story);
     assert_eq!(clean.violations, Vec::<String>::new(), "with all rules");
     let mut model = ModelRules::ALL;
@@ -49,7 +49,7 @@ fn caught(world: &World, kind: &str) {
     );
 }
 
-fn lost(node: usize) -> impl Fn(&World) -> bool {
+pub(crate) fn lost(node: usize) -> impl Fn(&World) -> bool {
     move |world| world.truth().nodes[node].status == NodeStatus::Lost
 }
 

@@ -5,6 +5,7 @@ use holdfast_consensus::nodelease::Rules;
 
 use crate::machine::{ModelRules, NODES, VOTERS};
 use crate::mix;
+use crate::world::extensions::QUIET_MS;
 use crate::world::{Letter, World};
 
 struct Random(u64);
@@ -72,6 +73,18 @@ fn act(world: &mut World, random: &mut Random) {
     }
 }
 
+/// Changes the timing, or takes or ends a quiet time.
+fn extend(world: &mut World, random: &mut Random) {
+    let node = random.place();
+    match random.below(40) {
+        0 | 1 => world.wan ^= true,
+        2..6 => world.take_quiet(node),
+        6..26 => world.end_quiet(node),
+        _ => {}
+    }
+}
+
+/// Seeds from [`WALKS`] on also lengthen and shorten node leases.
 fn walk(rules: Rules, model: ModelRules, seed: u64, acts: usize) -> World {
     let mut random = Random(seed);
     let mut rates = [1_000; VOTERS + NODES];
@@ -81,6 +94,9 @@ fn walk(rules: Rules, model: ModelRules, seed: u64, acts: usize) -> World {
     let mut world = World::new(rules, model, random.chance(50), rates);
     for _ in 0..acts {
         act(&mut world, &mut random);
+        if seed >= WALKS {
+            extend(&mut world, &mut random);
+        }
         if !world.violations.is_empty() {
             break;
         }
@@ -116,7 +132,7 @@ fn settle(world: &mut World, dead: Option<usize>) {
     let highest = world.voters.iter().map(|voter| voter.term).max().unwrap();
     world.voters[best].term = highest;
     world.elect(best, (best + 1) % VOTERS);
-    world.advance(30_000);
+    world.advance(30_000 + QUIET_MS * world.counted("quiet").min(1));
 }
 
 /// Enough for every kind of event to show many times; the wide sweep belongs to the simulator.
@@ -125,7 +141,7 @@ const WALKS: u64 = 160;
 #[test]
 fn nothing_is_violated_on_random_walks_and_the_lease_runs_again_when_the_faults_stop() {
     let mut counts = std::collections::BTreeMap::<&str, u64>::new();
-    for seed in 0..WALKS {
+    for seed in 0..WALKS + WALKS / 2 {
         let mut world = walk(Rules::ALL, ModelRules::ALL, seed, 120);
         let dead = [None, Some(0), Some(1), None][(seed % 4) as usize];
         settle(&mut world, dead);
@@ -150,8 +166,22 @@ fn nothing_is_violated_on_random_walks_and_the_lease_runs_again_when_the_faults_
         ("thaw", 20),
         ("spawn in a later epoch", 40),
         ("daemon start", 40),
+        ("lengthened", 40),
+        ("shortened", 40),
+        ("quiet", 160),
+        ("end of quiet", 160),
     ] {
         assert!(counts.get(what).copied().unwrap_or(0) >= least, "{what}: {counts:?}");
+    }
+}
+
+#[test]
+fn walks_find_a_lease_that_is_shortened_too_early() {
+    let (mut hasty_leader, mut hasty_node) = (ModelRules::ALL, ModelRules::ALL);
+    (hasty_leader.shortening_wait, hasty_node.shorten_first) = (false, false);
+    for model in [hasty_leader, hasty_node] {
+        let caught = (WALKS..2 * WALKS).any(|seed| !walk(Rules::ALL, model, seed, 120).violations.is_empty());
+        assert!(caught, "{model:?}");
     }
 }
 

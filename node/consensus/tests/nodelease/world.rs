@@ -6,6 +6,8 @@
 //! The checks: P1 two attempts execute, L work of a lost or ended member executes, P2 an old effect is accepted after a newer start, P5 current work is
 //! killed, Q5 work is killed though nothing replaced it, P6 a start or a thaw that the log has already overruled, A an answer after the giving up.
 
+pub(crate) mod extensions;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_consensus::nodelease::client::{Applied, Asker, AskerSetup, Standing};
@@ -14,6 +16,7 @@ use holdfast_consensus::nodelease::wire::{Renew, Reply};
 use holdfast_consensus::nodelease::{Rules, Timing, client, server};
 use holdfast_proto::id::{Generation, Incarnation, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
 
 use crate::machine::{Command, Machine, ModelRules, NODES, VOTERS, node_id, voter_id};
@@ -73,6 +76,8 @@ pub(crate) struct Voter {
     /// It applies what is committed.
     pub(crate) applies: bool,
     queue: Vec<Letter>,
+    /// The term and timing under which it last led, and since when.
+    timing_seen: ((u64, LeaseTiming), u64),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +103,8 @@ pub(crate) struct Node {
     reported: Vec<Command>,
     reported_ms: u64,
     prepared_ms: u64,
+    /// The end of the last quiet time that it asked for; no two are the same.
+    asked_quiet: u64,
     /// Its replica follows the log.
     pub(crate) follows: bool,
     /// Its executor takes the steps that it may take.
@@ -120,6 +127,8 @@ pub(crate) struct World {
     pub(crate) store_open: bool,
     /// Leaders place and start.
     pub(crate) schedules: bool,
+    /// The configured timing.
+    pub(crate) wan: bool,
     truth: Machine,
     truth_applied: usize,
     store: (u32, u32),
@@ -152,6 +161,7 @@ impl Voter {
             asleep: false,
             applies: true,
             queue: Vec::new(),
+            timing_seen: Default::default(),
         }
     }
 }
@@ -177,6 +187,7 @@ impl Node {
             reported: Vec::new(),
             reported_ms: 0,
             prepared_ms: 0,
+            asked_quiet: 0,
             follows: true,
             acts: true,
         }
@@ -202,6 +213,7 @@ impl World {
             peers: [[true; VOTERS]; VOTERS],
             store_open: true,
             schedules: true,
+            wan: false,
             truth: machine,
             truth_applied: 1,
             store: (0, 0),
@@ -223,6 +235,7 @@ impl World {
             self.pass_time();
             self.ask();
             self.tick_voters();
+            self.retime();
             self.exchange();
         }
     }
@@ -579,11 +592,15 @@ impl World {
         if open {
             self.arrive(letter);
         } else {
-            if self.held.len() == HELD_MAX {
-                self.held.pop_front();
-            }
-            self.held.push_back(letter);
+            self.hold(letter);
         }
+    }
+
+    fn hold(&mut self, letter: Letter) {
+        if self.held.len() == HELD_MAX {
+            self.held.pop_front();
+        }
+        self.held.push_back(letter);
     }
 
     fn arrive(&mut self, letter: Letter) {
@@ -723,6 +740,7 @@ impl World {
         node.machine.apply(model, &command);
         node.applied += 1;
         let machine = &node.machine;
+        node.asker.iter_mut().for_each(|asker| asker.set_timing(machine.timing));
         node.outbox.retain(|report| match *report {
             Command::Exited { node, epoch, attempt } => {
                 let held = |m: &crate::machine::Member| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);

@@ -1,0 +1,125 @@
+//! Scenarios for long node leases and for quiet times that end early.
+
+use holdfast_consensus::nodelease::Rules;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node_lease::LeaseTiming;
+
+use crate::machine::{ModelRules, VOTERS};
+use crate::scenarios::{EVEN, SLOW_NODES, lost, needs_model, play};
+use crate::world::{Letter, World};
+
+fn holds(story: fn(&mut World)) {
+    for rates in [EVEN, SLOW_NODES] {
+        let world = play(Rules::ALL, ModelRules::ALL, false, rates, story);
+        assert_eq!(world.violations, Vec::<String>::new());
+    }
+}
+
+fn lengthen(world: &mut World) {
+    world.wan = true;
+    world.advance(2_000);
+}
+
+fn restart(world: &mut World) {
+    world.take_quiet(0);
+    world.kill_daemon(0);
+    world.advance(5_000);
+    world.start_daemon(0);
+    world.advance(1_000);
+    assert_eq!(world.counted("freeze"), 0);
+}
+
+/// Cuts node 0 off, and returns how long its loss takes.
+fn lose(world: &mut World) -> u64 {
+    let cut_ms = world.now_ms;
+    world.cut(0);
+    world.advance_until(lost(0));
+    world.now_ms - cut_ms
+}
+
+#[test]
+fn a_long_lease_outlasts_a_slow_election_and_switching_freezes_nothing() {
+    holds(|world| {
+        lengthen(world);
+        world.isolate(0);
+        world.advance(7_000);
+        world.elect(1, 2);
+        world.peers = [[true; VOTERS]; VOTERS];
+        world.wan = false;
+        world.advance_until(|world| world.truth().timing == LeaseTiming::Metro);
+        world.advance(2_000);
+        assert_eq!((world.counted("freeze"), world.counted("unreachable")), (0, 0));
+        assert!(lose(world) < 6_000);
+    });
+}
+
+#[test]
+fn long_leases_are_waited_out_before_the_timing_is_short_again() {
+    let story = |world: &mut World| {
+        lengthen(world);
+        world.wan = false;
+        lose(world);
+    };
+    holds(story);
+    needs_model(|model| model.shortening_wait = false, false, "L", story);
+}
+
+#[test]
+fn a_new_leader_waits_out_the_long_leases_of_one_that_had_not_applied_the_change() {
+    let story = |world: &mut World| {
+        lengthen(world);
+        (world.wan, world.voters[0].applies) = (false, false);
+        world.advance(15_000);
+        world.elect(1, 2);
+        lose(world);
+    };
+    holds(story);
+    needs_model(|model| model.shortening_wait = false, false, "L", story);
+}
+
+#[test]
+fn a_lagging_replica_does_not_lengthen_its_lease() {
+    holds(|world| {
+        lengthen(world);
+        (world.wan, world.nodes[0].follows) = (false, false);
+        world.advance_until(|world| world.truth().timing == LeaseTiming::Metro);
+        lose(world);
+    });
+}
+
+#[test]
+fn deadlines_are_shortened_before_a_quiet_time_ends() {
+    let story = |world: &mut World| {
+        restart(world);
+        world.end_quiet(0);
+        assert!(lose(world) < 6_000, "it fails over in the usual time");
+    };
+    holds(story);
+    needs_model(|model| model.shorten_first = false, false, "L", story);
+}
+
+#[test]
+fn a_node_that_fails_before_it_has_shortened_is_unreachable_at_once_and_lost_late() {
+    holds(|world| {
+        restart(world);
+        world.cut(0);
+        world.advance(2_000);
+        assert_eq!(world.truth().nodes[0].status, NodeStatus::Unreachable);
+        world.elect(1, 2);
+        lose(world);
+    });
+}
+
+#[test]
+fn a_delayed_command_does_not_end_a_later_quiet_time() {
+    let story = |world: &mut World| {
+        world.take_quiet(0);
+        world.end_quiet(0);
+        world.advance(1_000);
+        world.take_quiet(0);
+        world.release(|letter| matches!(letter, Letter::Proposal { .. }));
+        lose(world);
+    };
+    holds(story);
+    needs_model(|model| model.named_quiet = false, false, "L", story);
+}

@@ -1,0 +1,83 @@
+//! Models the scheduler's `LeaseTimer` and control's `Restarts`, which lengthen and shorten node leases.
+
+use holdfast_consensus::nodelease::Timing;
+use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
+
+use super::{Letter, TIMING, World};
+use crate::machine::{Command, VOTERS};
+
+/// Longer than any node lease, and short enough to run out in a walk.
+pub(crate) const QUIET_MS: u64 = 18_000;
+
+/// The least that is safe under this model's clock drift.
+const SHORTEN_MS: u64 = Timing {
+    node_ttl_ms: WAN_TTL_MS,
+    ..TIMING
+}
+.lost_wait_ms();
+
+impl World {
+    /// A daemon takes a quiet time, and extends its supervisor's deadline if that is committed at once.
+    pub(crate) fn take_quiet(&mut self, node: usize) {
+        let (incarnation, until) = (self.nodes[node].incarnation, self.now_ms + QUIET_MS);
+        if self.nodes[node].asker.is_none() || self.nodes[node].asked_quiet == until {
+            return;
+        }
+        self.nodes[node].asked_quiet = until;
+        self.propose(node, Command::Quiet(node, incarnation, until), None);
+        self.exchange();
+        let asked_ms = self.node_ms(node);
+        if self.truth.nodes[node].quiet == Some(until) {
+            let place = &mut self.nodes[node];
+            place.asker.as_mut().unwrap().quiet(asked_ms, QUIET_MS);
+            place.deadline_ms = place.deadline_ms.max(asked_ms + QUIET_MS);
+            self.count("quiet");
+        }
+    }
+
+    /// A renewed daemon ends the quiet time that its replica shows. The network keeps a copy of the command.
+    pub(crate) fn end_quiet(&mut self, node: usize) {
+        let now_ms = self.node_ms(node);
+        let place = &mut self.nodes[node];
+        let renewed = place.asker.as_mut().filter(|asker| asker.permit(now_ms).is_some());
+        let Some((asker, until)) = renewed.zip(place.machine.nodes[node].quiet) else {
+            return;
+        };
+        let deadline_ms = asker.end_quiet().unwrap();
+        if self.model.shorten_first {
+            place.deadline_ms = place.deadline_ms.min(deadline_ms);
+        }
+        let (command, shows) = (Command::EndQuiet(node, place.incarnation, until), None);
+        self.propose(node, command.clone(), shows);
+        self.hold(Letter::Proposal { node, command, shows });
+        self.count("end of quiet");
+    }
+
+    /// Each leader takes a step towards the configured timing.
+    pub(super) fn retime(&mut self) {
+        for place in 0..VOTERS {
+            let now_ms = self.voter_ms(place);
+            let voter = &mut self.voters[place];
+            let timing = voter.machine.timing;
+            if !voter.leads || voter.applied < voter.own {
+                continue;
+            }
+            if voter.timing_seen.0 != (voter.term, timing) {
+                voter.timing_seen = ((voter.term, timing), now_ms);
+            }
+            let waits = self.model.shortening_wait && now_ms < voter.timing_seen.1 + SHORTEN_MS;
+            let (next, name) = match (timing, self.wan) {
+                (LeaseTiming::Wan, true) | (LeaseTiming::Metro, false) => continue,
+                (LeaseTiming::Shortening(_), _) if waits => continue,
+                (_, true) => (LeaseTiming::Wan, "lengthened"),
+                (LeaseTiming::Wan, false) => (LeaseTiming::Shortening(voter.log.len() as u64), "shortening"),
+                (_, false) => (LeaseTiming::Metro, "shortened"),
+            };
+            let mut pending = voter.log[voter.applied..].iter();
+            if !pending.any(|entry| matches!(entry.1, Command::Retime(..))) {
+                voter.log.push((voter.term, Command::Retime(timing, next)));
+                self.count(name);
+            }
+        }
+    }
+}
