@@ -91,6 +91,9 @@ pub struct ClockView {
     pub cluster_ms: u64,
     /// The median of the voters' clocks.
     pub wall_ms: u64,
+    /// How long a node's workloads run without a renewal, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_lease_ms: Option<u64>,
 }
 
 /// Sets cluster time to the voters' clocks.
@@ -158,6 +161,9 @@ pub struct Disk {
     pub reserve_bytes: u64,
     /// What is left on the disk.
     pub free_bytes: u64,
+    /// What is left on the Raft log's disk, if it has its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_free_bytes: Option<u64>,
 }
 
 /// A command that has taken effect.
