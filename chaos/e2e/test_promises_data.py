@@ -46,18 +46,24 @@ def restart_and_judge(cluster, jobs, fault, draw):
         before, found = starts(journal)[counts[lease] - 1], after[0][0]["tree"]
         oldest = max(index for index, line in enumerate(before) if line["at"] < moments[lease])
         differences = [set(line["tree"].items()) ^ set(found.items()) for line in before[oldest:]]
-        assert not min(differences, key=len), f"{journal.name} after {fault}"
+        assert not min(differences, key=len), f"{journal.name} after {fault} has {sorted(found)}"
+
+
+def start_savers(cluster, seed, draw, styles, zone):
+    jobs = {}
+    for style in styles:
+        (journal := cluster.root / style).mkdir()
+        command = ["/usr/bin/python3", SAVER, journal, seed, style, draw.choice([1, 1.5, 2])]
+        jobs[cluster.lease(command, "--checkpoints", "--prefer", f"zone:{zone}=1000")] = journal
+    return jobs
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_data(seed):
-    draw, jobs = random.Random(seed), {}
+    draw = random.Random(seed)
     with Cluster() as cluster:
         (cluster.add_voters if seed % 2 else cluster.add)("--simulate", "8xh100")
         wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
-        for style in STYLES:
-            (journal := cluster.root / style).mkdir()
-            command = ["/usr/bin/python3", SAVER, journal, seed, style, draw.choice([1, 1.5, 2])]
-            jobs[cluster.lease(command, "--checkpoints", "--prefer", "zone:a=1000")] = journal
+        jobs = start_savers(cluster, seed, draw, STYLES, "a")
         for fault in ("power", "migrate"):
             restart_and_judge(cluster, jobs, fault, draw)

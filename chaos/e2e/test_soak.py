@@ -1,0 +1,218 @@
+"""One cluster takes the five oracles in turn, with faults in between. Its voters are never killed and must not grow."""
+
+import copy
+import os
+import random
+import shutil
+import signal
+import threading
+import time
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import test_promises_money as money
+import test_promises_status as status
+from cluster import wait
+from lab import SWITCH
+from money_model import SECOND
+from money_scenario import FAULTS, PRICES, Scenario, now
+from tenancy import await_sandboxes
+from test_promises import judge_blame, judge_neighbours, world
+from test_promises_data import STYLES, restart_and_judge, start_savers
+
+MINUTES = float(os.environ.get("HOLDFAST_SOAK_MINUTES", "30"))
+SEED = int(os.environ.get("HOLDFAST_SOAK_SEED") or random.randrange(10**6))
+VOTERS, WORKERS = 3, 2
+# Memory has room for the bounded caches that are still filling: recent events, ended leases and the index.
+# The blocking pool keeps about ten threads after its first burst, which can come late.
+ALLOWED = {"MiB": 16, "threads": 16, "descriptors": 8}
+
+
+def measure(node):
+    process = Path(f"/proc/{node.daemon.process.pid}")
+    fields = {line.split(":")[0]: line.split()[1:] for line in (process / "status").read_text().splitlines()}
+    return {
+        "MiB": (int(fields["RssAnon"][0]) + int(fields["VmSwap"][0])) >> 10,
+        "threads": int(fields["Threads"][0]),
+        "descriptors": len(list((process / "fd").iterdir())),
+    }
+
+
+def baselines(series):
+    """The tenth percentile of each third. Load makes peaks, whereas a leak raises the baseline."""
+    size = len(series) // 3
+    return [sorted(series[at * size : (at + 1) * size])[size // 10] for at in range(3)]
+
+
+def is_flat(series, allowed):
+    _warm_up, middle, last = baselines(series)
+    return last - middle <= allowed
+
+
+@pytest.mark.parametrize(("what", "leak_per_minute"), [("MiB", 2), ("threads", 2), ("descriptors", 1)])
+def test_the_criterion_finds_a_planted_leak(what, leak_per_minute):
+    draw = random.Random(1)
+    sound = [min(at, 300) / 3 + draw.choice([0, 0, 1, 30, 200]) for at in range(1800)]
+    assert is_flat(sound, ALLOWED[what])
+    assert not is_flat([value + leak_per_minute * at / 60 for at, value in enumerate(sound)], ALLOWED[what])
+
+
+@contextmanager
+def background(work):
+    (thread := threading.Thread(target=work, args=[done := threading.Event()])).start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+class Rental(Scenario):
+    """The Money scenario on a cluster that has a past, and keeps running."""
+
+    def __init__(self, seed, here):
+        super().__init__(seed, here.site, cluster := here.cluster)
+        self.offset, self.minimum, self.tax, self.paid, self.token = 0, 0, "0", here.paid, here.token
+        self.machines = {node.name: node.machine for node in cluster.nodes}
+        self.ids = {name: str(node["id"]) for name, node in cluster.view().items()}
+        self.journal.mkdir()
+        self.after = self.get("state")["cursor"]
+        # Cluster time has drifted from the boot clock through earlier elections.
+        self.boot_ms, sent = 0, now()
+        self.request("PUT", f"/v1/tenants/early-{seed}", {})
+        self.uncertainty = now() - sent
+        self.boot_ms = (self.events("--type=tenant-set")[-1].at - sent) * 1000 / SECOND
+
+    def events(self, *flags):
+        return super().events(f"--after={self.after}", *flags)
+
+    def new_boot_id(self, name):
+        return super().new_boot_id(f"../{name}")
+
+    def has_recovered(self, fault):
+        is_back = fault.kind == "partition" or self.events("--type=node-registered")
+        return is_back and all(node["status"] == "ready" for node in self.get("nodes")["nodes"])
+
+
+def money_round(here, draw):
+    cluster, run = here.cluster, Rental(draw.getrandbits(32), here)
+    (tariff := cluster.root / "tariff.toml").write_text(
+        f"gpus.h100 = {{ on_demand = {PRICES['on-demand']}, spot = {PRICES['spot']} }}"
+    )
+    cluster.ok("tariff", "apply", tariff)
+    cluster.ok("credit", "add", "prepaid", 1, "--reference", run.seed)
+    run.paid["prepaid"] += 10**6
+    kind = draw.choice(FAULTS)
+    victim = draw.choice(cluster.nodes if kind == "partition" else cluster.nodes[VOTERS:])
+    with background(run.probe):
+        for order in ({"isolation": "keep"}, {"tenant": "prepaid"}, run.gang()):
+            run.lease(prefer_zones={run.zone(victim): 1000}, **order)
+        run.act(3)
+        time.sleep(draw.uniform(2, 5))
+        with run.fault(kind, [victim], draw.uniform(5, 9)):
+            run.act(2)
+        findings = list(money.judge_drafts(run))
+        (run.journal / "hurry").touch()
+        run.month = f"{datetime.now(UTC):%Y-%m}"
+        run.finish()
+    run.history.lag += run.uncertainty
+    lines = [line for tenant in run.paid for invoice in money.invoices(run, tenant) for line in invoice["lines"]]
+    findings += money.judge_leases(run, [line for line in lines if line["lease"] in run.orders])
+    findings += [finding for tenant in run.paid for finding in money.judge_account(run, tenant)]
+    assert not findings, "\n".join(findings + run.steps)
+    cluster.ok("price", "set", "h100", "3.60")
+
+
+def data_round(here, draw):
+    jobs = start_savers(here.cluster, draw.getrandbits(16), draw, draw.sample(STYLES, 3), draw.choice("de"))
+    for fault in ("power", "migrate"):
+        restart_and_judge(here.cluster, jobs, fault, draw)
+
+
+def status_round(here, draw):
+    # A worker holds the first replica, so that no two voters are cut off.
+    for scenario in (partial(status.drained, flags=[f"--zone={draw.choice('de')}"]), status.protected):
+        for node in scenario(here.cluster, draw):
+            status.ready_node(here.cluster, node)
+
+
+def neighbours_round(here, draw):
+    cluster, names = here.cluster, ("blue", f"red-{draw.getrandbits(32)}")
+    judge_neighbours(here, draw, here.site.marker(SWITCH), names)
+    cluster.cli("tenant", "suspend", names[1])
+    for service in cluster.json("service", "list")["services"]:
+        cluster.http("DELETE", f"/v1/services/{service['name']}?tenant={service['tenant']}", token=here.token)
+    for reservation in cluster.json("reservations")["reservations"]:
+        cluster.cli("unreserve", reservation["id"], "--yes")
+
+
+def blame_round(here, draw):
+    judge_blame(here, draw.getrandbits(16), here.archive)
+    # A node tries its programs again when it starts.
+    here.cluster.nodes[-1].power_off()
+    for program in here.programs[-1].iterdir():
+        program.unlink()
+        program.symlink_to(shutil.which(program.name))
+
+
+def disturb(here, draw):
+    """Cuts off or pauses a voter under some jobs, all of which must succeed."""
+    cluster, node = here.cluster, draw.choice(here.cluster.nodes[:VOTERS])
+    leases = [cluster.lease("sleep 2") for _ in range(4)]
+    pause = [partial(node.daemon.process.send_signal, number) for number in (signal.SIGSTOP, signal.SIGCONT)]
+    begin, end = draw.choice([pause, (node.power_off, node.start)])
+    begin()
+    time.sleep(draw.uniform(1, 7))
+    end()
+    assert [cluster.reaches(lease, "ended")["exit_code"] for lease in leases] == [0] * len(leases)
+
+
+def recover(cluster):
+    cluster.reset()
+    wait(lambda: all(node["devices_free"] == node["devices"] for node in cluster.view().values()), "free GPUs")
+    wait(lambda: sum(node["voter"] for node in cluster.view().values()) == VOTERS, "the voters")
+    await_sandboxes(cluster)
+
+
+def test_soak(archive):
+    draw, samples, cycles = random.Random(SEED), [], 0
+    print(f"\nHOLDFAST_SOAK_SEED={SEED}")
+    with world(VOTERS + WORKERS, voters=VOTERS) as here:
+        cluster, voters = here.cluster, here.cluster.nodes[:VOTERS]
+        here.archive, here.token, here.paid = archive, cluster.token("operator"), {"postpaid": 0, "prepaid": 0}
+        for tenant in here.paid:
+            cluster.ok("tenant", "set", tenant, "--trusted")
+        cluster.ok("credit", "limit", "prepaid", "prepaid")
+        for node in voters:
+            # An oracle that powers a voter off only cuts its network.
+            node.power_off, node.start = (partial(here.site.connect, node.machine, on) for on in (False, True))
+        recover(cluster)
+
+        def sample(done):
+            while not done.wait(1):
+                samples.append([measure(node) for node in voters])
+
+        began = time.monotonic()
+        with background(sample):
+            while not cycles or time.monotonic() - began < MINUTES * 60:
+                for oracle in draw.sample([data_round, money_round, neighbours_round, blame_round, status_round], 5):
+                    print(f"{time.monotonic() - began:4.0f} s {oracle.__name__:16}", *map(measure, voters), flush=True)
+                    here.cluster = copy.copy(cluster)
+                    here.cluster.root = cluster.root / f"{oracle.__name__}{cycles}"
+                    here.cluster.root.mkdir()
+                    for step in (oracle, disturb):
+                        step(here, random.Random(draw.random()))
+                        assert all(node.daemon.alive() for node in voters)
+                        recover(cluster)
+                cycles += 1
+
+    series = {(f"n{at}", what): [one[at][what] for one in samples] for at in range(VOTERS) for what in ALLOWED}
+    for key, values in series.items():
+        print(*key, "by thirds:", *baselines(values))
+    if cycles < 3:
+        pytest.skip("the oracles passed, but growth is judged only after three cycles of them")
+    assert not [key for key, values in series.items() if not is_flat(values, ALLOWED[key[1]])]
