@@ -151,7 +151,7 @@ where
             if snapshot != self.newest.0 {
                 self.newest = (snapshot, RT::Instant::now());
             }
-            if self.purge(metrics.purged.map(|id| id.index)).await.is_err() {
+            if snapshot.is_some() && self.purge(metrics.purged.map(|id| id.index)).await.is_err() {
                 return;
             }
             if applied > snapshot && self.is_due() {

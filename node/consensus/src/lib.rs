@@ -21,6 +21,8 @@ mod learners;
 pub mod membership;
 pub mod network;
 pub mod nodelease;
+#[doc(hidden)]
+pub mod poll;
 pub mod proposer;
 mod quorum;
 pub mod replica;

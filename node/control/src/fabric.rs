@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use holdfast_consensus::poll::aligned;
 use holdfast_device::fabric::active_ports;
 use holdfast_proto::host::Fabric;
 
@@ -26,7 +27,7 @@ pub fn watch(shared: &Shared, name: Option<String>, trusted: bool, devices: Vec<
     tokio::spawn(async move {
         // Reading a port's state queries the adapter's firmware, which may take a while.
         while tokio::task::spawn_blocking(probe.clone()).await.is_ok() {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(aligned(EVERY)).await;
         }
     });
 }

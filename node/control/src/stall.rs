@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_consensus::poll::aligned;
 use holdfast_device::catalog;
 use holdfast_device::telemetry::task::SharedTelemetry;
 use holdfast_executor::activity::{Counters, Files};
@@ -35,7 +36,7 @@ const WALK_REST: u64 = 20;
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
     let mut ranks: BTreeMap<RunKey, Rank> = BTreeMap::new();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(aligned(LOOK_EVERY)).await;
         let (state, mut earlier) = ((shared.state)(), std::mem::take(&mut ranks));
         if state.cluster.level < version::ACCOUNTING {
             continue;

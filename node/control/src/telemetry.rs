@@ -7,6 +7,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_base::env::Clock;
+use holdfast_consensus::poll::aligned;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_device::condition::Condition;
 use holdfast_device::nvml::owner::leftover;
@@ -19,6 +21,10 @@ use holdfast_proto::id::{DeviceId, NodeId};
 use holdfast_storage::source::ReadState;
 use openraft_rt::AsyncRuntime;
 
+/// Slots begin at the same wall-clock times on all nodes. Their length divides the period of rollups.
+const SLOT_MS: u64 = 15_000;
+const SLOTS_FROM_NODES: usize = 16;
+
 /// The grade of a card in this replica's applied state; `None` while it is not in it.
 pub type AppliedGrade = Arc<dyn Fn(DeviceId) -> Option<Grade> + Send + Sync>;
 
@@ -29,9 +35,32 @@ pub async fn report<RT: AsyncRuntime>(
     applied: AppliedGrade,
     propose: Arc<dyn Propose>,
 ) {
+    report_in_slots::<RT>(node, shared, applied, propose, || None).await;
+}
+
+/// Returns the offset of the slots from the boot clock, while the cluster is large enough to use them.
+#[doc(hidden)]
+pub fn slots(state: ReadState, clock: &dyn Clock) -> impl Fn() -> Option<u64> + use<> {
+    let offset_ms = clock.wall_ms().saturating_sub(clock.boot_ms()) % SLOT_MS;
+    move || (state().nodes.len() >= SLOTS_FROM_NODES).then_some(offset_ms)
+}
+
+/// As [`report`], but rollups close only at the start of a slot. Those of many nodes then share one append, which every replica
+/// must receive and sync.
+#[doc(hidden)]
+pub async fn report_in_slots<RT: AsyncRuntime>(
+    node: NodeId,
+    shared: SharedTelemetry,
+    applied: AppliedGrade,
+    propose: Arc<dyn Propose>,
+    offset_ms: impl Fn() -> Option<u64>,
+) {
+    let into_slot = move |now_ms: u64| offset_ms().map_or(0, |offset_ms| (now_ms + offset_ms) % SLOT_MS);
     let mut untold = None;
     loop {
-        for command in due(node, &shared, &applied, untold.take()) {
+        let now_ms = shared.now_ms();
+        let slot_ms = now_ms.saturating_sub(into_slot(now_ms));
+        for command in due(node, &shared, &applied, untold.take(), slot_ms) {
             let rollup = matches!(command, Command::ReportRollup { .. }).then(|| command.clone());
             let what = if rollup.is_some() { "rollup" } else { "health" };
             match propose.propose(by_node(node, command)).await {
@@ -43,21 +72,28 @@ pub async fn report<RT: AsyncRuntime>(
                 }
             }
         }
-        let period = pin!(RT::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)));
+        let wait_ms = SAMPLE_PERIOD_MS - into_slot(shared.now_ms()) % SAMPLE_PERIOD_MS;
+        let period = pin!(RT::sleep(Duration::from_millis(wait_ms)));
         // This `select` polls in a fixed order, as the deterministic simulator requires.
         futures_util::future::select(period, pin!(shared.changed())).await;
     }
 }
 
 /// What is to be proposed now; `untold` is the rollup whose outcome is not known.
-fn due(node: NodeId, shared: &SharedTelemetry, applied: &AppliedGrade, untold: Option<Command>) -> Vec<Command> {
+fn due(
+    node: NodeId,
+    shared: &SharedTelemetry,
+    applied: &AppliedGrade,
+    untold: Option<Command>,
+    slot_ms: u64,
+) -> Vec<Command> {
     let now_ms = shared.now_ms();
     let mut telemetry = shared.lock();
     telemetry.note_silence(now_ms);
     let edges = telemetry.due_edges(now_ms, |device| applied(device));
     let health = (!edges.is_empty()).then_some(Command::ReportHealth { node, edges });
     let rollup = untold.or_else(|| {
-        let rollups = telemetry.due_rollups(now_ms)?;
+        let rollups = telemetry.due_rollups(slot_ms)?;
         Some(Command::ReportRollup { node, rollups })
     });
     health.into_iter().chain(rollup).collect()
@@ -66,7 +102,7 @@ fn due(node: NodeId, shared: &SharedTelemetry, applied: &AppliedGrade, untold: O
 /// Treats memory that a script leaks like leftover memory on a real GPU.
 pub async fn report_leaks(cards: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
     loop {
-        tokio::time::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
+        tokio::time::sleep(aligned(Duration::from_millis(SAMPLE_PERIOD_MS))).await;
         let state = state();
         for (id, mib) in cards.leaks() {
             let condition = leftover(mib).map(Condition::InUse);
@@ -84,7 +120,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use futures_util::future::BoxFuture;
-    use holdfast_base::env::{Clock, OsClock};
+    use holdfast_base::env::OsClock;
     use holdfast_base::exposition::Exposition;
     use holdfast_device::DeviceProbe;
     use holdfast_device::script::Action;

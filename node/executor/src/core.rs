@@ -34,6 +34,8 @@ const REPORT_AGAIN_MS_MAX: u64 = 30_000;
 const SPENT_SLACK_MS: u64 = 1_000;
 /// How often processes without a record are looked for.
 const SURVEY_EVERY_MS: u64 = 10_000;
+/// The same while nothing runs that could leave any behind. A survey reads all of `/proc`.
+const IDLE_SURVEY_EVERY_MS: u64 = 300_000;
 /// Rounds of comparing and acting in one turn; what is left then is for the next turn.
 const ROUNDS: usize = 4;
 
@@ -217,6 +219,9 @@ impl<P: Processes> Core<P> {
         let changes = self.processes.poll(inputs.now_ms);
         self.take_changes(&changes)?;
         self.renew(inputs.authority)?;
+        if !self.actual.is_empty() {
+            self.next_survey_ms = self.next_survey_ms.min(inputs.now_ms + SURVEY_EVERY_MS);
+        }
         if permitted && inputs.now_ms >= self.next_survey_ms {
             self.survey(inputs.now_ms);
         }
@@ -373,7 +378,9 @@ impl<P: Processes> Core<P> {
     fn survey(&mut self, now_ms: u64) {
         let known = self.actual.keys().copied().collect();
         self.unknown = self.processes.unknown(&known);
-        self.next_survey_ms = now_ms + SURVEY_EVERY_MS;
+        // The first survey may miss a launch that the previous daemon had just begun.
+        let is_idle = self.next_survey_ms > 0 && self.actual.is_empty() && self.unknown.is_empty();
+        self.next_survey_ms = now_ms + if is_idle { IDLE_SURVEY_EVERY_MS } else { SURVEY_EVERY_MS };
     }
 
     /// Carries a step out. True when the picture has changed by it.

@@ -23,7 +23,12 @@ const REPORT_AGE_MS_MAX: u64 = 3 * PERIOD_MS;
 
 pub(crate) async fn run(context: Arc<Context>) {
     let (mut autoscalers, mut was_loaded) = (BTreeMap::new(), false);
+    let mut arranged = context.parts.source.arranged();
     loop {
+        let is_unused = context.routes().endpoints.is_empty() && context.parts.source.state().services.is_empty();
+        if is_unused && !was_loaded && arranged.changed().await.is_none() {
+            return;
+        }
         tokio::time::sleep(PERIOD).await;
         end_revoked(&context);
         let (routes, leadership) = (context.routes(), context.parts.lead.leadership());

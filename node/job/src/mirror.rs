@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use holdfast_consensus::poll::aligned;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::setting::Setting;
@@ -66,7 +67,7 @@ pub(crate) async fn run(parts: Weak<Parts>) {
     let mut running = BTreeMap::<LeaseId, (TenantId, JoinHandle<History>)>::new();
     let mut idle = BTreeMap::<LeaseId, History>::new();
     loop {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(aligned(POLL)).await;
         let Some(parts) = parts.upgrade() else { return };
         let finished: Vec<_> = running
             .iter()

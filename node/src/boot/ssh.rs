@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_api::Api;
+use holdfast_consensus::poll::aligned;
 use holdfast_control::context::Shared;
 use holdfast_proto::ssh::SshServer;
 use holdfast_ssh::key::KeyPair;
@@ -45,7 +46,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, api: &A
                 server.set_host_key(key);
             }
             host.send_if_modified(|host| host.ssh.replace(report.clone()) != host.ssh);
-            tokio::time::sleep(KEY_CHECK_EVERY).await;
+            tokio::time::sleep(aligned(KEY_CHECK_EVERY)).await;
         }
     });
 }

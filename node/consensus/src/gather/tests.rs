@@ -16,7 +16,7 @@ use super::*;
 type Rt = openraft_rt_tokio::TokioRuntime;
 
 const NAMED: GangAttempt = GangAttempt {
-    lease: LeaseId { era: Era(0), index: 7 },
+    lease: LeaseId { cell: 0, index: 7 },
     epoch: Epoch(1),
     attempt: Attempt(1),
 };

@@ -7,8 +7,8 @@ use holdfast_proto::id::NodeId;
 
 use super::Timing;
 
-/// So many nodes ask at one moment: their questions fit into the smallest receive buffer that Linux gives a socket.
-const TOGETHER: usize = 32;
+/// So many nodes ask at one moment: their questions fit into the receive buffer that Linux grants without privilege.
+const TOGETHER: usize = 64;
 
 /// How long a node is to wait with its next question. `ticks` are the leader's so far and the time of the last one; `nodes` is
 /// how many ask it.

@@ -37,6 +37,12 @@ const PENDING_MAX: usize = 4;
 const CALL_WAIT: Duration = Duration::from_secs(2);
 /// How long a quorum round may take before its questions ride on the next one.
 const ROUND_WAIT: Duration = Duration::from_secs(1);
+/// How often the nodes are counted. Only pacing depends on the number.
+const COUNT_EVERY_MS: u64 = 4_000;
+/// From this many nodes on, the leader lets the requests of a group arrive before it reads them, so that they share one quorum
+/// round. The wait is shorter than QUIC's delay of an acknowledgement, which the response then carries.
+const LINGER_FROM_NODES: u64 = 16;
+const LINGER: Duration = Duration::from_millis(12);
 
 /// What consensus says of this replica at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -374,9 +380,6 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         let leadership = ticks.then(|| self.surroundings.leadership());
         let mut core = self.lock();
         if ticks {
-            let mut nodes = 0;
-            view.for_each_node(&mut |_| nodes += 1);
-            core.asker.set_nodes(nodes);
             core.asker.set_timing(view.timing());
         }
         if leadership.is_some_and(|known| known.leads || known.voters.contains(&self.node)) {
@@ -397,6 +400,13 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         drop(core);
         self.ask(outputs);
         wake
+    }
+
+    fn count_nodes(&self) -> u64 {
+        let mut nodes = 0;
+        self.surroundings.view().for_each_node(&mut |_| nodes += 1);
+        self.lock().asker.set_nodes(nodes);
+        nodes
     }
 
     /// Follows what consensus says of leadership.
@@ -531,10 +541,13 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
     mut inbox: mpsc::Receiver<Input>,
 ) {
     let mut leadership = Leadership::default();
-    let mut tick_ms = 0;
+    let (mut tick_ms, mut count_ms, mut nodes) = (0, 0, 0);
     let mut wait = Duration::ZERO;
     loop {
         let first = RT::timeout(wait, inbox.recv()).await;
+        if leadership.leads && nodes >= LINGER_FROM_NODES && matches!(first, Ok(Some(Input::Question { .. }))) {
+            RT::sleep(LINGER).await;
+        }
         let Some(keeper) = keeper.upgrade() else { return };
         let now = keeper.surroundings.leadership();
         if now != leadership {
@@ -550,6 +563,9 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
             keeper.take(input);
         }
         let now_ms = keeper.clock.boot_ms();
+        if now_ms >= count_ms {
+            (nodes, count_ms) = (keeper.count_nodes(), now_ms + COUNT_EVERY_MS);
+        }
         let ticks = now_ms >= tick_ms;
         if ticks {
             // On a grid while on time; after a stall the grid starts anew.
@@ -561,6 +577,9 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
             };
         }
         let wake = keeper.turn(ticks, inbox.is_empty());
-        wait = Duration::from_millis(wake.min(tick_ms).saturating_sub(keeper.clock.boot_ms()));
+        // A learner judges nobody's silence, so while its lease is in force it wakes only to renew.
+        let is_at_rest = !leadership.leads && !leadership.voters.contains(&keeper.node) && keeper.in_force();
+        let latest_ms = tick_ms + u64::from(is_at_rest) * keeper.timing.renew_every_ms;
+        wait = Duration::from_millis(wake.min(latest_ms).saturating_sub(keeper.clock.boot_ms()));
     }
 }
