@@ -11,23 +11,21 @@ use holdfast_base::identity::secret::Secret;
 use holdfast_net::NetError;
 use holdfast_proto::id::NodeId;
 use holdfast_storage::types::Types;
-use openraft::AsyncRuntime;
 use openraft::storage::RaftStateMachine;
+use openraft::{AsyncRuntime, RaftMetrics};
 use openraft_rt::watch::WatchReceiver;
 
 use crate::leadership::{Lead, Leadership};
-use crate::membership::is_caught_up;
 use crate::replica::Replica;
 use crate::voters::Departures;
 use crate::wire::{Answer, Question};
 
 /// A node that takes longer to respond is not relied on.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
+/// Entries that a node may be behind and still count as caught up.
+const BEHIND_MAX: u64 = 1_000;
 /// Longest wait for the successor's election.
 const ELECTED_WITHIN: Duration = Duration::from_secs(2);
-
-/// Reads the departures from applied state; `None` in a cluster version that has none.
-pub(crate) type ReadDepartures = Arc<dyn Fn() -> Option<Departures> + Send + Sync>;
 
 impl<RT, SM> Replica<RT, SM>
 where
@@ -81,6 +79,13 @@ where
         let others = Vec::from_iter(nodes.iter().copied().filter(|node| *node != self.me).map(ask));
         join_all(others).await.into_iter().flatten().collect()
     }
+}
+
+/// Whether this replica leads, and the node has nearly all of its log.
+pub(crate) fn is_caught_up<RT: AsyncRuntime>(node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> bool {
+    let committed = metrics.cluster_committed.map_or(0, |committed| committed.index);
+    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&node.0)?);
+    matched.is_some_and(|matched| matched.index + BEHIND_MAX >= committed)
 }
 
 /// Whether both halves of the joint configuration have a responding quorum, and no holder of the CA key goes before the voters that

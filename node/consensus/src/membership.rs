@@ -25,7 +25,7 @@ use openraft_rt::watch::WatchReceiver;
 use crate::acknowledged::{Promises, TOLD_EVERY};
 use crate::clock_skew::Walls;
 use crate::forward::AuthorityKey;
-use crate::handover::is_safe;
+use crate::handover::{is_caught_up, is_safe};
 use crate::leadership::{Leadership, leading};
 use crate::replica::Replica;
 use crate::stamp::TRUST_MS;
@@ -43,8 +43,6 @@ const CHANGE_WAIT: Duration = Duration::from_secs(10);
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
 /// A voter that answered nothing for this long may be replaced, even when no executor runs there that could be declared lost.
 const LOST_AFTER: Duration = Duration::from_secs(30);
-/// Entries that a node may be behind and still count as caught up.
-const BEHIND_MAX: u64 = 1_000;
 /// Time between two looks at the voters' wall clocks.
 const WALLS_EVERY: Duration = Duration::from_secs(10);
 
@@ -371,13 +369,6 @@ where
             Outcome::Unknown { reason } => tracing::debug!(%reason, "retrying leader command"),
         }
     }
-}
-
-/// Whether this replica leads, and the node has nearly all of its log.
-pub(crate) fn is_caught_up<RT: AsyncRuntime>(node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> bool {
-    let committed = metrics.cluster_committed.map_or(0, |committed| committed.index);
-    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&node.0)?);
-    matched.is_some_and(|matched| matched.index + BEHIND_MAX >= committed)
 }
 
 /// openraft's membership in the form that is planned with.

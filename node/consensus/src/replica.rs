@@ -27,12 +27,12 @@ use openraft_rt::watch::WatchReceiver;
 use crate::clock::ClusterClock;
 use crate::clock_skew::Walls;
 use crate::gather::Gatherer;
-use crate::handover::ReadDepartures;
 use crate::leadership::{Confirmed, Lead, Leadership, Pulse, leading};
 use crate::proposer::{Pending, Proposer, QUEUE, Returned, STOPPED, Submitted, Trims};
 use crate::quorum::Heartbeats;
 use crate::rounds::Rounds;
 use crate::ticker::Signs;
+use crate::voters::Departures;
 use crate::wire::{Answer, Question, kind};
 use crate::{Linearize, Outcome, Propose, ReadError};
 
@@ -51,6 +51,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(400);
 
 /// Judges, on the leader, a node's command that only this leader's memory can judge. The error says what is wrong with it.
 pub type Gate = Arc<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
+
+/// Reads the departures from applied state; `None` in a cluster version that has none.
+pub(crate) type ReadDepartures = Arc<dyn Fn() -> Option<Departures> + Send + Sync>;
 
 type Sender<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<Pending<RT>>;
 
