@@ -1,5 +1,7 @@
 //! Log lines for committed events. Voters log all of them, and other nodes those about themselves and their leases.
 
+use std::collections::BTreeSet;
+
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{LeaseId, NodeId};
@@ -13,6 +15,8 @@ use super::{Line, label, list};
 pub(super) struct Describer {
     /// The log index and lease of the last move that was asked for, and so is no failover.
     planned: Option<(u64, LeaseId)>,
+    /// Nodes that are down as planned. The state forgets that when their next daemon registers, which may precede the loss.
+    stopped: BTreeSet<NodeId>,
 }
 
 impl Describer {
@@ -28,7 +32,7 @@ impl Describer {
                 (false, (false, text))
             }
             None => {
-                let (node, is_fault, text) = of_node(state, &record.event)?;
+                let (node, is_fault, text) = of_node(state, &record.event, &mut self.stopped)?;
                 (node == me, (is_fault, format!("node {} {text}", label(state, node))))
             }
         };
@@ -82,15 +86,21 @@ impl Describer {
     }
 }
 
-fn of_node(state: &State, event: &Event) -> Option<(NodeId, bool, String)> {
+fn of_node(state: &State, event: &Event, stopped: &mut BTreeSet<NodeId>) -> Option<(NodeId, bool, String)> {
     let is_planned = |node: &NodeId| {
         let is_drained = state.drains.get(node).is_some_and(|drain| drain.drained.is_some());
         is_drained || (state.is_stopping(*node) && state.leases_on(*node).is_empty())
     };
     Some(match event {
-        Event::NodeUnreachable { node, .. } if is_planned(node) => (*node, false, "is down as planned".to_owned()),
-        Event::NodeUnreachable { node, .. } => (*node, true, "is unreachable".to_owned()),
-        Event::NodeLost { node, .. } if !is_planned(node) => {
+        Event::NodeUnreachable { node, .. } if is_planned(node) => {
+            stopped.insert(*node);
+            (*node, false, "is down as planned".to_owned())
+        }
+        Event::NodeUnreachable { node, .. } => {
+            stopped.remove(node);
+            (*node, true, "is unreachable".to_owned())
+        }
+        Event::NodeLost { node, .. } if !stopped.remove(node) && !is_planned(node) => {
             (*node, true, "is lost: its node lease expired".to_owned())
         }
         Event::NodeReturned { node, .. } => (*node, false, "has returned".to_owned()),
