@@ -7,6 +7,8 @@ source /share/node.sh
 source /share/rdma.sh
 # shellcheck source=chaos/e2e/vm/package.sh
 source /share/package.sh
+# shellcheck source=chaos/e2e/vm/protection.sh
+source /share/protection.sh
 pending=/var/tmp/pending
 behind_shell=(bash -c 'workload; echo finished')
 
@@ -17,6 +19,7 @@ check_root_shell() {
     limits_are_set
     is unlimited run -- sh -c 'ulimit -l'
     is '' cat /sys/fs/cgroup/system.slice/job.service/cgroup.subtree_control
+    is 'not in force for the daemon: reclaim protection' diagnosis protection detail
     release_job
     stop_daemon
     eventually is 0 scopes
@@ -44,6 +47,8 @@ check_own_cgroup() {
     mkdir /sys/fs/cgroup/bob
     chown -R bob /sys/fs/cgroup/bob
     start_daemon init in_own_cgroup
+    is 1000 cat /sys/fs/cgroup/bob/daemon/cpu.weight
+    is 100 run -- cat /proc/self/oom_score_adj
     runs_out_of_memory 137 'exec "$@"'
     stop_daemon
 }
@@ -59,6 +64,7 @@ check_user_with_manager() {
     limits_are_set
     runs_out_of_memory 137 'exec "$@"'
     is alice run -- id -un
+    is 'not in force for the daemon: OOM score, I/O weight, reclaim protection' diagnosis protection detail
     loginctl enable-linger alice
     stop_daemon
     start_daemon serve log_in_and_out
@@ -225,7 +231,7 @@ if [[ ! -e $pending ]]; then
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
     all='rdma rdma_sandbox root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped'
-    all+=' xfs_quotas ext4_quotas reboot join_service without_package'
+    all+=' xfs_quotas ext4_quotas memory_pressure inheritance raft_disk reboot join_service without_package'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi
 cd /

@@ -1,4 +1,4 @@
-//! The OOM score of the daemon and its supervisors, and the demotion of the children that must not inherit it.
+//! The OOM score and locked code of the daemon and its supervisors, and the demotion of the children that must not inherit it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,12 +29,35 @@ fn child_score(parent: i32) -> i32 {
     }
 }
 
-/// Lowers the daemon's OOM score, unless the operator has. Supervisors inherit it.
+/// Locks the daemon's code, and lowers its OOM score unless the operator has. Supervisors inherit the score.
 pub fn protect_daemon() -> io::Result<()> {
+    lock_code();
     match own_score() {
         ..0 => Ok(()),
         _ => fs::write("/proc/self/oom_score_adj", PROTECTED_SCORE.to_string()),
     }
+}
+
+/// Keeps the code that this process has run in memory. `memory.min` does not: a file's pages are charged to whoever read or
+/// wrote them first, such as the package manager. Children do not inherit the locks.
+pub(crate) fn lock_code() {
+    // An ordinary user's small allowance is better spent on RDMA.
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    // Not `mlockall`, under which the allocator could return no memory.
+    for (start, end) in maps.lines().filter_map(read_only_file) {
+        // SAFETY: locking changes no memory, and fails for a range that is no longer mapped.
+        unsafe { libc::syscall(libc::SYS_mlock2, start, end - start, libc::MLOCK_ONFAULT) };
+    }
+}
+
+fn read_only_file(mapping: &str) -> Option<(usize, usize)> {
+    let (range, rest) = mapping.split_once(' ')?;
+    let (start, end) = range.split_once('-')?;
+    let address = |hex| usize::from_str_radix(hex, 16).ok();
+    (rest.starts_with("r-") && rest.contains('/')).then_some((address(start)?, address(end)?))
 }
 
 /// Gives another process the OOM score of this one.

@@ -135,6 +135,7 @@ fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
         Side::Child => {
             drop(ready);
             rlimits::raise();
+            crate::priority::lock_code();
             Supervisor::prepare(folder, spec, setup, tell_ready)?.run();
             Ok(ExitCode::SUCCESS)
         }

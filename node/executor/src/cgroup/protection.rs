@@ -55,7 +55,7 @@ pub fn establish(cpu: bool, memory: bool) -> Protection {
         (found.cpu_weight, found.io_weight) = (is_low("cpu.weight"), is_low("io.weight"));
         found.memory_limit = number(&slice, "memory.max").is_some_and(|bytes| bytes < host_bytes());
     } else if own.ends_with(DAEMON_LEAF) {
-        favour(own, daemon_bytes(available_bytes(own, Version::V2)));
+        favour(own, daemon_bytes(available_bytes(own, Version::V2)) / 2);
         let is_high = |file| weight(own, file) > Some(DEFAULT_WEIGHT);
         (found.cpu_weight, found.io_weight) = (is_high("cpu.weight"), is_high("io.weight"));
         found.memory_limit = memory;
@@ -88,7 +88,8 @@ fn configure_units(mount: &Path, own: &Path) -> io::Result<()> {
     // A login session, or another program's service, is not ours to configure.
     if own.ends_with("holdfast.service") && nix::unistd::geteuid().is_root() {
         for unit in lineage(mount, own).filter_map(|dir| dir.file_name()?.to_str()) {
-            set_defaults(unit, &[("MemoryMin", daemon_bytes(total))])?;
+            // Page cache fills whatever is protected, and the kernel needs its part of the reserve too.
+            set_defaults(unit, &[("MemoryMin", daemon_bytes(total) / 2)])?;
         }
     }
     Ok(())

@@ -8,6 +8,8 @@ use super::{Seat, read};
 
 /// Half of the eighth that a node keeps from the scheduler by default, so that leases within their limits never meet it.
 const RESERVED_PART: u64 = 16;
+/// The kernel, the system's services and the daemon need this much on any host. With less, it thrashes before the limit is met.
+const RESERVED_BYTES_MIN: u64 = 512 << 20;
 const RESERVED_BYTES_MAX: u64 = 4 << 30;
 /// Ten times the default, and the most that BFQ accepts.
 const FAVOURED_WEIGHT: &str = "1000";
@@ -18,7 +20,8 @@ pub(super) fn host_bytes() -> u64 {
 
 /// The daemon's part of `total` bytes.
 pub(super) fn daemon_bytes(total: u64) -> u64 {
-    (total / RESERVED_PART).min(RESERVED_BYTES_MAX)
+    let wanted = (total / RESERVED_PART).clamp(RESERVED_BYTES_MIN, RESERVED_BYTES_MAX);
+    wanted.min(total / 4)
 }
 
 /// The supervisors' part, where they have a cgroup of their own.
@@ -74,7 +77,7 @@ mod tests {
 
     #[test]
     fn the_default_offer_fits_beside_the_reserves() {
-        for total in [1 << 30, 64 << 30, 2 << 40] {
+        for total in [6 << 30, 64 << 30, 2 << 40] {
             assert!(daemon_bytes(total) + supervisor_bytes(total) < total / 8);
         }
     }
@@ -89,7 +92,7 @@ mod tests {
         let lease = Seat { version, dir };
         for _ in 0..2 {
             limit_sum(&lease).unwrap();
-            assert_eq!(number(&top.path().join("base/root"), "memory.max"), Some(1_500));
+            assert_eq!(number(&top.path().join("base/root"), "memory.max"), Some(1_200));
         }
     }
 }

@@ -225,6 +225,7 @@ impl Guard<'_> {
     /// Runs until the work has ended; the return value is the exit status of the guard process.
     pub(super) fn run(mut self) -> i32 {
         let _ = nix::sys::prctl::set_name(c"holdfast-guard");
+        crate::priority::lock_code();
         let own_mounts = self.is_init && own_proc();
         if !self.is_init {
             // Orphans of the work come here and not to the machine's init.
