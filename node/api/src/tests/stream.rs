@@ -641,8 +641,12 @@ async fn only_a_reader_of_telemetry_learns_that_it_expired_and_misses_nothing_el
         while seen.last().is_none_or(|text| text != "after") {
             match stream.next().await.unwrap() {
                 Item::Compacted(next) => seen.push(next.to_string()),
-                Item::Event(event) if let Event::Annotated { text, .. } = &event.data => seen.push(text.clone()),
-                _ => {}
+                Item::Event(event) => {
+                    if let Event::Annotated { text, .. } = event.data {
+                        seen.push(text);
+                    }
+                }
+                Item::Bookmark(_) => {}
             }
         }
         assert_eq!(
