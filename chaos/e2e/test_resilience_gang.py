@@ -111,7 +111,7 @@ def test_a_standby_worker_prefetches_cleans_up_and_takes_over(tmp_path):
 
         victim.daemon.process.send_signal(signal.SIGSTOP)
         wait(lambda: stored() >= SHARD_BYTES, "the prefetch")
-        wait(lambda: list(spare.data.glob("executor/images/*/rootfs/marker")), "the image")
+        wait(lambda: list(spare.data.glob("executor/images/*")), "the pull to begin")
         victim.daemon.process.send_signal(signal.SIGCONT)
         assert cluster.reaches(lease, "active")["epoch"] == 1
         wait(lambda: stored() < SHARD_BYTES, "the prefetched chunks to be collected")
@@ -126,6 +126,9 @@ def test_a_standby_worker_prefetches_cleans_up_and_takes_over(tmp_path):
         cluster.prints(lease, f"[1] private uploaded with {2 * SHARD_BYTES} bytes")
         assert [cluster.node_of(lease, rank) for rank in (0, 1)] == [survivor, spare]
         attached.expect("Rescheduling")
+        # The first pull may have been cancelled. The second outlasts the wait if necessary, and needs the login.
+        failures = [line for line in spare.daemon.output().splitlines() if "image not prefetched" in line]
+        assert len(failures) <= 1 and all("ended or moved" in line for line in failures)
         assert transfers("prefetch")
         own = [one for one in transfers("restore") if one["to"] == cluster.view()[spare.name]["id"]]
         first = min(own, key=lambda one: one["started_ms"])
