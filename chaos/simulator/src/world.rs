@@ -10,6 +10,7 @@ mod checkpoints;
 pub mod clock;
 pub mod cluster;
 mod customers;
+mod demote;
 mod devices;
 mod fleet;
 pub mod gates;
@@ -223,7 +224,8 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     }
 
     let clients = start_clients(&cluster, options.clients);
-    let beside = futures_util::future::join(
+    let beside = futures_util::future::join3(
+        demote::run(&cluster, plan.span_ms),
         crash_learners(&cluster, options.span_ms),
         operate(&cluster, options.span_ms),
     );

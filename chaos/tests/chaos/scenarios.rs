@@ -9,6 +9,12 @@ use holdfast_chaos::report::{Counts, Decided, Report};
 use holdfast_chaos::world::{self, Options};
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::Event;
+use holdfast_proto::node_lease::LeaseTiming;
+
+/// Seeds of worlds without learners: an ordinary one, one whose operator demotes a voter, and one with `timing = "wan"`.
+const PLAIN: u64 = 9;
+const DEMOTES: u64 = 10;
+const DISTANT: u64 = 6;
 
 /// Runs a plan, and demands that every invariant holds.
 fn holds(span_ms: u64, steps: &[(u64, Fault)]) -> Counts {
@@ -16,6 +22,10 @@ fn holds(span_ms: u64, steps: &[(u64, Fault)]) -> Counts {
 }
 
 fn run(span_ms: u64, steps: &[(u64, Fault)], complete_trace: bool) -> Report {
+    run_seed(1, span_ms, steps, complete_trace)
+}
+
+fn run_seed(seed: u64, span_ms: u64, steps: &[(u64, Fault)], complete_trace: bool) -> Report {
     let steps = steps.iter().map(|(at_ms, fault)| Step {
         at_ms: *at_ms,
         fault: *fault,
@@ -30,10 +40,14 @@ fn run(span_ms: u64, steps: &[(u64, Fault)], complete_trace: bool) -> Report {
         complete_trace,
         ..Options::default()
     };
-    let report = world::run(1, &options);
+    let report = world::run(seed, &options);
     println!("{report}");
     assert!(report.violations.is_empty(), "{}", report.failure());
     report
+}
+
+fn events(report: &Report) -> impl Iterator<Item = &Event> {
+    report.log.iter().map(|(_, record)| &record.event)
 }
 
 fn away(target: Target, way: Way, span_ms: u64) -> Fault {
@@ -50,6 +64,60 @@ fn rolling_restart_loses_no_node() {
     let counts = holds(13_000, &steps);
     assert!(counts.crashes >= 3 && counts.starts > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
+}
+
+#[test]
+fn restart_of_a_quorum_freezes_nothing() {
+    let (targets, down_ms) = ([0, 1].map(Target::Replica), 8_000);
+    let steps = targets.map(|target| (2_500, Fault::Restart { target, down_ms }));
+    let report = run_seed(PLAIN, 13_000, &steps, true);
+    assert!(events(&report).any(|event| event.reconnected().is_some()));
+    assert_eq!((report.counts.freezes, report.counts.losses), (0, 0));
+}
+
+#[test]
+fn gang_continues_after_an_interruption_that_loses_its_node() {
+    // Whether a gang on a given node lasts that long depends on the random leases.
+    let continued = (0..3).any(|place| {
+        let blip = away(Target::Replica(place), Way::Both, 7_000);
+        let report = run_seed(PLAIN, 10_000, &[(1_500, blip)], true);
+        let mut waiting = BTreeSet::new();
+        events(&report).any(|event| match event {
+            Event::FieldsSet(set) if set.fields.standby.as_ref().is_some_and(|ranks| ranks.len() > 1) => {
+                waiting.extend(set.lease());
+                false
+            }
+            Event::LeaseThawed { lease, .. } => report.counts.losses > 0 && waiting.contains(lease),
+            _ => false,
+        })
+    });
+    assert!(continued, "no gang outlasted the interruption");
+}
+
+#[test]
+fn voters_shrink_to_one_and_grow_again() {
+    let report = run_seed(DEMOTES, 6_000, &[], true);
+    let sizes = events(&report).filter_map(|event| match event {
+        Event::VotersChanged { voters } => Some(voters.len()),
+        _ => None,
+    });
+    let sizes = Vec::from_iter(sizes.skip_while(|size| *size < 3));
+    assert!(sizes.contains(&1) && sizes.ends_with(&[3]), "{sizes:?}");
+    assert_eq!((report.counts.freezes, report.counts.losses), (0, 0));
+}
+
+#[test]
+fn long_node_lease_outlasts_a_cut_that_would_lose_a_node() {
+    let report = run_seed(
+        DISTANT,
+        10_000,
+        &[(2_000, away(Target::Leader, Way::Both, 6_500))],
+        true,
+    );
+    let is_long =
+        |event: &Event| matches!(event, Event::FieldsSet(set) if set.fields.lease_timing == Some(LeaseTiming::Wan));
+    assert!(events(&report).any(is_long));
+    assert_eq!(report.counts.losses, 0);
 }
 
 /// Seen in other systems: work was started elsewhere while the original went on behind a partition.

@@ -7,6 +7,7 @@ use holdfast_proto::condition;
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ReservationId};
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::reservation::{Reservation, ReservationCharge};
 use holdfast_proto::silence::SILENCE_MS_MIN;
@@ -30,6 +31,7 @@ struct Term {
 pub(crate) struct Commitments {
     terms: BTreeMap<ReservationId, Term>,
     counted_ms: u64,
+    timing: LeaseTiming,
     unreachable: BTreeSet<NodeId>,
     restarting: BTreeSet<NodeId>,
     cordoned: BTreeSet<NodeId>,
@@ -133,7 +135,7 @@ impl Commitments {
                 claimed.for_each(|term| term.most_ms += line.until.since(line.from).0);
             }
             Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
-                let unnoticed_ms = record.at.since(heard).0.min(SILENCE_MS_MIN);
+                let unnoticed_ms = record.at.since(heard).0.min(SILENCE_MS_MIN.max(self.timing.ttl_ms()));
                 self.terms
                     .values_mut()
                     .for_each(|term| term.least_ms = term.least_ms.saturating_sub(unnoticed_ms));
@@ -157,6 +159,8 @@ impl Commitments {
             }
             Event::NodeQuieted { node, .. } => mark(&mut self.restarting, *node, true),
             Event::NodeRegistered { node, .. } => mark(&mut self.restarting, *node, false),
+            _ if let Some(node) = event.reconnected() => mark(&mut self.restarting, node, false),
+            Event::FieldsSet(set) if let Some(timing) = set.fields.lease_timing => self.timing = timing,
             Event::NodeReturned { node, .. } => {
                 self.unreachable.remove(node);
                 self.restarting.remove(node);

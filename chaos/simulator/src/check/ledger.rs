@@ -16,6 +16,7 @@ use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::ChargeLine;
@@ -213,6 +214,7 @@ pub struct Ledger {
     reports: bool,
     ended: BTreeMap<LeaseId, Account>,
     restarting: BTreeSet<NodeId>,
+    timing: LeaseTiming,
     credit_limits: BTreeMap<TenantId, bool>,
     spot: BTreeMap<ModelName, u128>,
     /// The entry that is being replayed changes a price or stops leases for lack of money, as of a moment just past.

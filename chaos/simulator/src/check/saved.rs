@@ -26,6 +26,8 @@ struct Past {
     saved: Vec<Checkpoint>,
     /// Of these, how many were there when an attempt of this placement ended last.
     proven: usize,
+    /// A node that was the only reachable one during this placement. Its last save may have one replica.
+    alone: Option<NodeId>,
 }
 
 impl Past {
@@ -60,6 +62,7 @@ impl Past {
 pub struct Saved {
     leases: BTreeMap<LeaseId, Past>,
     lost: BTreeSet<NodeId>,
+    reachable: BTreeSet<NodeId>,
 }
 
 impl Saved {
@@ -72,14 +75,17 @@ impl Saved {
                 let step = restore.as_ref().map(|restore| restore.step);
                 past.saved.retain(|saved| Some(saved.step) <= step);
                 (past.epoch, past.given, past.proven) = (*epoch, restore.clone(), 0);
+                past.alone = None;
             }
             Event::AttemptEnded { lease, .. } => {
                 let past = self.leases.entry(*lease).or_default();
                 past.proven = past.saved.len();
             }
             Event::CheckpointCommitted { lease, checkpoint, .. } => {
-                self.leases.entry(*lease).or_default().saved.push(checkpoint.clone());
-                if checkpoint.holders.len() < HOLDERS_MIN {
+                let past = self.leases.entry(*lease).or_default();
+                past.saved.push(checkpoint.clone());
+                if checkpoint.holders.len() < HOLDERS_MIN && past.alone.is_none_or(|node| checkpoint.holders != [node])
+                {
                     let (step, holders) = (checkpoint.step, &checkpoint.holders);
                     return Err(format!(
                         "step {step} of {lease} is committed with {holders:?} alone to hold it"
@@ -87,7 +93,14 @@ impl Saved {
                 }
             }
             Event::LeaseEnded { lease, .. } => drop(self.leases.remove(lease)),
+            Event::NodeJoined { spec, .. } => drop(self.reachable.insert(spec.node)),
+            Event::NodeReturned { node, .. } => drop(self.reachable.insert(*node)),
+            Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => drop(self.reachable.remove(node)),
             _ => {}
+        }
+        if self.reachable.len() == 1 {
+            let alone = self.reachable.first().copied();
+            self.leases.values_mut().for_each(|past| past.alone = alone);
         }
         Ok(())
     }

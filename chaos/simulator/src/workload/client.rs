@@ -376,6 +376,8 @@ impl Client {
         fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
         fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
         fields.retries = (work_ms % 4 == 1).then_some(1);
+        // Most runs end before the default wait of a gang does.
+        fields.failover_after_ms = (work_ms % 13 < 6).then_some(work_ms % 13 * 1_600);
         fields.stall_ms = (work_ms % 7 == 1).then_some(5_000);
         fields.keep_checkpoints = (saves && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
         fields.job = (self.sandboxes && work_ms % 8 == 3).then(|| {

@@ -192,6 +192,7 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         }),
     };
     let Started { replica, questions, .. } = consensus::start(parts).await.map_err(|error| text(&error))?;
+    super::demote::follow(&replica, source.clone(), mutant);
     if mutant == Some(Mutant::WrongClockTrusted) {
         replica.clock().anchor(u64::MAX);
     }

@@ -249,7 +249,18 @@ impl Cluster {
     /// Takes the right to damage one copy of the log, which is given back when it is whole again, or another one in its
     /// place: whoever damages a majority of the copies proves nothing.
     pub fn may_damage(&self) -> bool {
-        !self.in_doubt.swap(true, SeqCst)
+        // Drains may have left a single voter, or be about to.
+        let is_tolerant = |live: Live| {
+            let state = live.state();
+            let staying = state
+                .cluster
+                .voters
+                .iter()
+                .filter(|node| !state.must_yield_vote(**node));
+            staying.count() >= 3
+        };
+        let views = self.members().filter_map(Machine::live).map(is_tolerant);
+        (!super::demote::moves_votes(self.mutant) || views.min() == Some(true)) && !self.in_doubt.swap(true, SeqCst)
     }
 
     /// Gives back the right of [`Self::may_damage`].

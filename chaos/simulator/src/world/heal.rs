@@ -53,7 +53,11 @@ const LAST_WORK_MS: u64 = 50;
 /// wanted, a lossy crash or a change of the leader. A cut may have stood where power was to go.
 pub(super) async fn make_up(cluster: &Cluster, with_faults: bool) {
     for _ in 0..MAKE_UP_SECS {
-        let counts = cluster.judge.counts();
+        let mut counts = cluster.judge.counts();
+        if !with_faults {
+            // Waiting brings neither.
+            (counts.lossy_crashes, counts.leader_changes) = (LOSSY_CRASHES_MIN, LEADER_CHANGES_MIN);
+        }
         if counts.void_reason().is_none() {
             break;
         }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use holdfast_consensus::Propose;
 use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, Leadership, Surroundings};
 use holdfast_consensus::nodelease::wire::{Message, Reply};
 use holdfast_consensus::nodelease::{Applied, AskerSetup, Timing, thread, wire};
-use holdfast_control::node_lease::{NodeSurroundings, tell_leaders};
+use holdfast_control::node_lease::{NodeSurroundings, report_timing, tell_leaders};
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::BootProof;
@@ -26,6 +27,13 @@ use super::judge::Judge;
 use crate::check::Observation;
 use crate::mutant::Mutant;
 use crate::runtime::{self, Simulated};
+use crate::workload::setup;
+
+/// Worlds in which each start of a daemon draws its `timing`, and the starts that draw "wan".
+const WAN_WORLDS_PER_1000: u64 = 200;
+const WAN_STARTS_PER_1000: u64 = 350;
+
+pub(super) type Restarts = holdfast_control::restart::Restarts<Planted, Simulated>;
 
 /// The product's, in a world.
 pub type Keeper = thread::Keeper<Planted, Simulated>;
@@ -94,6 +102,34 @@ impl Service for Heard {
     }
 }
 
+/// Starts what lengthens the node lease: the configured timing, and announced restarts.
+pub(super) fn extend(
+    cluster: &Cluster,
+    place: usize,
+    state: &ReadState,
+    keeper: &Arc<Keeper>,
+    propose: &Arc<dyn Propose>,
+) -> Arc<Restarts> {
+    let machine = &cluster.machines[place];
+    let (me, (life, _)) = (machine.id, machine.life());
+    let incarnation = setup::incarnation(me, life);
+    // A mutant's trap counts on the short lease.
+    if cluster.mutant.is_none() && runtime::stream("distant", &[]).chance(WAN_WORLDS_PER_1000) {
+        let wan = runtime::stream("timing", &[me.0, life.into()]).chance(WAN_STARTS_PER_1000);
+        let report = report_timing::<Simulated>(me, incarnation, wan, state.clone(), propose.clone());
+        runtime::spawn_on(machine.host, report);
+    }
+    Arc::new(Restarts {
+        me,
+        incarnation,
+        state: state.clone(),
+        clock: Arc::new(machine.clock.clone()),
+        keeper: Arc::downgrade(keeper),
+        propose: Arc::downgrade(propose),
+        progress: Default::default(),
+    })
+}
+
 /// Starts the node lease: it asks for this node, and answers others when its replica leads.
 pub fn keep(
     cluster: &Cluster,
@@ -128,6 +164,7 @@ pub fn keep(
         judge: cluster.judge.clone(),
     };
     cluster.network.serve(host, Class::Lease, Arc::new(heard));
+    runtime::spawn_on(host, live.replica.gather_reports(state.clone()));
     // Weak, for the keeper holds the replica.
     let gate = Arc::downgrade(&keeper);
     live.replica.set_gate(Arc::new(move |envelope| match gate.upgrade() {

@@ -24,8 +24,8 @@ use holdfast_executor::worker::{Cycle, Prepared, Surroundings, Waker};
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::event::NodeWork;
 use holdfast_proto::id::{DeviceId, Incarnation, NodeId};
-use holdfast_proto::limits::{NODE_QUIET_MS_MAX, NODE_TTL_MS};
-use holdfast_proto::time::Span;
+use holdfast_proto::limits::NODE_TTL_MS;
+use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::disk::Disk as _;
 use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
@@ -33,9 +33,8 @@ use holdfast_transfer::starts::Starts;
 use openraft_rt::{AsyncRuntime as _, Select3};
 
 use super::assembly::{Live, SimulatedReplica};
-use super::clock::SimulatedClock;
 use super::cluster::Cluster;
-use super::lease::Keeper;
+use super::lease::{Keeper, Restarts};
 use super::reads::Calls;
 use super::supervisors::Supervisors;
 use super::volumes::Mounter;
@@ -51,8 +50,6 @@ const TURN_EVERY: Duration = Duration::from_millis(200);
 const IDLE_TURN_EVERY: Duration = Duration::from_secs(1);
 /// Time between two state hashes in the log: a run lasts seconds, not days.
 const HASH_EVERY_MS: u64 = 2_000;
-/// Longest wait for the log to take a planned silence, as in production.
-const QUIET_WITHIN: Duration = Duration::from_secs(3);
 /// Preparations of 1,000 that fail.
 const FAILS_PER_1000: u64 = 15;
 /// Of 1,000 preparations that follow a failed one, those that fail too.
@@ -66,37 +63,27 @@ type Work = Arc<Mutex<Vec<NodeWork>>>;
 /// What a node does in one life, for whoever stops it.
 #[derive(Clone)]
 pub struct Running {
-    node: NodeId,
-    incarnation: Incarnation,
-    clock: SimulatedClock,
-    supervisors: Supervisors,
-    keeper: Weak<Keeper>,
-    /// Weak, for it holds the machine that holds this.
-    propose: Weak<dyn Propose>,
+    host: Host,
+    /// Weak, so that it ends with the life.
+    restarts: Weak<Restarts>,
+    replica: Weak<SimulatedReplica>,
     work: Work,
 }
 
 impl Running {
     /// Announces a planned silence, as the product does before it stops: nobody is to be frozen or moved by it.
     pub async fn take_quiet(&self) {
-        let Some(propose) = self.propose.upgrade().filter(|_| !held(&self.work).is_empty()) else {
-            return;
-        };
-        let asked_ms = self.clock.boot_ms();
-        let command = Command::QuietNode {
-            node: self.node,
-            incarnation: self.incarnation,
-            span: Span(NODE_QUIET_MS_MAX),
-        };
-        let told = propose.propose(setup::of_node(self.node, command));
-        if let Ok(Outcome::Applied { .. }) = runtime::timeout(QUIET_WITHIN, told).await
-            && let Some(keeper) = self.keeper.upgrade()
-        {
-            keeper.quiet(asked_ms, NODE_QUIET_MS_MAX);
-            drop(keeper);
-            self.supervisors.wake();
-            // One turn of the executor tells the supervisors; it is given the time of two.
-            runtime::sleep(Duration::from_millis(500)).await;
+        if let Some((restarts, replica)) = self.restarts.upgrade().zip(self.replica.upgrade()) {
+            let has_work = !held(&self.work).is_empty();
+            let stop = async move {
+                restarts.announce(has_work).await;
+                let state = (restarts.state)();
+                if !state.is_quorum_stopping() {
+                    replica.hand_over(&state.successors().collect()).await;
+                }
+            };
+            // A fault may end the life meanwhile.
+            let _ = runtime::spawn_on(self.host, stop).await;
         }
     }
 }
@@ -120,13 +107,11 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
 
     let (keeper, duties) = lease::keep(cluster, place, live, (incarnation, boot), &state);
     let work = Work::default();
+    let restarts = lease::extend(cluster, place, &state, &keeper, &propose);
     let running = Running {
-        node,
-        incarnation,
-        clock: machine.clock.clone(),
-        supervisors: machine.supervisors.clone(),
-        keeper: Arc::downgrade(&keeper),
-        propose: Arc::downgrade(&propose),
+        host,
+        restarts: Arc::downgrade(&restarts),
+        replica: Arc::downgrade(&live.replica),
         work: work.clone(),
     };
     let last_heard = node_lease::last_heard(Arc::downgrade(&keeper), state.clone());
@@ -139,6 +124,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         place,
         live: live.clone(),
         keeper,
+        restarts,
         propose: propose.clone(),
         work: work.clone(),
     };
@@ -242,6 +228,7 @@ struct Executor {
     place: usize,
     live: Live,
     keeper: Arc<Keeper>,
+    restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
     work: Work,
 }
@@ -281,7 +268,9 @@ impl Executor {
         };
         let journal = Journal::open(disk, folder)?;
         let mut core = Core::new(outfit, self.incarnation, folder, supervisors.clone(), journal)?;
-        core.bind(machine.clock.boot_ms() + NODE_TTL_MS)?;
+        if self.live.state().cluster.level < RESILIENCE {
+            core.bind(machine.clock.boot_ms() + NODE_TTL_MS)?;
+        }
         let mount = || Mounter::start(machine, self.engine.clone(), self.cluster.mutant);
         let around = Around {
             mounter: self.cluster.has_volumes().then(mount),
@@ -293,6 +282,7 @@ impl Executor {
             live: self.live.clone(),
             place: self.place,
             keeper: self.keeper.clone(),
+            restarts: self.restarts.clone(),
             propose: self.propose.clone(),
             starts,
             draws,
@@ -324,6 +314,7 @@ struct Around {
     live: Live,
     place: usize,
     keeper: Arc<Keeper>,
+    restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
     starts: Starts<Simulated>,
     draws: Stream,
@@ -370,6 +361,10 @@ impl Surroundings for Around {
 
     fn applied(&self) -> Option<(NodeId, Arc<State>)> {
         Some((self.node, self.live.state()))
+    }
+
+    fn follow_restarts(&mut self, shorten: &mut dyn FnMut(u64) -> bool) {
+        self.restarts.follow(shorten);
     }
 
     /// Simulated cards drain at once.

@@ -93,7 +93,7 @@ fn take_over(cluster: &Cluster, place: usize) -> bool {
 }
 
 /// Proposes through whoever leads.
-async fn ask(cluster: &Cluster, command: impl Fn(NodeId) -> Envelope) {
+pub(super) async fn ask(cluster: &Cluster, command: impl Fn(NodeId) -> Envelope) {
     runtime::sleep(LOOK).await;
     if let Some(leader) = cluster.leader() {
         let envelope = command(cluster.machines[leader].id);
@@ -103,7 +103,7 @@ async fn ask(cluster: &Cluster, command: impl Fn(NodeId) -> Envelope) {
 }
 
 /// Reports whether the state of whoever leads is so.
-fn shows(cluster: &Cluster, so: impl Fn(&State) -> bool) -> bool {
+pub(super) fn shows(cluster: &Cluster, so: impl Fn(&State) -> bool) -> bool {
     let leading = cluster.leader().and_then(|place| cluster.machines[place].live());
     leading.is_some_and(|live| live.replica.leadership().own_term_applied && so(&live.state()))
 }

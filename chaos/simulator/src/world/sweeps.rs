@@ -28,6 +28,8 @@ const WORLDS_PER_1000: u64 = 300;
 /// These bound the backlog, which a healed cluster must finish by itself.
 const GATED_MAX: usize = 4;
 const TASKS_MAX: u64 = 6;
+/// It makes a world slow, so it leaves a long one early.
+const ACTIVE_NS: u64 = 12_000_000_000;
 const RESPONSE_WAIT: Duration = Duration::from_secs(1);
 
 /// Whether this world has the tenant.
@@ -40,10 +42,11 @@ pub(super) fn owns(lease: &Lease) -> bool {
     lease.requested.tenant.as_str() == TENANT
 }
 
-/// Acts on the state of any replica, however stale, until the world closes.
+/// Acts on the state of any replica, however stale.
 pub(super) async fn run(cluster: Cluster) {
     let mut draws = runtime::stream("sweeper", &[]);
-    while !cluster.is_closed() {
+    let end_ns = runtime::true_now_ns() + ACTIVE_NS;
+    while !cluster.is_closed() && runtime::true_now_ns() < end_ns {
         let live = draws.pick(&cluster.machines[..]).and_then(Machine::live);
         if let Some(command) = live.and_then(|live| choose(&live.state(), &mut draws)) {
             let origin = *draws.pick(&cluster.nodes()).expect("a cluster has a node");

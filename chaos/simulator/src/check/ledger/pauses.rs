@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::NodeId;
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 
 use super::{Account, Ledger};
@@ -15,11 +16,20 @@ pub(super) struct Ranks {
     asked: BTreeSet<NodeId>,
 }
 
+/// Returns the node whose restart or silence ends with an event.
+fn back(event: &Event) -> Option<NodeId> {
+    match event {
+        Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => Some(*node),
+        _ => event.reconnected(),
+    }
+}
+
 impl Ledger {
     pub(super) fn pause(&mut self, record: &EventRecord) {
         match &record.event {
             Event::NodeQuieted { node, .. } => drop(self.restarting.insert(*node)),
-            Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => drop(self.restarting.remove(node)),
+            event if let Some(node) = back(event) => drop(self.restarting.remove(&node)),
+            Event::FieldsSet(set) if let Some(timing) = set.fields.lease_timing => self.timing = timing,
             Event::AccountSet { tenant, account } => {
                 self.credit_limits
                     .insert(tenant.clone(), account.credit_limit_micros.is_some());
@@ -29,7 +39,7 @@ impl Ledger {
         let follow = |account: &mut Account| {
             let is_limited = self.reports && self.credit_limits.get(&account.tenant) == Some(&true);
             account.overdraft_ms = SILENCE_MS_MIN * u64::from(is_limited);
-            account.follow(record, &self.restarting, self.reports);
+            account.follow(record, &self.restarting, self.reports, self.timing);
         };
         match record.event.lease() {
             Some(lease) => self.accounts.get_mut(&lease).into_iter().for_each(follow),
@@ -39,7 +49,7 @@ impl Ledger {
 }
 
 impl Account {
-    fn follow(&mut self, record: &EventRecord, restarting: &BTreeSet<NodeId>, reports: bool) {
+    fn follow(&mut self, record: &EventRecord, restarting: &BTreeSet<NodeId>, reports: bool, timing: LeaseTiming) {
         let (at_ms, ranks) = (record.at.0, &mut self.ranks);
         let restarts = !ranks.running.is_disjoint(restarting);
         match (&record.event, &mut self.stretch) {
@@ -52,9 +62,7 @@ impl Account {
             }
             _ if !reports => {}
             (Event::SilenceEnded { .. }, _) => ranks.asked.clone_from(&ranks.running),
-            (Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. }, stretch)
-                if ranks.running.contains(node) =>
-            {
+            (event, stretch) if back(event).is_some_and(|node| ranks.running.contains(&node)) => {
                 ranks.asked.clone_from(&ranks.running);
                 stretch.iter_mut().for_each(|stretch| stretch.frozen_ms = None);
             }
@@ -72,7 +80,8 @@ impl Account {
             }
             (Event::FieldsSet(set), Some(stretch)) if let Some(heard) = set.fields.last_heard => {
                 let is_own = set.node().is_some_and(|node| ranks.running.contains(&node));
-                stretch.unnoticed_ms += record.at.since(heard).0.min(SILENCE_MS_MIN) * u64::from(is_own);
+                stretch.unnoticed_ms +=
+                    record.at.since(heard).0.min(SILENCE_MS_MIN.max(timing.ttl_ms())) * u64::from(is_own);
             }
             (Event::LeaseRepriced { from, .. }, Some(stretch)) if restarts => stretch.silent_ms = Some(from.0),
             (_, Some(stretch)) if restarts => stretch.silent_ms = stretch.silent_ms.or(Some(at_ms)),

@@ -1,0 +1,53 @@
+//! An operator who drains a voter and takes its vote away. The healing uncordons it, so the voters shrink and grow again.
+
+use std::sync::Arc;
+
+use holdfast_control::departure::departures;
+use holdfast_proto::command::Command;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::time::Span;
+use holdfast_storage::CommittedSource;
+
+use super::assembly::SimulatedReplica;
+use super::cluster::Cluster;
+use super::replace::{ask, shows};
+use crate::mutant::Mutant;
+use crate::runtime;
+use crate::workload::setup;
+
+const WORLDS_PER_1000: u64 = 150;
+
+/// Lets drains move votes, in the worlds with this operator or with maintenance.
+///
+/// Clients drain so often that every world would otherwise shrink to one voter, which tests little of consensus.
+pub(super) fn follow(replica: &SimulatedReplica, source: Arc<dyn CommittedSource>, mutant: Option<Mutant>) {
+    if moves_votes(mutant) {
+        replica.follow_departures(move || departures(&source.state()));
+    }
+}
+
+pub(super) fn moves_votes(mutant: Option<Mutant>) -> bool {
+    mutant.is_none() && (runtime::stream("demotion", &[]).chance(WORLDS_PER_1000) || setup::has_fleet_health())
+}
+
+pub(super) async fn run(cluster: &Cluster, span_ms: u64) {
+    let mut draws = runtime::stream("demotion", &[]);
+    if cluster.mutant.is_some() || !draws.chance(WORLDS_PER_1000) {
+        return;
+    }
+    let end_ns = runtime::true_now_ns() + span_ms * 1_000_000;
+    let voters = Vec::from_iter(cluster.nodes().into_iter().filter(|node| !cluster.is_learner(*node)));
+    let node = *draws.pick(&voters).expect("a cluster has a voter");
+    // Clients uncordon nodes now and then, which starts it again.
+    while runtime::true_now_ns() < end_ns {
+        let command = if shows(cluster, |state| state.drains.contains_key(&node)) {
+            let accept_data_loss = true;
+            let setting = Box::new(Setting::Demote { node, accept_data_loss });
+            Command::Set { setting }
+        } else {
+            let (span, reason) = (Span(100), String::new());
+            Command::DrainNode { node, span, reason }
+        };
+        ask(cluster, |member| setup::of_operator(member, command.clone())).await;
+    }
+}
