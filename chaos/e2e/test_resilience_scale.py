@@ -75,4 +75,4 @@ def test_only_the_threads_of_consensus_have_a_raised_priority(cluster):
         return sorted(thread for thread in found if thread[1] > 0)
 
     assert raised(cluster.nodes[1]) == [("holdfast-log", 15), ("learners", 10), ("lease", 15), ("raft", 15)]
-    assert raised(cluster.nodes[3]) == [("holdfast-log", 5), ("lease", 5), ("raft", 5)]
+    assert raised(cluster.nodes[3]) == [("lease", 5)]

@@ -8,34 +8,31 @@ use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
 use tokio::runtime::Handle;
 
-/// How far below the daemon's nice value the threads run. A voter's delay affects the whole cluster, a learner's only itself.
-const VOTER_BOOST: i32 = 15;
-const LEARNER_BOOST: i32 = 5;
-/// The learners' connections run at this much less. They share locks with the Raft thread, so they must not starve either.
-const CONNECTIONS_HANDICAP: i32 = 5;
+/// How far below the daemon's nice value a thread runs, on a learner and on a voter. No quorum waits for a learner's log.
+type Boost = [i32; 2];
+const RAFT: Boost = [0, 15];
+const RENEWALS: Boost = [5, 15];
+/// The connections to learners share locks with the Raft thread, so they must not starve either.
+const CONNECTIONS: Boost = [0, 10];
 const LOG_THREAD: &str = "holdfast-log";
 
 /// Keeps the priorities in step with this node's vote. Each of the runtimes has one thread.
 pub(super) async fn follow(shared: &Shared, raft: &Handle, lease: &Handle, learners: &Handle) {
-    let mut threads = Vec::from_iter(find_thread(LOG_THREAD).map(|thread| (thread, 0)));
-    for (runtime, handicap) in [(raft, 0), (lease, 0), (learners, CONNECTIONS_HANDICAP)] {
+    let mut threads = Vec::from_iter(find_thread(LOG_THREAD).map(|thread| (thread, RAFT)));
+    for (runtime, boost) in [(raft, RAFT), (lease, RENEWALS), (learners, CONNECTIONS)] {
         // Not by name, which a runtime's blocking threads share.
-        threads.extend(runtime.spawn(async move { (gettid(), handicap) }).await.ok());
+        threads.extend(runtime.spawn(async move { (gettid(), boost) }).await.ok());
     }
     threads.retain(|(thread, _)| stop_inheritance(*thread));
     let base = getpriority_process(Some(getpid())).unwrap_or(0);
     let (me, state, mut arranged) = (shared.me, shared.state.clone(), shared.source.arranged());
     tokio::spawn(async move {
-        let mut current = 0;
+        let mut current = None;
         loop {
-            let boost = if state().cluster.voters.contains(&me) {
-                VOTER_BOOST
-            } else {
-                LEARNER_BOOST
-            };
-            if std::mem::replace(&mut current, boost) != boost {
-                for (thread, handicap) in &threads {
-                    if let Err(error) = setpriority_process(Some(*thread), base - boost + handicap) {
+            let votes = state().cluster.voters.contains(&me);
+            if current.replace(votes) != Some(votes) {
+                for (thread, boost) in &threads {
+                    if let Err(error) = setpriority_process(Some(*thread), base - boost[usize::from(votes)]) {
                         tracing::debug!(%error, "cannot raise a thread's priority");
                     }
                 }
