@@ -201,8 +201,10 @@ impl Index {
             }
         })?;
         let expired = self.events.expired();
-        if std::mem::replace(&mut store.pruned, expired) < expired {
-            guarded(|| store.fold.prune(&store.db, expired))?;
+        if let Some(newest) = events.last()
+            && std::mem::replace(&mut store.pruned, expired) < expired
+        {
+            guarded(|| store.fold.prune(&store.db, expired, newest.at))?;
         }
         let caught_up = CaughtUp {
             events: events.len(),

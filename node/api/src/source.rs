@@ -120,28 +120,13 @@ impl Committed for Indexed {
     ) -> BoxFuture<'_, Result<Vec<Arc<EventRecord>>, HistoryError>> {
         let (source, index) = (self.source.clone(), self.index.clone());
         off_worker(move || {
-            let born = Cursor {
-                index: lease.index.saturating_sub(1),
-                sub: u32::MAX,
-            };
-            let indexed = index
-                .position()
-                .and_then(|(at, _)| Ok((at, index.events_of(lease, after, limit)?)));
-            let (mut at, positions) = indexed.unwrap_or_default();
-            at = at.max(after).max(born);
-            let mut found = Vec::with_capacity(positions.len());
-            for position in positions {
-                found.extend(read(source.as_ref(), before(position), 1)?);
-            }
-            // What the index has not folded yet.
-            while found.len() < limit {
-                let page = read(source.as_ref(), at, SCAN_EVENTS)?;
-                let Some(last) = page.last() else { break };
-                at = last.cursor;
-                found.extend(page.into_iter().filter(|record| record.event.lease() == Some(lease)));
-            }
-            found.truncate(limit);
-            Ok(found)
+            history(
+                &index,
+                |at, count| read(source.as_ref(), at, count),
+                lease,
+                after,
+                limit,
+            )
         })
     }
 
@@ -159,6 +144,46 @@ impl Committed for Indexed {
         let index = self.index.clone();
         off_worker(move || index.ended_lease(lease).map_err(damaged))
     }
+}
+
+/// A lease's events after a position.
+fn history(
+    index: &Index,
+    read: impl Fn(Cursor, usize) -> Result<Vec<Arc<EventRecord>>, HistoryError>,
+    lease: LeaseId,
+    after: Cursor,
+    limit: usize,
+) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
+    let born = Cursor {
+        index: lease.index.saturating_sub(1),
+        sub: u32::MAX,
+    };
+    let indexed = index
+        .position()
+        .and_then(|(at, _)| Ok((at, index.events_of(lease, after, limit)?)));
+    let (mut at, positions) = indexed.unwrap_or_default();
+    at = at.max(after).max(born);
+    let mut found = Vec::with_capacity(positions.len());
+    for position in positions {
+        found.extend(read(before(position), 1)?);
+    }
+    // What the index has not folded yet.
+    while found.len() < limit {
+        let page = read(at, SCAN_EVENTS)?;
+        let Some(last) = page.last() else { break };
+        at = last.cursor;
+        found.extend(page.into_iter().filter(|record| record.event.lease() == Some(lease)));
+    }
+    if found.is_empty()
+        && index
+            .events_of(lease, Cursor::default(), 1)
+            .is_ok_and(|all| all.is_empty())
+    {
+        // Its keys may have been pruned. This fails if the log no longer reaches back that far.
+        read(after.max(born), 1)?;
+    }
+    found.truncate(limit);
+    Ok(found)
 }
 
 fn off_worker<T: Send + 'static>(
@@ -210,6 +235,12 @@ pub(crate) fn before(position: Cursor) -> Cursor {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_proto::event::Event;
+    use holdfast_proto::id::NodeId;
+    use holdfast_proto::time::Timestamp;
+    use holdfast_storage::disk::memory::MemoryDisk;
+    use holdfast_storage::event_log::{EventLog, Options};
+
     use super::*;
 
     #[test]
@@ -221,5 +252,36 @@ mod tests {
         ] {
             assert!(before(position) < position);
         }
+    }
+
+    #[test]
+    fn a_lease_born_below_the_floor_without_keys_is_compacted() {
+        let options = Options {
+            segment_bytes: 4096,
+            recent_max: 8,
+        };
+        let log = EventLog::open(Arc::new(MemoryDisk::new(1)), std::path::Path::new("/events"), options)
+            .unwrap()
+            .0;
+        let through = Cursor { index: 9, sub: 0 };
+        let record = EventRecord {
+            cursor: through,
+            at: Timestamp(1),
+            request: None,
+            event: Event::NodeRemoved { node: NodeId(1) },
+        };
+        log.append(vec![record]).unwrap();
+        log.write().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let index = Index::new(&directory.path().join("index"), log);
+        assert_eq!(index.catch_up().unwrap().at, through);
+        let read = |after: Cursor, _: usize| match after < through {
+            true => Err(HistoryError::Compacted { through }),
+            false => Ok(Vec::new()),
+        };
+        let is_compacted = |lease, after| history(&index, read, LeaseId::from_index(lease), after, 10).is_err();
+        assert!(is_compacted(9, Cursor::default()));
+        assert!(!is_compacted(9, through));
+        assert!(!is_compacted(10, Cursor::default()));
     }
 }

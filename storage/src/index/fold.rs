@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use holdfast_proto::billing::ledger::REPORTED_TIME;
+use holdfast_proto::checkpoint::RETENTION_MAX;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame;
 use holdfast_proto::id::{Cursor, LeaseId, Name, ProjectId, TenantId};
@@ -252,8 +253,8 @@ impl Fold {
         }
     }
 
-    /// Drops the leases whose ends have expired from the event log, and the positions of expired events.
-    pub(super) fn prune(&mut self, db: &sled::Db, expired: Cursor) -> sled::Result<()> {
+    /// Drops the positions of expired events, and the leases whose ends have expired and whose outputs can no longer be inputs.
+    pub(super) fn prune(&mut self, db: &sled::Db, expired: Cursor, now: Timestamp) -> sled::Result<()> {
         self.write(db)?;
         let live_bytes = &mut self.position.live_bytes;
         let mut remove = |key: &[u8]| {
@@ -261,26 +262,40 @@ impl Fold {
             *live_bytes = live_bytes.saturating_sub(bytes as u64);
             Ok::<_, sled::Error>(())
         };
+        let mut kept_ends = Vec::new();
         for entry in db.range(vec![ENDED]..=with_cursor(vec![ENDED], expired)) {
             let (key, value) = entry?;
             let ended: EndedLease = frame::decode(FRAME, &value).map_err(|error| corrupt(&error))?;
+            if now <= ended.ended_at.plus(RETENTION_MAX) {
+                kept_ends.push(ended.end);
+                continue;
+            }
             remove(&with_cursor(tenant_key(&ended.tenant), ended.end))?;
             remove(&key)?;
         }
         let is_expired = |positions: &[u8]| cursor_at_end(positions).is_none_or(|last| last <= expired);
+        let has_kept_end = |positions: &[u8]| {
+            let mut cursors = positions.chunks_exact(CURSOR_BYTES).filter_map(cursor_at_end);
+            cursors.any(|cursor| kept_ends.binary_search(&cursor).is_ok())
+        };
         let younger = lease_key(EVENTS, LeaseId::from_index(expired.index + 1));
-        let mut previous = Vec::new();
-        for entry in db.range(vec![EVENTS]..younger) {
-            let (key, positions) = entry?;
-            let lease = &key[..key.len() - CURSOR_BYTES];
-            // The first key of a lease that remains stays too: by it, readers learn that its history is incomplete.
-            let stays = std::mem::replace(&mut previous, lease.to_vec()) != lease && {
-                let newest = db.scan_prefix(lease).values().next_back().transpose()?;
-                newest.is_some_and(|newest| !is_expired(&newest))
-                    || db.contains_key([&[LIVING], &lease[1..]].concat())?
-            };
-            if is_expired(&positions) && !stays {
-                remove(&key)?;
+        let mut entries = db.range(vec![EVENTS]..younger).peekable();
+        while let Some(first) = entries.next().transpose()? {
+            let lease = first.0[..first.0.len() - CURSOR_BYTES].to_vec();
+            let mut keys = vec![first];
+            while let Some(next) = entries.next_if(|next| !matches!(next, Ok((key, _)) if !key.starts_with(&lease))) {
+                keys.push(next?);
+            }
+            let count = keys.partition_point(|(_, positions)| is_expired(&positions[..]));
+            let remains = count < keys.len()
+                || keys.iter().any(|(_, positions)| has_kept_end(&positions[..]))
+                || db.contains_key([&[LIVING], &lease[1..]].concat())?;
+            for (at, (key, positions)) in keys[..count].iter().enumerate() {
+                // By the first and last expired keys, a reader at any position learns that the history is incomplete.
+                let stays = remains && (at == 0 || at + 1 == count || has_kept_end(&positions[..]));
+                if !stays {
+                    remove(&key[..])?;
+                }
             }
         }
         db.insert([POSITION], frame::encode(FRAME, &self.position).to_vec())?;

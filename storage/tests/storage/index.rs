@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use holdfast_proto::checkpoint::RETENTION_MAX;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
 use holdfast_proto::id::{Cursor, Epoch, LeaseId};
 use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, Plan, ResourceRequest, Spread, Terms};
@@ -363,8 +364,8 @@ fn events_that_another_replica_gave_later_are_folded_too() {
     assert_eq!(index.position().unwrap(), (whole.last(), None));
 }
 
-#[test]
-fn a_lease_leaves_the_index_with_its_events() {
+/// An index that was pruned at entry `last`, after most events had expired.
+fn pruned_at(last: u64) -> (tempfile::TempDir, EventLog, Index) {
     let (dir, log) = (tempfile::tempdir().unwrap(), log());
     let index = Index::new(&dir.path().join("index"), log.clone());
     for lease in 100..200 {
@@ -377,8 +378,29 @@ fn a_lease_leaves_the_index_with_its_events() {
         since: Timestamp(0),
     })
     .unwrap();
-    append(&log, 200, vec![ended(1)]);
+    append(&log, last, vec![ended(1)]);
     assert!(!catch_up(&index));
+    (dir, log, index)
+}
+
+#[test]
+fn how_a_lease_ended_is_known_while_its_outputs_may_be_kept() {
+    let (_dir, log, index) = pruned_at(RETENTION_MAX.0 / 10 + 120);
+    assert!(log.floor().index > 120);
+    let is_known = |lease| index.ended_lease(LeaseId::from_index(lease)).unwrap().is_some();
+    assert_eq!([119, 120].map(is_known), [false, true]);
+}
+
+#[test]
+fn paging_from_the_expired_middle_of_a_history_meets_an_expired_position() {
+    let (_dir, log, index) = pruned_at(200);
+    let middle = Cursor { index: 120, sub: 1 };
+    assert!(index.events_of(LeaseId::from_index(1), middle, 1).unwrap()[0] <= log.floor());
+}
+
+#[test]
+fn an_old_lease_leaves_the_index_with_its_events() {
+    let (_dir, log, index) = pruned_at(RETENTION_MAX.0 / 10 + 200);
     let kept = log.floor().index + 1..200;
     assert!(kept.start > 150);
     let listed = index.ended(None, None, 1_000).unwrap();
@@ -396,6 +418,6 @@ fn a_lease_leaves_the_index_with_its_events() {
             .unwrap()
             .len()
     };
-    // The long lease keeps its first key, with its request and a charge.
-    assert_eq!([2, 3, 150, 1].map(positions), [0, 1, 0, 2 + kept.count() + 1]);
+    // The long lease keeps its first key, with its request and a charge, and its last expired one.
+    assert_eq!([2, 3, 150, 1].map(positions), [0, 1, 0, 3 + kept.count() + 1]);
 }
