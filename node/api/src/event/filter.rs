@@ -200,10 +200,11 @@ impl Filter {
             })
     }
 
-    /// Returns the telemetry floor if a read from `after` to `last` crosses it, and the reader wants telemetry. It learns of the
+    /// Returns the telemetry floor if a read from `after` to `last` crosses it, and the reader named telemetry. It learns of the
     /// loss there, once it has had all other events, so that resuming at the floor skips nothing.
     pub(crate) fn lost_telemetry(&self, floor: Cursor, after: Cursor, last: Option<Cursor>) -> Option<Cursor> {
-        let wants = |tag| self.lease.is_none() && self.wants_kind(tag, Topic::Telemetry);
+        let is_named = !self.topics.is_empty() || !self.types.is_empty();
+        let wants = |tag| is_named && self.lease.is_none() && self.wants_kind(tag, Topic::Telemetry);
         let is_crossed = after.max(self.telemetry_from) < floor && Some(floor) < last;
         let sees_gpus = self.caller.sees_all() && self.tenant.is_none();
         (is_crossed && ((wants(ROLLUP) && sees_gpus) || wants(SERVICE_METERED))).then_some(floor)

@@ -636,7 +636,12 @@ async fn only_a_reader_of_telemetry_learns_that_it_expired_and_misses_nothing_el
     let floor = world.expire_telemetry();
     note(&world, "after");
     let client = world.client(Some(&world.operator));
-    for (query, told) in [("", Some(floor)), ("topic=cluster", None)] {
+    for (query, told) in [
+        ("", None),
+        ("topic=cluster", None),
+        ("topic=cluster,telemetry", Some(floor)),
+        ("type=annotated,rollup-reported", Some(floor)),
+    ] {
         let (mut stream, mut seen) = (client.events(query, Some(Cursor::default())), Vec::new());
         while seen.last().is_none_or(|text| text != "after") {
             match stream.next().await.unwrap() {
