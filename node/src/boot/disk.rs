@@ -44,7 +44,7 @@ fn free_bytes(data: &Path) -> io::Result<u64> {
 }
 
 /// The Raft log's directory, if it is linked to another filesystem. It then has a reserve of its own.
-fn log_disk(data: &Path) -> Option<PathBuf> {
+pub(super) fn log_disk(data: &Path) -> Option<PathBuf> {
     let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
     super::raft_directory::external(data).filter(|log| device(log) != device(data))
 }

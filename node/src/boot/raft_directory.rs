@@ -31,7 +31,8 @@ const OWNER: &str = "owner";
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(
-        "this node's Raft log is missing from {0:?}; mount its disk there. If the disk is lost, run `holdfast node remove` on a \
+        "this node's Raft log is missing from {0:?}; mount its disk there. If the log was moved while the disk was unmounted, \
+         it is hidden underneath the mount point. If the disk is lost, run `holdfast node remove` on a \
          healthy node, then `holdfast join` here with an empty data directory"
     )]
     Missing(PathBuf),
@@ -49,6 +50,8 @@ enum Error {
     Occupied(PathBuf),
     #[error("storage.raft_directory {0:?} is inside the Raft log; choose another directory")]
     Nested(PathBuf),
+    #[error("storage.raft_directory is on {0:?}, which is in /etc/fstab but not mounted; mount it first")]
+    Unmounted(PathBuf),
     #[error("cannot move the Raft log to {0:?}")]
     Move(PathBuf, #[source] io::Error),
 }
@@ -113,6 +116,12 @@ pub(super) fn place(config: &Config, node: NodeId) -> Result<Option<File>, Daemo
     discard(data);
     moved.map_err(|error| refused(Error::Move(directory.clone(), error)))?;
     tracing::info!(?directory, "moved the Raft log");
+    if directory != *data && disk::log_disk(data).is_none() {
+        tracing::warn!(
+            ?directory,
+            "the Raft log shares the data directory's filesystem; check that its disk is mounted"
+        );
+    }
     claim(data)
 }
 
@@ -132,6 +141,11 @@ fn destination(config: &Config) -> Result<Option<PathBuf>, Error> {
     if wanted.ancestors().any(|ancestor| is_same(ancestor, &log)) {
         return Err(Error::Nested(wanted.clone()));
     }
+    if let (Ok(fstab), Ok(mounts)) = (fs::read("/etc/fstab"), fs::read("/proc/self/mounts"))
+        && let Some(point) = unmounted(wanted, &fstab, &mounts)
+    {
+        return Err(Error::Unmounted(point));
+    }
     let unusable = |error| Error::Unusable(wanted.clone(), error);
     let present = entries(wanted).map_err(unusable)?;
     access(wanted, Access::WRITE_OK).map_err(|error| unusable(error.into()))?;
@@ -142,9 +156,45 @@ fn destination(config: &Config) -> Result<Option<PathBuf>, Error> {
     }
 }
 
+/// The innermost mount point that `fstab` lists at or above `directory`, if nothing is mounted from there down.
+fn unmounted(directory: &Path, fstab: &[u8], mounts: &[u8]) -> Option<PathBuf> {
+    // Only its own ancestors are resolved: an unrelated mount point may hang.
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let real = resolve(directory);
+    let innermost = |table: &[u8]| {
+        let points = mount_points(table).into_iter();
+        let named = points.filter(|point| directory.starts_with(point) || real.starts_with(point));
+        named
+            .map(|point| resolve(&point))
+            .filter(|point| real.starts_with(point) && point.parent().is_some())
+            .max()
+    };
+    innermost(fstab).filter(|listed| innermost(mounts).is_none_or(|mounted| !mounted.starts_with(listed)))
+}
+
+/// The second column of a table in the format of fstab(5).
+fn mount_points(table: &[u8]) -> Vec<PathBuf> {
+    let text = String::from_utf8_lossy(table);
+    text.lines()
+        .filter(|line| !line.trim_start().starts_with('#'))
+        .filter_map(|line| line.split_ascii_whitespace().nth(1))
+        .map(|point| {
+            PathBuf::from(
+                point
+                    .replace(r"\040", " ")
+                    .replace(r"\011", "\t")
+                    .replace(r"\134", "\\"),
+            )
+        })
+        .collect()
+}
+
 /// Makes `raft.moving` a durable copy of the log.
 fn stage(data: &Path, directory: &Path, node: NodeId) -> io::Result<()> {
     let mut copy = data.join(MOVING);
+    if copy.is_symlink() && !copy.exists() {
+        fs::remove_file(&copy)?;
+    }
     if directory != data {
         copy = directory.join(format!("{PREFIX}{node}-{:016x}", OsEntropy.random_u64()));
         // The link first, so that the next start finds a partial copy.
@@ -166,11 +216,11 @@ fn exchange(data: &Path) -> io::Result<()> {
     sync(data)
 }
 
-/// Deletes a partial copy, or the log's former files.
+/// Deletes a partial copy, or the log's former files. A dangling link stays until the next move: its disk may be mounted later.
 fn discard(data: &Path) {
     let moving = data.join(MOVING);
     // A killed process may not have synced its exchange.
-    if moving.symlink_metadata().is_ok()
+    if moving.exists()
         && let Err(error) = sync(data).and_then(|()| delete(&moving))
     {
         tracing::warn!(%error, path = ?moving, "cannot delete an unused copy of the Raft log");
@@ -260,6 +310,10 @@ mod tests {
             start(then);
             assert_eq!(fs::read(at("data/raft/1.seg")).unwrap(), b"vote");
             assert!(is_same(&at("data/raft/.."), &at(then)));
+            if step == 0 && to != "data" && then == from {
+                // The dangling link stays.
+                fs::remove_file(at("data/raft.moving")).unwrap();
+            }
             for name in ["data", "a", "b"] {
                 assert_eq!(
                     entries(&at(name)).unwrap().len(),
@@ -267,5 +321,39 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_partial_copy_is_still_discarded_after_a_start_without_its_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        for name in ["data/raft", "disk"] {
+            fs::create_dir_all(at(name)).unwrap();
+        }
+        fs::write(at("data/raft/1.seg"), "vote").unwrap();
+        let mut config = Config {
+            data: at("data"),
+            ..Config::default()
+        };
+        config.storage.raft_directory = Some(at("disk"));
+        stage(&at("data"), &at("disk"), NODE).unwrap();
+        fs::rename(at("disk"), at("unmounted")).unwrap();
+        assert!(place(&config, NODE).is_err());
+        fs::rename(at("unmounted"), at("disk")).unwrap();
+        assert!(place(&config, NODE).unwrap().is_some());
+        assert_eq!(entries(&at("disk")).unwrap().len(), 1);
+        assert_eq!(fs::read(at("data/raft/1.seg")).unwrap(), b"vote");
+    }
+
+    #[test]
+    fn a_destination_under_an_unmounted_mount_point_is_detected() {
+        let fstab = b"a / ext4\n #b /old-disk ext4\nc none swap\n\nLABEL=raft\t/raft\\040disk/ xfs nofail\n";
+        let find = |directory: &str, mounts: &str| unmounted(Path::new(directory), fstab, mounts.as_bytes());
+        for directory in ["/raft disk", "/raft disk/holdfast"] {
+            assert_eq!(find(directory, "a / ext4"), Some(PathBuf::from("/raft disk")));
+            assert_eq!(find(directory, "a / ext4\nd /raft\\040disk xfs"), None);
+        }
+        assert_eq!(find("/raft disk2", ""), None);
+        assert_eq!(find("/old-disk", ""), None);
     }
 }
