@@ -245,7 +245,8 @@ fn session(events: &[Arc<EventRecord>]) -> Option<(TokenId, &str)> {
 
 fn actor(state: &Machine, events: &[Arc<EventRecord>], session: Option<(TokenId, &str)>) -> Option<Actor> {
     let principal = events.iter().find_map(|record| record.request).map(|key| key.principal);
-    let bearer = principal.filter(|principal| !state.nodes.contains_key(&NodeId(*principal)));
+    let is_node = |id: NodeId| state.nodes.contains_key(&id) || state.removed_nodes().any(|removed| removed == id);
+    let bearer = principal.filter(|principal| !is_node(NodeId(*principal)));
     let token = session.map(|(token, _)| token).or(bearer.map(TokenId))?;
     let access = state.access_tokens.get(&token).map(|access| &access.token);
     let person = session.map(|(_, person)| person).or_else(|| state.person_of(token));
@@ -270,5 +271,45 @@ fn rank(event: &Event) -> u8 {
         Event::FieldsSet(_) | Event::LeaseCharged(_) | Event::ReservationCharged(_) | Event::SpendAlerted(_) => 2,
         Event::LedgerPosted(_) | Event::NodeCordoned { .. } => 1,
         _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::billing::month::Month;
+    use holdfast_proto::event::RequestKey;
+    use holdfast_proto::id::RequestId;
+
+    use super::*;
+    use crate::testing::World;
+
+    #[tokio::test]
+    async fn a_forgotten_node_is_not_an_actor() {
+        let world = World::start().await;
+        let mut state = Machine::clone(&world.api().parts().committed.state());
+        let node = *state.nodes.keys().next().unwrap();
+        state.cluster.level = LATEST;
+        state.cluster.voters.clear();
+        let (cursor, at) = (state.cluster.cursor, state.applied.stamp);
+        let record = |event| EventRecord {
+            cursor,
+            at,
+            request: None,
+            event,
+        };
+        let mut removal = record(Event::NodeRemoved { node });
+        state.fold(&removal);
+        let mut month = Month::of(at);
+        for _ in 0..4 {
+            let next = month.next();
+            state.fold(&record(Event::MonthClosed { month, next }));
+            month = next;
+        }
+        assert!(!state.nodes.contains_key(&node));
+        removal.request = Some(RequestKey {
+            principal: node.0,
+            id: RequestId::default(),
+        });
+        assert!(actor(&state, &[Arc::new(removal)], None).is_none());
     }
 }
