@@ -7,6 +7,7 @@
 #![allow(missing_docs)]
 
 pub mod extended;
+mod reports;
 mod service;
 mod table;
 

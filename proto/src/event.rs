@@ -954,6 +954,16 @@ impl Event {
 }
 
 impl Event {
+    /// Returns the node that is in contact again after the voters' restart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reconnected(&self) -> Option<NodeId> {
+        match self {
+            Self::FieldsSet(set) => set.fields.reconnected.and(set.node()),
+            _ => None,
+        }
+    }
+
     /// Returns the version that a reader needs to decode this event.
     #[must_use]
     pub fn reader_version(&self) -> u32 {

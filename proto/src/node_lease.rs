@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::Event;
 use crate::id::{Incarnation, NodeId};
 use crate::limits::NODE_TTL_MS;
 use crate::time::Timestamp;
@@ -30,18 +29,6 @@ impl LeaseTiming {
     #[must_use]
     pub fn ttl_ms(self) -> u64 {
         if self == Self::Metro { NODE_TTL_MS } else { WAN_TTL_MS }
-    }
-}
-
-impl Event {
-    /// Returns the node that is in contact again after the voters' restart.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn reconnected(&self) -> Option<NodeId> {
-        match self {
-            Self::FieldsSet(set) => set.fields.reconnected.and(set.node()),
-            _ => None,
-        }
     }
 }
 

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
+use crate::Api;
 use crate::auth::grant;
-use crate::{Api, support};
 
 /// Frame kind of requests and responses. Their payload is JSON, so that members can be added.
 pub const KIND: u16 = frame::kind::NODE + 0xb0;
@@ -35,6 +35,17 @@ const WAIT_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Calls in flight to nodes that responded last time, and as many to those that did not, so that dead nodes hold up no live ones.
 const CALLS_MAX: usize = 32;
+
+/// The request for a node's part of a support bundle, which comes back as gzipped JSON.
+pub(crate) const SUPPORT_BUNDLE: &str = "support-bundle";
+
+/// What this node needs to produce its part of a support bundle.
+pub(crate) struct Support {
+    pub(crate) config: serde_json::Value,
+    pub(crate) log: fn() -> String,
+    pub(crate) runtime: tokio::runtime::Handle,
+    pub(crate) respond: fn(Api) -> BoxFuture<'static, Result<Bytes, Refusal>>,
+}
 
 /// Utilisation in thousandths, temperature in °C, power in milliwatts and memory in MiB.
 pub(crate) type Figures = [Option<i64>; 4];
@@ -144,7 +155,7 @@ pub(crate) struct Peers {
     pub(crate) telemetry: OnceLock<SharedTelemetry>,
     pub(crate) check_logs: OnceLock<PathBuf>,
     pub(crate) scratch_mib: OnceLock<Option<u64>>,
-    pub(crate) support: OnceLock<(support::Sources, tokio::runtime::Handle)>,
+    pub(crate) support: OnceLock<Support>,
     entries: watch::Sender<BTreeMap<NodeId, Entry>>,
     calls: Semaphore,
     retries: Semaphore,
@@ -302,8 +313,10 @@ impl Service for Responder {
         if let (Some(api), Some(log)) = (self.0.get().cloned(), decode::<CheckLog>(&request)) {
             return Box::pin(async move { log.read(&api).await.ok_or_else(|| Refusal("no output".to_owned())) });
         }
-        if let (Some(api), Some(support::node::REQUEST)) = (self.0.get(), decode::<String>(&request).as_deref()) {
-            return Box::pin(support::node::respond(api.clone()));
+        if let (Some(api), Some(SUPPORT_BUNDLE)) = (self.0.get(), decode::<String>(&request).as_deref())
+            && let Some(support) = api.peers.support.get()
+        {
+            return (support.respond)(api.clone());
         }
         let respond = move || {
             let api = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;

@@ -4,7 +4,7 @@
 //! Every part has a timeout, and `manifest.json` lists the parts that are missing.
 
 mod cluster;
-pub(crate) mod node;
+mod node;
 mod redact;
 
 use std::io::{self, BufWriter, Write};

@@ -18,9 +18,6 @@ use tokio::task::spawn_blocking;
 use super::{Content, Sources, bounded, redact};
 use crate::{Api, cluster, metrics, peer};
 
-/// The request for a [`Report`], which comes back as gzipped JSON.
-pub(crate) const REQUEST: &str = "support-bundle";
-
 /// Longer than a file's timeout, so that a node with a stalled disk still delivers the other files.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Several times the largest real report.
@@ -50,7 +47,12 @@ impl Api {
     #[doc(hidden)]
     #[must_use]
     pub fn with_support(self, sources: Sources) -> Self {
-        self.peers.support.get_or_init(|| (sources, Handle::current()));
+        self.peers.support.get_or_init(|| peer::Support {
+            config: sources.config,
+            log: sources.log,
+            runtime: Handle::current(),
+            respond: |api| Box::pin(respond(api)),
+        });
         self
     }
 }
@@ -69,16 +71,16 @@ async fn collect(api: Api) -> Report {
     let sources = || api.peers.support.get().ok_or_else(|| "not recorded".to_owned());
     Report {
         status,
-        config: sources().map(|(sources, _)| format!("{:#}\n", sources.config)),
+        config: sources().map(|sources| format!("{:#}\n", sources.config)),
         metrics,
-        log: sources().map(|(sources, _)| (sources.log)()),
+        log: sources().map(|sources| (sources.log)()),
     }
 }
 
 /// Responds to another node. The request arrives on the Raft thread, which must not do the work.
-pub(crate) async fn respond(api: Api) -> Result<Bytes, Refusal> {
+async fn respond(api: Api) -> Result<Bytes, Refusal> {
     let encoded = async {
-        let (_, runtime) = api.peers.support.get()?;
+        let runtime = &api.peers.support.get()?.runtime;
         let report = runtime.spawn(collect(api.clone())).await.ok()?;
         runtime.spawn_blocking(move || encode(&report)).await.ok()?.ok()
     };
@@ -100,7 +102,7 @@ pub(super) async fn fetch(api: Api, node: NodeId) -> Result<Report, String> {
     if node == api.parts().node {
         return Ok(collect(api).await);
     }
-    let request = frame::encode_payload(peer::KIND, json!(REQUEST).to_string().as_bytes());
+    let request = frame::encode_payload(peer::KIND, json!(peer::SUPPORT_BUNDLE).to_string().as_bytes());
     let transport = api.peers.transport.get().ok_or("not connected")?;
     let call = async {
         match transport.call(node, Class::Control, request.clone()).await {

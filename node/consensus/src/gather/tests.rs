@@ -87,7 +87,7 @@ fn a_batch_waits_for_reachable_ranks_until_its_window_ends() {
     assert!(batch(&[1, 2, 3]).review(&state, NAMED));
     let mut partial = batch(&[1, 2, 2]);
     assert!(!partial.review(&state, NAMED));
-    partial.opened = <Rt as AsyncRuntime>::Instant::now() - WINDOW_MAX;
+    partial.opened -= Duration::from_secs(3_600) + WINDOW_MAX;
     assert!(partial.review(&state, NAMED));
     set_status(&mut state, NODES[2], NodeStatus::Unreachable);
     assert!(batch(&[1, 2]).review(&state, NAMED));
