@@ -41,6 +41,7 @@ impl State {
         self.cluster.cursor = record.cursor;
         coverage::close(self, record);
         billing::fold(self, record);
+        coverage::excuse_restart(self, record);
         self.evolve(record);
         if let Some(node) = record.event.reconnected() {
             self.change_node(node, |node| node.quiet_until = None);

@@ -4,14 +4,19 @@
 //! The wait only delays that commit, so fencing does not depend on it.
 
 use holdfast_proto::failover::WAIT_DEFAULT;
-use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::id::{Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::{Isolation, LeaseKind, LeaseStatus};
 use holdfast_proto::limits::{NODE_LOST_WAIT_MS, NODE_SILENCE_MS, NODE_TTL_MS};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::outage::OutageCause;
+use holdfast_proto::placement::Exit;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::RESILIENCE;
 
 use super::state::{Lease, State};
+
+/// How long after an interruption a failure is blamed on it. A node holds an exit back while it queries the other ranks.
+const BLAME: Span = Span::seconds(30);
 
 #[doc(hidden)]
 impl State {
@@ -49,6 +54,23 @@ impl State {
         };
         let first = lease.nodes().filter_map(deadline).min();
         first.filter(|(until, _)| now < *until)
+    }
+
+    /// Whether an exit is a failure during, or shortly after, an interruption that its running attempt has waited out.
+    pub(super) fn blames_interruption(&self, key: (LeaseId, Epoch), exit: &Exit, at: Timestamp) -> bool {
+        let running = self.books.attempts.get(&key).filter(|tab| tab.stopped.is_none());
+        let lease = self.leases.get(&key.0).filter(|lease| lease.epoch == key.1);
+        // Outages are listed from cluster version 24 on.
+        let outages = self.lease_fields(key.0).outages.as_deref().unwrap_or_default();
+        let (Some(tab), Some(lease), Some(outage)) = (running, lease, outages.last()) else {
+            return false;
+        };
+        exit.needs_a_start()
+            && !exit.is_success()
+            && self.failover_after(lease) > Span(0)
+            && matches!(outage.cause, OutageCause::Unreachable(_) | OutageCause::NoQuorum)
+            && outage.from >= tab.accepted
+            && outage.until.is_none_or(|until| at.since(until) <= BLAME)
     }
 
     /// Returns a lease's status for users: it is frozen, not migrating, while it waits for a node.

@@ -6,6 +6,7 @@ use holdfast_proto::billing::ledger::{LeaseMonth, Uptime};
 use holdfast_proto::billing::money::scale;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::DeviceId;
+use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::Window;
 use holdfast_proto::silence::SILENCE_MS_MIN;
@@ -27,7 +28,7 @@ pub(in crate::machine) struct Coverage {
     /// GPU-milliseconds up to `counted`: those served, and those lost in the latest outage.
     served: u64,
     lost: u64,
-    /// When the open month's measurement began, and what had been served by then.
+    /// When the open month's measurement began, plus the time excused since, and what had been served by then.
     month: (Timestamp, Span),
     outages: u32,
 }
@@ -114,6 +115,26 @@ impl Coverage {
         let proved = gpu_ms.min(self.lost);
         (self.served, self.lost) = (self.served + proved, self.lost - proved);
         self.outages -= u32::from(proved > 0 && self.lost == 0 && self.outages > 0);
+    }
+
+    /// Takes some GPUs' part of the latest outage out of the measurement. It stays unbilled, so it needs no funds.
+    pub(in crate::machine) fn excuse(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
+        let excused = (self.within(from, until) * gpus).min(self.lost);
+        if excused > 0 {
+            let span = Span(excused.div_ceil(u64::from(self.gpus))).min(self.uptime(until).down);
+            self.month.0 = self.month.0.max(self.window.from).plus(span);
+            self.lost -= excused;
+            self.outages -= u32::from(self.lost == 0 && self.outages > 0);
+        }
+    }
+
+    /// Excuses the time that was just [skipped](Self::skip), once, unless it outlasted a quiet time.
+    pub(in crate::machine) fn excuse_skipped(&mut self, gpus: u64, at: Timestamp) {
+        let ((from, up), until) = (self.before, self.counted);
+        if up == 0 && at.since(until).0 < SILENCE_MS_MIN && at.since(from).0 <= NODE_QUIET_MS_MAX {
+            self.excuse(gpus, from, until);
+            self.before.0 = until;
+        }
     }
 
     pub(in crate::machine) fn open_month(&mut self, start: Timestamp) {

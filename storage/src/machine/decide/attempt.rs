@@ -273,6 +273,7 @@ fn exited(
         }
     }
     let was_over = placement.over && !unaccepted;
+    let interrupted = draft.state().blames_interruption((id, epoch), exit, draft.at());
     drop(lease);
     draft.emit(Event::AllocationExited {
         lease: id,
@@ -282,13 +283,13 @@ fn exited(
         exit: printable(exit),
     });
     match unsettled {
-        Some(rank) => rank.exits(draft, attempt, exit, time),
+        Some(rank) => rank.faulted_if(interrupted).exits(draft, attempt, exit, time),
         None => super::fees::grace(draft, id, epoch),
     }
     if draft.level() < ACCOUNTING {
         quarantine(draft, node, exit);
     }
-    follow(draft, id, epoch, node, exit, was_over);
+    follow(draft, id, epoch, node, exit, was_over, interrupted);
     Ok(())
 }
 
@@ -327,7 +328,7 @@ fn quarantine(draft: &mut Draft, node: NodeId, exit: &Exit) {
 }
 
 /// Decides what one member's end means for the lease.
-fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exit, was_over: bool) {
+fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exit, was_over: bool, interrupted: bool) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
     };
@@ -355,7 +356,7 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
         .iter()
         .filter(|peer| peer.allocation.node != node)
         .all(|peer| peer.lost.is_none() && hears(draft, peer.allocation.node));
-    if exit.needs_a_start() && peers_heard && !take_retry(draft, id) {
+    if exit.needs_a_start() && peers_heard && !interrupted && !take_retry(draft, id) {
         return end(draft, id, EndReason::Failed);
     }
     if !end_attempt(draft, id) {

@@ -61,6 +61,11 @@ impl Unsettled {
         }
     }
 
+    pub(super) fn faulted_if(mut self, faulted: bool) -> Self {
+        self.tab.faulted |= faulted;
+        self
+    }
+
     /// Takes a rank's exit.
     pub(super) fn exits(mut self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
         if attempt < self.tab.attempt {

@@ -2,9 +2,10 @@
 
 use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::ReservationId;
+use holdfast_proto::id::{NodeId, ReservationId};
+use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::time::Timestamp;
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::billing::coverage::Coverage;
 use super::super::meter;
@@ -31,6 +32,48 @@ pub(super) fn close(state: &mut State, record: &EventRecord) {
     }
 }
 
+/// Excuses an announced restart that this event ends in time and without a reboot. It runs before the node changes.
+pub(super) fn excuse_restart(state: &mut State, record: &EventRecord) {
+    if state.cluster.level < RESILIENCE || state.reservations.is_empty() {
+        return;
+    }
+    let last_boot = |node: &NodeId| Some(state.nodes.get(node)?.boot?.boot);
+    let returned = match &record.event {
+        Event::NodeRegistered { node, boot, .. } if last_boot(node) == Some(boot.boot) => Some(*node),
+        event => event.reconnected(),
+    };
+    let (Some(node), at) = (returned, record.at) else {
+        return;
+    };
+    // Nodes without workloads take no quiet time, so they have lost only the time without a quorum.
+    if state.is_stopping(node) && state.is_quorum_stopping() {
+        change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
+    }
+    let quiet = state.nodes.get(&node).and_then(|node| node.quiet_until);
+    if let Some(until) = quiet.filter(|until| at <= *until) {
+        let from = Timestamp(until.0.saturating_sub(NODE_QUIET_MS_MAX));
+        state.change_node(node, |node| node.quiet_until = None);
+        state.count_reserved(at);
+        change_idle(state, Some(node), |coverage, gpus| coverage.excuse(gpus, from, at));
+    }
+}
+
+/// Changes each coverage, given its available idle GPUs on one node or on all. Workloads' reports settle the other GPUs.
+fn change_idle(state: &mut State, on: Option<NodeId>, change: impl Fn(&mut Coverage, u64)) {
+    for (id, reserved) in &state.reservations.clone() {
+        let mut idle = state.available_to(reserved);
+        for placement in state.claimants(*id).flat_map(|lease| &lease.placement) {
+            for member in placement.members.iter().filter(|member| member.may_run()) {
+                idle.retain(|device| !member.allocation.devices.contains(device));
+            }
+        }
+        idle.retain(|device| on.is_none() || state.devices.get(device).map(|slot| slot.node) == on);
+        if let Some(coverage) = state.books.coverage.get_mut(id) {
+            change(coverage, idle.len() as u64);
+        }
+    }
+}
+
 /// Runs after the other folds, so it sees nodes and leases as the event left them.
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let at = record.at;
@@ -45,12 +88,20 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         _ if state.reservations.is_empty() => {}
         Event::ReservationMade(made) => count(state, made.reservation, at),
         Event::ReservationMoved { reservation, .. } => count(state, *reservation, at),
-        Event::SilenceEnded { since } => change_all(state, |coverage| coverage.skip(*since, at)),
+        Event::SilenceEnded { since } => {
+            change_all(state, |coverage| coverage.skip(*since, at));
+            // A long node lease outlasts the shorter silences.
+            if state.cluster.level >= RESILIENCE && at.since(*since).0 <= state.lease_timing().ttl_ms() {
+                change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
+            }
+        }
         Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
             let fault = state.failed_at(heard, at);
             change_all(state, |coverage| coverage.backdate(at, fault));
         }
-        Event::FieldsSet(set) if set.fields.host.is_some() || set.fields.reconnected.is_some() => state.count_reserved(at),
+        Event::FieldsSet(set) if set.fields.host.is_some() || set.fields.reconnected.is_some() => {
+            state.count_reserved(at)
+        }
         Event::MachineLevelRaised { .. }
         | Event::NodeRegistered { .. }
         | Event::NodeUnreachable { .. }

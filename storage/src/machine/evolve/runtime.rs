@@ -71,7 +71,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             node,
             exit,
             ..
-        } => exited(state, (*lease, *epoch), *node, *exit == Exit::Vanished),
+        } => exited(state, (*lease, *epoch), *node, exit, at),
         Event::AllocationEnded { lease, epoch, node } => abandoned(state, (*lease, *epoch), *node),
         Event::CheckpointCommitted { lease, .. } => saved(state, *lease, at, at),
         Event::FieldsSet(set) => fields_set(state, set, record),
@@ -213,8 +213,10 @@ fn activated(state: &mut State, key: Key, at: Timestamp) {
     pause_for_restarts(state, key.0, at);
 }
 
-fn exited(state: &mut State, key: Key, node: NodeId, vanished: bool) {
+fn exited(state: &mut State, key: Key, node: NodeId, exit: &Exit, at: Timestamp) {
+    let (vanished, interrupted) = (*exit == Exit::Vanished, state.blames_interruption(key, exit, at));
     change(state, key, |tab| {
+        tab.faulted |= interrupted;
         tab.ranks
             .entry(node)
             .and_modify(|rank| (rank.exited, rank.vanished) = (true, vanished));

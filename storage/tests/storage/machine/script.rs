@@ -313,10 +313,13 @@ impl Player<'_> {
         Ok(())
     }
 
+    /// Prints the totals of a lease, or else of the first reservation.
     fn uptime(&mut self, words: &Words) -> Result<(), String> {
-        let state = self.world.machine.state();
-        let lease = state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?;
-        let uptime = state.uptime(lease, Timestamp(self.world.now_ms));
+        let (state, now) = (self.world.machine.state(), Timestamp(self.world.now_ms));
+        let uptime = match words.opt("lease") {
+            Some(_) => state.uptime(state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?, now),
+            None => state.reservation_months(now).next().ok_or("no reservation")?.uptime,
+        };
         self.say(&format!("outages={} down={}", uptime.outages, uptime.down.0));
         Ok(())
     }
