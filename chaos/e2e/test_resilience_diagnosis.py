@@ -172,6 +172,7 @@ def test_a_restored_service_names_the_gpus_volume_or_upload_that_it_lacks(tmp_pa
         cluster.ok("service", "create", "files", "1xh100", "--no-upload", "--wait", "--volume=weights:/w:ro", *SERVER)
         cluster.ok("service", "create", "code", "1xh100", "--wait", *SERVER, cwd=tmp_path)
         key = cluster.ok("service", "key", "create", "code").strip()
+        files_key = cluster.ok("service", "key", "create", "files").strip()
         cluster.ok("cluster", "backup", "backup")
         restored.nodes.append(Node(restored, "restored", {}))
         restored.nodes[0].start("cluster", "restore", cluster.root / "backup", *GPUS)
@@ -185,3 +186,7 @@ def test_a_restored_service_names_the_gpus_volume_or_upload_that_it_lacks(tmp_pa
             response = connection.getresponse()
             assert response.status == 503
             assert b"upload is lost" in response.read()
+            connection.request("GET", "/services/default/files/", headers={"authorization": f"Bearer {files_key}"})
+            response = connection.getresponse()
+            assert response.status == 503
+            assert b"weights are missing" in response.read()

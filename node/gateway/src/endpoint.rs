@@ -58,8 +58,8 @@ pub(crate) struct Totals {
 pub(crate) struct Live {
     service: Arc<Service>,
     targets: Vec<Target>,
-    /// No instance runs, and none can start.
-    pub(crate) is_upload_lost: bool,
+    /// Why no instance can start, while none runs.
+    pub(crate) obstacle: Option<String>,
     outstanding: HashMap<LeaseId, Outstanding>,
     balancer: Balancer,
     pub(crate) open: u32,
@@ -153,7 +153,7 @@ impl Endpoint {
         let live = Live {
             service,
             targets: Vec::new(),
-            is_upload_lost: false,
+            obstacle: None,
             outstanding: HashMap::new(),
             balancer: Balancer::default(),
             open: 0,
@@ -349,8 +349,8 @@ impl Ticket {
             };
             return Err(Error::NotRunning(cause.to_owned()));
         }
-        if live.is_upload_lost {
-            return Err(Error::NotRunning("every replica of its upload is lost".to_owned()));
+        if let Some(obstacle) = &live.obstacle {
+            return Err(Error::NotRunning(obstacle.clone()));
         }
         if OsClock.boot_us().saturating_sub(self.began_us) / 1_000 >= service.settings.queue_timeout_ms {
             return Err(Error::QueueTimeout);

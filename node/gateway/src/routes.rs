@@ -28,12 +28,27 @@ pub(crate) struct Routes {
     pub(crate) locals: HashMap<LeaseId, Arc<Local>>,
 }
 
-/// Whether a service has no running instance and lacks the files for one, as after a restore. Requests would wait in vain.
-fn is_upload_lost(state: &State, service: &Service) -> bool {
-    let upload = || state.template_of(service.serving()?).fields.job?.upload;
-    service.desired > 0
-        && state.instances(service).all(|member| member.running().is_none())
-        && upload().is_some_and(|upload| upload.holders.is_empty())
+/// Says what a service without a running instance lacks to start one, as after a restore. Requests would wait in vain.
+fn obstacle(state: &State, service: &Service) -> Option<String> {
+    if service.desired == 0 || state.instances(service).any(|member| member.running().is_some()) {
+        return None;
+    }
+    let revision = service.serving()?;
+    let template = state.template_of(revision);
+    let upload = template.fields.job.as_ref().and_then(|job| job.upload.as_ref());
+    if upload.is_some_and(|upload| upload.holders.is_empty()) {
+        return Some("every replica of its upload is lost".to_owned());
+    }
+    if let Some(name) = state.missing_secret(service, revision.number) {
+        return Some(format!("secret {name} is missing"));
+    }
+    let lost = template.fields.mounts.iter().flatten().find(|mount| {
+        !state.volume(&mount.of(&template.lease.tenant)).is_ok_and(|volume| {
+            let snapshot = mount.snapshot.or(volume.status.head);
+            snapshot.is_none_or(|id| volume.shard(id).is_some_and(|shard| state.is_stored(shard)))
+        })
+    })?;
+    Some(format!("the files of {} are missing", lost.name))
 }
 
 impl Routes {
@@ -83,7 +98,7 @@ impl Routes {
             }
             next.first_targets
                 .extend(targets.first().map(|target| (name.clone(), target.clone())));
-            crate::lock(&endpoint.live).is_upload_lost = targets.is_empty() && is_upload_lost(state, service);
+            crate::lock(&endpoint.live).obstacle = obstacle(state, service).filter(|_| targets.is_empty());
             endpoint.update(service.clone(), targets);
             let suspended = suspended_keys(state, name);
             let keys = service.keys.iter().filter(|(id, _)| !suspended.contains(id));
