@@ -59,29 +59,37 @@ impl<S: Surroundings, RT: AsyncRuntime> Restarts<S, RT> {
     /// Announces this daemon's stop. If the quorum stops with it, waits until the other nodes have taken their quiet times.
     pub async fn announce(&self, has_work: bool) {
         self.progress().is_stopping = true;
-        let own = async { has_work && self.take_quiet().await };
+        let own = async {
+            if has_work && self.take_quiet().await {
+                RT::sleep(SETTLE).await;
+            }
+        };
         let others = RT::timeout(ANNOUNCE_WITHIN, self.announce_voter());
-        let (own, others) = futures_util::future::join(own, others).await;
-        if own || matches!(others, Ok(true)) {
-            RT::sleep(SETTLE).await;
-        }
+        let ((), _timed_out) = futures_util::future::join(own, others).await;
     }
 
-    /// Returns whether other nodes have taken a quiet time.
-    async fn announce_voter(&self) -> bool {
+    async fn announce_voter(&self) {
         let votes = |state: &State| state.cluster.level >= RESILIENCE && state.cluster.voters.contains(&self.me);
         let stopping = NodeLeaseAction::Stopping(self.me, self.incarnation);
         if !votes(&(self.state)()) || !self.commit(stopping.into()).await {
-            return false;
+            return;
         }
+        let mut settled = Vec::new();
         loop {
             let state = (self.state)();
             let nodes = state.nodes.keys().copied();
-            let others = Vec::from_iter(nodes.filter(|node| *node != self.me && has_workloads(&state, *node)));
+            let others = nodes.filter(|node| *node != self.me && has_workloads(&state, *node));
+            let quiet = Vec::from_iter(others.map(|node| state.quiet_of(node)));
             let fresh = Some(state.applied.stamp.plus(Span(FRESH_MS)));
-            let is_quiet = |node: &NodeId| state.quiet_of(*node) >= fresh;
-            if state.is_stopping(self.me) && (!state.is_quorum_stopping() || others.iter().all(is_quiet)) {
-                return state.is_quorum_stopping() && !others.is_empty();
+            if state.is_stopping(self.me) {
+                if !state.is_quorum_stopping() || quiet == settled {
+                    return;
+                }
+                // The end of an earlier restart's quiet time may be in flight, so only one that lasts counts.
+                if quiet.iter().all(|until| *until >= fresh) {
+                    settled = quiet;
+                    RT::sleep(SETTLE).await;
+                }
             }
             RT::sleep(POLL).await;
         }
