@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::limits::NODE_TTL_MS;
+use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
@@ -17,6 +19,11 @@ use crate::wire::{MemberRequest, Reply};
 const FLUSH_MS: u64 = 15 * 60_000;
 /// How long another rank's daemon may fail to answer while the log still calls its node ready. It covers a leader election.
 const SILENCE_MS: u64 = 10_000;
+
+/// Elections and failure detection take longer in proportion to the node lease.
+fn silence_ms(timing: LeaseTiming) -> u64 {
+    SILENCE_MS * timing.ttl_ms() / NODE_TTL_MS
+}
 
 /// Returns when the exit may be reported.
 pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
@@ -73,7 +80,7 @@ async fn flush(member: &Arc<Member>) {
         let mut failed_ms = None;
         while member.ask(0, MemberRequest::Flush(member.rank)).await.is_err() {
             let now_ms = context.clock.boot_ms();
-            if now_ms >= *failed_ms.get_or_insert(now_ms) + SILENCE_MS {
+            if now_ms >= *failed_ms.get_or_insert(now_ms) + silence_ms(context.state().lease_timing()) {
                 return;
             }
             context.runtime.sleep(CHECK_MS).await;
@@ -101,7 +108,7 @@ async fn flush(member: &Arc<Member>) {
 /// every peer has answered, and none of them vanished or failed first.
 async fn await_peers(member: &Arc<Member>) {
     let context = &member.context;
-    let mut deadline_ms = context.clock.boot_ms() + SILENCE_MS;
+    let mut deadline_ms = context.clock.boot_ms() + silence_ms(context.state().lease_timing());
     while context.clock.boot_ms() < deadline_ms {
         // A dying node's daemon may outlive its workload by a moment.
         context.runtime.sleep(CHECK_MS).await;
@@ -120,7 +127,18 @@ async fn await_peers(member: &Arc<Member>) {
         let state = context.state();
         let mut peers = member.nodes.iter().filter_map(|node| state.nodes.get(node));
         if peers.any(|node| node.quiet_until > Some(state.applied.stamp)) {
-            deadline_ms = context.clock.boot_ms() + SILENCE_MS;
+            deadline_ms = context.clock.boot_ms() + silence_ms(state.lease_timing());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_for_peers_outlasts_an_election_and_a_node_lease() {
+        assert_eq!(silence_ms(LeaseTiming::Metro), 10_000);
+        assert!(silence_ms(LeaseTiming::Wan) >= 2 * LeaseTiming::Wan.ttl_ms());
     }
 }

@@ -20,7 +20,7 @@ use crate::reason::Reason;
 
 /// Moves leases with standby nodes to the head of the queue, so that nobody takes those between two plans.
 pub(crate) fn standby_first<'a>(state: &State, mut queue: Vec<&'a Arc<Lease>>) -> Vec<&'a Arc<Lease>> {
-    queue.sort_by_key(|lease| state.standby_of(lease).is_empty() || lease.right().plan == Plan::Spot);
+    queue.sort_by_key(|lease| state.standby_of(lease).is_empty());
     queue
 }
 
@@ -50,6 +50,10 @@ impl Scheduler {
         };
         let left = until.since(stamp);
         self.look_again(now_ms + left.0);
+        // A hold cannot be preempted, so a running spot lease would be in its place.
+        if lease.right().plan == Plan::Spot {
+            return true;
+        }
         if left > STANDBY {
             self.look_again(now_ms + left.0 - STANDBY.0);
         } else if let Try::Placed(allocations) = self.plan(board, state, lease, stamp) {

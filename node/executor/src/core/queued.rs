@@ -4,8 +4,10 @@
 //! kernels with it: by the time that the lease may run elsewhere, nothing of it computes here. The rule: this needs no renewal, because
 //! it only ends what the deadline has stopped.
 //!
-//! A lease with a failover wait is spared for that long, because NCCL kernels spin until their peer responds. They may thus outlast a
-//! failover by some seconds. That is safe: they reach only the memory of their own attempt, whose frozen processes can save
+//! A lease with a failover wait is spared for that long, because NCCL kernels spin until their peer responds. They are killed after
+//! the wait, [`RECONNECT_MS`] and the next full reading. A drain or a failed rank ends the wait early, unknown to this node, so they
+//! may outlast a failover by all of that time.
+//! That is safe: they reach only the memory of their own attempt, whose frozen processes can save
 //! nothing, and whose checkpoints and outputs are fenced.
 //!
 //! Not here: work with a part of a card. Readings are the card's, so its kernels cannot be told from those of others.

@@ -170,3 +170,13 @@ fn a_rank_that_exits_or_a_drain_ends_the_wait() {
         assert_eq!(scene.after(0), LeaseStatus::Placed);
     }
 }
+
+#[test]
+fn a_spot_gang_waits_without_standby_gpus() {
+    let mut scene = Scene::with(|cluster| cluster.request_of("green", 2, Plan::Spot));
+    scene.lose();
+    assert_eq!((scene.after(0), scene.standby()), (LeaseStatus::Frozen, vec![]));
+    let rival = scene.urgent_rival();
+    assert_eq!(scene.after(0), LeaseStatus::Frozen);
+    assert_eq!(scene.cluster.status(rival), LeaseStatus::Placed);
+}
