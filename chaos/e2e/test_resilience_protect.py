@@ -53,13 +53,12 @@ def test_only_supervisors_share_the_daemons_standing(archive: Path) -> None:
         record = next(node.data.glob(f"executor/lease-0-{lease.removeprefix('lease-')}-*/supervisor.json"))
         seat = json.loads(record.read_text())["group"]["seats"]["memory"]
         limit = Path(seat["dir"]).with_name("memory.max" if seat["version"] == "v2" else "memory.limit_in_bytes")
-        total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        assert int(limit.read_text()) <= total - min(total // 16, 4 << 30)
+        assert int(limit.read_text()) == 512_000 << 20
 
         detail = doctor(node)["protection"]["detail"]
         assert ("OOM score" in detail) == (score >= 0)
         assert "reclaim protection" in detail
-        assert "memory reserve" not in detail
+        assert "memory reserve" in detail
 
 
 @contextmanager

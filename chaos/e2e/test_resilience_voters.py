@@ -48,7 +48,7 @@ def drain(cluster, node):
 
 def assert_stops_as_removed(node):
     node.daemon.expect("this node was removed from the cluster")
-    assert node.daemon.process.wait(60) == 77
+    assert node.daemon.process.wait(60) == 70
 
 
 def test_five_nodes_shrink_to_one_and_grow_back_under_jobs(cluster):
@@ -146,3 +146,30 @@ def test_a_stopping_leader_hands_over_first(cluster):
     assert "handing over leadership" in node.daemon.output()
     assert leader(cluster) is not node
     assert len(voters(cluster)) == 3
+
+
+def test_a_drained_node_votes_again_when_a_lost_one_returns(cluster):
+    grow(cluster, 3)
+    drain(cluster, cluster.nodes[2])
+    cluster.nodes[1].power_off()
+    wait(lambda: voters(cluster) == {"n0"}, "one voter")
+    cluster.nodes[1].start()
+    wait(lambda: len(voters(cluster)) == 3, "three voters")
+
+
+def test_removing_a_restored_node_keeps_its_secrets_and_warns_of_its_backups(cluster):
+    with Cluster() as old:
+        key = (old.add().data / "identity/ca.key").read_text()
+        old.ok("secret", "set", "WORD=kept")
+        old.ok("cluster", "backup", cluster.root / "backup")
+    (config := cluster.root / "backup.toml").write_text(f'backup.destination = "{cluster.root}/backups"')
+    cluster.nodes.append(first := Node(cluster, "restored", {}))
+    first.start("cluster", "restore", "backup", "--name", first.name, "--config", config)
+    grow(cluster, 2)
+    assert "backups-stopping" not in cluster.ok("--json", "cluster", "status")
+    (first.data / "identity/previous-ca.key").write_text(key)
+    cluster.ok("node", "remove", first.name)
+    assert_stops_as_removed(first)
+    run = ["run", "1xh100", "--for=1m", "--yes", "--no-upload", "--secret=WORD"]
+    assert "kept" in cluster.ok(*run, "--", "printenv", "WORD")
+    assert "backups-stopping" in cluster.ok("--json", "cluster", "status")

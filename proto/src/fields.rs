@@ -316,7 +316,7 @@ impl Fields {
         let network = self.host.iter().flat_map(|host| &host.network_problem);
         let rdma = self.host.iter().flat_map(|host| &host.rdma_problem);
         let ssh = self.host.iter().flat_map(|host| &host.ssh);
-        let disk = self.host.iter().filter(|host| host.disk_full);
+        let disk = self.host.iter().filter(|host| host.disk_full || host.takes_backups);
         versions
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))

@@ -49,6 +49,9 @@ pub struct HostReport {
     /// Its disk is too full to start workloads; from cluster version [`crate::version::RESILIENCE`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_full: bool,
+    /// It takes scheduled backups; from cluster version [`crate::version::RESILIENCE`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_backups: bool,
 }
 
 /// Something that a node may offer to containers.

@@ -39,7 +39,7 @@ end_leases() {
 check_memory_pressure() {
     systemctl --quiet revert holdfast.service holdfast.slice system.slice
     install /share/holdfast-released /usr/bin/holdfast
-    new_service 'devices.memory_mib = 64000'
+    new_service ''
     start_job workload
     is 0 supervisor_scores
     dpkg -i /share/holdfast.deb >/dev/null
@@ -55,8 +55,17 @@ check_memory_pressure() {
     is -900 supervisor_scores
     is 0 scores "$(pgrep -xo workload)"
     is $'25\ndefault 10' cat $slice/{cpu,io}.weight
-    is $(((total_kib * 1024 * 3 / 4) & ~4095)) cat $slice/memory.max
+    local total_mib=$((total_kib / 1024)) supervisors=$((total_kib * 1024 / 16))
+    is $(((((total_mib - total_mib / 8) << 20) + supervisors) & ~4095)) cat $slice/memory.max
     is $(((total_kib * 1024 / 8) & ~4095)) sort -u /sys/fs/cgroup/system.slice/{.,holdfast.service}/memory.min
+
+    # The limit follows the offer, unless the operator has set one.
+    echo 'devices.memory_mib = 64000' >/etc/protection.toml
+    systemctl restart holdfast
+    eventually is $((((64000 << 20) + supervisors) & ~4095)) cat $slice/memory.max
+    systemctl set-property holdfast.slice MemoryMax=$((total_kib * 3 / 4))K
+    eventually is ready node .status
+    daemon=$(main_pid)
 
     # Each stays within its own limit, and together they need more than the host has.
     kills=$(oom_kills)

@@ -34,6 +34,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
         status.warnings.extend(launch_warning(&reading.state));
         status.warnings.extend(disk_warning(&reading.state));
         status.warnings.extend(drained_quorum_warning(&reading.state));
+        status.warnings.extend(backup_warning(&reading.state));
     }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
     Ok(reading.answer(&status))
@@ -113,6 +114,22 @@ fn drained_quorum_warning(state: &Machine) -> Option<ClusterWarning> {
     (!state.has_lasting_quorum()).then(|| ClusterWarning {
         code: "quorum-draining".to_owned(),
         message: format!("the quorum depends on draining or drained nodes: {nodes}"),
+    })
+}
+
+fn backup_warning(state: &Machine) -> Option<ClusterWarning> {
+    let all = state.nodes.values();
+    let takers =
+        Vec::from_iter(all.filter(|node| state.host_of(node.spec.node).is_some_and(|host| host.takes_backups)));
+    let continues = takers.iter().any(|node| {
+        matches!(node.status, NodeStatus::Ready | NodeStatus::Unreachable) && !state.is_departing(node.spec.node)
+    });
+    let nodes = name_some(takers.iter().map(|node| &node.spec.label))?;
+    (!continues).then(|| ClusterWarning {
+        code: "backups-stopping".to_owned(),
+        message: format!(
+            "only drained, lost or removed nodes have scheduled backups: {nodes}; configure [backup] on another"
+        ),
     })
 }
 

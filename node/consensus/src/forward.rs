@@ -68,6 +68,13 @@ where
             }),
             Question::Wall => Ok(Answer::Wall(self.replica.clock.wall_ms())),
             Question::AuthorityKey => self.give_key(from),
+            Question::PreviousKey => {
+                self.only_key_holders(from)?;
+                let key = self.replica.previous_key.get().and_then(|read| read());
+                Ok(Answer::AuthorityKey(
+                    key.map(|key| key.expose().clone()).unwrap_or_default(),
+                ))
+            }
             Question::Promised(promised) => {
                 self.only_voters(from)?;
                 self.promises.note(promised);
@@ -106,12 +113,18 @@ where
 
     /// Voters hold the authority's key, so that a machine can join while any of them is up.
     fn give_key(&self, from: NodeId) -> Result<Answer, Refusal> {
-        if !self.is_standby(from) {
-            self.only_voters(from)?;
-        }
+        self.only_key_holders(from)?;
         match (self.authority_key)() {
             Some(key) => Ok(Answer::AuthorityKey(key.expose().clone())),
             None => Err(Refusal("this node does not have the CA key".into())),
+        }
+    }
+
+    fn only_key_holders(&self, from: NodeId) -> Result<(), Refusal> {
+        if self.is_standby(from) {
+            Ok(())
+        } else {
+            self.only_voters(from)
         }
     }
 

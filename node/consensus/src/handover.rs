@@ -39,6 +39,28 @@ where
         assert!(is_first, "departures are wired once, while the node boots");
     }
 
+    /// Shares the CA key from before a restore with the nodes that may have the current one.
+    #[doc(hidden)]
+    pub fn share_previous_key(&self, read: impl Fn() -> Option<Secret<String>> + Send + Sync + 'static) {
+        let is_first = self.previous_key.set(Arc::new(read)).is_ok();
+        assert!(is_first, "the key is wired once, while the node boots");
+    }
+
+    /// Fetches that key from the first of `voters` that has it.
+    #[doc(hidden)]
+    pub async fn fetch_previous_key(&self, voters: Vec<NodeId>) -> Option<Secret<String>> {
+        for voter in voters {
+            if voter != self.me
+                && let Ok(Answer::AuthorityKey(key)) =
+                    self.ask_within(RESPONSE_WITHIN, voter, &Question::PreviousKey).await
+                && !key.is_empty()
+            {
+                return Some(Secret::new(key));
+            }
+        }
+        None
+    }
+
     /// If this replica leads, transfers leadership to the first voter among `successors` that responds.
     #[doc(hidden)]
     pub async fn hand_over(&self, successors: &BTreeSet<NodeId>) {
@@ -67,10 +89,10 @@ where
         }
     }
 
-    /// Returns the other nodes among `nodes` that respond, and whether each has the CA key.
-    pub(crate) async fn key_holders(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, bool> {
+    /// Returns the other nodes among `nodes` that respond, and whether each has the key that `question` requests.
+    pub(crate) async fn key_holders(&self, nodes: &BTreeSet<NodeId>, question: &Question) -> BTreeMap<NodeId, bool> {
         let ask = |node: NodeId| async move {
-            match self.ask_within(RESPONSE_WITHIN, node, &Question::AuthorityKey).await {
+            match self.ask_within(RESPONSE_WITHIN, node, question).await {
                 Ok(Answer::AuthorityKey(key)) => Some((node, !Secret::new(key).expose().is_empty())),
                 Err(NetError::Refused { .. }) => Some((node, false)),
                 _ => None,

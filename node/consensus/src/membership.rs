@@ -204,7 +204,7 @@ where
         if departures.departing.contains(&me) && !heirs.is_empty() {
             // A leader needs the key to sign webhooks.
             if (self.key)().is_some() {
-                let has_key = self.replica.key_holders(&heirs).await;
+                let has_key = self.replica.key_holders(&heirs, &Question::AuthorityKey).await;
                 heirs.retain(|node| has_key.get(node) == Some(&true));
             }
             // A new voter has not been told yet.
@@ -217,7 +217,15 @@ where
             join_all(told).await;
             self.replica.hand_over(&heirs).await;
         } else if let Some(next) = departures.plan(candidates, voters, &responsive, me) {
-            let mut has_key = self.replica.key_holders(&(&(voters | &next) & &responsive)).await;
+            let asked = &(voters | &next) & &responsive;
+            if let Some(read) = self.replica.previous_key.get() {
+                let mut has_key = self.replica.key_holders(&asked, &Question::PreviousKey).await;
+                has_key.insert(me, read().is_some());
+                if !is_safe(voters, &next, &has_key) {
+                    return;
+                }
+            }
+            let mut has_key = self.replica.key_holders(&asked, &Question::AuthorityKey).await;
             has_key.insert(me, (self.key)().is_some());
             // The responses took time, in which an operator may have drained or removed another node.
             let is_current = self.replica.departures.get().and_then(|read| read()).as_ref() == Some(departures);

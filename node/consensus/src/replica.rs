@@ -76,6 +76,7 @@ where
     gate: OnceLock<Gate>,
     gatherer: OnceLock<Gatherer>,
     pub(crate) departures: OnceLock<ReadDepartures>,
+    pub(crate) previous_key: OnceLock<crate::forward::AuthorityKey>,
 }
 
 impl<RT, SM> Replica<RT, SM>
@@ -119,6 +120,7 @@ where
             gate: OnceLock::new(),
             gatherer: OnceLock::new(),
             departures: OnceLock::new(),
+            previous_key: OnceLock::new(),
         })
     }
 

@@ -286,6 +286,8 @@ pub enum Question {
     StateHash(Cursor),
     /// Where did your log end when your process started? Nodes of earlier releases reject this.
     StartedWith,
+    /// Requests the CA key from before a restore. The [`Answer::AuthorityKey`] is empty if the node has none.
+    PreviousKey,
 }
 
 /// The answer.

@@ -5,20 +5,24 @@
 //! that it has proven on its connection, and for the host that the log records for it.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_base::env::Clock;
+use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::certificate::node_id_of;
+use holdfast_base::identity::data_dir::write_durably;
+use holdfast_base::identity::secret::Secret;
 use holdfast_base::identity::{Identity, IdentityError};
 use holdfast_consensus::clock::ClusterClock;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeRole;
+use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
 use rustls::pki_types::CertificateDer;
@@ -33,6 +37,8 @@ const SKEWED_WAIT: Duration = Duration::from_secs(300);
 const AGAIN: Duration = Duration::from_secs(10);
 /// Time for one of them to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
+/// An operator may add the previous CA key to a voter at any time, and that voter's removal waits until it has spread.
+const PREVIOUS_KEY_EVERY: Duration = Duration::from_secs(3);
 
 /// Kinds of frames.
 pub mod kind {
@@ -238,7 +244,7 @@ pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
             }
             let others = voters.iter().copied().filter(|voter| *voter != me);
             let written = match replica.fetch_authority_key(others).await {
-                Some(key) => holdfast_base::identity::data_dir::write_durably(&path, key.expose().as_bytes(), 0o600),
+                Some(key) => write_durably(&path, key.expose().as_bytes(), 0o600),
                 None => Ok(()),
             };
             if let Err(error) = written {
@@ -246,6 +252,36 @@ pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
             }
             // A voter of an earlier release rejects a standby, and logs it each time.
             tokio::time::sleep(Duration::from_millis(if is_voter { 500 } else { 5_000 })).await;
+        }
+    });
+}
+
+/// Reads a key file, unless it is malformed or half copied.
+#[doc(hidden)]
+pub fn read_key(path: &Path) -> Option<Secret<String>> {
+    let pem = Secret::new(std::fs::read_to_string(path).ok()?);
+    NodeKey::from_pem(&pem).is_ok().then_some(pem)
+}
+
+/// Fetches the CA key from before a restore, which decrypts restored secrets, wherever the current key is kept.
+#[doc(hidden)]
+pub fn keep_previous_key(parts: &Shared, path: PathBuf) {
+    let (state, me, replica) = (parts.state.clone(), parts.me, Arc::downgrade(&parts.replica));
+    let holders = move || {
+        let state = state();
+        let is_entitled = state.cluster.voters.contains(&me) || is_standby(&state, me);
+        (is_entitled && state.cluster.level >= RESILIENCE).then(|| state.cluster.voters.clone())
+    };
+    tokio::spawn(async move {
+        while read_key(&path).is_none() {
+            if let Some(voters) = holders()
+                && let Some(replica) = replica.upgrade()
+                && let Some(key) = replica.fetch_previous_key(voters).await
+                && let Err(error) = write_durably(&path, key.expose().as_bytes(), 0o600)
+            {
+                tracing::warn!(%error, "cannot store the previous CA key");
+            }
+            tokio::time::sleep(PREVIOUS_KEY_EVERY).await;
         }
     });
 }

@@ -22,10 +22,14 @@ const PROBE_EVERY: Duration = Duration::from_secs(2);
 pub fn departures(state: &State) -> Option<Departures> {
     (state.cluster.level >= RESILIENCE).then(|| {
         let (nodes, voters) = (state.nodes.keys().copied(), state.cluster.voters.iter().copied());
+        let drained = state.drains.keys().copied();
         Departures {
             departing: nodes.filter(|node| state.is_departing(*node)).collect(),
             yielding: voters.filter(|node| state.must_yield_vote(*node)).collect(),
             successors: state.successors().collect(),
+            reserves: drained
+                .filter(|node| state.may_vote(*node) && state.is_up(*node) && !state.is_leaving(*node))
+                .collect(),
         }
     })
 }

@@ -32,6 +32,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             report.network_problem.take_if(|_| !supports(version::TENANCY));
             report.rdma_problem.take_if(|_| !supports(version::ACCOUNTING));
             report.disk_full &= supports(version::RESILIENCE);
+            report.takes_backups &= supports(version::RESILIENCE);
             for gpu in &mut report.gpus {
                 (gpu.minor, gpu.mig_instance) = (None, None);
             }

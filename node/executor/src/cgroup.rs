@@ -93,7 +93,9 @@ impl Group {
             }
         }
         group.set_limits(limits);
-        if let Some(Err(error)) = group.seats.get("memory").map(reserve::limit_sum) {
+        if let Some(seat) = group.seats.get("memory")
+            && let Err(error) = reserve::limit_sum(seat, reserve::offered_bytes())
+        {
             group.missing.push(format!("reserved memory: {error}"));
         }
         group

@@ -129,6 +129,20 @@ impl Demotion {
     }
 }
 
+/// Returns a thread's scheduling policy with its flags. The system call is raw because musl's wrapper is a stub.
+pub fn scheduling_policy(thread: i32) -> Option<i32> {
+    // SAFETY: the call takes only an integer.
+    let policy = unsafe { libc::syscall(libc::SYS_sched_getscheduler, thread) };
+    i32::try_from(policy).ok().filter(|policy| *policy >= 0)
+}
+
+/// Sets a policy that is not real-time, likewise, and returns whether it succeeded.
+pub fn set_scheduling_policy(thread: i32, policy: i32) -> bool {
+    let priority = 0_i32;
+    // SAFETY: the kernel's `sched_param` is one integer, which it only reads.
+    unsafe { libc::syscall(libc::SYS_sched_setscheduler, thread, policy, &raw const priority) == 0 }
+}
+
 /// Undoes a raised CPU or I/O priority, which needs no privilege. A lowered one stays. Pid 0 is the caller.
 fn reset_priority(pid: i32) {
     const IOPRIO_WHO_PROCESS: libc::c_int = 1;
@@ -137,11 +151,11 @@ fn reset_priority(pid: i32) {
     if getpriority_process(Pid::from_raw(pid)).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(Pid::from_raw(pid), 0);
     }
-    // SAFETY: the calls take integers, and one reads a `sched_param`, for which zeros are valid.
+    if matches!(scheduling_policy(pid), Some(libc::SCHED_FIFO | libc::SCHED_RR)) {
+        set_scheduling_policy(pid, libc::SCHED_OTHER);
+    }
+    // SAFETY: the calls take only integers.
     unsafe {
-        if matches!(libc::sched_getscheduler(pid), libc::SCHED_FIFO | libc::SCHED_RR) {
-            libc::sched_setscheduler(pid, libc::SCHED_OTHER, &std::mem::zeroed());
-        }
         if IOPRIO_RAISED.contains(&libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, pid)) {
             libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, pid, 0);
         }
@@ -160,5 +174,16 @@ mod tests {
         let expected = format!("{}\n", child_score(before));
         assert_eq!(command.output().unwrap().stdout, expected.as_bytes());
         assert_eq!(own_score(), before);
+    }
+
+    #[test]
+    fn a_lowered_policy_is_read_back_and_stays() {
+        let thread = std::thread::spawn(|| {
+            assert!(set_scheduling_policy(0, libc::SCHED_IDLE));
+            reset_priority(0);
+            scheduling_policy(0)
+        });
+        assert_eq!(thread.join().unwrap(), Some(libc::SCHED_IDLE));
+        assert_eq!(scheduling_policy(-1), None);
     }
 }

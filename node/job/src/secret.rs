@@ -31,6 +31,13 @@ pub(crate) const BUCKET_VARIABLES: [&str; 7] = [
 
 /// The current CA key, and that of the cluster whose backup was restored, if the operator has put it there.
 const KEY_FILES: [&str; 2] = ["ca.key", "previous-ca.key"];
+/// Voters of every release report a missing previous key in these words.
+const UNKNOWN_KEY: &str = "was encrypted by the cluster that this one was restored from";
+
+/// Whether another voter may be able to decrypt the secret.
+pub(crate) fn is_unknown_key(error: &JobError) -> bool {
+    matches!(error, JobError::Invalid(why) if why.contains(UNKNOWN_KEY))
+}
 
 pub(crate) type Values = BTreeMap<String, String>;
 
@@ -95,7 +102,7 @@ impl Keys {
     pub(crate) fn open(&self, tenant: &TenantId, name: &str, sealed: &Sealed) -> Result<String, JobError> {
         let invalid = |why| JobError::Invalid(format!("secret {name} {why}; set it again with `holdfast secret set`"));
         let key = self.0.iter().find(|key| key.id == sealed.key);
-        let key = key.ok_or_else(|| invalid("was encrypted by the cluster that this one was restored from"))?;
+        let key = key.ok_or_else(|| invalid(UNKNOWN_KEY))?;
         let opened = BASE64_STANDARD.decode(&sealed.data).ok().and_then(|mut data| {
             let (nonce, rest) = data.split_first_chunk_mut()?;
             let plain = key
@@ -195,5 +202,7 @@ mod tests {
         assert!(restored.open(&blue, "OTHER", &sealed).is_err());
         let lost = keys(&[b"new"]).open(&blue, "TOKEN", &sealed).unwrap_err();
         assert!(lost.to_string().contains("restored"), "{lost}");
+        assert!(is_unknown_key(&lost));
+        assert!(!is_unknown_key(&restored.open(&red, "TOKEN", &sealed).unwrap_err()));
     }
 }

@@ -217,10 +217,15 @@ pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Resu
     drop(state);
     let mut result = answer(parts, parts.node, index, request.clone());
     for voter in voters {
-        if !matches!(result, Err(JobError::Unavailable(_))) {
+        let lacks_key = result.as_ref().is_err_and(secret::is_unknown_key);
+        if !lacks_key && !matches!(result, Err(JobError::Unavailable(_))) {
             break;
         }
-        result = parts.runtime.block_on(call(parts, voter, index, request));
+        let next = parts.runtime.block_on(call(parts, voter, index, request));
+        // The error that names the remedy is the better one.
+        if !lacks_key || !matches!(next, Err(JobError::Unavailable(_))) {
+            result = next;
+        }
     }
     serde_json::from_value(result?).map_err(|_| JobError::Unavailable("malformed response from a voter".to_owned()))
 }

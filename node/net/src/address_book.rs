@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeAddress;
@@ -151,6 +151,7 @@ impl AddressBook {
 pub struct Admission {
     removed: watch::Sender<BTreeSet<NodeId>>,
     quarantined: watch::Sender<bool>,
+    rejected: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Default for Admission {
@@ -158,6 +159,7 @@ impl Default for Admission {
         Self {
             removed: watch::Sender::new(BTreeSet::new()),
             quarantined: watch::Sender::new(false),
+            rejected: Mutex::default(),
         }
     }
 }
@@ -175,6 +177,14 @@ impl Admission {
     /// Whether nothing is to be said to the node, nor heard from it.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.removed.borrow().contains(&node)
+    }
+
+    /// Records that a removed node was rejected, and returns whether it is the first time.
+    pub(crate) fn note_rejection(&self, node: NodeId) -> bool {
+        self.rejected
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node)
     }
 
     /// A node in quarantine exchanges only probes with other nodes: its own requests fail, and theirs wait.

@@ -220,7 +220,9 @@ impl Members {
             return Err(Error::General(text));
         }
         if self.admission.is_removed(subject.node) {
-            tracing::warn!(peer = %subject.node, "rejected a removed node");
+            if self.admission.note_rejection(subject.node) {
+                tracing::warn!(peer = %subject.node, "rejected a removed node");
+            }
             return Err(Error::InvalidCertificate(CertificateError::Revoked));
         }
         Ok(subject)
@@ -570,5 +572,12 @@ mod tests {
             .1
             .is_err()
         );
+    }
+
+    #[test]
+    fn a_removed_node_is_logged_once() {
+        let admission = Admission::default();
+        let logged = [1, 1, 2, 1].map(|node| admission.note_rejection(NodeId(node)));
+        assert_eq!(logged, [true, false, true, false]);
     }
 }

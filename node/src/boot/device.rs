@@ -183,9 +183,7 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
 /// What the machine has besides devices.
 fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inventory {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let all_mib = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total() / (1 << 20));
     let level = super::isolation::probe(shared, &config.data);
-    let memory = u32::try_from(all_mib - all_mib / MEMORY_KEPT).unwrap_or(u32::MAX);
     tracing::info!(?level, "probed host resources and isolation");
     Inventory {
         devices: Vec::new(),
@@ -193,7 +191,7 @@ fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inv
             .devices
             .cpu_milli
             .unwrap_or_else(|| simulated_cpu(cores, simulated)),
-        memory_mib: config.devices.memory_mib.unwrap_or(memory),
+        memory_mib: offered_mib(config),
         isolation: level,
         version: format!(
             "{}+rules.{rules}{}",
@@ -202,6 +200,13 @@ fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inv
         ),
         simulated,
     }
+}
+
+/// The memory that the scheduler may give to leases.
+pub(super) fn offered_mib(config: &Config) -> u32 {
+    let all_mib = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total() / (1 << 20));
+    let memory = u32::try_from(all_mib - all_mib / MEMORY_KEPT).unwrap_or(u32::MAX);
+    config.devices.memory_mib.unwrap_or(memory)
 }
 
 /// A machine that plays eight cards plays the host of eight cards too; limits that follow from it are set high.

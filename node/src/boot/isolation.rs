@@ -17,12 +17,11 @@ fn protect(data: &Path, found: &Isolation) {
         // Most runs have ended.
         let _ = enter::protect_supervisor(&run.path());
     }
-    let in_force = protection::establish(found.cpu, found.memory);
+    let file = data.join(crate::doctor::protection::FILE);
+    let previous = serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
+    let in_force = protection::establish(found.cpu, found.memory, previous);
     // On a full disk, `doctor` reports none.
-    let _ = fs::write(
-        data.join(crate::doctor::protection::FILE),
-        serde_json::json!(in_force).to_string(),
-    );
+    let _ = fs::write(file, serde_json::json!(in_force).to_string());
 }
 
 /// Fills in the host report and returns the level for the inventory.

@@ -148,6 +148,8 @@ impl Link {
         let started = started.await.map_err(|error| DaemonError::failed(&error))?;
         let (replica, state) = (&started.replica, storage.state.clone());
         replica.follow_departures(move || departure::departures(&state()));
+        let previous = beginning.folder.part("identity").join("previous-ca.key");
+        replica.share_previous_key(move || holdfast_control::certificate::read_key(&previous));
         let questions = KindRouter::default()
             .with(wire::kind::QUESTION, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))

@@ -46,6 +46,7 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
     if let Err(error) = holdfast_executor::priority::protect_daemon() {
         tracing::debug!(%error, "cannot lower the daemon's OOM score");
     }
+    holdfast_executor::cgroup::protection::offer_memory(u64::from(device::offered_mib(&beginning.config)) << 20);
     beginning.keep()?;
     let consensus = runtime("raft", 1)?;
     let learners = runtime("learners", 1)?;
@@ -63,6 +64,12 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
     learners.shutdown_background();
     rest.shutdown_timeout(Duration::from_secs(2));
     consensus.shutdown_timeout(Duration::from_secs(2));
+    if result
+        .as_ref()
+        .is_err_and(|error| error.reason.contains(departure::REMOVED))
+    {
+        crate::cli::service::prevent_restart();
+    }
     result
 }
 
@@ -146,8 +153,6 @@ async fn live(
     stop(running, link, consensus, shared, storage).await;
     match why {
         None => Ok(()),
-        // The systemd unit does not restart a daemon that exits with 77.
-        Some(Fatal(reason)) if reason == departure::REMOVED => Err(DaemonError { reason, exit_code: 77 }),
         Some(Fatal(reason)) => Err(DaemonError { reason, exit_code: 70 }),
     }
 }
@@ -186,6 +191,8 @@ impl Running {
         workloads::start_duties(shared, beginning, duties, &keeper, &worker);
         device::report(config, &devices, shared);
         let labels = config.node.labels.clone().unwrap_or_default().into_iter();
+        let takes_backups = config.backup.is_scheduled();
+        shared.host.send_modify(|host| host.takes_backups = takes_backups);
         host::report(labels.map(|(key, value)| Label { key, value }).collect(), shared);
         scheduler::start(shared);
         if let Some(path) = &config.devices.model_hosts {
@@ -193,6 +200,7 @@ impl Running {
             started.map_err(|error| DaemonError::refused(&*error))?;
         }
         certificate::keep_authority_key(shared, beginning.folder.part("identity").join("ca.key"));
+        certificate::keep_previous_key(shared, beginning.folder.part("identity").join("previous-ca.key"));
         tokio::spawn(retention::run_with_telemetry(
             storage.events.clone(),
             shared.state.clone(),

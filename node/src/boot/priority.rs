@@ -3,6 +3,7 @@
 //! It needs `CAP_SYS_NICE` or a suitable `RLIMIT_NICE`. Without either, they keep the daemon's priority.
 
 use holdfast_control::context::Shared;
+use holdfast_executor::priority::{scheduling_policy, set_scheduling_policy};
 use nix::libc;
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
@@ -54,11 +55,7 @@ fn find_thread(name: &str) -> Option<Pid> {
 /// Makes the threads and processes that this thread starts lose a negative nice value. Fails under any scheduling policy but the
 /// default, which would be the operator's choice.
 fn stop_inheritance(thread: Pid) -> bool {
-    let (thread, priority) = (thread.as_raw_nonzero().get(), 0_i32);
-    let policy = libc::SCHED_OTHER | libc::SCHED_RESET_ON_FORK;
-    // SAFETY: the kernel's `sched_param` is one integer, which it only reads. The calls are raw because musl's wrappers are stubs.
-    unsafe {
-        libc::syscall(libc::SYS_sched_getscheduler, thread) == libc::c_long::from(libc::SCHED_OTHER)
-            && libc::syscall(libc::SYS_sched_setscheduler, thread, policy, &raw const priority) == 0
-    }
+    let thread = thread.as_raw_nonzero().get();
+    scheduling_policy(thread) == Some(libc::SCHED_OTHER)
+        && set_scheduling_policy(thread, libc::SCHED_OTHER | libc::SCHED_RESET_ON_FORK)
 }

@@ -99,13 +99,35 @@ fn drop_in(data: &Path, paths: &[(&str, Option<PathBuf>)], credentials: &Path) -
     ))
 }
 
+fn is_service() -> bool {
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    // On cgroup v1 workloads are in the unit too, but have none of its variables.
+    is_in_unit(&cgroups) && std::env::var_os("INVOCATION_ID").is_some()
+}
+
+fn is_in_unit(cgroups: &str) -> bool {
+    cgroups
+        .lines()
+        .any(|line| Path::new(line).ends_with(SERVICE) && !line.contains("/user@"))
+}
+
+/// If this process is the service, keeps systemd from restarting it. Call it just before exiting.
+///
+/// Unlike a condition in the unit, a stop job also works for units that an earlier release installed.
+pub(crate) fn prevent_restart() {
+    if !is_service() {
+        return;
+    }
+    // SAFETY: it installs no handler. The stop job's signal must not replace the exit code.
+    unsafe { nix::libc::signal(nix::libc::SIGTERM, nix::libc::SIG_IGN) };
+    if let Err(error) = systemctl(&["stop", "--no-block", SERVICE]) {
+        tracing::warn!(error = %error.told(), "cannot stop the unit; run `systemctl disable --now holdfast`");
+    }
+}
+
 /// If this process is the service, makes its unit wait for the Raft log's disk, and for no former one.
 pub(crate) fn require_raft_mount(log: Option<&Path>) {
-    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let in_unit = cgroups.lines().any(|line| Path::new(line).ends_with(SERVICE));
-    // On cgroup v1 workloads are in the unit too, but have none of its variables.
-    if in_unit
-        && std::env::var_os("INVOCATION_ID").is_some()
+    if is_service()
         && let Err(error) = write_raft_drop_in(log)
     {
         tracing::warn!(error = %error.told(), "cannot update the unit; set RequiresMountsFor= to the Raft log's directory");
@@ -238,5 +260,12 @@ mod tests {
         for path in ["/a\nExecStartPre=/bin/sh", "/a\"b", "/a\\b"] {
             assert!(quoted("", Path::new(path)).is_err(), "{path}");
         }
+    }
+
+    #[test]
+    fn only_the_system_service_manages_its_unit() {
+        assert!(is_in_unit("1:cpu:/\n0::/system.slice/holdfast.service\n"));
+        assert!(!is_in_unit("0::/system.slice/other.service\n"));
+        assert!(!is_in_unit("0::/user.slice/user@0.service/holdfast.service\n"));
     }
 }

@@ -46,7 +46,7 @@ fn protection(found: Protection, has_low_score: bool) -> Check {
     Check::warning(
         "protection",
         format!("not in force for the daemon: {}", missing.join(", ")),
-        "run the node as root with --service on cgroup v2, and check your overrides in `systemctl cat holdfast.slice`",
+        "run the node as root with --service on cgroup v2, and check devices.memory_mib and `systemctl cat holdfast.slice`",
     )
 }
 

@@ -35,9 +35,13 @@ impl State {
 
     /// Returns the nodes that may vote, are up and are not departing.
     pub fn successors(&self) -> impl Iterator<Item = NodeId> {
+        self.staying().filter(|node| self.is_up(*node))
+    }
+
+    fn staying(&self) -> impl Iterator<Item = NodeId> {
         let eligible = self.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
         let nodes = eligible.map(|node| node.spec.node);
-        nodes.filter(|node| self.is_up(*node) && !self.is_departing(*node))
+        nodes.filter(|node| !self.is_departing(*node))
     }
 
     /// Whether the voters that are up would be a quorum with every departing node powered off.
@@ -54,27 +58,27 @@ impl State {
         2 * staying.count() > voters.len()
     }
 
-    fn is_replaceable(&self, node: NodeId) -> bool {
-        self.cluster.level >= RESILIENCE
-            && self.cluster.voters.contains(&node)
-            && self.is_departing(node)
-            && self.successors().next().is_some()
+    fn is_departing_voter(&self, node: NodeId) -> bool {
+        self.cluster.level >= RESILIENCE && self.cluster.voters.contains(&node) && self.is_departing(node)
     }
 
     /// Whether a voter must give up its vote. A drained one of three keeps it: while it is up, the cluster tolerates a failure.
     #[must_use]
     pub fn must_yield_vote(&self, node: NodeId) -> bool {
         // Another voter's restart or brief silence is no reason to shrink.
-        self.is_replaceable(node)
+        self.is_departing_voter(node)
+            && self.successors().next().is_some()
             && (self.is_leaving(node)
                 || self.successors().take(TOLERANT).count() == TOLERANT
                 || !self.is_quorum_of_staying(|other| self.can_copy(other)))
     }
 
-    /// Whether a node's drain must wait for its leadership or its vote to move, or for a silent voter to return or be lost.
+    /// Whether a node's drain must wait for its leadership or its vote to move, or for a silent successor to return or be lost.
     #[must_use]
     pub fn awaits_handover(&self, node: NodeId, leader: NodeId) -> bool {
-        self.is_replaceable(node) && (node == leader || self.must_yield_vote(node) || !self.has_lasting_quorum())
+        self.is_departing_voter(node)
+            && self.staying().any(|other| self.can_copy(other))
+            && (node == leader || self.must_yield_vote(node) || !self.has_lasting_quorum())
     }
 
     /// Whether a node may already have a vote that the log does not record yet, and that the quorum depends on.

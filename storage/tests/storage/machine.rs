@@ -15,6 +15,7 @@ mod scripts;
 mod service;
 mod volume;
 mod volume_billing;
+mod voters;
 mod witness;
 mod words;
 mod world;

@@ -16,6 +16,7 @@ async fn the_only_holder_of_the_ca_key_keeps_its_vote() {
         successors: &all - &holder,
         departing: holder.clone(),
         yielding: holder,
+        reserves: BTreeSet::new(),
     };
     let reads = Arc::new(Mutex::new(0));
     for node in cluster.nodes.values() {

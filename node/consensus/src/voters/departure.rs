@@ -9,17 +9,19 @@ use super::{Candidate, choose, wanted};
 /// What applied state says about drains and removals.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Departures {
-    /// Nodes that are drained or being removed. They hand over leadership, and are not promoted.
+    /// Nodes that are drained or being removed. They hand over leadership, and are promoted only as `reserves`.
     pub departing: BTreeSet<NodeId>,
     /// Those of them that must give up their vote.
     pub yielding: BTreeSet<NodeId>,
     /// The other nodes that may vote and are up.
     pub successors: BTreeSet<NodeId>,
+    /// Drained nodes that may vote, are up and are not being removed.
+    pub reserves: BTreeSet<NodeId>,
 }
 
 impl Departures {
-    /// Returns the next set of voters, if one must go or their number is even. The set always includes the leader, and a quorum of
-    /// it is `responsive`.
+    /// Returns the next set of voters, if one must go, their number is even or a reserve is needed. The set always includes the
+    /// leader, and a quorum of it is `responsive`.
     pub(crate) fn plan(
         &self,
         candidates: &[Candidate],
@@ -28,7 +30,7 @@ impl Departures {
         leader: NodeId,
     ) -> Option<BTreeSet<NodeId>> {
         if voters.is_disjoint(&self.yielding) && !voters.len().is_multiple_of(2) {
-            return None;
+            return self.with_reserve(voters, responsive);
         }
         let is_eligible = |one: &&Candidate| match voters.contains(&one.node) {
             true => !one.removed && !self.yielding.contains(&one.node),
@@ -55,6 +57,14 @@ impl Departures {
         };
         (next != *voters).then_some(next)
     }
+
+    /// Grows a single voter to two successors and a drained node. The two are a quorum, so that node need not yield again.
+    fn with_reserve(&self, voters: &BTreeSet<NodeId>, responsive: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
+        let reserve = *self.reserves.intersection(responsive).next()?;
+        let pair = &self.successors;
+        (pair.len() == 2 && voters.is_subset(pair) && pair.is_subset(responsive))
+            .then(|| pair | &BTreeSet::from([reserve]))
+    }
 }
 
 #[cfg(test)]
@@ -72,6 +82,7 @@ mod tests {
         };
         let departures = Departures {
             departing: marked(&['d', 'y'], true),
+            reserves: marked(&['d'], true),
             yielding: marked(&['y'], true),
             successors: marked(&['d', 'y', '!', 't', 'x'], false),
         };
@@ -83,6 +94,12 @@ mod tests {
     fn voters_leave_without_risk_to_the_quorum() {
         for (why, picture, expected) in [
             ("nobody yields", "1a*L 2b* 3c*d", "same"),
+            ("a drained node votes again", "1a*L 2b 3cd", "1 2 3"),
+            ("only one of them", "1a*L 2b 3cd 4dd", "1 2 3"),
+            ("and is not exchanged", "1a*L 2b* 3cd 4d*d", "same"),
+            ("not while it is down", "1a*L 2b 3c!d", "same"),
+            ("not while a successor lags", "1a*L 2b- 3cd", "same"),
+            ("not beside one successor", "1a*L 2bd 3cd", "same"),
             ("a spare takes over", "1a*L 2b* 3c*y 4c", "1 2 4"),
             ("five stay five", "1a*L 2b* 3c* 4a* 5b*y 6c", "1 2 3 4 6"),
             ("seven become five", "1a*L 2b* 3c* 4d* 5e* 6f* 7g*y", "1 2 3 4 5"),

@@ -54,6 +54,7 @@ enum Delegation {
 /// Directs a `holdfast supervise` command to this process's scope. Calls systemd only the first time, and after the
 /// scope was stopped. Returns the reason if this host delegates nothing; workloads then run without limits.
 pub(crate) fn assign(command: &mut Command) -> io::Result<Option<String>> {
+    command.env(reserve::OFFER_VARIABLE, reserve::offered_bytes().to_string());
     let mut delegation = DELEGATION.lock().unwrap_or_else(PoisonError::into_inner);
     match delegation.get_or_insert_with(acquire) {
         Delegation::Inherited => Ok(None),

@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::delegation::{self, SLICE};
 use super::hierarchy::{DAEMON_LEAF, Hierarchies, Version};
 use super::read;
-use super::reserve::{available_bytes, daemon_bytes, favour, host_bytes, number, supervisor_bytes};
+use super::reserve::{
+    OFFERED, available_bytes, daemon_bytes, favour, host_bytes, number, offered_bytes, slice_bytes, supervisor_bytes,
+};
 use super::spec::GroupChoice;
 
 const DEFAULT_WEIGHT: u64 = 100;
@@ -32,23 +34,35 @@ pub struct Protection {
     pub memory_limit: bool,
     /// The daemon's pages are exempt from reclaim.
     pub memory_min: bool,
+    /// The `MemoryMax` that this daemon chose for the slice, which the next one must not take for the operator's.
+    pub slice_bytes: u64,
+}
+
+/// Keeps the limits on all leases together at or above `bytes`. Call it once, before any supervisor starts.
+pub fn offer_memory(bytes: u64) {
+    OFFERED.get_or_init(|| bytes);
 }
 
 /// Call it after the isolation probe, which obtains the cgroups and finds whether leases have `cpu` and `memory` limits. Blocks.
-pub fn establish(cpu: bool, memory: bool) -> Protection {
+pub fn establish(cpu: bool, memory: bool, previous: Protection) -> Protection {
     let hierarchies = Hierarchies::read();
     let Some((mount, own)) = hierarchies.unified() else {
         let base = hierarchies.base("memory", GroupChoice::V1);
         return Protection {
             // The leases' common parent competes with each of the daemon's threads as one task.
             cpu_weight: cpu,
-            memory_limit: memory && base.is_some_and(|(_, base)| number(&base, "memory.use_hierarchy") == Some(1)),
+            memory_limit: memory
+                && base.is_some_and(|(_, base)| {
+                    number(&base, "memory.use_hierarchy") == Some(1)
+                        && offered_bytes() < available_bytes(&base, Version::V1)
+                }),
             ..Protection::default()
         };
     };
     let mut found = Protection::default();
     if let Some(slice) = delegation::slice() {
-        if let Err(error) = configure_units(mount, own) {
+        found.slice_bytes = slice_bytes(host_bytes(), offered_bytes());
+        if let Err(error) = configure_units(mount, own, found.slice_bytes, previous.slice_bytes) {
             tracing::warn!(%error, "cannot reserve resources for the daemon");
         }
         let is_low = |file| weight(&slice, file).is_some_and(|weight| weight < DEFAULT_WEIGHT);
@@ -58,7 +72,7 @@ pub fn establish(cpu: bool, memory: bool) -> Protection {
         favour(own, daemon_bytes(available_bytes(own, Version::V2)) / 2);
         let is_high = |file| weight(own, file) > Some(DEFAULT_WEIGHT);
         (found.cpu_weight, found.io_weight) = (is_high("cpu.weight"), is_high("io.weight"));
-        found.memory_limit = memory;
+        found.memory_limit = memory && offered_bytes() < available_bytes(own, Version::V2);
     }
     // A cgroup's protection is capped by that of each ancestor below the root.
     found.memory_min =
@@ -75,13 +89,21 @@ fn weight(dir: &Path, file: &str) -> Option<u64> {
     read(dir, file).split_whitespace().find_map(|word| word.parse().ok())
 }
 
-fn configure_units(mount: &Path, own: &Path) -> io::Result<()> {
+fn configure_units(mount: &Path, own: &Path, limit: u64, previous: u64) -> io::Result<()> {
+    if limit != previous
+        && systemctl(&["show", "--value", "--property=MemoryMax", SLICE], &[])?
+            .trim()
+            .parse::<u64>()
+            == Ok(previous)
+    {
+        systemctl(&["set-property", "--runtime", SLICE], &[format!("MemoryMax={limit}")])?;
+    }
     let total = host_bytes();
     let limits = [
         ("CPUWeight", SLICE_CPU_WEIGHT),
         ("IOWeight", SLICE_IO_WEIGHT),
         // On the slice, it also covers the scopes of earlier daemons.
-        ("MemoryMax", total - daemon_bytes(total)),
+        ("MemoryMax", limit),
         ("MemoryMin", supervisor_bytes(total)),
     ];
     set_defaults(SLICE, &limits)?;
@@ -99,12 +121,24 @@ fn configure_units(mount: &Path, own: &Path) -> io::Result<()> {
 fn set_defaults(unit: &str, properties: &[(&str, u64)]) -> io::Result<()> {
     let names = properties.iter().map(|(name, _)| format!("--property={name}"));
     let shown = systemctl(&["show", unit], &Vec::from_iter(names))?;
-    let unset = properties.iter().filter(|(name, _)| is_unset(&shown, name));
+    // It fails for a unit without files.
+    let files = systemctl(&["cat", unit], &[]).unwrap_or_default();
+    let unset = properties
+        .iter()
+        .filter(|(name, _)| is_unset(&shown, name) && !is_assigned(&files, name));
     let settings: Vec<String> = unset.map(|(name, value)| format!("{name}={value}")).collect();
     if !settings.is_empty() {
         systemctl(&["set-property", "--runtime", unit], &settings)?;
     }
     Ok(())
+}
+
+/// `systemctl show` prints an explicit `infinity` or 0 like the default. An empty assignment restores the default.
+fn is_assigned(files: &str, name: &str) -> bool {
+    let mut settings = files.lines().filter_map(|line| line.split_once('='));
+    settings
+        .rfind(|(key, _)| key.trim() == name)
+        .is_some_and(|(_, value)| !value.trim().is_empty())
 }
 
 fn is_unset(shown: &str, name: &str) -> bool {
@@ -127,4 +161,17 @@ fn systemctl(command: &[&str], arguments: &[String]) -> io::Result<String> {
         )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_explicit_infinity_is_the_operators_setting() {
+        assert!(is_assigned("[Slice]\nMemoryMax = infinity\n", "MemoryMax"));
+        for files in ["", "#MemoryMax=1G", "MemoryMin=1G", "MemoryMax=1G\nMemoryMax="] {
+            assert!(!is_assigned(files, "MemoryMax"), "{files}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The memory that leases cannot take, and the weights of the cgroup that supervises them.
 
 use std::path::Path;
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use super::hierarchy::{HELPERS_LEAF, SUPERVISORS_LEAF, Version};
@@ -13,6 +14,21 @@ const RESERVED_BYTES_MIN: u64 = 512 << 20;
 const RESERVED_BYTES_MAX: u64 = 4 << 30;
 /// Ten times the default, and the most that BFQ accepts.
 const FAVOURED_WEIGHT: &str = "1000";
+
+/// Passes [`OFFERED`] to supervisors.
+pub(super) const OFFER_VARIABLE: &str = "HOLDFAST_OFFERED_BYTES";
+/// The memory that the daemon offers to the scheduler. Under a lower limit, one tenant could get another's workload killed.
+pub(super) static OFFERED: OnceLock<u64> = OnceLock::new();
+
+pub(super) fn offered_bytes() -> u64 {
+    let inherited = || std::env::var(OFFER_VARIABLE).ok()?.parse::<u64>().ok();
+    OFFERED.get().copied().or_else(inherited).unwrap_or(0)
+}
+
+/// The limit for leases and supervisors together.
+pub(super) fn slice_bytes(total: u64, offered: u64) -> u64 {
+    (total - daemon_bytes(total)).max(offered + supervisor_bytes(total))
+}
 
 pub(super) fn host_bytes() -> u64 {
     nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |host| host.ram_total())
@@ -47,7 +63,7 @@ pub(super) fn available_bytes(dir: &Path, version: Version) -> u64 {
 }
 
 /// Limits the parent of a lease's memory cgroup, and with it the sum of the node's leases.
-pub(super) fn limit_sum(lease: &Seat) -> io::Result<()> {
+pub(super) fn limit_sum(lease: &Seat, offered: u64) -> io::Result<()> {
     let root = lease.dir.parent().ok_or(io::ErrorKind::NotFound)?;
     let base = root.parent().ok_or(io::ErrorKind::NotFound)?;
     let total = available_bytes(base, lease.version);
@@ -56,7 +72,10 @@ pub(super) fn limit_sum(lease: &Seat) -> io::Result<()> {
         true => supervisor_bytes(total),
         false => daemon_bytes(total),
     };
-    fs::write(root.join(limit_file(lease.version)), (total - reserved).to_string())
+    fs::write(
+        root.join(limit_file(lease.version)),
+        (total - reserved).max(offered).to_string(),
+    )
 }
 
 /// Favours a leaf of a delegated v2 subtree over the leases beside it, as far as the delegated controllers allow.
@@ -90,9 +109,16 @@ mod tests {
         fs::write(top.path().join("memory.max"), "1600\n").unwrap();
         fs::write(top.path().join("base/memory.max"), "max\n").unwrap();
         let lease = Seat { version, dir };
-        for _ in 0..2 {
-            limit_sum(&lease).unwrap();
-            assert_eq!(number(&top.path().join("base/root"), "memory.max"), Some(1_200));
+        for (offered, limit) in [(0, 1_200), (1_400, 1_400), (1_000, 1_200)] {
+            limit_sum(&lease, offered).unwrap();
+            assert_eq!(number(&top.path().join("base/root"), "memory.max"), Some(limit));
         }
+    }
+
+    #[test]
+    fn the_slice_holds_the_offer_and_the_supervisors() {
+        assert_eq!(slice_bytes(2_048 << 20, 1_792 << 20), 1_920 << 20);
+        assert_eq!(slice_bytes(64 << 30, 56 << 30), 60 << 30);
+        assert_eq!(slice_bytes(64 << 30, 62 << 30), 63 << 30);
     }
 }

@@ -29,6 +29,14 @@ pub struct Config {
     pub(super) secret_access_key: Option<String>,
 }
 
+impl Config {
+    /// Whether the node takes backups.
+    #[doc(hidden)]
+    pub fn is_scheduled(&self) -> bool {
+        self.destination.is_some()
+    }
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::event::{Event, EventRecord, NodeWork};
-use holdfast_proto::fields::Entity;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Generation, Incarnation, NodeId, TokenId};
 use holdfast_proto::label::Label;
 use holdfast_proto::node::{BootProof, Inventory, NodeAddress, NodeSpec, NodeStatus};
@@ -50,7 +50,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             removed(state, *node, at);
             state.drains.remove(node);
             state.labels.remove(node);
-            state.fields.remove(&Entity::Node(*node));
+            clear_fields(state, *node);
         }
         Event::NodeLabelled { node, labels } => labelled(state, *node, labels),
         Event::NodeQuieted { node, until } => state.change_node(*node, |node| node.quiet_until = Some(*until)),
@@ -59,6 +59,17 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             state.change_node(*node, |node| node.clock_offset_ms = Some(*offset_ms));
         }
         _ => {}
+    }
+}
+
+/// Keeps only that a removed node took backups, so that the cluster status can warn if no other does.
+fn clear_fields(state: &mut State, node: NodeId) {
+    let took_backups = state.host_of(node).is_some_and(|host| host.takes_backups);
+    state.fields.remove(&Entity::Node(node));
+    if took_backups {
+        let mut fields = Fields::default();
+        fields.host.get_or_insert_default().takes_backups = true;
+        state.fields.insert(Entity::Node(node), Arc::new(fields));
     }
 }
 
