@@ -15,6 +15,8 @@ use holdfast_proto::node_lease::LeaseTiming;
 const PLAIN: u64 = 9;
 const DEMOTES: u64 = 10;
 const DISTANT: u64 = 6;
+/// A world with a gang that outlives the loss of a node.
+const LONG_GANGS: u64 = 14;
 
 /// Runs a plan, and demands that every invariant holds.
 fn holds(span_ms: u64, steps: &[(u64, Fault)]) -> Counts {
@@ -80,14 +82,14 @@ fn gang_continues_after_an_interruption_that_loses_its_node() {
     // Whether a gang on a given node lasts that long depends on the random leases.
     let continued = (0..3).any(|place| {
         let blip = away(Target::Replica(place), Way::Both, 7_000);
-        let report = run_seed(PLAIN, 10_000, &[(1_500, blip)], true);
-        let mut waiting = BTreeSet::new();
+        let report = run_seed(LONG_GANGS, 10_000, &[(1_500, blip)], true);
+        let mut gangs = BTreeSet::new();
         events(&report).any(|event| match event {
-            Event::FieldsSet(set) if set.fields.standby.as_ref().is_some_and(|ranks| ranks.len() > 1) => {
-                waiting.extend(set.lease());
+            Event::PlacementCommitted { lease, allocations, .. } if allocations.len() > 1 => {
+                gangs.insert(*lease);
                 false
             }
-            Event::LeaseThawed { lease, .. } => report.counts.losses > 0 && waiting.contains(lease),
+            Event::LeaseThawed { lease, .. } => report.counts.losses > 0 && gangs.contains(lease),
             _ => false,
         })
     });

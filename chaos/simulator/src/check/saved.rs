@@ -26,7 +26,7 @@ struct Past {
     saved: Vec<Checkpoint>,
     /// Of these, how many were there when an attempt of this placement ended last.
     proven: usize,
-    /// A node that was the only reachable one during this placement. Its last save may have one replica.
+    /// A single voter that was the only reachable node during this placement. Its last save may have one replica.
     alone: Option<NodeId>,
 }
 
@@ -63,6 +63,7 @@ pub struct Saved {
     leases: BTreeMap<LeaseId, Past>,
     lost: BTreeSet<NodeId>,
     reachable: BTreeSet<NodeId>,
+    voters: Vec<NodeId>,
 }
 
 impl Saved {
@@ -93,12 +94,13 @@ impl Saved {
                 }
             }
             Event::LeaseEnded { lease, .. } => drop(self.leases.remove(lease)),
+            Event::VotersChanged { voters } => self.voters.clone_from(voters),
             Event::NodeJoined { spec, .. } => drop(self.reachable.insert(spec.node)),
             Event::NodeReturned { node, .. } => drop(self.reachable.insert(*node)),
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => drop(self.reachable.remove(node)),
             _ => {}
         }
-        if self.reachable.len() == 1 {
+        if self.voters.len() == 1 && self.reachable.iter().eq(&self.voters) {
             let alone = self.reachable.first().copied();
             self.leases.values_mut().for_each(|past| past.alone = alone);
         }
