@@ -68,7 +68,7 @@ use crate::cgroup::Group;
 use crate::cgroup::delegation::STOP_SIGNAL;
 use crate::procfs;
 
-/// Pause between two rounds of SIGKILL.
+/// First pause between two rounds of SIGKILL. It grows, because a process that is stuck in a driver may take hours to die.
 const SWEEP_AGAIN_MS: u64 = 5;
 /// Rounds in which an emptied cgroup may still be kept by the kernel before the exit is recorded without it.
 const REMOVE_ROUNDS: u32 = 400;
@@ -174,6 +174,7 @@ struct Supervisor {
     main_status: (Option<i32>, Option<i32>),
     launch_error: Option<String>,
     termination: Option<Termination>,
+    sweep_backoff_ms: u8,
     oom: OomWatch,
     progress: Recorder,
     gate: Gate,
@@ -262,6 +263,7 @@ impl Supervisor {
             main_status: (None, None),
             launch_error: None,
             termination: None,
+            sweep_backoff_ms: 0,
             oom: OomWatch::default(),
             progress: Recorder::create(folder),
             gate,
@@ -314,7 +316,8 @@ impl Supervisor {
     fn wait(&mut self) {
         let killing = matches!(self.course.phase(), Phase::Killing { .. });
         let wake = if killing {
-            Some(clock::boot_ms() + SWEEP_AGAIN_MS)
+            self.sweep_backoff_ms = self.sweep_backoff_ms.saturating_add(1);
+            Some(clock::boot_ms() + SWEEP_AGAIN_MS.max(self.sweep_backoff_ms.into()))
         } else {
             let scan = self.termination.as_ref().map(|termination| termination.next_ms);
             let wakes = [
