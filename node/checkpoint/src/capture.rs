@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::metadata::{self, Metadata};
 use crate::placeholder::Placeholder;
 use crate::placeholder::fill::DAEMON_PATIENCE_MS;
-use crate::platform::{Kind, Stat, as_placeholder, is_intact};
+use crate::platform::{Access, Kind, Stat, as_placeholder, is_intact};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
 use crate::scan::{Age, Entry, Saved};
@@ -50,6 +50,15 @@ pub(crate) type Files = BTreeMap<String, (u64, File)>;
 
 /// What a capture takes at once, before the job can replace it.
 pub(crate) struct Opened(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
+
+impl Opened {
+    /// Gives the entries that the job has deleted since the scan the mode and owner that they had.
+    pub(crate) fn recall_access(&mut self, scanned: impl Fn(&str) -> Option<Access>) {
+        for row in self.1.iter_mut().flat_map(|metadata| &mut metadata.rows) {
+            row.access = row.access.or_else(|| scanned(&row.path));
+        }
+    }
+}
 
 /// A future chunk.
 struct Piece {

@@ -29,6 +29,8 @@ const SCAN_UNASKED_MS: u64 = 1_000;
 const SCAN_MS_MAX: u64 = 5_000;
 /// Failed rounds in a row, about 6 s of backoff, before the tenant is warned and ended ranks stop waiting.
 const FAILURES_MAX: u32 = 5;
+/// Voided captures in a row before older steps may be missing. One shows only that the daemon has stalled.
+const OUTPACED_MAX: u32 = 3;
 /// How long checkpoints go without their older steps once those have failed.
 const OMIT_MS: u64 = 20_000;
 
@@ -189,7 +191,7 @@ impl Coordinator {
     fn older(&self) -> Older {
         match self.failures.checked_sub(FAILURES_MAX - 1) {
             _ if self.member.context.clock.boot_ms() < self.omit_until_ms => Older::Omitted,
-            _ if self.outpaced => Older::IfPresent,
+            _ if self.outpaced && self.failures >= OUTPACED_MAX => Older::IfPresent,
             Some(more) if more.is_multiple_of(2) && self.older_error.is_some() => Older::Omitted,
             _ => Older::Kept,
         }

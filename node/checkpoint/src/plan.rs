@@ -7,6 +7,7 @@ mod dates;
 mod framework;
 mod group;
 mod remainder;
+mod rotation;
 mod series;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use self::framework::{Proof, declares};
 use self::group::{Group, Item, Key};
 pub(crate) use self::remainder::Older;
 use self::remainder::{Remainder, leads_to};
+use self::rotation::Rotation;
 use self::series::{Gang, Series};
 use self::undecided::{Ruling, Undecided};
 pub(crate) use self::warning::Warning;
@@ -113,6 +115,7 @@ pub(crate) struct Planner {
     had_state: bool,
     warnings: Warnings,
     undecided: Undecided,
+    rotation: Rotation,
     pub(crate) dates: Dates,
     /// The directories that the last checkpoint has set aside.
     pub(crate) incomplete: Vec<String>,
@@ -186,10 +189,10 @@ impl Planner {
                 && !item.incidental
                 && names::is_within(item.path(), &incomplete)
         });
-        (
-            self.assemble(&selected, &judged, &items, gang, sets_aside),
-            self.warnings.update(problems, now_ms),
-        )
+        let plan = self.assemble(&selected, &judged, &items, gang, sets_aside);
+        let may_wait = gang.reviewed && listings.iter().all(|listing| listing.end.is_none());
+        let waits = may_wait && self.rotation.holds(&judged, plan.is_some(), now_ms);
+        (plan.filter(|_| !waits), self.warnings.update(problems, now_ms))
     }
 
     /// A save that is stored but set aside is judged as if it had never been committed.
@@ -229,6 +232,7 @@ impl Planner {
             .map(|(key, group)| (key.clone(), group.summary()))
             .collect();
         let before = std::mem::replace(&mut self.seen, seen);
+        self.rotation.learn(&before, &self.seen);
         self.invalid.retain(|key, _| before.get(key) == self.seen.get(key));
         let proofs: Vec<_> = groups.iter().map(|(key, group)| framework::check(key, group)).collect();
         for ((key, group), proof) in groups.iter().zip(&proofs) {
@@ -243,7 +247,7 @@ impl Planner {
                 key.directory.is_some() && before.get(&key).is_some_and(|(files, _)| group.files.len() < *files);
             let verdict = match self.invalid.get(&key) {
                 Some(reason) => Err(reason.clone()),
-                None if shrinking && !gang.clean => Err("it is being deleted".to_owned()),
+                None if shrinking && !gang.clean => Err(rotation::SHRINKING.to_owned()),
                 None if !self.automatic && proof != Ok(Proof::Declared) => {
                     Err("the lease was created without --checkpoints".to_owned())
                 }

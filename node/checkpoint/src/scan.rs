@@ -2,6 +2,7 @@
 
 mod cadence;
 pub(crate) mod format;
+mod view;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use holdfast_storage::disk::Disk;
 
 use self::writer::Writer;
 use crate::names;
-use crate::platform::{End, Kind, Platform, Stat, as_placeholder};
+use crate::platform::{Access, End, Kind, Platform, Stat, as_placeholder};
 use crate::record::{Origin, Record};
 
 /// Far longer than a tick of file timestamps, so that any later write changes the stamp.
@@ -90,8 +91,7 @@ struct Tracked {
     rested_ms: u64,
     largest: u64,
     inode: Option<u64>,
-    /// It has a set-user-ID or set-group-ID bit.
-    is_privileged: bool,
+    access: Option<Access>,
     /// How long it must rest, if it is saved too often for the usual time.
     rest_ms: Option<u64>,
     writer: Option<Writer>,
@@ -115,7 +115,7 @@ impl Tracked {
             rested_ms: now_ms,
             largest: 0,
             inode: None,
-            is_privileged: false,
+            access: None,
             rest_ms: None,
             writer: None,
         }
@@ -143,6 +143,11 @@ impl Tracked {
             (entry.whole, entry.refers_to) = format::inspect(&*opened, &entry.stat);
             entry.ranks = format::declared_ranks(&*opened, &entry.stat);
         }
+    }
+
+    /// Whether it is a file with a set-user-ID or set-group-ID bit.
+    fn is_privileged(&self) -> bool {
+        self.entry.stat.kind == Kind::File && self.access.is_some_and(|access| access.mode & 0o6000 != 0)
     }
 
     fn is_minor(&self) -> bool {
@@ -267,6 +272,7 @@ pub(crate) struct Scanner {
     /// The workload has been told to stop.
     pub(crate) stopping: bool,
     steps: cadence::Steps,
+    view: view::View,
     /// How many recorded paths are gone, and since when.
     deleted: (usize, u64),
 }
@@ -288,17 +294,15 @@ impl Scanner {
         now_ms: u64,
         end: Option<End>,
     ) -> io::Result<Listing> {
-        let found = platform.list(root)?;
+        let found = self.view.list(disk, platform, root)?;
         let mut before = std::mem::take(&mut self.tracked);
         // Beside weights, a small file that keeps changing reports progress. Alone, it is the job's state.
         let has_state = before.values().any(|file| !file.is_minor() && !file.entry.incidental);
         // A scan can fall between the renames of two files.
         let is_alone = before.values().filter(|file| file.rest_ms == Some(0)).count() <= 1;
         let least_ms = if is_alone { 0 } else { STABLE_MS };
-        for mut stat in found {
-            let target = (stat.kind == Kind::Link && self.whole_tree)
-                .then(|| platform.read_link(root, &stat.path))
-                .flatten();
+        for (mut stat, target) in found {
+            let target = target.filter(|_| stat.kind != Kind::Link || self.whole_tree);
             if stat.kind == Kind::Link && target.is_none() {
                 stat.kind = Kind::Unsupported;
             }
@@ -310,13 +314,13 @@ impl Scanner {
             let mut file = known.unwrap_or_else(|| Tracked::new(&stat, now_ms));
             let change = changed.then(|| stat.bytes.cmp(&file.entry.stat.bytes));
             if changed {
+                let found = self.whole_tree.then(|| platform.access(root, &stat.path));
+                let (access, inode) = found.flatten().unzip();
+                file.access = access;
                 if is_file && self.whole_tree {
-                    let (access, inode) = platform.access(root, &stat.path).unzip();
-                    file.is_privileged = access.is_some_and(|access| access.mode & 0o6000 != 0);
                     file.rewritten(&stat, inode, now_ms);
                 }
                 (file.entry.stat, file.changed_ms) = (stat.clone(), now_ms);
-                file.entry.refers_to = target.or(file.entry.refers_to);
                 // A long transfer may have passed since the last scan.
                 if file.entry.age == Age::Settled {
                     file.rested_ms = now_ms;
@@ -338,6 +342,9 @@ impl Scanner {
                     None => file.age(open, rest_ms.filter(|_| is_file).map(|ms| ms.max(least_ms)), now_ms),
                 };
             }
+            // An open pointer may be half written.
+            let target = target.filter(|_| file.entry.age > Age::Open);
+            file.entry.refers_to = target.or(file.entry.refers_to);
             file.classify(&self.record, now_ms);
             self.tracked.insert(stat.path, file);
         }
@@ -353,7 +360,7 @@ impl Scanner {
     fn omission(&self) -> Option<Entry> {
         let refers_to = match self.record.lacks_older {
             true => None,
-            false => Some(self.tracked.iter().find(|(_, file)| file.is_privileged)?.0.clone()),
+            false => Some(self.tracked.iter().find(|(_, file)| file.is_privileged())?.0.clone()),
         };
         Some(Entry {
             refers_to,
@@ -381,6 +388,11 @@ impl Scanner {
             entry.age = Age::Settled;
         }
         (count > 0).then_some(entry)
+    }
+
+    /// An entry's mode and owner in the last scan.
+    pub(crate) fn access(&self, path: &str) -> Option<Access> {
+        self.tracked.get(path)?.access
     }
 
     /// Records the stamps of a checkpoint that was planned from the last scan.

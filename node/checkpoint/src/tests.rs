@@ -359,3 +359,29 @@ fn the_stored_formats_do_not_change() {
         "2fc3d18737ef2121ac66266557022434913ba8bf0f66ac737ed373eb199e0d1f"
     );
 }
+
+#[tokio::test]
+async fn a_step_that_is_deleted_during_a_capture_is_stored_as_scanned_or_voids_it() {
+    for (is_stored, is_opened) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (rig, mut scanner) = (Rig::new(), Scanner::default());
+        rig.write("checkpoint-1/w", b"old");
+        rig.write("checkpoint-2/w", b"new");
+        scanner.whole_tree = true;
+        let listing = scanner.scan(&RealDisk, &Linux, &rig.path("work"), 0, None).unwrap();
+        let plan = || Capture {
+            entries: listing.entries.clone(),
+            ..rig.plan()
+        };
+        let (undisturbed, mut capture) = (plan().run().await.unwrap(), plan());
+        if is_stored {
+            capture.previous = Arc::new(undisturbed.files);
+        }
+        let delete = || fs::remove_dir_all(rig.path("work/checkpoint-1")).unwrap();
+        (!is_opened).then(delete);
+        let (mut opened, capture) = capture.open_files().await;
+        is_opened.then(delete);
+        opened.recall_access(|path| scanner.access(path));
+        let root = capture.run_with(opened).await.ok().map(|stored| stored.root);
+        assert_eq!(root, (is_stored || is_opened).then_some(undisturbed.root));
+    }
+}

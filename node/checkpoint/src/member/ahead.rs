@@ -111,7 +111,8 @@ impl Member {
     /// Runs a checkpoint's capture on top of what was stored ahead, and waits for its packs to be sent.
     pub(super) async fn complete(&self, capture: Capture) -> Result<Stored> {
         // Before any waiting, during which the job may replace them.
-        let (held, mut capture) = capture.open_files().await;
+        let (mut held, mut capture) = capture.open_files().await;
+        held.recall_access(|path| lock(&self.scanner).as_ref()?.access(path));
         let mut ahead = std::mem::take(&mut *self.ahead.lock().await);
         if !ahead.files.is_empty() {
             // An incidental file falls back on its previous version, which must be one that a checkpoint has had.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::framework::{self, Proof, declares};
 use super::group::{Group, Item, Key, Order};
+use super::rotation::RESTING;
 use super::write_order::WriteOrder;
 use crate::names::{self, COMMIT_MARKER};
 use crate::record::Origin;
@@ -241,7 +242,7 @@ fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), String>
             _ if file.whole == Some(false) => "is truncated",
             _ if file.age >= needed || (self_contained && file.age == Age::Stable) => continue,
             _ if gang.ended => "may have been cut short when the workload stopped",
-            _ => "never stays unchanged for 3 s",
+            _ => RESTING,
         };
         return Err(format!("{} {problem}", file.path()));
     }

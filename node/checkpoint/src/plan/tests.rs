@@ -1,6 +1,7 @@
 //! Real directories through the scanner and the planner, with a hand-driven clock.
 
 mod dates;
+mod interleaved;
 mod undecided;
 mod whole_tree;
 

@@ -1,0 +1,52 @@
+//! Holds a plan back while a job replaces its oldest step with a new one.
+//!
+//! A deletion shows at once, but the new step must rest first. A plan in between would have neither.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Judged;
+use super::group::Key;
+use crate::scan::SETTLED_MS;
+
+pub(super) const RESTING: &str = "never stays unchanged for 3 s";
+pub(super) const SHRINKING: &str = "it is being deleted";
+
+/// A job that is still rotating after this many plans and this long saves all the time, and is no longer waited for.
+const PLANS_MAX: u32 = 5;
+const WAIT_MS: u64 = SETTLED_MS + 1_000;
+
+#[derive(Default)]
+pub(super) struct Rotation {
+    /// The series from whose steps the job has deleted.
+    series: BTreeSet<String>,
+    /// How many plans have fallen into this rotation, and since when.
+    held: Option<(u32, u64)>,
+}
+
+impl Rotation {
+    /// Takes the groups' summaries in two successive scans.
+    pub(super) fn learn(&mut self, before: &BTreeMap<Key, (usize, u64)>, now: &BTreeMap<Key, (usize, u64)>) {
+        for (key, (files, _)) in before {
+            if key.step.is_some() && now.get(key).map_or(0, |(left, _)| *left) < *files {
+                self.series.insert(key.series.clone());
+            }
+        }
+    }
+
+    /// Whether this scan's plan must wait.
+    pub(super) fn holds(&mut self, all: &[Judged<'_>], has_plan: bool, now_ms: u64) -> bool {
+        let is_turning = |step: &Judged<'_>| {
+            let problem = step.problem.as_deref().unwrap_or_default();
+            self.series.contains(&step.key.series)
+                && (problem == SHRINKING || (!step.superseded && problem.ends_with(RESTING)))
+        };
+        if !all.iter().any(is_turning) {
+            self.held = None;
+        } else if has_plan {
+            let (plans, since_ms) = self.held.get_or_insert((0, now_ms));
+            *plans = plans.saturating_add(1);
+            return *plans <= PLANS_MAX || now_ms < *since_ms + WAIT_MS;
+        }
+        false
+    }
+}
