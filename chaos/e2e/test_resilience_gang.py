@@ -74,8 +74,8 @@ class TestInterruptions:
         wait(lambda: cluster.json("show", lease)["checkpoint_step"] >= step + 8, "a later checkpoint")
         elapsed_ms = after["as_of_ms"] - before["as_of_ms"]
         billed_ms = (after["so_far_micros"] - before["so_far_micros"]) * 3_600_000 / after["micros_per_hour"]
-        # A workload may be billed until its node lease expires.
-        assert billed_ms < elapsed_ms - 5_000
+        # Without a leader to see a node's last response, a workload may be billed until it freezes.
+        assert billed_ms < elapsed_ms - (9_000 if who in ("follower", "learner") else 5_000)
         print(f"{who}: active {max(0, after['since_ms'] / 1000 - healed):.1f} s after the network was back")
 
 

@@ -1,5 +1,6 @@
 //! `/v1/leases`: order, read, extend and give back.
 
+mod charge;
 pub(crate) mod list;
 mod outage;
 
@@ -278,6 +279,7 @@ pub async fn history(
     fields.merge(reading.state.lease_fields(lease));
     let checkpoints = crate::checkpoint::Names::new(reading.state.checkpoints_of(lease), &records);
     let isolation = outage::isolation(&reading.state, lease, &records);
+    let mut charged_micros = 0;
     let lines = records
         .iter()
         .filter(|record| record.event.reader_version() <= version::READER_DEFAULT)
@@ -286,6 +288,7 @@ pub async fn history(
             at_ms: record.at.0,
             checkpoint: checkpoints.of(&record.event).map(str::to_owned),
             text: notice::end_sentence(&record.event, stopped)
+                .or_else(|| charge::sentence(&record.event, &mut charged_micros, &currency))
                 .or_else(|| gate_sentence(&record.event, &fields))
                 .or_else(|| outage::isolation_sentence(&record.event, isolation?, &name))
                 .unwrap_or_else(|| sentence_naming(&record.event, &name, &currency, checkpoints.of(&record.event)))
@@ -298,7 +301,8 @@ pub async fn history(
             ),
         })
         .collect();
-    let outages = Vec::from_iter(fields.outages.iter().flatten().map(|one| outage::view(one, &name)));
+    let outages = fields.outages.iter().flatten();
+    let outages = Vec::from_iter(outages.map(|one| outage::view(one, &records, &name)));
     let history = HistoryWithOutages { lines, next, outages };
     Ok(reading.answer(&history).into_response())
 }

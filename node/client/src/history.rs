@@ -102,7 +102,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
             let what = meter_suffix(line.meter.as_str());
             let free = match line.unpaid {
                 Span(0) => String::new(),
-                unpaid => format!("; {unpaid} of downtime not billed"),
+                unpaid => format!("; {unpaid} unmetered, billed only as far as its nodes report running"),
             };
             format!(
                 "{} charged for {charged}{what} at {} per hour{free}",
@@ -275,7 +275,7 @@ fn placement_sentence(event: &Event, named: Named<'_>, currency: &str, name: Opt
         Event::PlacementAbandoned { epoch, .. } => format!("epoch {epoch} is given up for a new placement"),
         Event::LeaseEvicted { node, .. } => format!("evicted from {} by a drain", named(*node)),
         Event::AllocationEnded { node, epoch, .. } => {
-            format!("epoch {epoch} cleaned up on {}; its devices are free", named(*node))
+            format!("epoch {epoch} no longer holds devices on {}", named(*node))
         }
         _ => return None,
     })
@@ -548,6 +548,13 @@ mod tests {
         };
         assert_eq!(told(started(NodeId(1))), "started on n1 (attempt 1)");
         assert_eq!(told(started(NodeId(2))), "started on n-0000000000000002 (attempt 1)");
+    }
+
+    #[test]
+    fn released_devices_are_not_called_free() {
+        let (lease, epoch, node) = (LeaseId::from_index(3), Epoch(1), NodeId(1));
+        let text = told(Event::AllocationEnded { lease, epoch, node });
+        assert_eq!(text, "epoch 1 no longer holds devices on n1");
     }
 
     #[test]

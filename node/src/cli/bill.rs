@@ -114,7 +114,7 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
         format!("{} per hour", bill.currency),
         format!("amount {}", bill.currency),
     );
-    let mut head = vec!["what", "from", "for", "free", an_hour.trim(), amount.trim()];
+    let mut head = vec!["what", "from", "for", "unmetered", an_hour.trim(), amount.trim()];
     if explain {
         head.extend(["opened at", "charged at"]);
     }
@@ -149,7 +149,7 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
             display::amount(total.add(signed(open.so_far_micros)), &bill.currency)
         ));
         if open.unpaid_ms > 0 {
-            text.push_str(&format!(" ({} of it free)", Span(open.unpaid_ms)));
+            text.push_str(&format!(" ({} of it unmetered)", Span(open.unpaid_ms)));
         }
         if explain {
             text.push_str(&format!(", opened at {}", open.opened_at));
@@ -157,9 +157,9 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
         text.push('\n');
     }
     let open = bill.open.as_ref().map_or(0, |open| open.unpaid_ms);
-    if explain && (open > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0)) {
+    if open > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0) {
         text.push_str(
-            "free time is not billed: the workload was paused because its node was unreachable or the cluster had no quorum\n",
+            "unmetered time (an outage or a daemon restart) is free, except for lines reported by its nodes\n",
         );
     }
     text.push_str(&match bill.is_final {

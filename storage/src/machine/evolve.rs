@@ -40,6 +40,7 @@ impl State {
         self.remember(record);
         self.cluster.cursor = record.cursor;
         coverage::close(self, record);
+        runtime::end_wait(self, record);
         billing::fold(self, record);
         coverage::excuse_restart(self, record);
         self.evolve(record);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use holdfast_client::wire::goodput::Goodput;
-use holdfast_proto::billing::ledger::DEVICE_TIME;
+use holdfast_proto::billing::ledger::{DEVICE_TIME, REPORTED_TIME};
 use holdfast_proto::checkpoint::KEPT;
 use holdfast_proto::condition;
 use holdfast_proto::event::Event;
@@ -57,6 +57,8 @@ struct Attempt {
     /// A node of it is unreachable or has crashed.
     has_fault: bool,
     frozen_ms: BTreeMap<NodeId, u64>,
+    /// Times that the meter left out although it ran, such as daemon restarts.
+    reported: Vec<Range<u64>>,
 }
 
 impl Timeline {
@@ -131,6 +133,9 @@ impl Timeline {
             Event::LeaseCharged(line) if self.attempt.has_fault && line.meter.as_str() == DEVICE_TIME => {
                 self.backdate(line, at_ms)
             }
+            Event::LeaseCharged(line) if line.epoch == self.epoch && line.meter.as_str() == REPORTED_TIME => {
+                self.attempt.reported.push(line.from.0..line.until.0);
+            }
             Event::CheckpointCommitted { checkpoint, .. } => {
                 self.saves.drain(..self.saves.len().saturating_sub(KEPT));
                 self.saves.push(((checkpoint.step, checkpoint.manifest), at_ms));
@@ -168,7 +173,10 @@ impl Timeline {
 
     /// A fault is noticed late, after a power cut even hours late. It began where the billed time of its interval runs out.
     fn backdate(&mut self, line: &ChargeLine, at_ms: u64) {
-        let mut left_ms = line.until.since(line.from).0.saturating_sub(line.unpaid.0);
+        let reported = self.attempt.reported.iter().filter(|span| span.start >= line.from.0);
+        let reported_ms: u64 = reported.map(|span| span.end.saturating_sub(span.start)).sum();
+        let free_ms = line.unpaid.0.saturating_sub(reported_ms);
+        let mut left_ms = line.until.since(line.from).0.saturating_sub(free_ms);
         let mut ran = self
             .spans(line.from.0..at_ms)
             .filter(|(_, phase, _)| *phase < Phase::Failover);

@@ -12,8 +12,12 @@ use holdfast_proto::outage::{Outage, OutageCause};
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
 
-pub(super) fn view(outage: &Outage, label: NodeLabel<'_>) -> OutageView {
+pub(super) fn view(outage: &Outage, records: &[Arc<EventRecord>], label: NodeLabel<'_>) -> OutageView {
     let named = |node: NodeId| label(node).unwrap_or_else(|| node.to_string());
+    let drained = |record: &Arc<EventRecord>| match &record.event {
+        Event::LeaseEvicted { node, .. } if record.at == outage.from => Some(*node),
+        _ => None,
+    };
     let cause = match outage.cause {
         OutageCause::Unreachable(node) => format!("{} was unreachable", named(node)),
         OutageCause::NoQuorum => "no quorum; voters were down, cut off or stalled by slow disks".to_owned(),
@@ -27,6 +31,9 @@ pub(super) fn view(outage: &Outage, label: NodeLabel<'_>) -> OutageView {
         }
         OutageCause::WorkloadLost(node) => format!("{} rebooted or stopped the workload", named(node)),
         OutageCause::Restored => "the cluster was restored from a backup".to_owned(),
+        OutageCause::Rescheduled if let Some(node) = records.iter().find_map(drained) => {
+            format!("{} was drained", named(node))
+        }
         _ => "the lease had to be rescheduled".to_owned(),
     };
     OutageView {
@@ -60,4 +67,31 @@ pub(super) fn isolation_sentence(event: &Event, isolation: Isolation, label: Nod
         _ => return None,
     };
     Some(format!("{} is {text}", label(*node)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::id::{Cursor, Epoch};
+    use holdfast_proto::time::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn an_outage_that_an_eviction_began_names_the_drain() {
+        let (lease, epoch, node) = (LeaseId::from_index(1), Epoch(1), NodeId(1));
+        let records = [Arc::new(EventRecord {
+            cursor: Cursor::default(),
+            at: Timestamp(5),
+            request: None,
+            event: Event::LeaseEvicted { lease, epoch, node },
+        })];
+        for (from, cause) in [(5, "g2 was drained"), (9, "the lease had to be rescheduled")] {
+            let outage = Outage {
+                from: Timestamp(from),
+                until: None,
+                cause: OutageCause::Rescheduled,
+            };
+            assert_eq!(view(&outage, &records, &|_| Some("g2".to_owned())).cause, cause);
+        }
+    }
 }

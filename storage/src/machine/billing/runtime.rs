@@ -33,7 +33,7 @@ pub(in crate::machine) struct AttemptTab {
     /// The time on its lines, and how much of its billed time the newest checkpoint holds.
     pub billed: Span,
     pub saved: Span,
-    /// How long any rank was frozen, as of the last complete set of reports.
+    /// How long any rank was frozen, as of the last complete set of reports, or waited for an unreachable one.
     pub frozen: Span,
     /// The part of that which the last set added.
     pub last_frozen: Span,
@@ -47,7 +47,7 @@ pub(in crate::machine) struct AttemptTab {
 pub(in crate::machine) struct Rank {
     alive: Span,
     frozen: Span,
-    /// The part of `frozen` that the attempt has counted.
+    /// The part of `frozen` that the attempt has counted, plus the waits since the last complete set of reports.
     counted: Span,
     /// It has not reported since the last gap.
     pub asked: bool,
@@ -102,6 +102,14 @@ impl AttemptTab {
             .for_each(|rank| (rank.frozen, rank.counted) = (frozen, frozen));
     }
 
+    /// Counts a wait for an unreachable rank as frozen. The next set of reports adds only what a freeze lasted longer.
+    pub(in crate::machine) fn count_wait(&mut self, wait: Span) {
+        self.frozen.0 = self.frozen.0.saturating_add(wait.0);
+        for rank in self.ranks.values_mut() {
+            rank.counted.0 = rank.counted.0.saturating_add(wait.0);
+        }
+    }
+
     /// Requests a report from every rank that has not exited.
     pub(in crate::machine) fn ask(&mut self) {
         self.ranks.values_mut().for_each(|rank| rank.asked = !rank.exited);
@@ -118,10 +126,11 @@ impl AttemptTab {
         let completes = self.is_over() || (was_asked && !self.ranks.values().any(|rank| rank.asked));
         if completes {
             // The freezes of one gap overlap, and the other ranks wait for the longest.
-            let new = self
-                .ranks
-                .values_mut()
-                .map(|rank| rank.frozen.0 - std::mem::replace(&mut rank.counted, rank.frozen).0);
+            let new = self.ranks.values_mut().map(|rank| {
+                rank.frozen
+                    .0
+                    .saturating_sub(std::mem::replace(&mut rank.counted, rank.frozen).0)
+            });
             self.last_frozen = Span(new.max().unwrap_or(0));
             self.frozen.0 = self.frozen.0.saturating_add(self.last_frozen.0);
         }

@@ -13,7 +13,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable};
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 use holdfast_proto::volume::VolumeKind;
 
 use super::super::billing::runtime::AttemptTab;
@@ -78,6 +78,33 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::LedgerPosted(entry) if let Some(lease) = entry.item.lease() => credited(state, lease, entry),
         _ => fold_gap(state, record),
     }
+}
+
+/// Keeps a gang's wait for an unreachable node free, although its ranks froze later or never. Runs before the outage is ended.
+pub(super) fn end_wait(state: &mut State, record: &EventRecord) {
+    let found = match &record.event {
+        _ if state.cluster.level < RESILIENCE => None,
+        Event::LeaseThawed { lease, .. } => state.leases.get(lease),
+        Event::LeaseEnding { lease, .. } => state
+            .leases
+            .get(lease)
+            .filter(|lease| lease.status == LeaseStatus::Frozen),
+        _ => None,
+    };
+    let Some(lease) = found.filter(|lease| !lease.runs_when_isolated()) else {
+        return;
+    };
+    let has_run = lease.placement.as_ref().is_some_and(|placement| placement.activated);
+    let (key, down_since) = ((lease.id(), lease.epoch), state.books.tab(lease.id()).down_since);
+    change(state, key, |tab| {
+        if has_run
+            && tab.ranks.len() > 1
+            && tab.stopped.is_none()
+            && let Some(since) = down_since.or(tab.gap)
+        {
+            tab.count_wait(record.at.since(since));
+        }
+    });
 }
 
 /// Folds the start and the end of times in which the log cannot observe a rank.

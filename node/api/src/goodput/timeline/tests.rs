@@ -98,3 +98,27 @@ fn a_power_cut_is_failover_and_only_a_job_recomputes() {
     assert_eq!(parts(true, &events), [0, 10, 800, 190, 0]);
     assert_eq!(parts(false, &events), [190, 10, 800, 0, 0]);
 }
+
+#[test]
+fn a_daemon_restart_before_a_fault_is_not_failover() {
+    let (lease, epoch, _, node) = RUN;
+    let charged = |meter: &str, from, until, unpaid| {
+        Event::LeaseCharged(ChargeLine {
+            lease,
+            epoch,
+            meter: meter.parse().unwrap(),
+            from: Timestamp(from),
+            until: Timestamp(until),
+            unpaid: Span(unpaid),
+            micros_per_hour: 0,
+            amount_micros: 0,
+            opened_at: Cursor::default(),
+        })
+    };
+    let events = [
+        (400, charged(REPORTED_TIME, 100, 400, 0)),
+        (880, Event::LeaseFrozen { lease, node }),
+        (900, charged(DEVICE_TIME, 10, 860, 300)),
+    ];
+    assert_eq!(parts(true, &events), [850, 10, 140, 0, 0]);
+}
