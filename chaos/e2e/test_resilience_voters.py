@@ -1,6 +1,7 @@
 """Voters that are removed, drained or stopped."""
 
 import json
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -173,3 +174,46 @@ def test_removing_a_restored_node_keeps_its_secrets_and_warns_of_its_backups(clu
     run = ["run", "1xh100", "--for=1m", "--yes", "--no-upload", "--secret=WORD"]
     assert "kept" in cluster.ok(*run, "--", "printenv", "WORD")
     assert "backups-stopping" in cluster.ok("--json", "cluster", "status")
+
+
+def test_a_follower_of_a_leader_without_a_quorum_reports_it(cluster):
+    grow(cluster, 5)
+    token, head = cluster.token("operator"), leader(cluster)
+    follower, *others = (node for node in cluster.nodes if node is not head)
+    for node in others:
+        node.power_off()
+    follower.daemon.expect("quorum lost")
+    _, body = cluster.http("GET", "/v1/cluster?consistency=stale", token=token, node=follower)
+    assert json.loads(body)["leader_heard_ms_ago"] > 2000
+    assert cluster.http("GET", "/readyz", token=token, node=follower)[0] == 503
+
+
+def test_a_node_removed_while_stopped_kills_its_workloads(cluster):
+    grow(cluster, 2)
+    node = cluster.nodes[1]
+    cluster.reaches(cluster.lease("exec sleep 600", "--zone=n1"), "active")
+    node.stop(signal.SIGKILL)
+    wait(lambda: cluster.view()["n1"]["status"] == "lost", "the loss")
+    cluster.ok("node", "remove", "n1")
+    assert node.workload_pids()
+    node.start()
+    assert_stops_as_removed(node)
+    assert not node.workload_pids()
+
+
+def test_restart_drain_and_removal_explain_their_effects(cluster):
+    grow(cluster, 3)
+    lease = cluster.lease("exec sleep 600")
+    cluster.reaches(lease, "active")
+    node = cluster.node_of(lease)
+    node.stop()
+    assert "received a stop signal" in node.daemon.output()
+    wait(lambda: f"restarting on {node.name}" in cluster.cli("nodes").stderr, "the note")
+    node.start()
+    assert f"`holdfast node drain {node.name}`" in cluster.cli("node", "remove", node.name).stderr
+    logs = f"only {node.name} has logs of {lease};"
+    assert logs in cluster.cli("node", "drain", node.name, "--deadline=1s").stderr
+    cluster.reaches(lease, "active")
+    removal = cluster.cli("node", "remove", node.name).stderr
+    assert logs in removal
+    assert "no voter may fail" in removal

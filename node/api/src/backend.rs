@@ -172,7 +172,7 @@ impl Standing for Replica<TokioRuntime, Adapter<TokioRuntime>> {
         Leadership {
             leader: now.leader,
             term: now.term,
-            heard_ms_ago: self.heard_ms_ago(),
+            heard_ms_ago: self.quorum_ms_ago(),
         }
     }
 

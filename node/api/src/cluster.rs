@@ -35,6 +35,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
         status.warnings.extend(disk_warning(&reading.state));
         status.warnings.extend(drained_quorum_warning(&reading.state));
         status.warnings.extend(backup_warning(&reading.state));
+        status.warnings.extend(restart_warning(&reading.state));
     }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
     Ok(reading.answer(&status))
@@ -91,6 +92,17 @@ fn replica_warnings(state: &Machine) -> impl Iterator<Item = ClusterWarning> {
             code: code.to_owned(),
             message: format!("stored data of {} {problem}", name_some(leases)?),
         })
+    })
+}
+
+fn restart_warning(state: &Machine) -> Option<ClusterWarning> {
+    let stopped = state
+        .present_nodes()
+        .filter(|node| node.status == NodeStatus::Ready && state.is_stopping(node.spec.node));
+    let nodes = name_some(stopped.map(|node| &node.spec.label))?;
+    Some(ClusterWarning {
+        code: "nodes-restarting".to_owned(),
+        message: format!("the daemon is stopped or restarting on {nodes}, which stays `ready` for up to two minutes"),
     })
 }
 

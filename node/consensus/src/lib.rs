@@ -27,6 +27,7 @@ pub mod proposer;
 mod quorum;
 pub mod replica;
 mod rounds;
+mod stall;
 pub mod stamp;
 pub mod start;
 pub mod ticker;

@@ -4,6 +4,7 @@
 //! holds it as [`Propose`], [`Linearize`] or [`Lead`]. The one rule: a command is sent again only while it is certain, by its request id or by
 //! its content, that a second entry changes nothing; what stays uncertain when time is up is told as unknown.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -55,6 +56,7 @@ pub type Gate = Arc<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
 /// Reads the departures from applied state; `None` in a cluster version that has none.
 pub(crate) type ReadDepartures = Arc<dyn Fn() -> Option<Departures> + Send + Sync>;
 
+type ReadKey = Arc<dyn Fn() -> Option<Secret<String>> + Send + Sync>;
 type Sender<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<Pending<RT>>;
 
 /// A running replica.
@@ -76,7 +78,8 @@ where
     gate: OnceLock<Gate>,
     gatherer: OnceLock<Gatherer>,
     pub(crate) departures: OnceLock<ReadDepartures>,
-    pub(crate) previous_key: OnceLock<crate::forward::AuthorityKey>,
+    pub(crate) previous_key: OnceLock<ReadKey>,
+    pub(crate) stalled_since_ms: AtomicU64,
 }
 
 impl<RT, SM> Replica<RT, SM>
@@ -121,6 +124,7 @@ where
             gatherer: OnceLock::new(),
             departures: OnceLock::new(),
             previous_key: OnceLock::new(),
+            stalled_since_ms: AtomicU64::new(u64::MAX),
         })
     }
 

@@ -4,6 +4,7 @@
 
 mod contact;
 mod events;
+mod unrenewed;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use holdfast_storage::machine::State;
 use tokio::task::JoinSet;
 
 use self::contact::{Contact, Observation};
+use self::unrenewed::{Adopted, Stall};
 use crate::context::{NodeKeeper, Shared};
 
 /// Events read at once.
@@ -112,17 +114,26 @@ async fn follow_events(shared: Shared) -> Option<()> {
 
 async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<Worker>) -> Option<()> {
     let mut contact = Contact::default();
+    let (mut stall, mut adopted) = (Stall::default(), Adopted::new(worker.upgrade()?.work()));
     loop {
         let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
         let (is_renewed, deadline_ms) = keeper
             .upgrade()
             .map(|keeper| (keeper.in_force(), keeper.deadline_ms()))?;
+        let is_heard = shared.replica.heard_ms_ago().is_some_and(|ms| ms < HEARD_WITHIN_MS);
+        let is_waiting = is_heard && !is_renewed && !leadership.is_self;
+        let stalled_ms = stall.since_ms(now_ms, is_waiting, (shared.state)().applied.index);
+        shared.replica.set_stalled(stalled_ms);
+        let work = worker.upgrade()?.work();
+        if let Some(line) = adopted.line(now_ms, is_renewed, &work) {
+            line.log();
+        }
         let observation = Observation {
             now_ms,
             leader: leadership.leader.map(|leader| (leader, leadership.term)),
-            has_quorum: is_renewed || shared.replica.heard_ms_ago().is_some_and(|ms| ms < HEARD_WITHIN_MS),
+            has_quorum: is_renewed || (is_heard && stalled_ms.is_none()),
             deadline_ms,
-            leases: worker.upgrade()?.work().iter().map(|work| work.lease).collect(),
+            leases: work.iter().map(|work| work.lease).collect(),
         };
         contact
             .lines(&(shared.state)(), &observation)

@@ -300,6 +300,11 @@ impl OneAtATime {
 fn log(outcome: Outcome) {
     match outcome {
         Outcome::Applied { .. } => {}
+        // The leader's gate: a return is repeated with the new leader's nonce.
+        Outcome::Refused {
+            rejection: Rejection::OriginNotAllowed { who, .. },
+            index: 0,
+        } => tracing::debug!(reason = who, "retrying a node lease command"),
         Outcome::Refused { rejection, .. } => tracing::info!(%rejection, "node lease command rejected"),
         Outcome::Unknown { reason } => tracing::debug!(reason, "outcome of node lease command is unknown"),
     }

@@ -52,6 +52,7 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
     let learners = runtime("learners", 1)?;
     let rest = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
     let gateway = runtime("gateway", beginning.config.gateway.threads.get().into())?;
+    let (node, runs) = (beginning.identity.node, beginning.folder.part("executor"));
     let result = consensus.block_on(live(
         beginning,
         ready,
@@ -68,6 +69,7 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
         .as_ref()
         .is_err_and(|error| error.reason.contains(departure::REMOVED))
     {
+        workloads::kill_all(node, &runs);
         crate::cli::service::prevent_restart();
     }
     result
@@ -148,6 +150,7 @@ async fn live(
     }
     let mut why = wait_stop(&mut stopped).await;
     if why.is_none() {
+        tracing::info!("received a stop signal; shutting down");
         why = prepare_stop(&shared, &running, &mut stopped).await;
     }
     stop(running, link, consensus, shared, storage).await;

@@ -1,5 +1,7 @@
 //! Starts what this node does: the node lease, the executor, and the duties between them and the log.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_api::metrics::timings::Timings;
@@ -19,7 +21,7 @@ use holdfast_executor::procfs;
 use holdfast_executor::supervised::Supervised;
 use holdfast_executor::worker::Worker;
 use holdfast_job::Jobs;
-use holdfast_proto::id::BootId;
+use holdfast_proto::id::{BootId, NodeId};
 use holdfast_proto::limits::NODE_TTL_MS;
 use holdfast_proto::node::BootProof;
 use holdfast_proto::version::RESILIENCE;
@@ -174,4 +176,16 @@ pub(super) fn start_duties(
         parts.state.clone(),
         parts.propose.clone(),
     ));
+}
+
+/// Kills the workloads of a removed node, which no daemon will adopt.
+pub(super) fn kill_all(node: NodeId, runs: &Path) {
+    // Supervisors are found by the canonical path in their command lines.
+    let runs = runs.canonicalize().unwrap_or_else(|_| runs.to_owned());
+    for workload in holdfast_executor::attach::unknown(&runs, &Outfit::group_root_of(node), &BTreeSet::new()) {
+        match workload.end() {
+            Ok(()) => tracing::info!(run = %workload.run, "killed a workload of this removed node"),
+            Err(error) => tracing::error!(run = %workload.run, %error, "cannot kill a workload of this removed node"),
+        }
+    }
 }

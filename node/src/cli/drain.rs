@@ -2,6 +2,8 @@
 //!
 //! The one rule: it ends well only when the cluster says that nothing is left on the node.
 
+pub(super) mod logs;
+
 use std::time::Duration;
 
 use clap::Args;
@@ -99,6 +101,13 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
             reported = lines;
         }
         if view.drained_ms.is_some() {
+            let now_ms = console.clock.wall_ms();
+            if let Some(leases) = logs::leases_on(client, view.node, now_ms).await {
+                console.tell(&format!(
+                    "only {name} has logs of {leases}; before you power it off or remove it, save them with \
+                     `holdfast logs LEASE > FILE`"
+                ));
+            }
             return console.show(&view, |_, _| format!("{name} is drained: no leases remain"));
         }
         tokio::time::sleep(LOOK_EVERY).await;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::cluster::{Applied, ClusterStatus};
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
 use holdfast_client::{Client, ClientError, segment};
 use holdfast_proto::check::CheckOutcome;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::label::Label;
+use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
 use reqwest::Method;
 use serde_json::json;
@@ -16,6 +17,7 @@ use serde_json::json;
 use super::console::Console;
 use super::drain::{self, DrainArgs};
 use super::error::CliError;
+use super::event::Labels;
 use super::render::{self, word};
 use super::resource::percent;
 
@@ -69,7 +71,21 @@ pub enum NodeCommand {
 /// When the cluster cannot be asked, or says no.
 pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let list: NodeList = client.get("/v1/nodes").await?.body;
-    console.show(&list, |console, list| table(console, &list.nodes))
+    console.show(&list, |console, list| table(console, &list.nodes))?;
+    if !console.json
+        && let Some(status) = status(client).await
+    {
+        for warning in status.warnings.iter().filter(|one| one.code == "nodes-restarting") {
+            console.tell(&warning.message);
+        }
+    }
+    Ok(())
+}
+
+/// The cluster status, for notes that a command can do without.
+async fn status(client: &Client) -> Option<ClusterStatus> {
+    let request = client.get::<ClusterStatus>("/v1/cluster?consistency=stale");
+    Some(tokio::time::timeout(STATUS_WITHIN, request).await.ok()?.ok()?.body)
 }
 
 /// Nodes, one a row.
@@ -233,6 +249,20 @@ pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'
         },
         NodeCommand::RemoveWith(args) => args,
     };
+    remove(args, client, console).await
+}
+
+async fn remove(args: RemoveArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (name, now_ms) = (render::plain(&args.node), console.clock.wall_ms());
+    // Read first: the node that responds may be the one that is removed.
+    let nodes = client.get::<NodeList>("/v1/nodes?consistency=stale").await?.body.nodes;
+    let may_vote = nodes.iter().filter(|node| node.role != NodeRole::Worker);
+    let may_vote = Vec::from_iter(may_vote.map(|node| node.id));
+    let node = Labels::of_nodes(nodes).find(&args.node).ok();
+    let logs = match node {
+        Some(node) => drain::logs::leases_on(client, node, now_ms).await,
+        None => None,
+    };
     let (method, path) = match args.accept_data_loss {
         true => (Method::POST, format!("/v1/nodes/{}/abandon", segment(&args.node))),
         false => (Method::DELETE, format!("/v1/nodes/{}", segment(&args.node))),
@@ -248,12 +278,34 @@ pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'
                 }
                 tokio::time::sleep(REMOVE_RETRY).await;
             }
-            result => break result?.body,
+            result => break result.map_err(|error| reword(error, &name))?.body,
         }
     };
-    console.show(&done, |_, _| format!("{} removed", render::plain(&args.node)))
+    if let Some(leases) = logs {
+        console.tell(&format!(
+            "warning: only {name} has logs of {leases}; to keep them, copy `executor/` from its data directory"
+        ));
+    }
+    if may_vote.len() <= 3 && node.is_some_and(|node| may_vote.contains(&node)) {
+        console.tell("warning: fewer than three nodes can vote, so no voter may fail; join a replica or a witness");
+    }
+    console.show(&done, |_, _| format!("{name} removed"))
 }
 
+/// Names the node as the user did, and suggests a drain. The state machine's own text is hashed, so it cannot change.
+fn reword(mut error: ClientError, name: &str) -> ClientError {
+    if let ClientError::Refused { problem } = &mut error
+        && let Some(Rejection::NodeInUse { node, holds, .. }) = problem.rejection.clone()
+    {
+        problem.detail = match holds.starts_with("runs ") {
+            true => format!("node {name} still {holds}; move its leases with `holdfast node drain {name}` first"),
+            false => problem.detail.replace(&node.to_string(), name),
+        };
+    }
+    error
+}
+
+const STATUS_WITHIN: Duration = Duration::from_secs(3);
 /// Time between attempts to remove a node whose replicas are being copied.
 const REMOVE_RETRY: Duration = Duration::from_secs(3);
 

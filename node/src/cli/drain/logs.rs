@@ -1,0 +1,61 @@
+//! Finds the leases whose logs are on a node. Logs have no replicas, so they leave the cluster with it.
+
+use std::time::Duration;
+
+use holdfast_client::Client;
+use holdfast_client::wire::lease::LeaseList;
+use holdfast_proto::id::NodeId;
+use holdfast_storage::machine::state::ENDED_LEASE_MS;
+use serde_json::Value;
+
+use crate::cli::page;
+
+/// A drain or a removal does not wait longer for the list.
+const SEARCH_WITHIN: Duration = Duration::from_secs(3);
+const NAMED_MAX: usize = 50;
+
+/// Names the leases, and says so if the list is incomplete. `None` if there are none.
+pub(in crate::cli) async fn leases_on(client: &Client, node: NodeId, now_ms: u64) -> Option<String> {
+    let mut found = Vec::new();
+    let searched = tokio::time::timeout(SEARCH_WITHIN, search(client, node, now_ms, &mut found)).await;
+    match (matches!(searched, Ok(Some(true))), found.is_empty()) {
+        (true, true) => None,
+        (true, false) => Some(found.join(", ")),
+        (false, true) => Some("any lease that ran there".to_owned()),
+        (false, false) => Some(format!("{} and any other lease that ran there", found.join(", "))),
+    }
+}
+
+/// Returns whether all leases were checked.
+async fn search(client: &Client, node: NodeId, now_ms: u64, found: &mut Vec<String>) -> Option<bool> {
+    let mut is_complete = true;
+    for query in ["&tasks=true&ended=false", "&tasks=true&ended=true"] {
+        let all = page::fetch(client, ("/v1/leases", query), 1_000, |list: &mut LeaseList| {
+            &mut list.leases
+        })
+        .await
+        .ok()?;
+        is_complete &= all.total == Some(all.list.leases.len() as u64);
+        for lease in &all.list.leases {
+            let id = lease.id.to_string();
+            if found.contains(&id) || (lease.status == "ended" && lease.since_ms + ENDED_LEASE_MS < now_ms) {
+                continue;
+            }
+            let mut ran_there = lease.members.iter().any(|member| member.node == node);
+            if !ran_there && lease.epoch > u32::from(!lease.members.is_empty()) {
+                let path = format!("/v1/events?from=start&limit=100&type=placement-committed&lease={id}");
+                let placements: Value = client.get(&path).await.ok()?.body;
+                ran_there = placements["events"]
+                    .as_array()?
+                    .iter()
+                    .any(|event| event["data"].to_string().contains(&node.to_string()));
+                is_complete &= ran_there || placements["end"] == true;
+            }
+            found.extend(ran_there.then_some(id));
+            if found.len() == NAMED_MAX {
+                return Some(false);
+            }
+        }
+    }
+    Some(is_complete)
+}
