@@ -288,7 +288,6 @@ mod tests {
         let world = World::start().await;
         let mut state = Machine::clone(&world.api().parts().committed.state());
         let node = *state.nodes.keys().next().unwrap();
-        state.cluster.level = LATEST;
         state.cluster.voters.clear();
         let (cursor, at) = (state.cluster.cursor, state.applied.stamp);
         let record = |event| EventRecord {
@@ -297,6 +296,7 @@ mod tests {
             request: None,
             event,
         };
+        state.fold(&record(Event::MachineLevelRaised { level: LATEST }));
         let mut removal = record(Event::NodeRemoved { node });
         state.fold(&removal);
         let mut month = Month::of(at);
