@@ -81,7 +81,7 @@ pub struct Index {
 #[derive(Debug)]
 enum Slot {
     Closed,
-    Open(Store),
+    Open(Box<Store>),
     /// It has failed: made again by the next catch-up, even if it would open.
     Damaged,
 }
@@ -112,12 +112,12 @@ impl Index {
         let mut rebuilt = false;
         // Whatever fails below leaves the mark, so that the next call makes the store again.
         let store = match std::mem::replace(&mut *slot, Slot::Damaged) {
-            Slot::Open(store) => store,
+            Slot::Open(store) => *store,
             Slot::Closed => self.open_or_rebuild(&mut rebuilt)?,
             Slot::Damaged => self.rebuild(&mut rebuilt)?,
         };
         let (store, caught_up) = self.fold(store, rebuilt)?;
-        *slot = Slot::Open(store);
+        *slot = Slot::Open(Box::new(store));
         Ok(caught_up)
     }
 

@@ -154,8 +154,7 @@ where
     let promises = Arc::new(Promises::from_kept(promises));
     // What the disk held at this moment says nothing about the present time.
     let replayed_to = check_log(&mut parts, &promises).await?;
-    let departures = Arc::new(Departures::default());
-    let answered = Arc::new(Heartbeats::default());
+    let (departures, answered) = (Arc::new(Departures::default()), Arc::new(Heartbeats::default()));
     let network = Network::<RT, SM::SnapshotData>::new(
         parts.transport.clone(),
         parts.files.clone(),

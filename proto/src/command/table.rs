@@ -165,24 +165,7 @@ impl Command {
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
             Self::CreateAccessToken(token) if token.role == Role::Member => Some(SELF_SERVICE),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
-            Self::Set { setting } => match &**setting {
-                Setting::NodeLease(_) | Setting::Reports(..) | Setting::Demote { .. } | Setting::Standby(..) => {
-                    Some(crate::version::RESILIENCE)
-                }
-                Setting::Gate(_) => Some(crate::version::ARRAYS),
-                Setting::Customer(_) => Some(SELF_SERVICE),
-                Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => {
-                    Some(SELF_SERVICE)
-                }
-                Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
-                Setting::Progress { .. } => None,
-                Setting::SshKey(..) | Setting::Template(..) | Setting::Volume(..) => Some(crate::version::WORKSPACES),
-                Setting::Downloads(..) | Setting::Checks(..) => Some(crate::version::ACCOUNTING),
-                Setting::Fleet(FleetAction::ReportQuiet(..)) => Some(crate::version::ACCOUNTING),
-                Setting::Fleet(_) => Some(FLEET_HEALTH),
-                Setting::Hold { .. } | Setting::RegistryReached(_) => Some(TENANCY),
-                Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),
-            },
+            Self::Set { setting } => of_setting(setting),
             _ => None,
         };
         self.introduced().max(content.unwrap_or(INITIAL))
@@ -223,6 +206,25 @@ impl VolumeAction {
     pub fn on(self, volume: VolumeName) -> Command {
         let setting = Box::new(Setting::Volume(volume, Box::new(self)));
         Command::Set { setting }
+    }
+}
+
+fn of_setting(setting: &Setting) -> Option<u32> {
+    match setting {
+        Setting::NodeLease(_) | Setting::Reports(..) | Setting::Demote { .. } | Setting::Standby(..) => {
+            Some(crate::version::RESILIENCE)
+        }
+        Setting::Gate(_) => Some(crate::version::ARRAYS),
+        Setting::Customer(_) => Some(SELF_SERVICE),
+        Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => Some(SELF_SERVICE),
+        Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
+        Setting::Progress { .. } => None,
+        Setting::SshKey(..) | Setting::Template(..) | Setting::Volume(..) => Some(crate::version::WORKSPACES),
+        Setting::Downloads(..) | Setting::Checks(..) => Some(crate::version::ACCOUNTING),
+        Setting::Fleet(FleetAction::ReportQuiet(..)) => Some(crate::version::ACCOUNTING),
+        Setting::Fleet(_) => Some(FLEET_HEALTH),
+        Setting::Hold { .. } | Setting::RegistryReached(_) => Some(TENANCY),
+        Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),
     }
 }
 
