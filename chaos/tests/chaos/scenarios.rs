@@ -63,7 +63,8 @@ fn rolling_restart_loses_no_node() {
         down_ms: 1_000,
     };
     let steps = [(1_000, restart(0)), (5_000, restart(1)), (9_000, restart(2))];
-    let counts = holds(13_000, &steps);
+    // A world with learners also crashes them, at times for longer than a node lease.
+    let counts = run_seed(PLAIN, 13_000, &steps, false).counts;
     assert!(counts.crashes >= 3 && counts.starts > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
