@@ -160,7 +160,7 @@ def test_a_drained_node_votes_again_when_a_lost_one_returns(cluster):
 
 def test_removing_a_restored_node_keeps_its_secrets_and_warns_of_its_backups(cluster):
     with Cluster() as old:
-        key = (old.add().data / "identity/ca.key").read_text()
+        key = (old.add("--simulate", "1xh100").data / "identity/ca.key").read_text()
         old.ok("secret", "set", "WORD=kept")
         old.ok("cluster", "backup", cluster.root / "backup")
     (config := cluster.root / "backup.toml").write_text(f'backup.destination = "{cluster.root}/backups"')
