@@ -32,6 +32,8 @@ pub struct Terms {
     terms: BTreeMap<LeaseId, Term>,
     executing: BTreeMap<(NodeId, RunKey), u64>,
     suspended: BTreeSet<NodeId>,
+    /// The longest node lease that the cluster has been set to.
+    ttl_ms: u64,
 }
 
 impl Terms {
@@ -51,6 +53,10 @@ impl Terms {
                 expires: Some(expires),
                 ..
             } => (lease, *expires),
+            Event::FieldsSet(set) if let Some(timing) = set.fields.lease_timing => {
+                self.ttl_ms = self.ttl_ms.max(timing.ttl_ms());
+                return;
+            }
             _ => return,
         };
         if let Some(term) = self.terms.get_mut(lease) {
@@ -65,7 +71,7 @@ impl Terms {
         };
         let least_ms = term.expires_ms.max(began_ms);
         let clocks_ms = CLOCKS_MS + if self.suspended.is_empty() { 0 } else { PAUSED_MS };
-        let most_ms = least_ms.saturating_add(NODE_TTL_MS + STOP_BOUND_MS + term.grace_ms + clocks_ms);
+        let most_ms = least_ms.saturating_add(NODE_TTL_MS.max(self.ttl_ms) + STOP_BOUND_MS + term.grace_ms + clocks_ms);
         if at_ms <= most_ms {
             return Ok(());
         }
