@@ -27,6 +27,8 @@ struct Proof {
     failover_s: f64,
     double_runs: u64,
     resumed_step: u64,
+    /// Steps that the log shows twice, because they followed the newest replicated checkpoint.
+    repeated_steps: u64,
     final_hash_equal: bool,
     bill_total_micros: u64,
 }
@@ -53,7 +55,10 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
             "the job runs on {label}, not on the workspace's node {stopped_on}"
         )));
     }
-    stage.say(&format!("  checkpoint at step {saved} replicated to another zone"));
+    let protected = protected_step(&cluster, &lease, saved).await?;
+    stage.say(&format!(
+        "  step {protected} is protected: its checkpoint is replicated to another zone"
+    ));
 
     stage.say(&format!(
         "\nFailing node {label}: kill -9 its daemon, supervisor and workload, and remove its disk."
@@ -71,20 +76,22 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
     stage.say(&format!("  resumed in another zone after {failover_s:.2} s"));
     finished(&cluster, &lease).await?;
     let lines = log.end(&cluster, &lease).await;
-    let proof = prove(&cluster, program, &lease, &lines, failover_s).await?;
+    let proof = prove(&cluster, program, &lease, &lines, protected, failover_s).await?;
     show(&cluster, stage, &lease).await?;
     let start_s = workspace::start_and_read(&cluster, stage, &label).await?;
     stage.say(&format!(
         "\nThe workspace started in {start_s:.2} s on other GPUs in another zone, with its file intact."
     ));
     stage.say(&format!(
-        "Failover took {:.2} s. The job resumed from step {} with no duplicate execution, and its final \
-         weights match an uninterrupted run.",
-        proof.failover_s, proof.resumed_step
+        "Failover took {:.2} s. Step {protected} was protected before the kill, and the job resumed from step {} \
+         (unprotected steps repeated: {}).\nIt never ran on two nodes at once, and its final weights match an \
+         uninterrupted run.",
+        proof.failover_s, proof.resumed_step, proof.repeated_steps
     ));
     Ok(json!({
         "ok": true, "failover_s": proof.failover_s, "double_runs": proof.double_runs,
         "resumed_step": proof.resumed_step, "final_hash_equal": proof.final_hash_equal,
+        "protected_step": protected, "repeated_steps": proof.repeated_steps,
         "bill_total_micros": proof.bill_total_micros,
         "workspace_start_s": start_s, "workspace_file_equal": true,
     }))
@@ -147,6 +154,20 @@ async fn first_checkpoint(cluster: &LocalCluster, lease: &str) -> Result<(String
     .await
 }
 
+/// Returns the step that `show` reports as protected, which must be no older than one known to be `committed`.
+async fn protected_step(cluster: &LocalCluster, lease: &str, committed: u64) -> Result<u64, DemoError> {
+    let step = until(cluster, &["show", lease], "the protected step", WITHIN, |shown| {
+        shown["checkpoint_step"].as_u64()
+    })
+    .await?;
+    if step < committed {
+        return Err(DemoError::Claim(format!(
+            "step {step} is reported as protected, but step {committed} is committed"
+        )));
+    }
+    Ok(step)
+}
+
 /// Waits until the lease runs in its second placement; returns the seconds from the kill to that, by the log's stamps.
 async fn running_again(cluster: &LocalCluster, lease: &str, killed_ms: u64) -> Result<f64, DemoError> {
     let page = ["events", "--after", "0", "--lease", lease];
@@ -174,13 +195,12 @@ async fn prove(
     program: &Path,
     lease: &str,
     lines: &[String],
+    protected: u64,
     failover_s: f64,
 ) -> Result<Proof, DemoError> {
     let claim = |text: String| DemoError::Claim(text);
     let page = cluster.json(&["events", "--after", "0", "--lease", lease]).await?;
     let events = events_of(&page);
-    let resumed =
-        number(lines, "resumed step=").ok_or_else(|| claim("the workload did not resume from a checkpoint".into()))?;
     let before_move: Vec<_> = events
         .iter()
         .take_while(|event| !is_second_placement(event))
@@ -188,26 +208,7 @@ async fn prove(
         .collect();
     let committed = of_type(&before_move, "checkpoint-committed").last();
     let committed = committed.and_then(|event| event["data"]["checkpoint"]["step"].as_u64());
-    if committed != Some(resumed) {
-        return Err(claim(format!(
-            "resumed from step {resumed}, the last committed one is {committed:?}"
-        )));
-    }
-    let resumed_at = lines
-        .iter()
-        .position(|line| line.starts_with("resumed step="))
-        .unwrap_or_default();
-    let reached = lines[..resumed_at]
-        .iter()
-        .filter_map(|line| step_of(line))
-        .max()
-        .unwrap_or(resumed);
-    let in_all = reached + (STEPS - resumed);
-    if in_all > STEPS + INTERVAL {
-        return Err(claim(format!(
-            "ran {in_all} steps to complete {STEPS}: more than one checkpoint interval was lost"
-        )));
-    }
+    let (resumed_step, repeated_steps) = check_resume(lines, protected, committed).map_err(claim)?;
     let hash = text(lines, "final hash=").ok_or_else(|| claim("the workload printed no final hash".into()))?;
     let undisturbed = undisturbed_hash(program).await?;
     if hash != undisturbed {
@@ -228,10 +229,33 @@ async fn prove(
     Ok(Proof {
         failover_s,
         double_runs,
-        resumed_step: resumed,
+        resumed_step,
+        repeated_steps,
         final_hash_equal: true,
         bill_total_micros: total,
     })
+}
+
+/// Checks that the job repeated no protected step. Returns the step that it resumed from, and how many it repeated.
+///
+/// The checkpoint interval does not bound the loss: the job keeps training while its newest checkpoint is replicated.
+fn check_resume(lines: &[String], protected: u64, committed: Option<u64>) -> Result<(u64, u64), String> {
+    let Some(resumed) = number(lines, "resumed step=") else {
+        return Err("the workload did not resume from a checkpoint".to_owned());
+    };
+    if resumed < protected {
+        return Err(format!(
+            "resumed from step {resumed}, but step {protected} was reported as protected"
+        ));
+    }
+    if committed != Some(resumed) {
+        return Err(format!(
+            "resumed from step {resumed}, the last committed one is {committed:?}"
+        ));
+    }
+    let before = lines.iter().take_while(|line| !line.starts_with("resumed step="));
+    let reached = before.filter_map(|line| step_of(line)).max().unwrap_or(resumed);
+    Ok((resumed, reached.saturating_sub(resumed)))
 }
 
 /// Counts starts of a later epoch while an earlier one had neither ended nor been lost.
@@ -365,4 +389,25 @@ fn step_of(line: &str) -> Option<u64> {
 
 fn seconds(ms: u64) -> String {
     format!("{}.{:01} s", ms / 1000, ms % 1000 / 100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_resume;
+
+    #[test]
+    fn only_unprotected_steps_may_be_repeated() {
+        let log = ["step=155", "resumed step=100", "step=600"].map(str::to_owned);
+        for (protected, committed, expected) in [
+            (100, Some(100), Some((100, 55))),
+            (50, Some(100), Some((100, 55))),
+            (150, Some(100), None),
+            (100, Some(150), None),
+            (100, None, None),
+        ] {
+            let checked = check_resume(&log, protected, committed);
+            assert_eq!(checked.ok(), expected, "{protected}, {committed:?}");
+        }
+        assert!(check_resume(&log[..1], 100, Some(100)).is_err());
+    }
 }
