@@ -123,6 +123,7 @@ function Disk({ disk, node }: { disk: Schemas["Disk"]; node: string }): JSX.Elem
           [t("Snapshots"), bytes(disk.snapshot_bytes)],
           [t("Emergency reserve"), bytes(disk.reserve_bytes)],
           [t("Free space"), bytes(disk.free_bytes)],
+          disk.raft_free_bytes != null && [t("Free space for the Raft log"), bytes(disk.raft_free_bytes)],
         ]}
       />
     </Card>

@@ -175,6 +175,7 @@ export const operator = {
   Snapshots: "快照",
   "Emergency reserve": "应急保留空间",
   "Free space": "可用空间",
+  "Free space for the Raft log": "Raft 日志可用空间",
   "Backups on {node}": "{node} 的备份",
   Destination: "备份位置",
   Interval: "间隔",
