@@ -35,7 +35,8 @@ SHARD_BYTES = 8 << 20
 
 class TestInterruptions:
     @pytest.fixture(scope="class")
-    def site(self):
+    @classmethod
+    def site(cls):
         with lab() as site, site.cluster(*(site.machine() for _ in range(4))) as site.nodes:
             wait(lambda: sum(node["voter"] for node in site.nodes.view().values()) == 3, "three voters")
             yield site
