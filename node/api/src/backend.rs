@@ -246,6 +246,12 @@ pub trait Logs: Send + Sync + 'static {
         Err(LogError::Read { lease, source })
     }
 
+    /// The same for this node's copies of a drained node's logs. By default there are none.
+    #[doc(hidden)]
+    fn copied_from(&self, _origin: NodeId) -> Option<Arc<dyn Logs>> {
+        None
+    }
+
     /// The same for one stream of the workloads that record them separately. By default there is none.
     #[doc(hidden)]
     fn of_stream(&self, _stream: Stream) -> Option<Arc<dyn Logs>> {
@@ -425,6 +431,12 @@ pub trait Jobs: Send + Sync + 'static {
 
     /// Has each node delete some of them, and say whether nothing is left. With `lease`, no other lease's scratch is deleted.
     fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool>;
+
+    /// Whether a node's current drain is known to have copied all its logs.
+    fn logs_copied(&self, node: NodeId) -> bool;
+
+    /// Finds a node with a copy of what a placement wrote on `origin`.
+    fn log_holder(&self, origin: NodeId, lease: LeaseId, epoch: Epoch) -> BoxFuture<'static, Option<NodeId>>;
 
     /// Advances an upload.
     fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus>;

@@ -49,8 +49,24 @@ pub async fn drain(
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Drain progress", body = DrainView)))]
 pub async fn drained(reading: Reading, Path(name): Path<String>) -> Result<Response, Failure> {
+    Ok(reading.answer(&view(&reading, &name)?))
+}
+
+/// As [`drained`], and adds `logs_copied`, which the state does not record.
+pub(crate) async fn progress(
+    State(api): State<Api>,
+    reading: Reading,
+    Path(name): Path<String>,
+) -> Result<Response, Failure> {
+    let view = view(&reading, &name)?;
+    let mut body = serde_json::json!(view);
+    body["logs_copied"] = api.jobs().is_ok_and(|jobs| jobs.logs_copied(view.node)).into();
+    Ok(reading.answer(&body))
+}
+
+fn view(reading: &Reading, name: &str) -> Result<DrainView, Failure> {
     let state = &reading.state;
-    let node = find(state, &name)?;
+    let node = find(state, name)?;
     let label = state.nodes.get(&node).map(|node| node.spec.label.to_string());
     let label = label.unwrap_or_default();
     let Some(drain) = state.drains.get(&node) else {
@@ -59,14 +75,14 @@ pub async fn drained(reading: Reading, Path(name): Path<String>) -> Result<Respo
     };
     let leases = state.leases_on(node);
     let leases = leases.iter().filter_map(|lease| state.leases.get(lease));
-    Ok(reading.answer(&DrainView {
+    Ok(DrainView {
         node,
         label,
         since_ms: drain.since.0,
         until_ms: drain.until.0,
         drained_ms: drain.drained.map(|at| at.0),
         leases: leases.map(|lease| row(lease)).collect(),
-    }))
+    })
 }
 
 fn row(lease: &Lease) -> DrainLease {

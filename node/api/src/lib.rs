@@ -261,6 +261,8 @@ pub struct Api {
     payments: Arc<payment::Payments>,
     /// Set on the clone that serves a request for one output stream.
     log_stream: Option<(Stream, Arc<dyn Logs>)>,
+    /// Set while a request reads the copy of another node's logs.
+    log_copy: Option<Arc<dyn Logs>>,
 }
 
 impl Api {
@@ -295,6 +297,7 @@ impl Api {
             oidc: None,
             payments: Arc::default(),
             log_stream: None,
+            log_copy: None,
             parts: Arc::new(parts),
         }
     }
@@ -381,7 +384,8 @@ impl Api {
     }
 
     fn logs(&self) -> &dyn Logs {
-        &**self.log_stream.as_ref().map_or(&self.parts.logs, |(_, logs)| logs)
+        let merged = self.log_copy.as_ref().unwrap_or(&self.parts.logs);
+        &**self.log_stream.as_ref().map_or(merged, |(_, logs)| logs)
     }
 
     /// The router with every endpoint.

@@ -63,6 +63,8 @@ pub struct LogQuery {
     /// Between nodes: return the position that `tail` and `since` select, instead of the output.
     #[serde(default)]
     locate: bool,
+    /// Between nodes: read the copy of this node's log.
+    origin: Option<String>,
 }
 
 impl LogQuery {
@@ -114,6 +116,12 @@ pub async fn logs(
     let id: LeaseId = id.parse()?;
     let (devices_max, split) = find(&api, &reading, &caller, id).await?;
     let lease = reading.state.leases.get(&id);
+    if let Some(origin) = query.origin.as_deref().filter(|_| forwarded) {
+        let origin = origin
+            .parse()
+            .map_err(|_| Failure::bad_request("invalid `origin`; expected a node ID"))?;
+        api.log_copy = api.logs().copied_from(origin);
+    }
     if let Some(stream) = query.stream {
         let logs = api.logs().of_stream(stream).filter(|_| split);
         let merged = || Failure::bad_request(format!("{id} has one merged stream; `holdfast run` keeps them apart"));

@@ -316,7 +316,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<node::__path_cordon, _, _>(Needs::Operator, node::cordon),
         route::<node::__path_uncordon, _, _>(Needs::Operator, node::uncordon),
         route::<drain::__path_drain, _, _>(Needs::Operator, drain::drain),
-        route::<drain::__path_drained, _, _>(Needs::Operator, drain::drained),
+        route::<drain::__path_drained, _, _>(Needs::Operator, drain::progress),
         route::<node::__path_remove, _, _>(Needs::Operator, crate::removal::remove::<false>),
 route::<node::__path_abandon, _, _>(Needs::Operator, crate::removal::remove::<true>),
         route::<gpu::__path_list, _, _>(Needs::Reads, gpu::list),

@@ -60,6 +60,12 @@ pub struct LeaderDuty {
 
 /// Starts the leader's duty.
 pub fn start(shared: &Shared) {
+    start_with(shared, |_| false);
+}
+
+/// As [`start`]. A node's drain does not finish while it `awaits_logs`.
+#[doc(hidden)]
+pub fn start_with(shared: &Shared, awaits_logs: impl Fn(NodeId) -> bool + Send + 'static) {
     let duty = LeaderDuty {
         me: shared.me,
         source: shared.source.clone(),
@@ -68,12 +74,16 @@ pub fn start(shared: &Shared) {
         clock: shared.replica.clock().clone(),
         hash_every_ms: HASH_EVERY_MS,
     };
-    tokio::spawn(duty.run::<TokioRuntime>());
+    tokio::spawn(duty.run_with::<TokioRuntime>(awaits_logs));
 }
 
 impl LeaderDuty {
     /// Works while this replica leads and has applied an entry of its own term; ends when the replica has stopped.
     pub async fn run<RT: AsyncRuntime>(self) {
+        self.run_with::<RT>(|_| false).await;
+    }
+
+    async fn run_with<RT: AsyncRuntime>(self, awaits_logs: impl Fn(NodeId) -> bool) {
         let (mut arranged, clock) = (self.source.arranged(), self.clock.clone());
         let mut scheduler = Scheduler::new();
         let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
@@ -112,6 +122,7 @@ impl LeaderDuty {
                 && !now.awaits_deletion();
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
+            commands.retain(|one| !matches!(one, Command::FinishDrain { node } if awaits_logs(*node)));
             commands.retain(|one| !matches!(one, Command::FinishDrain { node } if now.awaits_handover(*node, self.me)));
             if clock.awaits_jump() {
                 commands.retain_mut(|command| hold_start(command, &now, inherited));

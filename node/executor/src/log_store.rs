@@ -3,6 +3,8 @@
 //! The executor then renames the run's directory into [`RETIRED_DIR`] and forgets it too. Housekeeping strips it down to its logs
 //! and moves it to `logs/ERA-N`, a bucket of neighbouring lease IDs, so that neither a read nor a sweep lists all logs.
 
+pub mod copies;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -31,11 +33,14 @@ pub fn runs_in(directory: &Path) -> BTreeMap<RunKey, PathBuf> {
 
 /// Lists the buckets, oldest leases first.
 pub fn buckets(root: &Path) -> Vec<PathBuf> {
-    let key = |name: &str| {
-        let (era, number) = name.split_once('-')?;
-        era.parse::<u64>().ok().zip(number.parse::<u64>().ok())
-    };
-    list(&root.join(LOGS_DIR), key).into_values().collect()
+    list(&root.join(LOGS_DIR), bucket_key).into_values().collect()
+}
+
+/// Parses a bucket's era and number, and the suffix of a bucket of copies.
+fn bucket_key(name: &str) -> Option<(Era, u64, Option<String>)> {
+    let mut parts = name.splitn(3, '-');
+    let (era, number) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    Some((Era(era), number, parts.next().map(str::to_owned)))
 }
 
 fn list<K: Ord>(directory: &Path, key: impl Fn(&str) -> Option<K>) -> BTreeMap<K, PathBuf> {

@@ -17,7 +17,7 @@ use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::host::HostReport;
-use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::id::{Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::setting::Sealed;
@@ -135,6 +135,11 @@ impl Jobs {
         })
     }
 
+    /// Whether a node's drain must wait for its logs to be copied. The first call starts the copy.
+    pub fn hand_over_logs(&self, node: NodeId) -> bool {
+        voter::logs::hand_over(&self.parts, node)
+    }
+
     /// Follows the runs that exist on this node.
     pub fn follow(&self, state: &State, runs: &[RunKey]) {
         self.parts.volumes().follow(state);
@@ -226,6 +231,14 @@ impl backend::Jobs for Jobs {
             self.parts.clone(),
             Request::Delete(tenant, files, lease),
         ))
+    }
+
+    fn logs_copied(&self, node: NodeId) -> bool {
+        voter::logs::are_copied(&self.parts, node)
+    }
+
+    fn log_holder(&self, origin: NodeId, lease: LeaseId, epoch: Epoch) -> BoxFuture<'static, Option<NodeId>> {
+        Box::pin(voter::logs::holder(self.parts.clone(), origin, lease, epoch))
     }
 
     fn upload_bytes(self: Arc<Self>, tenant: TenantId, upload: Shard) -> JobFuture<u64> {

@@ -1,6 +1,8 @@
 //! Requests to other nodes. One that needs the key for secrets a node answers itself if it can, and otherwise asks the voters.
 //! One about a node's own files goes to every node.
 
+pub(crate) mod logs;
+
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -70,6 +72,10 @@ pub(crate) enum Request {
     Storage(TenantId),
     /// Returns whether nothing of them is left.
     Delete(TenantId, NodeFiles, Option<LeaseId>),
+    /// Has a draining node copy its logs. Returns whether that is still in progress.
+    HandOverLogs,
+    /// Stores or finds copies of logs.
+    Logs(logs::Message),
 }
 
 /// A voter's response. Earlier releases read the first two as a `Result`.
@@ -92,10 +98,12 @@ impl Service for Server {
                 .ok()
                 .and_then(|(_, payload)| serde_json::from_slice(payload).ok());
             let (index, request) = parsed.ok_or_else(|| Refusal("malformed request".to_owned()))?;
+            let is_handover = matches!(request, Request::HandOverLogs);
             let result = match parts.blocking(move |parts| answer(parts, from, index, request)).await {
                 Err(JobError::Unavailable(why)) => return Err(Refusal(why)),
                 Err(JobError::Busy(why)) => Response::Busy(why),
                 Err(error) => Response::Err(error.to_string()),
+                Ok(_) if is_handover => Response::Ok(json!(logs::hand_over(parts, parts.node))),
                 Ok(value) => Response::Ok(value),
             };
             Ok(json!(result).to_string().into())
@@ -146,6 +154,11 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
         Request::HasImage(tenant, pinned) => Ok(json!(parts.has_image(&tenant, &pinned))),
         Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
+        // The server starts the task, now that the state has caught up.
+        Request::HandOverLogs => Ok(Value::Null),
+        Request::Logs(message) => {
+            logs::respond(parts, &state, from, message).map_err(|error| JobError::Invalid(error.to_string()))
+        }
         Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
             Ok(json!(storage::delete(parts, &tenant, files, lease)))

@@ -189,6 +189,8 @@ pub(super) struct LogsHere {
     state: ReadState,
     /// Both, merged, when unset.
     stream: Option<Stream>,
+    /// The node whose copied logs are read instead of this node's own.
+    origin: Option<NodeId>,
 }
 
 impl LogsHere {
@@ -198,12 +200,17 @@ impl LogsHere {
             me,
             state,
             stream: None,
+            origin: None,
         }
     }
 
     /// Reads the directories of a placement's attempts, oldest first, and again if one has moved meanwhile.
     fn with_folders<T>(&self, lease: LeaseId, epoch: Epoch, read: impl Fn(Vec<PathBuf>) -> T) -> T {
-        let list = || log_store::attempts(&self.folder, (self.state)().cluster.era, lease, epoch);
+        let era = (self.state)().cluster.era;
+        let list = || match self.origin {
+            Some(origin) => log_store::copies::attempts(&self.folder, era, origin, lease, epoch),
+            None => log_store::attempts(&self.folder, era, lease, epoch),
+        };
         loop {
             let found = list();
             let result = read(self.streams(&found));
@@ -244,7 +251,7 @@ impl LogsHere {
 
     fn look(&self, request: &LogRequest) -> Result<LogChunk, LogError> {
         // Before the files are read: what was written until the end is in them then.
-        let ended = !self.runs_here(request.lease, request.epoch);
+        let ended = self.origin.is_some() || !self.runs_here(request.lease, request.epoch);
         self.with_folders(request.lease, request.epoch, |folders| {
             Self::chunk(folders, request, ended)
         })
@@ -280,6 +287,13 @@ impl LogsHere {
 }
 
 impl Logs for LogsHere {
+    fn copied_from(&self, origin: NodeId) -> Option<Arc<dyn Logs>> {
+        Some(Arc::new(Self {
+            origin: Some(origin),
+            ..self.clone()
+        }))
+    }
+
     fn of_stream(&self, stream: Stream) -> Option<Arc<dyn Logs>> {
         Some(Arc::new(Self {
             stream: Some(stream),

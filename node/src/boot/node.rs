@@ -197,7 +197,10 @@ impl Running {
         let takes_backups = config.backup.is_scheduled();
         shared.host.send_modify(|host| host.takes_backups = takes_backups);
         host::report(labels.map(|(key, value)| Label { key, value }).collect(), shared);
-        scheduler::start(shared);
+        let logs = Arc::downgrade(&jobs);
+        scheduler::start_with(shared, move |node| {
+            logs.upgrade().is_none_or(|jobs| jobs.hand_over_logs(node))
+        });
         if let Some(path) = &config.devices.model_hosts {
             let started = holdfast_tools::fleet::driver::start(path, shared, &keeper, lease_runtime.handle());
             started.map_err(|error| DaemonError::refused(&*error))?;

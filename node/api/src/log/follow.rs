@@ -407,15 +407,14 @@ impl Follow {
     async fn remote(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) -> Result<(), String> {
         let state = self.api.parts().committed.state();
         let label = label(&state, node);
-        let Some(known) = state.nodes.get(&node) else {
-            return Err(format!("{label}, which is no longer in the cluster"));
-        };
-        let why = || match known.status {
-            NodeStatus::Unreachable | NodeStatus::Lost => {
-                format!("{label}, which has been unreachable since {}", known.since)
+        let known = state.nodes.get(&node).map(|known| (known.status, known.since));
+        let why = || match known {
+            None => format!("{label}, which is no longer in the cluster"),
+            Some((NodeStatus::Unreachable | NodeStatus::Lost, since)) => {
+                format!("{label}, which has been unreachable since {since}")
             }
-            NodeStatus::Removed => format!("{label}, which was removed"),
-            NodeStatus::Joined | NodeStatus::Ready => format!("{label}, which is not responding"),
+            Some((NodeStatus::Removed, _)) => format!("{label}, which was removed"),
+            Some((NodeStatus::Joined | NodeStatus::Ready, _)) => format!("{label}, which is not responding"),
         };
         let response = self
             .ask(rank, node, epoch, follow, &format!("&raw={raw}"))
@@ -438,8 +437,20 @@ impl Follow {
         Ok(())
     }
 
-    /// Sends a log request to a member's node, with `more` query parameters.
+    /// Sends a log request to a member's node or, if that fails, to a node that has a copy from its drain.
     async fn ask(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
+        let response = self.send(rank, node, epoch, follow, more).await;
+        // A member that may still run has no copy, and its followers retry often.
+        if response.is_some() || self.api.parts().committed.state().leases_on(node).contains(&self.lease) {
+            return response;
+        }
+        let search = self.api.jobs().ok()?.log_holder(node, self.lease, epoch);
+        let (holder, more) = (search.await?, format!("{more}&origin={node}"));
+        self.send(rank, holder, epoch, false, &more).await
+    }
+
+    /// Sends a log request to a node, with `more` query parameters.
+    async fn send(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
         let parts = self.api.parts();
         let address = parts.committed.state().nodes.get(&node)?.spec.address.to_string();
         let position = self.position(rank, epoch);

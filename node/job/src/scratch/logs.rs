@@ -54,6 +54,13 @@ pub(super) fn tidy(parts: &Parts, unswept: &mut Vec<PathBuf>) {
     let Some(bucket) = unswept.pop() else { return };
     let state = (parts.state)();
     let now = state.applied.stamp;
+    // A copy from a drained node may arrive long before its lease ends.
+    for (run, directory) in log_store::runs_in(&bucket) {
+        if let Some(lease) = state.leases.get(&run.lease) {
+            let ended = if lease.status.is_ended() { lease.since } else { now };
+            let _ = log_store::copies::set_end(&directory, ended);
+        }
+    }
     let expired = log_store::expired(&bucket, now, |lease| state.keeps_outputs(lease, now));
     expired.chunks(RUNS_PER_RM).for_each(delete);
     let _filling = lock(&ENDS);

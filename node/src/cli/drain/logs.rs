@@ -1,4 +1,4 @@
-//! Finds the leases whose logs are on a node. Logs have no replicas, so they leave the cluster with it.
+//! Finds the leases whose logs would leave the cluster with a node, because no drain has copied them.
 
 use std::time::Duration;
 
@@ -28,6 +28,11 @@ pub(in crate::cli) async fn leases_on(client: &Client, node: NodeId, now_ms: u64
 
 /// Returns whether all leases were checked.
 async fn search(client: &Client, node: NodeId, now_ms: u64, found: &mut Vec<String>) -> Option<bool> {
+    let path = format!("/v1/nodes/{node}/drain");
+    let drain = client.get::<Value>(&path).await;
+    if drain.is_ok_and(|drain| drain.body["logs_copied"] == true) {
+        return Some(true);
+    }
     let mut is_complete = true;
     for query in ["&tasks=true&ended=false", "&tasks=true&ended=true"] {
         let all = page::fetch(client, ("/v1/leases", query), 1_000, |list: &mut LeaseList| {

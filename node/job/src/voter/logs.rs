@@ -1,0 +1,284 @@
+//! Copies a draining node's logs to a replica that stays, and finds the copies for readers.
+//!
+//! The leader polls the node before it finishes the drain. Copies are stored logs, so they expire and are evicted like any other.
+//! The state does not record them. A worker holds none, because it is not trusted with another node's logs.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::join_all;
+use holdfast_executor::log_store::copies::{self, Log};
+use holdfast_proto::fleet::StepPhase;
+use holdfast_proto::id::{Epoch, LeaseId, NodeId};
+use holdfast_proto::node::NodeRole;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::RESILIENCE;
+use holdfast_storage::machine::State;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::{Request, ask_all, call};
+use crate::context::Parts;
+use crate::lock;
+use crate::scratch::{Disk, discard};
+
+/// Longest time that a drain waits for logs.
+const WAIT_MAX_MS: u64 = 600_000;
+/// Failures after which copying or polling ends.
+const FAILURES_MAX: usize = 5;
+/// Time between two attempts, and between two polls.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Timeout of a request to many nodes, some of which may be powered off.
+const BROADCAST_WITHIN: Duration = Duration::from_secs(3);
+/// One small chunk is in flight at a time, because control requests share a socket with Raft.
+const CHUNK_BYTES: u64 = 256 << 10;
+
+/// By draining node.
+static HANDOVERS: Mutex<BTreeMap<NodeId, Handover>> = Mutex::new(BTreeMap::new());
+/// For each node, the last drain in which it copied all its logs.
+static COPIED: Mutex<BTreeMap<NodeId, Timestamp>> = Mutex::new(BTreeMap::new());
+
+struct Handover {
+    drain: Timestamp,
+    started_ms: u64,
+    /// Copies this node's logs, or polls another node.
+    task: JoinHandle<()>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Message {
+    /// Returns whether the node has the whole log.
+    Store(Log, Step),
+    /// The sender has copied all its logs in this drain.
+    Copied(Timestamp),
+    /// Returns how many of the placement's attempts on that node have a copy here.
+    Count(NodeId, LeaseId, Epoch),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Begin,
+    Write { name: String, offset: u64, base64: String },
+    Commit { bytes: u64 },
+}
+
+/// Identifies a node's drain by its deadline, so that draining again retries the copy.
+fn drain_of(state: &State, node: NodeId) -> Option<Timestamp> {
+    state.drains.get(&node).map(|drain| drain.until)
+}
+
+/// The nodes that are up and may hold copies of the logs of `origin`.
+fn replicas(state: &State, origin: NodeId) -> Vec<NodeId> {
+    let stores = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
+    let nodes = stores.map(|node| node.spec.node);
+    nodes
+        .filter(|node| *node != origin && state.may_vote(*node) && state.is_up(*node))
+        .collect()
+}
+
+/// Whether a node's drain must wait for its logs. The first call starts the copy.
+pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
+    let (state, now_ms) = ((parts.state)(), parts.clock.boot_ms());
+    let Some(drain) = drain_of(&state, node) else {
+        return false;
+    };
+    // Rolling maintenance returns the node with its disk.
+    let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
+    let returns = steps.any(|step| step.node == node && step.phase == StepPhase::Draining);
+    if state.cluster.level < RESILIENCE || returns || !state.can_hand_over(node) {
+        return false;
+    }
+    if !state.leases_on(node).is_empty() {
+        return true;
+    }
+    let mut handovers = lock(&HANDOVERS);
+    handovers.retain(|node, one| !one.task.is_finished() || drain_of(&state, *node) == Some(one.drain));
+    let handover = handovers.entry(node).or_insert_with(|| Handover {
+        drain,
+        started_ms: now_ms,
+        task: match node == parts.node {
+            true => parts.runtime.spawn(copy(parts.clone(), drain)),
+            false => parts.runtime.spawn(poll(parts.clone(), node, drain)),
+        },
+    });
+    // The task of an earlier drain is about to end, and is then replaced.
+    let is_pending = handover.drain != drain || !handover.task.is_finished();
+    is_pending && now_ms < handover.started_ms + WAIT_MAX_MS
+}
+
+async fn poll(parts: Arc<Parts>, node: NodeId, drain: Timestamp) {
+    let mut failures = 0;
+    while failures < FAILURES_MAX && drain_of(&(parts.state)(), node) == Some(drain) {
+        let index = (parts.state)().applied.index;
+        match call(&parts, node, index, &Request::HandOverLogs).await {
+            Ok(Value::Bool(false)) => return,
+            Ok(_) => failures = 0,
+            Err(_) => failures += 1,
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn copy(parts: Arc<Parts>, drain: Timestamp) {
+    let copied = parts.blocking(move |parts| copy_all(parts, drain)).await;
+    if let Err(error) = copied {
+        tracing::warn!(%error, "cannot copy workload logs to another node");
+        return;
+    }
+    // Any node may be asked about the drain after this one is powered off.
+    let announced = ask_all::<Value>(parts, Request::Logs(Message::Copied(drain)));
+    let _ = timeout(BROADCAST_WITHIN, announced).await;
+}
+
+/// Sends all logs to one replica, and to the next after a failure. Blocks.
+fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<()> {
+    let mut result = Ok(());
+    for attempt in 0..FAILURES_MAX {
+        let state = (parts.state)();
+        let mut targets = replicas(&state, parts.node);
+        targets.retain(|node| !state.is_departing(*node));
+        // Starting at this node's successor spreads the copies of different nodes.
+        let first = targets.partition_point(|node| *node < parts.node);
+        let target = targets.iter().cycle().nth(first + attempt).copied();
+        let logs = copies::all(&parts.runs, state.cluster.era, parts.node, state.applied.stamp);
+        drop(state);
+        result = logs.iter().try_for_each(|(log, directory)| {
+            let target = target.ok_or_else(|| io::Error::other("no other replica is in service"))?;
+            send(parts, target, drain, *log, directory)
+        });
+        if result.is_ok() {
+            break;
+        }
+        std::thread::sleep(PAUSE);
+    }
+    result
+}
+
+fn send(parts: &Parts, target: NodeId, drain: Timestamp, log: Log, directory: &Path) -> io::Result<()> {
+    let store = |step: Step| -> io::Result<Value> {
+        if drain_of(&(parts.state)(), parts.node) != Some(drain) {
+            return Err(io::Error::other("the drain was cancelled or restarted"));
+        }
+        let (index, request) = ((parts.state)().applied.index, Request::Logs(Message::Store(log, step)));
+        parts
+            .runtime
+            .block_on(call(parts, target, index, &request))
+            .map_err(io::Error::other)
+    };
+    if store(Step::Begin)? == Value::Bool(true) {
+        return Ok(());
+    }
+    let mut bytes = 0;
+    for name in copies::files(directory)? {
+        let (file, mut offset) = (File::open(directory.join(&name))?, 0);
+        loop {
+            let mut chunk = Vec::new();
+            let read = (&file).take(CHUNK_BYTES).read_to_end(&mut chunk)? as u64;
+            let (name, base64) = (name.clone(), STANDARD.encode(chunk));
+            store(Step::Write { name, offset, base64 })?;
+            offset += read;
+            if read < CHUNK_BYTES {
+                break;
+            }
+        }
+        bytes += offset;
+    }
+    store(Step::Commit { bytes }).map(drop)
+}
+
+pub(super) fn respond(parts: &Parts, state: &State, from: NodeId, message: Message) -> io::Result<Value> {
+    match message {
+        Message::Store(log, step) => {
+            if !state.drains.contains_key(&from) || (log.origin != from && !state.may_vote(from)) {
+                return Err(io::Error::other("the sender may not hand over this log"));
+            }
+            let is_stored = receive(parts, state, from, log, step)?;
+            // Checked last: this node's own drain may have listed its logs before this one arrived.
+            match (parts.state)().is_departing(parts.node) {
+                true => Err(io::Error::other("the receiving node is draining too")),
+                false => Ok(json!(is_stored)),
+            }
+        }
+        Message::Copied(drain) => {
+            let mut copied = lock(&COPIED);
+            copied.retain(|node, _| state.drains.contains_key(node));
+            copied.insert(from, drain);
+            Ok(Value::Null)
+        }
+        Message::Count(origin, lease, epoch) => Ok(json!(count(parts, origin, lease, epoch))),
+    }
+}
+
+fn receive(parts: &Parts, state: &State, from: NodeId, log: Log, step: Step) -> io::Result<bool> {
+    let (staged, stored) = log.directories(&parts.runs, state.cluster.era, from);
+    if stored.exists() {
+        return Ok(true);
+    }
+    // Under disk pressure, the copy would be the first thing to be evicted.
+    if !Disk::of(parts).can_cache(CHUNK_BYTES) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    match step {
+        Step::Begin => {
+            discard(parts, &staged);
+            DirBuilder::new().recursive(true).mode(0o700).create(&staged)?;
+            copies::STREAM_DIRS
+                .iter()
+                .try_for_each(|name| fs::create_dir(staged.join(name)))?;
+        }
+        Step::Write { name, offset, base64 } => {
+            if !copies::is_file_name(&name) {
+                return Err(io::Error::other("invalid log file name"));
+            }
+            let file = File::options()
+                .write(true)
+                .create_new(offset == 0)
+                .open(staged.join(name))?;
+            file.write_all_at(&STANDARD.decode(base64).map_err(io::Error::other)?, offset)?;
+            // Each chunk, so that the Raft log's fsync never waits behind a whole segment.
+            file.sync_data()?;
+        }
+        Step::Commit { bytes } => copies::commit(&staged, &stored, bytes, log.ended.min(state.applied.stamp))?,
+    }
+    Ok(stored.exists())
+}
+
+fn count(parts: &Parts, origin: NodeId, lease: LeaseId, epoch: Epoch) -> u64 {
+    copies::attempts(&parts.runs, (parts.state)().cluster.era, origin, lease, epoch).len() as u64
+}
+
+/// Whether a node has reported that its current drain copied all its logs.
+pub(crate) fn are_copied(parts: &Parts, node: NodeId) -> bool {
+    drain_of(&(parts.state)(), node).is_some_and(|drain| lock(&COPIED).get(&node) == Some(&drain))
+}
+
+/// Finds the node with the most complete copy of what a placement wrote on `origin`.
+pub(crate) async fn holder(parts: Arc<Parts>, origin: NodeId, lease: LeaseId, epoch: Epoch) -> Option<NodeId> {
+    if (parts.state)().cluster.level < RESILIENCE {
+        return None;
+    }
+    let (parts, request) = (&parts, &Request::Logs(Message::Count(origin, lease, epoch)));
+    let nodes = replicas(&(parts.state)(), origin);
+    let counts = nodes.into_iter().map(|node| async move {
+        let attempts = match node == parts.node {
+            true => count(parts, origin, lease, epoch),
+            false => timeout(BROADCAST_WITHIN, call(parts, node, 0, request))
+                .await
+                .ok()?
+                .ok()?
+                .as_u64()?,
+        };
+        (attempts > 0).then_some((attempts, node))
+    });
+    let counts: Vec<Option<(u64, NodeId)>> = join_all(counts).await;
+    counts.into_iter().flatten().max().map(|(_, node)| node)
+}
