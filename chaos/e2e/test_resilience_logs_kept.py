@@ -1,0 +1,55 @@
+"""Logs outlive the drained node that wrote them."""
+
+import pytest
+
+from cluster import Cluster
+from test_resilience_voters import drain, grow
+
+
+@pytest.fixture
+def cluster():
+    with Cluster() as cluster:
+        (cluster.root / "small.toml").write_text("storage = { segment_mib = 8, reserve_mib = 0 }")
+        yield cluster
+
+
+def test_logs_survive_their_node_and_then_the_holder_of_their_copy(cluster):
+    grow(cluster, 3)
+    (project := cluster.root / "project").mkdir()
+    run = ["run", "1xh100", "--for=1h", "--yes", "--detach"]
+    lease = cluster.ok(*run, "--", "sh", "-c", "seq 100000; echo oops >&2", cwd=project).strip()
+    gang = cluster.lease("echo pid $$", gpus="6xh100")
+    for job in (lease, gang):
+        cluster.reaches(job, "ended")
+    reads = [[lease], [lease, "--stream=stdout", "--tail=2"], *([gang, f"--rank={rank}"] for rank in range(3))]
+    before = [cluster.ok("logs", *read) for read in reads]
+    assert before[1] == "99999\n100000\n"
+    assert len(set(before)) == len(reads)
+
+    origin = cluster.node_of(lease)
+    assert "has logs" not in drain(cluster, origin)
+    origin.power_off()
+    assert cluster.ok("logs", lease) == before[0]
+    removal = cluster.cli("node", "remove", origin.name)
+    assert removal.returncode == 0, removal.stderr
+    assert "has logs" not in removal.stderr
+
+    holder = next(node for node in cluster.nodes if any(node.data.glob("executor/logs/*/lease-*")))
+    assert "has logs" not in drain(cluster, holder)
+    cluster.ok("node", "remove", holder.name)
+    assert holder.daemon.process.wait(60) == 70
+    assert [cluster.ok("logs", *read) for read in reads] == before
+
+
+def test_a_failed_copy_is_reported_and_draining_again_retries_it(cluster):
+    grow(cluster, 2)
+    lease = cluster.lease("echo kept")
+    cluster.reaches(lease, "ended")
+    origin = cluster.node_of(lease)
+    peer = next(node for node in cluster.nodes if node is not origin)
+    (obstacle := peer.data / "executor/logs").touch()
+    assert f"only {origin.name} has logs of {lease};" in drain(cluster, origin)
+    obstacle.unlink()
+    assert "has logs" not in drain(cluster, origin)
+    origin.power_off()
+    assert cluster.ok("logs", lease) == "kept\n"
