@@ -3,7 +3,7 @@
 # passed, so that a run that was stopped goes on where it was; remove the folder to begin anew.
 # usage: chaos/nightly.sh [FOLDER]
 # A shorter one: KILLS=20 POWER_LOSSES=5 FULL_DISKS=3 STRIKES=5 SEEDS=50 TWICE=20 PROFILE=dev chaos/nightly.sh FOLDER
-# It also runs the promises, isolation, clock, downloads and workspaces suites of chaos/e2e.sh, and upgrade and api, which build each release once.
+# It also runs the promises, isolation, clock, downloads, workspaces, resilience and soak suites of chaos/e2e.sh, and upgrade and api, which build each release once.
 # STRIKES is how often each profile of `holdfast-chaos real` strikes; those need root and network namespaces.
 # Losses of power and full disks need root, a loop device and mkfs.ext4; where one is missing they say so and are skipped.
 set -euo pipefail
@@ -45,7 +45,7 @@ programs="${CARGO_TARGET_DIR:-target}/$([ "$PROFILE" = dev ] && echo debug || ec
 cargo build --quiet --profile "$PROFILE" --bin holdfast
 HOLDFAST=$programs/holdfast part upgrade chaos/e2e.sh upgrade
 HOLDFAST=$programs/holdfast part api chaos/e2e.sh api
-HOLDFAST=$programs/holdfast part promises chaos/e2e.sh promises isolation clock downloads workspaces
+HOLDFAST=$programs/holdfast part promises chaos/e2e.sh promises isolation clock downloads workspaces resilience soak
 if ((EUID == 0)); then
     cargo build --quiet --profile "$PROFILE" --bins
     for profile in leader-kill node-kill pause partition one-way loss power-loss disk-error; do
