@@ -514,7 +514,9 @@ impl Answerer {
         // Without a quorum the node could not return, so that time does not count.
         let resumed_ms = self.leading.as_ref().map_or(0, |leading| leading.resumed_ms);
         let base_ms = memory.answered_ms.unwrap_or(unanswered_ms).max(resumed_ms);
-        let waited = now_ms >= (base_ms + self.timing.lost_wait_ms()).max(quiet_until);
+        // Nor could it return while there was no leader: it gets as long to find this one as a ready node does.
+        let found_ms = ready_ms + u64::from(self.timing.silence_ticks) * self.timing.tick_ms;
+        let waited = now_ms >= (base_ms + self.timing.lost_wait_ms()).max(quiet_until).max(found_ms);
         if self.rules.lost_wait && !waited {
             return false;
         }

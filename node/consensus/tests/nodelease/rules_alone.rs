@@ -351,6 +351,21 @@ fn an_unreachable_node_has_time_to_return_once_the_quorum_is_back() {
 }
 
 #[test]
+fn an_unreachable_node_has_time_to_find_a_new_leader() {
+    let mut view = View::of(1);
+    view.edit(1).status = NodeStatus::Unreachable;
+    let mut leader = Leader::new(Rules::ALL, &view);
+    leader.answerer.follow(None);
+    leader.now_ms += 30_000;
+    leader.answerer.lead(leader.now_ms, 9);
+    leader.answerer.own_term_applied(leader.now_ms);
+    leader.ticks(u64::from(T.silence_ticks) - 1, &view);
+    assert_eq!(leader.lost(), 0);
+    leader.ticks(1, &view);
+    assert_eq!(leader.lost(), 1);
+}
+
+#[test]
 fn a_failed_round_answers_nobody_and_its_questions_ride_on_the_next() {
     let view = View::of(2);
     let mut leader = Leader::new(Rules::ALL, &view);
