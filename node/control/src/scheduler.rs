@@ -24,6 +24,7 @@ use tokio::sync::mpsc;
 
 use crate::bill_import;
 use crate::context::Shared;
+use crate::view::MODELLED_HOST;
 
 /// Longest time between two looks: leases expire by the clock, not by an entry.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -77,6 +78,12 @@ pub fn start_with(shared: &Shared, awaits_logs: impl Fn(NodeId) -> bool + Send +
     tokio::spawn(duty.run_with::<TokioRuntime>(awaits_logs));
 }
 
+/// Whether a node has a daemon, unlike a modelled host.
+fn is_real(state: &State, node: NodeId) -> bool {
+    let known = state.nodes.get(&node);
+    known.is_some_and(|node| node.spec.address.host != MODELLED_HOST)
+}
+
 impl LeaderDuty {
     /// Works while this replica leads and has applied an entry of its own term; ends when the replica has stopped.
     pub async fn run<RT: AsyncRuntime>(self) {
@@ -122,7 +129,7 @@ impl LeaderDuty {
                 && !now.awaits_deletion();
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
-            commands.retain(|one| !matches!(one, Command::FinishDrain { node } if awaits_logs(*node)));
+            let held = scheduler.hold_drains(&mut commands, &|node| is_real(&now, node) && awaits_logs(node));
             commands.retain(|one| !matches!(one, Command::FinishDrain { node } if now.awaits_handover(*node, self.me)));
             if clock.awaits_jump() {
                 commands.retain_mut(|command| hold_start(command, &now, inherited));
@@ -147,7 +154,7 @@ impl LeaderDuty {
             if looked_ms > 0 {
                 RT::sleep(Duration::from_millis(looked_ms * PAUSES).min(PAUSE_MAX)).await;
             }
-            let wait = if idle { IDLE_LOOK_EVERY } else { LOOK_EVERY };
+            let wait = if idle && !held { IDLE_LOOK_EVERY } else { LOOK_EVERY };
             if let Ok(None) = RT::timeout(wait, arranged.changed()).await {
                 return;
             }

@@ -5,7 +5,7 @@
 //! rule: it stops first and starts then, so a lease never needs its devices twice, and proof of the end, not the order to
 //! stop, is what empties the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::command::Command;
 use holdfast_proto::fleet::StepPhase;
@@ -33,6 +33,8 @@ pub(crate) struct Drains {
     looked_ms: Option<u64>,
     /// When each node was last found to hold needed replicas. The check reads every shard, so it is not made at each step.
     copying: BTreeMap<NodeId, u64>,
+    /// Nodes whose `FinishDrain` was withheld.
+    held: BTreeSet<NodeId>,
 }
 
 /// What becomes of a lease on a node that is drained.
@@ -111,6 +113,27 @@ impl Drains {
             }
         }
         commands
+    }
+
+    pub(crate) fn hold(&mut self, commands: &mut Vec<Command>, waits: &dyn Fn(NodeId) -> bool) -> bool {
+        let mut earlier = std::mem::take(&mut self.held);
+        commands.retain(|command| {
+            let Command::FinishDrain { node } = command else {
+                return true;
+            };
+            earlier.remove(node);
+            self.held.extend(waits(*node).then_some(*node));
+            !self.held.contains(node)
+        });
+        for node in &earlier {
+            if waits(*node) {
+                self.held.insert(*node);
+            } else {
+                // Nothing was proposed, so the next step need not wait for it.
+                self.flying.remove(&(*node, None));
+            }
+        }
+        !earlier.is_empty() || !self.held.is_empty()
     }
 
     fn fly(&mut self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) -> bool {

@@ -195,6 +195,12 @@ impl Scheduler {
         commands
     }
 
+    /// Withholds a step's `FinishDrain` for each node that `waits`. Returns whether one remains for a later step.
+    #[doc(hidden)]
+    pub fn hold_drains(&mut self, commands: &mut Vec<Command>, waits: &dyn Fn(NodeId) -> bool) -> bool {
+        self.drains.hold(commands, waits)
+    }
+
     /// A proposal about this lease was refused, or its fate is unknown. It is made again at once, and later each time it
     /// fails again.
     pub fn settled(&mut self, lease: LeaseId) {
