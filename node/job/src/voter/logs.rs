@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use holdfast_executor::log_store::copies::{self, Log};
 use holdfast_proto::fleet::StepPhase;
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
-use holdfast_proto::node::NodeRole;
+use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::machine::State;
@@ -35,15 +35,17 @@ use crate::scratch::{Disk, discard};
 const WAIT_MAX_MS: u64 = 600_000;
 /// Failures after which copying or polling ends.
 const FAILURES_MAX: usize = 5;
-/// Time between two attempts, and between two polls.
+/// Time between two polls. Most copies take less.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+/// Backoff after a failure.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Timeout of a request to many nodes, some of which may be powered off.
 const BROADCAST_WITHIN: Duration = Duration::from_secs(3);
 /// One small chunk is in flight at a time, because control requests share a socket with Raft.
 const CHUNK_BYTES: u64 = 256 << 10;
 
-/// By draining node.
-static HANDOVERS: Mutex<BTreeMap<NodeId, Handover>> = Mutex::new(BTreeMap::new());
+/// By local node and draining node, so that nodes in one process do not wait for each other's task.
+static HANDOVERS: Mutex<BTreeMap<(NodeId, NodeId), Handover>> = Mutex::new(BTreeMap::new());
 /// For each node, the last drain in which it copied all its logs.
 static COPIED: Mutex<BTreeMap<NodeId, Timestamp>> = Mutex::new(BTreeMap::new());
 
@@ -94,15 +96,18 @@ pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
     // Rolling maintenance returns the node with its disk.
     let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
     let returns = steps.any(|step| step.node == node && step.phase == StepPhase::Draining);
-    if state.cluster.level < RESILIENCE || returns || !state.can_hand_over(node) {
+    // A node that its provider has terminated would only make each poll time out.
+    if state.cluster.level < RESILIENCE || returns || state.status_of(node) != NodeStatus::Ready {
         return false;
     }
     if !state.leases_on(node).is_empty() {
         return true;
     }
     let mut handovers = lock(&HANDOVERS);
-    handovers.retain(|node, one| !one.task.is_finished() || drain_of(&state, *node) == Some(one.drain));
-    let handover = handovers.entry(node).or_insert_with(|| Handover {
+    handovers.retain(|(me, node), one| {
+        *me != parts.node || !one.task.is_finished() || drain_of(&state, *node) == Some(one.drain)
+    });
+    let handover = handovers.entry((parts.node, node)).or_insert_with(|| Handover {
         drain,
         started_ms: now_ms,
         task: match node == parts.node {
@@ -124,14 +129,16 @@ async fn poll(parts: Arc<Parts>, node: NodeId, drain: Timestamp) {
             Ok(_) => failures = 0,
             Err(_) => failures += 1,
         }
-        sleep(PAUSE).await;
+        sleep(if failures == 0 { POLL_EVERY } else { PAUSE }).await;
     }
 }
 
 async fn copy(parts: Arc<Parts>, drain: Timestamp) {
     let copied = parts.blocking(move |parts| copy_all(parts, drain)).await;
-    if let Err(error) = copied {
+    if let Err(error) = &copied {
         tracing::warn!(%error, "cannot copy workload logs to another node");
+    }
+    if !copied.unwrap_or(false) {
         return;
     }
     // Any node may be asked about the drain after this one is powered off.
@@ -140,10 +147,15 @@ async fn copy(parts: Arc<Parts>, drain: Timestamp) {
 }
 
 /// Sends all logs to one replica, and to the next after a failure. Blocks.
-fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<()> {
+///
+/// Returns false if the drain has changed, or no replica stays to take the logs. Neither is a fault.
+fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<bool> {
     let mut result = Ok(());
     for attempt in 0..FAILURES_MAX {
         let state = (parts.state)();
+        if drain_of(&state, parts.node) != Some(drain) {
+            return Ok(false);
+        }
         let mut targets = replicas(&state, parts.node);
         targets.retain(|node| !state.is_departing(*node));
         // Starting at this node's successor spreads the copies of different nodes.
@@ -151,16 +163,18 @@ fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<()> {
         let target = targets.iter().cycle().nth(first + attempt).copied();
         let logs = copies::all(&parts.runs, state.cluster.era, parts.node, state.applied.stamp);
         drop(state);
-        result = logs.iter().try_for_each(|(log, directory)| {
-            let target = target.ok_or_else(|| io::Error::other("no other replica is in service"))?;
-            send(parts, target, drain, *log, directory)
-        });
+        let Some(target) = target else {
+            return Ok(logs.is_empty());
+        };
+        result = logs
+            .iter()
+            .try_for_each(|(log, directory)| send(parts, target, drain, *log, directory));
         if result.is_ok() {
             break;
         }
         std::thread::sleep(PAUSE);
     }
-    result
+    result.map(|()| true)
 }
 
 fn send(parts: &Parts, target: NodeId, drain: Timestamp, log: Log, directory: &Path) -> io::Result<()> {
