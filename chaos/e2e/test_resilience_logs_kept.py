@@ -53,3 +53,12 @@ def test_a_failed_copy_is_reported_and_draining_again_retries_it(cluster):
     assert "has logs" not in drain(cluster, origin)
     origin.power_off()
     assert cluster.ok("logs", lease) == "kept\n"
+
+
+def test_a_holder_that_cannot_pass_on_its_copies_says_so(cluster):
+    grow(cluster, 2)
+    lease = cluster.lease("echo kept")
+    cluster.reaches(lease, "ended")
+    origin = cluster.node_of(lease)
+    assert "only copy of logs" not in drain(cluster, origin)
+    assert "only copy of logs" in drain(cluster, next(node for node in cluster.nodes if node is not origin))

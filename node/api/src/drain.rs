@@ -11,6 +11,7 @@ use holdfast_client::wire::problem::code;
 use holdfast_proto::command::Command;
 use holdfast_proto::rejection::status_name;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::RESILIENCE;
 use holdfast_scheduler::drain::{Leaving, leaving};
 use holdfast_storage::machine::state::Lease;
 
@@ -58,10 +59,11 @@ pub(crate) async fn progress(
     reading: Reading,
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
-    let view = view(&reading, &name)?;
-    let mut body = serde_json::json!(view);
-    body["logs_copied"] = api.jobs().is_ok_and(|jobs| jobs.logs_copied(view.node)).into();
-    Ok(reading.answer(&body))
+    let mut view = view(&reading, &name)?;
+    if reading.state.cluster.level >= RESILIENCE {
+        view.logs_copied = Some(api.jobs().is_ok_and(|jobs| jobs.logs_copied(view.node)));
+    }
+    Ok(reading.answer(&view))
 }
 
 fn view(reading: &Reading, name: &str) -> Result<DrainView, Failure> {
@@ -82,6 +84,7 @@ fn view(reading: &Reading, name: &str) -> Result<DrainView, Failure> {
         until_ms: drain.until.0,
         drained_ms: drain.drained.map(|at| at.0),
         leases: leases.map(|lease| row(lease)).collect(),
+        logs_copied: None,
     })
 }
 

@@ -108,6 +108,12 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
                      `holdfast logs LEASE > FILE`"
                 ));
             }
+            if view.logs_copied == Some(false) && logs::may_hold_copies(client, view.node).await {
+                console.tell(&format!(
+                    "{name} may hold the only copy of logs from nodes drained earlier; keep its disk, or drain it \
+                     again while another replica is in service"
+                ));
+            }
             return console.show(&view, |_, _| format!("{name} is drained: no leases remain"));
         }
         tokio::time::sleep(LOOK_EVERY).await;

@@ -100,6 +100,9 @@ pub struct DrainView {
     pub drained_ms: Option<u64>,
     /// Leases that are still there.
     pub leases: Vec<DrainLease>,
+    /// Whether this drain is known to have copied all logs on the node. Absent before cluster version 24.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logs_copied: Option<bool>,
 }
 
 /// A lease on a node that is drained.

@@ -57,11 +57,14 @@ export function NodeActions({ node }: { node: NodeView }): JSX.Element {
 
 export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
   const times = { since: time(drain.since_ms), until: time(drain.until_ms), count: number(drain.leases.length) };
+  const drained: Text = drain.logs_copied
+    ? "Drained at {time}. The node can be powered off."
+    : "Drained at {time}. Some logs may be only on this node: save them or drain again before powering it off.";
   return (
     <Card title={t("Drain progress")}>
       <p role="status">
         {drain.drained_ms
-          ? t("Drained at {time}. The node can be powered off.", { time: time(drain.drained_ms) })
+          ? t(drained, { time: time(drain.drained_ms) })
           : t("Leases left: {count}. The drain began at {since}; its deadline is {until}.", times)}
       </p>
       {drain.leases.length > 0 && (

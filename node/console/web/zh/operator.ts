@@ -125,6 +125,8 @@ export const operator = {
   "Deadline in minutes": "截止时间（分钟）",
   "Drain progress": "排空进度",
   "Drained at {time}. The node can be powered off.": "已于 {time} 排空，可以关闭此节点。",
+  "Drained at {time}. Some logs may be only on this node: save them or drain again before powering it off.":
+    "已于 {time} 排空。部分日志可能仅存于此节点，关机前请先保存日志或再次排空。",
   "Leases left: {count}. The drain began at {since}; its deadline is {until}.":
     "剩余 {count} 个租约。排空开始于 {since}，截止时间为 {until}。",
   Leaves: "迁出时机",

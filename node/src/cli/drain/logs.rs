@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use holdfast_client::Client;
 use holdfast_client::wire::lease::LeaseList;
+use holdfast_client::wire::node::{DrainView, NodeList};
 use holdfast_proto::id::NodeId;
+use holdfast_proto::node::NodeRole;
 use holdfast_storage::machine::state::ENDED_LEASE_MS;
 use serde_json::Value;
 
@@ -26,11 +28,20 @@ pub(in crate::cli) async fn leases_on(client: &Client, node: NodeId, now_ms: u64
     }
 }
 
+/// Whether a node's role lets it hold copies of other nodes' logs. True if unknown.
+pub(super) async fn may_hold_copies(client: &Client, node: NodeId) -> bool {
+    let Ok(list) = client.get::<NodeList>("/v1/nodes?consistency=stale").await else {
+        return true;
+    };
+    let role = list.body.nodes.iter().find(|one| one.id == node).map(|one| &one.role);
+    !matches!(role, Some(NodeRole::Worker | NodeRole::Witness))
+}
+
 /// Returns whether all leases were checked.
 async fn search(client: &Client, node: NodeId, now_ms: u64, found: &mut Vec<String>) -> Option<bool> {
     let path = format!("/v1/nodes/{node}/drain");
-    let drain = client.get::<Value>(&path).await;
-    if drain.is_ok_and(|drain| drain.body["logs_copied"] == true) {
+    let drain = client.get::<DrainView>(&path).await;
+    if drain.is_ok_and(|drain| drain.body.logs_copied == Some(true)) {
         return Some(true);
     }
     let mut is_complete = true;
