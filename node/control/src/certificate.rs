@@ -18,6 +18,7 @@ use holdfast_base::identity::data_dir::write_durably;
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::identity::{Identity, IdentityError};
 use holdfast_consensus::clock::ClusterClock;
+use holdfast_consensus::poll::aligned;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
@@ -100,7 +101,7 @@ impl Signer {
                 match self.is_due() {
                     Ok(true) => {}
                     Ok(false) => {
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(aligned(LOOK_EVERY)).await;
                         continue;
                     }
                     Err(error) => return tracing::error!(%error, "cannot read the node certificate"),
@@ -281,7 +282,7 @@ pub fn keep_previous_key(parts: &Shared, path: PathBuf) {
             {
                 tracing::warn!(%error, "cannot store the previous CA key");
             }
-            tokio::time::sleep(PREVIOUS_KEY_EVERY).await;
+            tokio::time::sleep(aligned(PREVIOUS_KEY_EVERY)).await;
         }
     });
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use holdfast_base::identity::data_dir::write_durably;
 use holdfast_consensus::Linearize;
 use holdfast_consensus::clock::{ClusterClock, SKEW_MS_MAX, skew_warning};
+use holdfast_consensus::poll::aligned;
 use holdfast_consensus::stamp::TRUST_MS;
 use holdfast_executor::procfs::boot_id;
 use holdfast_proto::time::Timestamp;
@@ -38,7 +39,7 @@ fn parse_anchor(text: &str, boot: &str) -> Option<u64> {
 async fn save_anchors(clock: Arc<ClusterClock>, path: PathBuf, boot: String) {
     let mut saved_ms = 0;
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(aligned(CHECK_EVERY)).await;
         let anchor_ms = clock.live_time().map(|time| time.0.saturating_sub(clock.boot_ms()));
         let Some(anchor_ms) = anchor_ms.filter(|anchor_ms| anchor_ms.abs_diff(saved_ms) > TRUST_MS) else {
             continue;
@@ -54,7 +55,7 @@ async fn save_anchors(clock: Arc<ClusterClock>, path: PathBuf, boot: String) {
 async fn log_skew(replica: Weak<NodeReplica>) {
     let mut warned_ms = None;
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(aligned(CHECK_EVERY)).await;
         let Some(replica) = replica.upgrade() else { return };
         let clock = replica.clock();
         let Some(time) = clock.live_time() else { continue };

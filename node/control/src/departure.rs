@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_consensus::poll::aligned;
 use holdfast_consensus::voters::Departures;
 use holdfast_net::quic::Quic;
 use holdfast_proto::node::NodeRole;
@@ -68,7 +69,7 @@ pub fn stop_when_revoked(shared: &Shared, quic: Arc<Quic>) {
                 peers.extend(trusted.map(|node| node.spec.node).filter(|node| *node != me));
                 peers.sort_by_key(|node| state.cluster.voters.contains(node));
             }
-            tokio::time::sleep(PROBE_EVERY).await;
+            tokio::time::sleep(aligned(PROBE_EVERY)).await;
         }
     });
 }

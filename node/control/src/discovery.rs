@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all, ready};
 use holdfast_consensus::leadership::Lead;
+use holdfast_consensus::poll::aligned;
 use holdfast_net::address_book::AddressBook;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::frame;
@@ -64,7 +65,7 @@ pub fn look_for_others(shared: &Shared, book: Arc<AddressBook>) {
     let replica = Arc::downgrade(&shared.replica);
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(aligned(LOOK_EVERY)).await;
             match is_led(&replica) {
                 Some(true) => continue,
                 Some(false) => {}

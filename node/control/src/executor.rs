@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_consensus::poll::aligned;
 use holdfast_executor::worker::Worker;
 
 use crate::context::Shared;
@@ -13,7 +14,7 @@ pub fn watch_executor(parts: &Shared, worker: &Arc<Worker>) {
     let (worker, stopper) = (Arc::downgrade(worker), parts.stopper.clone());
     tokio::spawn(async move {
         loop {
-            let advanced = tokio::time::timeout(Duration::from_secs(1), arranged.changed()).await;
+            let advanced = tokio::time::timeout(aligned(Duration::from_secs(1)), arranged.changed()).await;
             if advanced.is_ok() {
                 waker.wake();
             }

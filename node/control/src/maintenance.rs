@@ -9,6 +9,7 @@ use std::time::Duration;
 use holdfast_base::identity::data_dir::write_durably;
 use holdfast_base::text;
 use holdfast_consensus::Linearize;
+use holdfast_consensus::poll::aligned;
 use holdfast_proto::command::by_node;
 use holdfast_proto::fleet::{FleetAction, StepPhase};
 use holdfast_proto::limits::TEXT_BYTES_MAX;
@@ -61,7 +62,7 @@ impl Task {
     pub async fn run_with(self, checks: Option<Checks>) {
         let checks = checks.as_ref();
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(aligned(LOOK_EVERY)).await;
             // After a start, the applied state may be one from long ago.
             if self.turn().is_none() || self.shared.replica.linearize().await.is_err() {
                 continue;
