@@ -18,7 +18,7 @@ def test_logs_survive_their_node_and_then_the_holder_of_their_copy(cluster):
     (project := cluster.root / "project").mkdir()
     run = ["run", "1xh100", "--for=1h", "--yes", "--detach"]
     lease = cluster.ok(*run, "--", "sh", "-c", "seq 100000; echo oops >&2", cwd=project).strip()
-    gang = cluster.lease("echo pid $$", gpus="6xh100")
+    gang = cluster.lease("cat /proc/sys/kernel/random/uuid", gpus="6xh100")
     for job in (lease, gang):
         cluster.reaches(job, "ended")
     reads = [[lease], [lease, "--stream=stdout", "--tail=2"], *([gang, f"--rank={rank}"] for rank in range(3))]
