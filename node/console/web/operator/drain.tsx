@@ -1,7 +1,7 @@
 // Cordoning and draining a node, and the progress of a drain.
 import type { JSX } from "preact";
-import { api } from "../api/client";
-import { useAction } from "../api/query";
+import { api, body } from "../api/client";
+import { topics, useAction, useQuery } from "../api/query";
 import { number, time } from "../format";
 import { type Text, t, word } from "../text";
 import { DialogButton, Field } from "../ui/form";
@@ -9,7 +9,7 @@ import { Card } from "../ui/layout";
 import { Failure } from "../ui/states";
 import { Table } from "../ui/table";
 import { type Drain, isCordoned, type NodeView } from "./inventory";
-import { LeaseLinks, ReasonField } from "./parts";
+import { LeaseLinks, ReasonField, Warnings } from "./parts";
 
 const LEAVES: Record<string, Text> = {
   stops: "Stopping now",
@@ -57,8 +57,11 @@ export function NodeActions({ node }: { node: NodeView }): JSX.Element {
 
 export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
   const times = { since: time(drain.since_ms), until: time(drain.until_ms), count: number(drain.leases.length) };
+  const cluster = useQuery(null, () => body(api.GET("/v1/cluster")), { on: topics("node", "voters", "cluster") }).data;
+  const warnings = cluster?.warnings?.filter(({ code }) => code.endsWith("-draining"));
+  const safe: Text = warnings?.length ? "Drained at {time}." : "Drained at {time}. The node can be powered off.";
   const drained: Text = drain.logs_copied
-    ? "Drained at {time}. The node can be powered off."
+    ? safe
     : "Drained at {time}. Some logs may be only on this node: save them or drain again before powering it off.";
   return (
     <Card title={t("Drain progress")}>
@@ -67,6 +70,10 @@ export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
           ? t(drained, { time: time(drain.drained_ms) })
           : t("Leases left: {count}. The drain began at {since}; its deadline is {until}.", times)}
       </p>
+      <Warnings cluster={cluster && { ...cluster, warnings }} />
+      {drain.drained_ms && !warnings?.length && cluster?.voters.includes(drain.node) && (
+        <p>{t("It keeps its vote. While it is off, the cluster tolerates one failure fewer.")}</p>
+      )}
       {drain.leases.length > 0 && (
         <Table
           label={t("Drain progress")}

@@ -124,6 +124,9 @@ export const operator = {
     "有检查点的租约会在其他节点有空位时立即迁移；其余租约运行至截止时间，然后在其他节点重新启动。",
   "Deadline in minutes": "截止时间（分钟）",
   "Drain progress": "排空进度",
+  "Drained at {time}.": "已于 {time} 排空。",
+  "It keeps its vote. While it is off, the cluster tolerates one failure fewer.":
+    "该节点仍有投票权。关机期间，集群可容忍的故障数减少一个。",
   "Drained at {time}. The node can be powered off.": "已于 {time} 排空，可以关闭此节点。",
   "Drained at {time}. Some logs may be only on this node: save them or drain again before powering it off.":
     "已于 {time} 排空。部分日志可能仅存于此节点，关机前请先保存日志或再次排空。",
