@@ -120,8 +120,9 @@ const moving = (reason) => ["lease-migrating", { reason }];
 test("an outage lasts from the first interruption until the lease runs or ends", () => {
   assert.deepEqual(outages(frozen("a"), moving("node a is lost"), placed(2), ["lease-activated"]), [[3, 6, true, 2]]);
   assert.deepEqual(outages(moving("node a is drained"), placed(2), ["lease-activated"]), [[3, 5, false, 2]]);
-  assert.deepEqual(outages(frozen("a"), frozen("b"), thawed("a"), thawed("b")), [[3, 6, true, 1]]);
-  assert.deepEqual(outages(frozen("a"), moving("node b is lost"), thawed("a")), [[3, undefined, true, undefined]]);
+  assert.deepEqual(outages(frozen("a"), thawed("b")), [[3, 4, true, 1]]);
+  assert.deepEqual(outages(frozen("a"), moving("node a is lost"), thawed("a")), [[3, 5, true, 1]]);
+  assert.deepEqual(outages(frozen("a"), placed(2), moving("node b is lost"), thawed("b")), [[3, undefined, true, undefined]]);
   assert.deepEqual(outages(frozen("a"), ["lease-ending"], ["lease-ended"]), [[3, 4, true, undefined]]);
   assert.deepEqual(outages(["attempt-ended"], ["lease-ending"], ["lease-ended"]), []);
 });
@@ -131,4 +132,10 @@ test("a short outage stays visible in a long lease", () => {
   const x = web.scale([0, day, day + 2_000, 2 * day]);
   assert.deepEqual([x(0), x(2 * day)], [0, 100]);
   assert.ok(x(day + 2_000) - x(day) > 5);
+});
+
+test("charges in the history add up as on the bill", () => {
+  const line = { event: { type: "holdfast.lease-charged", data: { amount_micros: 64_000 } } };
+  const amounts = web.roundCharges([line, line], "USD").map(({ event }) => event.data.amount_micros);
+  assert.deepEqual(amounts, [60_000, 70_000]);
 });

@@ -36,6 +36,15 @@ export function money(micros: number, currency: string, exact = false, options: 
   return number(units, { style: "currency", currency, signDisplay: "negative", ...digits, ...options });
 }
 
+/** Returns a function that rounds each amount by the running total, as on an invoice, so that the rows add up. */
+export function runningTotal(currency: string): (micros: number) => number {
+  let sum = 0;
+  return (micros) => {
+    sum += micros;
+    return round(sum, currency) - round(sum - micros, currency);
+  };
+}
+
 export function rate(microsPerHour: number, currency: string): string {
   return t("{amount}/h", { amount: money(microsPerHour, currency, true) });
 }

@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
 import { kindTitle } from "../billing/parts";
-import { duration, money, rate, round, time } from "../format";
+import { duration, money, rate, round, runningTotal, time } from "../format";
 import { type Text, t, word } from "../text";
 import { Card } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -42,12 +42,7 @@ function charges(bill: Bill, cpuOnly?: boolean): Charge[] {
   const meters: typeof METERS = cpuOnly
     ? { ...METERS, "device-time": "CPU and memory time", "reported-time": "CPU and memory time" }
     : METERS;
-  // The running total of GPU time is rounded, as on an invoice, so that the rows add up.
-  let sum = 0;
-  const add = (micros: number): number => {
-    sum += micros;
-    return round(sum, currency) - round(sum - micros, currency);
-  };
+  const add = runningTotal(currency);
   const closed = lines.map((line) => ({
     what: word(meters[line.meter] ?? line.meter),
     from: line.from_ms,

@@ -5,6 +5,7 @@ import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
 import { t } from "../text";
 import { describe } from "./describe";
+import { roundCharges } from "./phases";
 import type { LeaseView } from "./status";
 
 export type Line = Schemas["HistoryLine"];
@@ -17,13 +18,13 @@ export function about(lease: string): (event: LiveEvent) => boolean {
 }
 
 /** Each reload fetches only the events that are new. */
-export function useHistory(lease: string): Query<Line[]> {
+export function useHistory(lease: string, currency: string): Query<Line[]> {
   const known = useRef<{ lines: Line[]; after?: string }>({ lines: [] });
   const load = async (): Promise<Line[]> => {
     for (;;) {
       const { lines, after } = known.current;
       const page = await body(api.GET("/v1/leases/{lease}/events", { params: { path: { lease }, query: { after } } }));
-      if (page.next === after) return lines;
+      if (page.next === after) return roundCharges(lines, currency);
       known.current = { lines: lines.concat(page.lines), after: page.next };
     }
   };

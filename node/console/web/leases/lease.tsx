@@ -32,7 +32,7 @@ import "./lease.css";
 const REFRESH_MS = 2_000;
 
 function Sections({ lease }: { lease: LeaseView }): JSX.Element {
-  const [history, name] = [useHistory(lease.id), useNodeNames(lease)];
+  const [history, name] = [useHistory(lease.id, lease.currency), useNodeNames(lease)];
   // An open terminal keeps its output when the lease ends.
   const [wasLive] = useState(lease.status !== "ended");
   const bill = useBill(lease.id, lease.status !== "ended");

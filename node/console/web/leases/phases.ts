@@ -1,4 +1,5 @@
 // Folds a lease's events into what the timeline draws.
+import { runningTotal } from "../format";
 import { checkpointLabel, unpack } from "./describe";
 import type { Line } from "./history";
 
@@ -46,7 +47,6 @@ const BEGINS: Record<string, Activity | undefined> = {
 export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
   let lane: Lane = { epoch: 0, nodes: [], phases: [], checkpoints: [] };
   const [lanes, outages] = [[lane], [] as Outage[]];
-  const unreachable = new Set<string>();
   /** The workload still exists, so that it can thaw. */
   let started = false;
   let [phase, outage]: [Phase?, Outage?] = [];
@@ -54,12 +54,11 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
     const [[type, data], at] = [unpack(line.event), line.at_ms];
     if (type === "checkpoint-committed")
       lane.checkpoints.push({ at, name: checkpointLabel(data.checkpoint.step, line.checkpoint) });
-    if (type === "lease-frozen") unreachable.add(data.node);
-    if (type === "lease-thawed") unreachable.delete(data.node);
-    if (["lease-activated", "lease-migrating", "attempt-ended"].includes(type)) started = type === "lease-activated";
+    if (["lease-activated", "placement-committed", "attempt-ended"].includes(type))
+      started = type === "lease-activated";
     const activity = BEGINS[type];
-    // A gang runs again only when all its nodes are back, and nothing revives a lease that is stopping.
-    const resumes = type !== "lease-thawed" || (!unreachable.size && started);
+    // A gang thaws once, when its last node is back, even one that was lost. Nothing revives a lease that is stopping.
+    const resumes = type !== "lease-thawed" || started;
     if (type !== "lease-ended" && (!activity || !resumes || phase?.activity === "stopping")) continue;
     if (activity === "paused" && phase?.activity === "running") {
       outage = { cause: line, fault: false, left: lane };
@@ -76,7 +75,6 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
       const restored = data.restore ? checkpointLabel(data.restore.step, line.checkpoint) : undefined;
       lane = { epoch: data.epoch, nodes, restored, phases: [], checkpoints: [] };
       lanes.push(lane);
-      unreachable.clear();
     } else if (activity === phase?.activity) continue;
     if (phase) phase.until = at;
     phase = activity && { activity, from: at };
@@ -86,6 +84,19 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
   const interrupts = ({ cause, until, resumed }: Outage): boolean =>
     Boolean(resumed) || until === undefined || !cause.event.type.endsWith("attempt-ended");
   return { lanes, outages: outages.filter(interrupts) };
+}
+
+/** Rounds the running total of the charges, so that each has the same amount as on the bill. */
+export function roundCharges(lines: Line[], currency: string): Line[] {
+  const add = runningTotal(currency);
+  return lines.map((line) => {
+    const [type, data] = unpack(line.event);
+    if (type !== "lease-charged" || !currency) return line;
+    return {
+      ...line,
+      event: Object.assign({}, line.event, { data: { ...data, amount_micros: add(data.amount_micros) } }),
+    };
+  });
 }
 
 /** Whether two placements have the same nodes, in any order. */
