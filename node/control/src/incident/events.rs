@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::Isolation;
 use holdfast_proto::placement::Exit;
@@ -104,6 +105,13 @@ fn of_node(state: &State, event: &Event, stopped: &mut BTreeSet<NodeId>) -> Opti
             (*node, true, "is lost: its node lease expired".to_owned())
         }
         Event::NodeReturned { node, .. } => (*node, false, "has returned".to_owned()),
+        Event::NodeDraining { node, until } => (*node, false, format!("is draining, with the deadline {until}")),
+        Event::NodeDrained { node } => (*node, false, "is drained".to_owned()),
+        Event::NodeRemoved { node } => (*node, false, "was removed".to_owned()),
+        Event::FieldsSet(set) => match (&set.entity, set.fields.stopping) {
+            (Entity::Node(node), Some(_)) => (*node, false, "has announced a stop or restart".to_owned()),
+            _ => return None,
+        },
         Event::DeviceGraded { node, edge } => {
             let grade = format!("{:?}", edge.grade).to_lowercase();
             // A GPU is often dirty for a moment after a healthy job.
