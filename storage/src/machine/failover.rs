@@ -73,6 +73,12 @@ impl State {
             && outage.until.is_none_or(|until| at.since(until) <= BLAME)
     }
 
+    /// Whether such a failure also waives the unmetered time. A workload that ran through the interruption pays for it.
+    pub(super) fn interruption_is_free(&self, key: (LeaseId, Epoch), exit: &Exit, at: Timestamp) -> bool {
+        let ran_through = self.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
+        !ran_through && self.blames_interruption(key, exit, at)
+    }
+
     /// Returns a lease's status for users: it is frozen, not migrating, while it waits for a node.
     #[must_use]
     pub fn reported_status(&self, lease: &Lease, now: Timestamp) -> LeaseStatus {

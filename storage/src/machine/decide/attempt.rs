@@ -274,6 +274,7 @@ fn exited(
     }
     let was_over = placement.over && !unaccepted;
     let interrupted = draft.state().blames_interruption((id, epoch), exit, draft.at());
+    let faulted = draft.state().interruption_is_free((id, epoch), exit, draft.at());
     drop(lease);
     draft.emit(Event::AllocationExited {
         lease: id,
@@ -283,7 +284,7 @@ fn exited(
         exit: printable(exit),
     });
     match unsettled {
-        Some(rank) => rank.faulted_if(interrupted).exits(draft, attempt, exit, time),
+        Some(rank) => rank.faulted_if(faulted).exits(draft, attempt, exit, time),
         None => super::fees::grace(draft, id, epoch),
     }
     if draft.level() < ACCOUNTING {

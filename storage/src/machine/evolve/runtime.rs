@@ -241,7 +241,7 @@ fn activated(state: &mut State, key: Key, at: Timestamp) {
 }
 
 fn exited(state: &mut State, key: Key, node: NodeId, exit: &Exit, at: Timestamp) {
-    let (vanished, interrupted) = (*exit == Exit::Vanished, state.blames_interruption(key, exit, at));
+    let (vanished, interrupted) = (*exit == Exit::Vanished, state.interruption_is_free(key, exit, at));
     change(state, key, |tab| {
         tab.faulted |= interrupted;
         tab.ranks
