@@ -47,6 +47,8 @@ struct Run {
     /// The platform failed it, so a part of it may be free.
     faulted: bool,
     cut_off: bool,
+    /// Its rate is zero, as on reserved GPUs, so its stop gets no line.
+    is_unpriced: bool,
     /// Those of its nodes that are unreachable now.
     unreachable: BTreeSet<NodeId>,
     freezes: u64,
@@ -110,6 +112,7 @@ impl Money {
             .filter(|_| line.meter.as_str() != MINIMUM_TIME)
         {
             run.billed_ms += line.until.since(line.from).0 - line.unpaid.0;
+            run.is_unpriced = line.micros_per_hour == 0;
             if line.meter.as_str() != DEVICE_TIME {
                 run.reported_ms = run.billed_ms;
             }
@@ -251,9 +254,11 @@ impl Money {
             .map(|rank| rank.changed_ms - rank.started_ms - rank.ran_ms)
             .sum();
         let waited_ms = if run.ranks.len() > 1 { frozen_ms } else { 0 };
+        // A run that is stopped first never reports its start.
         let unreported_ms = run
             .started_ms
-            .map_or(0, |started_ms| started_ms - run.accepted_ms)
+            .or(run.stopped_ms)
+            .map_or(0, |started_ms| started_ms.saturating_sub(run.accepted_ms))
             .min(UNNOTICED_MS);
         // Log time can fall behind in an election. A tenant does not pay for an order to stop that arrives late.
         let is_cut_off = lease.terms.isolation == Isolation::Keep && run.cut_off;
@@ -272,6 +277,7 @@ impl Money {
             .saturating_sub(waited_ms + unreported_ms);
         // Of a stop, 10 s are free, and no more than was billed. The ranks of a failed gang get two seconds.
         let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
+        let free_ms = free_ms.max(lease.terms.grace.0 * u64::from(run.is_unpriced));
         match !run.faulted && !is_bounded && run.billed_ms + free_ms + slack_ms < ran_ms {
             true => Err(format!("ran {longest_ms} ms and is billed only {} ms", run.billed_ms)),
             false => Ok(()),
