@@ -166,9 +166,23 @@ pub(super) async fn give_back(cluster: &Cluster) {
             )),
         }
     };
-    if demand(cluster, "does not run a lease over all its devices", done).await {
+    if demand(cluster, "does not run a lease over all its devices", done).await && release_late(cluster, &emptied).await
+    {
         cluster.judge.observe(&Observation::GivenBack);
     }
+}
+
+/// Releases the leases of requests that were still in flight when their clients gave up.
+async fn release_late(cluster: &Cluster, emptied: &AtomicBool) -> bool {
+    let ended = || {
+        let state = leader(cluster).ok_or("nobody leads")?.1.state();
+        let open = state.live_leases().next();
+        open.map_or(Ok(()), |lease| Err(describe(cluster, lease)))
+    };
+    emptied.store(false, SeqCst);
+    let has_ended = demand(cluster, "does not end a late lease", ended).await;
+    emptied.store(true, SeqCst);
+    has_ended
 }
 
 /// Demands that arrays and gated leases end without being released.
