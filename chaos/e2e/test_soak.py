@@ -154,6 +154,9 @@ def blame_round(here, draw):
     judge_blame(here, draw.getrandbits(16), here.archive)
     # A node tries its programs again when it starts.
     here.cluster.nodes[-1].power_off()
+    # With the image unpacked, a later round would not need the `umoci` that it breaks.
+    for image in here.cluster.nodes[-1].data.glob("executor/images/*/"):
+        shutil.rmtree(image)
     for program in here.programs[-1].iterdir():
         program.unlink()
         program.symlink_to(shutil.which(program.name))
