@@ -44,6 +44,8 @@ in_own_cgroup() {
 # As in a container: no systemd to ask, but a writable cgroup.
 check_own_cgroup() {
     use_node /home/bob /home/bob/data
+    # systemd enables the CPU controller only while a unit uses it.
+    systemctl set-property --runtime system.slice CPUWeight=100
     mkdir /sys/fs/cgroup/bob
     chown -R bob /sys/fs/cgroup/bob
     start_daemon init in_own_cgroup
