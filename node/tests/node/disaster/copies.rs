@@ -11,12 +11,14 @@ const COPY: &str = "another daemon runs as this node";
 /// Copies a data directory whose daemon is stopped or idle.
 async fn copy(data: &Path, name: &str) -> PathBuf {
     let copy = data.with_extension(name);
-    // A running daemon may replace a file while it is being copied.
+    // A running daemon may replace a file while it is being copied, or promise an entry that the copied log lacks.
+    let promises = |directory: &Path| std::fs::read(directory.join("promises")).ok();
     loop {
+        let before = promises(data);
         let _ = std::fs::remove_dir_all(&copy);
         let mut cp = Command::new("cp");
         let copied = cp.args(["-r", "--sparse=always"]).arg(data).arg(&copy).status().await;
-        if copied.unwrap().success() {
+        if copied.unwrap().success() && promises(&copy) == before {
             return copy;
         }
     }
