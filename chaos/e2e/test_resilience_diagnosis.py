@@ -84,7 +84,7 @@ def test_a_healthy_life_logs_no_warning(size):
         cluster.ok("release", gang)
         node = cluster.node_of(running(cluster))
         cluster.ok("node", "drain", node.name, "--deadline=1s")
-        logs_once(node, f"node {node.name} is draining", f"node {node.name} is drained\n")
+        logs_once(node, f"node {node.name} is draining", f"incident: node {node.name} is drained")
         restart(cluster, node)
         assert any(f"node {node.name} has announced a stop" in child.output() for child in cluster.children)
         assert not alarms(cluster), "\n".join(alarms(cluster))
