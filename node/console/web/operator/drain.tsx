@@ -59,7 +59,8 @@ export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
   const times = { since: time(drain.since_ms), until: time(drain.until_ms), count: number(drain.leases.length) };
   const cluster = useQuery(null, () => body(api.GET("/v1/cluster")), { on: topics("node", "voters", "cluster") }).data;
   const warnings = cluster?.warnings?.filter(({ code }) => code.endsWith("-draining"));
-  const safe: Text = warnings?.length ? "Drained at {time}." : "Drained at {time}. The node can be powered off.";
+  const safe: Text =
+    !cluster || warnings?.length ? "Drained at {time}." : "Drained at {time}. The node can be powered off.";
   const drained: Text = drain.logs_copied
     ? safe
     : "Drained at {time}. Some logs may be only on this node: save them or drain again before powering it off.";
