@@ -19,6 +19,7 @@ mod jobs;
 mod join;
 mod link;
 mod logging;
+mod memory;
 mod metrics;
 mod node;
 mod priority;
