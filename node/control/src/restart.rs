@@ -74,7 +74,8 @@ impl<S: Surroundings, RT: AsyncRuntime> Restarts<S, RT> {
         if !votes(&(self.state)()) || !self.commit(stopping.into()).await {
             return;
         }
-        let mut settled = Vec::new();
+        // Idle nodes take no quiet time, but must learn of the stop too, or they would report a lost quorum.
+        let mut settled = ((self.state)().nodes.len() == 1).then(Vec::new);
         loop {
             let state = (self.state)();
             let nodes = state.nodes.keys().copied();
@@ -82,12 +83,12 @@ impl<S: Surroundings, RT: AsyncRuntime> Restarts<S, RT> {
             let quiet = Vec::from_iter(others.map(|node| state.quiet_of(node)));
             let fresh = Some(state.applied.stamp.plus(Span(FRESH_MS)));
             if state.is_stopping(self.me) {
-                if !state.is_quorum_stopping() || quiet == settled {
+                if !state.is_quorum_stopping() || settled.as_ref() == Some(&quiet) {
                     return;
                 }
                 // The end of an earlier restart's quiet time may be in flight, so only one that lasts counts.
                 if quiet.iter().all(|until| *until >= fresh) {
-                    settled = quiet;
+                    settled = Some(quiet);
                     RT::sleep(SETTLE).await;
                 }
             }
