@@ -19,6 +19,8 @@ use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Shard, Sharded
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Digest, LeaseId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
@@ -31,6 +33,9 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, archive};
+
+/// How long a daemon restart may hold up checkpoints without a warning: as long as files may stay unprotected.
+const RESTART_WARNING_MS: u64 = 10_000;
 
 fn visible<'a>(state: &'a Machine, caller: &Caller, lease: LeaseId) -> Option<&'a CheckpointSet> {
     state
@@ -64,6 +69,26 @@ fn running_since(lease: &Lease) -> Option<Timestamp> {
     ))
 }
 
+/// Whether the restart that may last until `quiet_until` has held up checkpoints for too long.
+fn is_stalled(quiet_until: Timestamp, saved: Option<Timestamp>, now: Timestamp) -> bool {
+    let announced = Timestamp(quiet_until.0.saturating_sub(NODE_QUIET_MS_MAX));
+    // A node that stays up during a voter's restart also takes a quiet time, and may still commit.
+    saved <= Some(announced) && now.0 >= announced.0 + RESTART_WARNING_MS
+}
+
+/// Derived from the state, because the daemon that is down may be the coordinator's.
+fn restart_warning(state: &Machine, lease: &Lease, saved: Option<Timestamp>, now: Timestamp) -> Option<String> {
+    if lease.status != LeaseStatus::Active || !lease.requested.workload.checkpoints {
+        return None;
+    }
+    lease.placement.as_ref()?.members.iter().find_map(|member| {
+        let node = state.nodes.get(&member.allocation.node)?;
+        let label = &node.spec.label;
+        is_stalled(node.quiet_until?, saved, now)
+            .then(|| format!("new checkpoints are not protected: {label} is waiting for a daemon restart"))
+    })
+}
+
 /// `None` if there is nothing to say, or if the lease's checkpoints predate cluster version 10 and so have no time.
 pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option<FailoverView> {
     let (set, fields) = (state.checkpoints_of(lease.id()), state.lease_fields(lease.id()));
@@ -73,7 +98,8 @@ pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option
         checkpoint: newest.map(|newest| newest.name.clone()),
         would_lose_ms: since.map(|since| now.since(since).0),
         zones: newest.map_or(0, |newest| view(state, newest).zones),
-        warning: fields.checkpoint_warning.clone().filter(|warning| !warning.is_empty()),
+        warning: restart_warning(state, lease, newest.map(|newest| newest.taken), now)
+            .or_else(|| fields.checkpoint_warning.clone().filter(|warning| !warning.is_empty())),
         retries: fields.retries.unwrap_or(0),
         retries_used: fields.retries_used.unwrap_or(0),
     };
@@ -240,4 +266,22 @@ pub(crate) async fn transfers(State(api): State<Api>, caller: Caller) -> Json<Tr
         .filter_map(|id| Some((id.to_string(), crate::volume::describe(&state, id)?)))
         .collect();
     Json(TransferList { transfers, volumes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_stalls_checkpoints_after_ten_seconds_without_one() {
+        let until = Timestamp(5_000 + NODE_QUIET_MS_MAX);
+        for (saved, now, stalled) in [
+            (Some(1_000), 14_999, false),
+            (Some(1_000), 15_000, true),
+            (None, 15_000, true),
+            (Some(6_000), 22_000, false),
+        ] {
+            assert_eq!(is_stalled(until, saved.map(Timestamp), Timestamp(now)), stalled);
+        }
+    }
 }
