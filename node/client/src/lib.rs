@@ -414,6 +414,7 @@ impl Client {
                         return Ok((address.clone(), response));
                     }
                     Try::Refused(problem) => {
+                        self.meet(address, std::iter::empty());
                         return Err(match call.request {
                             Some(request) if maybe.is_some() && problem.code == code::REQUEST_TOO_OLD => {
                                 let reason = problem.detail;

@@ -143,7 +143,10 @@ impl Client {
                         return Ok(Lines::new(address, response));
                     }
                     Ok(response) => match judge(response).await {
-                        Try::Refused(problem) => return Err(ClientError::Refused { problem }),
+                        Try::Refused(problem) => {
+                            self.meet(&address, std::iter::empty());
+                            return Err(ClientError::Refused { problem });
+                        }
                         Try::Maybe(text) => reason = Some(text),
                         Try::Next(error) => source = Some(error),
                         Try::Later(problem) => later = Some(problem),

@@ -459,3 +459,21 @@ async fn environment_values_reach_only_their_tenant_and_operators() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_node_that_rejects_a_request_is_tried_first_afterwards() {
+    use holdfast_base::env::{OsClock, OsEntropy};
+
+    // The first node has another cluster's certificate, so connecting to it fails.
+    let (other, world) = (World::start().await, World::start().await);
+    for streams in [false, true] {
+        let tls = holdfast_net::tls::https_client(&world.authority, world.cluster).unwrap();
+        let addresses = vec![other.address.clone(), world.address.clone()];
+        let client = Client::new(addresses, tls, None, Arc::new(OsClock), Arc::new(OsEntropy)).unwrap();
+        match streams {
+            true => assert!(client.open("/v1/leases", false).await.is_err()),
+            false => assert!(client.text("/v1/leases").await.is_err()),
+        }
+        assert_eq!(client.addresses()[0], world.address);
+    }
+}
