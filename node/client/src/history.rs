@@ -87,7 +87,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
         Event::LeaseThawed { node, .. } => {
             format!("{} is reachable again; workload and billing resumed", named(*node))
         }
-        Event::LeaseMigrating { reason, .. } => format!("waiting to be rescheduled: {reason}"),
+        Event::LeaseMigrating { reason, .. } => format!("interrupted: {reason}"),
         Event::LeaseEnding { reason, .. } => ending(*reason).to_owned(),
         Event::LeaseEnded { reason, exit_code, .. } => match exit_code {
             Some(code) => format!("ended: {}, exit code {code}", end_sentence(*reason)),
