@@ -1,8 +1,13 @@
-"""Logs outlive the drained node that wrote them."""
+"""Logs outlive the drained node that wrote them, and their eviction is reported."""
+
+import json
+import os
+import shutil
+import subprocess
 
 import pytest
 
-from cluster import Cluster
+from cluster import Cluster, wait
 from test_resilience_voters import drain, grow
 
 
@@ -62,3 +67,26 @@ def test_a_holder_that_cannot_pass_on_its_copies_says_so(cluster):
     origin = cluster.node_of(lease)
     assert "only copy of logs" not in drain(cluster, origin)
     assert "only copy of logs" in drain(cluster, next(node for node in cluster.nodes if node is not origin))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a small disk needs root")
+def test_disk_pressure_spares_small_logs_and_reports_deleted_ones(cluster):
+    (disk := cluster.root / "n0").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m,mode=700", "tmpfs", disk], check=True)
+    try:
+        grow(cluster, 1)
+        leases = []
+        for script in ("echo traceback", "seq 100000", "true"):
+            leases.append(cluster.lease(script))
+            cluster.reaches(leases[-1], "ended")
+        small, large, silent = leases
+        (disk / "ballast").write_bytes(bytes(shutil.disk_usage(disk).free - (25 << 20)))
+        wait(lambda: "was deleted" in cluster.cli("logs", large).stderr, "the eviction")
+        for flag in ("--rank=0", "--tail=3", "--since=1h", "--follow"):
+            result = cluster.cli("logs", large, flag)
+            assert (result.stdout, result.stderr.count("was deleted")) == ("", 1), flag
+        assert "was deleted" in json.loads(cluster.ok("--json", "logs", large))["note"]
+        assert cluster.ok("logs", small) == "traceback\n"
+        assert "missing" not in cluster.cli("logs", silent).stderr
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=False)

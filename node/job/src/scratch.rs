@@ -22,7 +22,7 @@ use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
-use holdfast_executor::log_store::{RETIRED_DIR, is_log};
+use holdfast_executor::log_store::RETIRED_DIR;
 use holdfast_executor::priority::demote_child;
 use holdfast_executor::supervised::TRASH_DIR;
 use holdfast_executor::supervisor::record::{CLAIM_FILE, WORK_DIR};
@@ -366,16 +366,11 @@ fn evict(parts: &Parts, bytes: u64) {
     let Some((_, ended)) = runs(parts) else { return };
     logs::store_retired(parts);
     empty_trash(parts);
-    let ended = oldest_first(ended.into_iter().map(|run| parts.directory(run)).collect());
-    let files = ended.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
-    // A client may still be reading the output of the run that ended last.
-    let logs = ended
+    let mut ended = Vec::from_iter(ended.into_iter().map(|run| (run, parts.directory(run))));
+    ended.sort_by_cached_key(|(_, path)| path.metadata().and_then(|found| found.modified()).ok());
+    let files = ended
         .iter()
-        .rev()
-        .skip(1)
-        .rev()
-        .flat_map(|run| children(run))
-        .filter(|path| is_log(path));
+        .flat_map(|(_, run)| WRITTEN_DIRS.map(|name| run.join(name)));
     let is_short = || Disk::of(parts).is_under_pressure() || parts.check_room(bytes).is_err();
     let remove = |path: PathBuf| {
         if volumes::discard_saved(parts, &path) {
@@ -393,7 +388,11 @@ fn evict(parts: &Parts, bytes: u64) {
         .filter(|path| path.exists())
         .take_while(|_| is_short())
         .for_each(remove);
-    logs.take_while(|_| is_short()).for_each(remove);
+    // A client may still be reading the output of the run that ended last.
+    ended.pop();
+    if is_short() {
+        logs::evict_recent(parts, ended, is_short);
+    }
 }
 
 /// The images, caches and volumes of live runs, each with the run. `None` while the state may be too old to tell.

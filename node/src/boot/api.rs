@@ -277,6 +277,10 @@ impl LogsHere {
             }
             before = end;
         }
+        // An evicted log has a length but no bytes. A follower of a running workload sees the gap with its next output.
+        if bytes.is_empty() && (ended || !request.wait) {
+            from = from.max(before);
+        }
         let behind = from + bytes.len() as u64 >= before;
         Ok(LogChunk {
             from,
@@ -308,9 +312,10 @@ impl Logs for LogsHere {
             for folder in folders {
                 let length = output_end(&folder).map_err(read)?;
                 if let (None, Some(since_ms)) = (start, since_ms) {
+                    // Before the end, so that the reader of an evicted log runs into its gap.
                     start = output_since(&folder, since_ms)
                         .map_err(read)?
-                        .map(|offset| end + offset.min(length));
+                        .map(|offset| end + offset.min(length.saturating_sub(1)));
                 }
                 end += length;
             }

@@ -37,6 +37,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Most events read to find where a lease was before.
 const EVENTS_MAX: usize = 10_000;
+/// Why a log ends in a gap. Eviction and failed writes both leave an empty segment.
+const EVICTED: &str = "output was deleted because the node was short of disk space";
 
 /// How far one member's output was read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -224,12 +226,12 @@ impl Follow {
                 bytes = &bytes[cut..];
                 let from = chunk.from + cut as u64;
                 let lost = from - lines.end();
-                self.note(
-                    rank,
-                    epoch,
-                    format!("{lost} bytes are missing: older output was discarded"),
-                )
-                .await;
+                // Released clients recognise a gap by the words "bytes are missing".
+                let note = match chunk.bytes.is_empty() {
+                    true => format!("bytes are missing from rank {rank} in epoch {epoch}: {EVICTED}"),
+                    false => format!("{lost} bytes are missing: older output was discarded"),
+                };
+                self.note(rank, epoch, note).await;
                 lines.skip_to(from);
             }
             let records: Vec<LogLine> = match raw {
