@@ -441,14 +441,24 @@ impl Follow {
 
     /// Sends a log request to a member's node or, if that fails, to a node that has a copy from its drain.
     async fn ask(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
-        let response = self.send(rank, node, epoch, follow, more).await;
-        // A member that may still run has no copy, and its followers retry often.
-        if response.is_some() || self.api.parts().committed.state().leases_on(node).contains(&self.lease) {
-            return response;
+        let copy = || async move {
+            // A member that may still run has no copy, and its followers retry often.
+            if self.api.parts().committed.state().leases_on(node).contains(&self.lease) {
+                return None;
+            }
+            let search = self.api.jobs().ok()?.log_holder(node, self.lease, epoch);
+            let (holder, more) = (search.await?, format!("{more}&origin={node}"));
+            self.send(rank, holder, epoch, false, &more).await
+        };
+        // A node that is powered off would cost a timeout first.
+        let is_up = self.api.parts().committed.state().is_up(node);
+        if !is_up && let Some(response) = copy().await {
+            return Some(response);
         }
-        let search = self.api.jobs().ok()?.log_holder(node, self.lease, epoch);
-        let (holder, more) = (search.await?, format!("{more}&origin={node}"));
-        self.send(rank, holder, epoch, false, &more).await
+        match self.send(rank, node, epoch, follow, more).await {
+            None if is_up => copy().await,
+            response => response,
+        }
     }
 
     /// Sends a log request to a node, with `more` query parameters.
