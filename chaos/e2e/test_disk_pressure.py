@@ -131,3 +131,20 @@ def test_a_first_start_leaves_a_node_whose_disk_is_full(cluster):
     (cluster.nodes[0].data / "foreign").write_bytes(bytes((free_mib(cluster) - 15) * MIB))
     job = ["run", "1xh100", "--for=1h", "-y", "--prefer=zone:a=1000", "--", "sh", "-c", "echo epoch $HOLDFAST_EPOCH"]
     assert cluster.ok(*job, cwd=cluster.root / "project") == "epoch 2\n"
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_job_fails_over_when_other_data_fills_the_disk(cluster, nodes):
+    for _ in range(nodes - 1):
+        add(cluster)
+    full, failed = cluster.root / "full", cluster.root / "failed"
+    script = f"""[ $HOLDFAST_EPOCH = 1 ] || exit 0; until [ -e {full} ]; do sleep 0.1; done
+    fallocate -l 20M save || {{ touch {failed}; exit 1; }}
+    until [ -e {failed} ]; do sleep 0.1; done; sleep 0.2; exit 2"""
+    lease = cluster.lease(script, gpus=f"{nodes}xh100")
+    cluster.reaches(lease, "active")
+    add(cluster)
+    (cluster.nodes[0].data / "foreign").write_bytes(bytes((free_mib(cluster) - 1) * MIB))
+    full.touch()
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    assert "has filled the disk of node n0" in cluster.ok("why", lease)

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use bytes::Bytes;
 use holdfast_base::env::Clock;
 use holdfast_consensus::{Outcome, Propose};
+use holdfast_executor::assignment::RunKey;
 use holdfast_net::{Class, NetError, Transport};
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Transfer};
 use holdfast_proto::command::{Command, by_node};
@@ -93,12 +94,15 @@ pub(crate) struct Context {
     pub(crate) transfers: Mutex<Vec<Arc<Mutex<Transfer>>>>,
     pub(crate) free_space: OnceLock<Box<FreeSpace>>,
     pub(crate) evict_caches: OnceLock<Box<EvictCaches>>,
+    pub(crate) is_disk_to_blame: OnceLock<Box<Blame>>,
 }
 
 /// Tries to make room on the disk for this many bytes of a tenant. Blocks.
 pub(crate) type FreeSpace = dyn Fn(&TenantId, u64) + Send + Sync;
 /// Evicts caches, given a test of whether freeing so many more bytes would be enough. Blocks.
 pub(crate) type EvictCaches = dyn Fn(&dyn Fn(u64) -> bool) + Send + Sync;
+/// Whether a failed run is a victim of the full disk. Blocks.
+pub(crate) type Blame = dyn Fn(RunKey) -> bool + Send + Sync;
 
 impl Deref for Context {
     type Target = Setup;
@@ -127,6 +131,7 @@ impl Context {
             holds: Holds::default(),
             free_space: OnceLock::new(),
             evict_caches: OnceLock::new(),
+            is_disk_to_blame: OnceLock::new(),
             fills: Fills::default(),
             round_trips: Mutex::default(),
             receiving: Semaphore::new(READS_MAX),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use holdfast_executor::assignment::RunKey;
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::limits::NODE_TTL_MS;
 use holdfast_proto::node_lease::LeaseTiming;
@@ -10,7 +11,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
-use crate::context::CHECK_MS;
+use crate::context::{CHECK_MS, Context};
 use crate::member::Member;
 use crate::platform::End;
 use crate::wire::{MemberRequest, Reply};
@@ -27,7 +28,8 @@ fn silence_ms(timing: LeaseTiming) -> u64 {
 
 /// Returns when the exit may be reported.
 pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
-    if is_evicted && !exit.is_success() && member.context.state().cluster.level >= version::ACCOUNTING {
+    let is_victim = !exit.is_success() && (is_evicted || (exit.needs_a_start() && is_disk_to_blame(&member).await));
+    if is_victim && member.context.state().cluster.level >= version::ACCOUNTING {
         let fence = member.fence;
         member
             .context
@@ -67,6 +69,13 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
             )
             .await;
     }
+}
+
+async fn is_disk_to_blame(member: &Member) -> bool {
+    let (lease, epoch, attempt) = (member.lease, member.fence.epoch, member.fence.attempt);
+    let run = RunKey { lease, epoch, attempt };
+    let check = move |context: &Context| context.is_disk_to_blame.get().is_some_and(|check| check(run));
+    member.context.is_disk_to_blame.get().is_some() && member.context.blocking(check).await
 }
 
 async fn flush(member: &Arc<Member>) {

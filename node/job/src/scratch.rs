@@ -31,7 +31,7 @@ use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, TenantId};
 use tokio::sync::watch::Sender;
 
-pub(crate) use self::pressure::watch;
+pub(crate) use self::pressure::{is_disk_to_blame, watch};
 use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, USED_LINKS, size};
 use crate::lock;
 

@@ -94,6 +94,13 @@ impl Jobs {
                 scratch::evict_caches(&parts, is_enough);
             }
         });
+        let owner = Arc::downgrade(&parts);
+        let blame = move |run| {
+            owner
+                .upgrade()
+                .is_some_and(|parts| scratch::is_disk_to_blame(&parts, run))
+        };
+        parts.engine.on_failure(blame);
         let (devices, launch_failed) = (Arc::new(Devices::new(host.subscribe())), Arc::new(Notify::new()));
         parts
             .runtime

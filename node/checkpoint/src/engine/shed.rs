@@ -34,6 +34,11 @@ impl Engine {
         self.context.evict_caches.get_or_init(|| Box::new(evict_caches));
     }
 
+    /// Fails over each failed run for which `is_disk_to_blame` returns true. It may block.
+    pub fn on_failure(&self, is_disk_to_blame: impl Fn(RunKey) -> bool + Send + Sync + 'static) {
+        self.context.is_disk_to_blame.get_or_init(|| Box::new(is_disk_to_blame));
+    }
+
     /// Starts to release replicas if the disk is nearly full, sooner than maintenance would.
     pub fn relieve_disk(self: &Arc<Self>) {
         self.context.runtime.spawn(self.clone().release_replicas());

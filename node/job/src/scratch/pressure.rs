@@ -78,12 +78,14 @@ fn share_of(state: &State, parts: &Parts, run: RunKey) -> Option<u64> {
     (milli * WHOLE / 1_000).checked_div(state.nodes.get(&parts.node)?.devices.len() as u64)
 }
 
-fn measure(parts: &Parts, disk: Disk) -> Tenants {
+/// Measures the running workloads, and `exited`.
+fn measure(parts: &Parts, disk: Disk, exited: Option<RunKey>) -> Tenants {
     let (state, mut tenants, mut shared) = ((parts.state)(), Tenants::new(), Vec::new());
     let mut counted = BTreeSet::new();
     for run in parts.runs_on_disk() {
         let directory = parts.directory(run);
-        let Some(lease) = state.leases.get(&run.lease).filter(|_| enter::is_running(&directory)) else {
+        let counts = exited == Some(run) || enter::is_running(&directory);
+        let Some(lease) = state.leases.get(&run.lease).filter(|_| counts) else {
             continue;
         };
         let tenant = &lease.requested.tenant;
@@ -194,10 +196,26 @@ fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: 
     format!("killed: the node's disk is nearly full, and {why}")
 }
 
+/// Whether the node is to blame for a failed run: the disk is full, and its tenant has used little of it. Blocks.
+///
+/// This follows the exit, when files that the workload hid from measurement are gone.
+pub(crate) fn is_disk_to_blame(parts: &Parts, run: RunKey) -> bool {
+    let is_full = || parts.check_room(0).is_err();
+    if !is_full() {
+        return false;
+    }
+    let disk = Disk::of(parts);
+    let is_modest = |usage: &Usage| usage.total() <= usage.allowance(disk.total / 2).max(disk.floor());
+    let tenants = measure(parts, disk, Some(run));
+    let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
+    // The tenant's cache may have been emptied during the measurement.
+    usage.is_some_and(is_modest) && is_full()
+}
+
 /// Kills another tenant's workload if that is over its allowance by what `tenant` lacks, and waits for its end. Blocks.
 pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let disk = Disk::of(parts);
-    let tenants = measure(parts, disk);
+    let tenants = measure(parts, disk, None);
     let over = furthest_over(&tenants, other_space(parts, disk), disk.floor());
     let over = over.filter(|(other, excess)| *other != tenant && *excess >= bytes);
     let Some((run, why)) = over.and_then(|over| choose_victim(parts, &tenants, over)) else {
@@ -294,7 +312,7 @@ impl Meter {
         if disk.free > self.safe_above && now_ms < self.next_ms && !has_newcomer(parts, is_known, &self.volume_bytes) {
             return;
         }
-        let (limit, tenants) = (disk.limit(parts), measure(parts, disk));
+        let (limit, tenants) = (disk.limit(parts), measure(parts, disk, None));
         let headroom = enforce_limits(parts, &tenants, limit).min(self.reserve_snapshots(parts, disk, &tenants));
         if disk.free < disk.floor() / 4 {
             self.critical_since_ms.get_or_insert(now_ms);
