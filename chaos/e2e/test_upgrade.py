@@ -462,3 +462,25 @@ def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(rel
         assert event_ids(cluster, *lifecycle, binary=release) == event_ids(cluster, *lifecycle)
         assert_complete(cluster, follower)
         assert_replicas_agree(cluster)
+
+
+def test_a_drain_copies_logs_only_once_every_node_is_upgraded():
+    with released_cluster(LATEST) as cluster:
+        cluster.add_voters("--simulate", "4xh100", *config_flags(cluster))
+        token, lease = cluster.token("operator"), cluster.lease("echo kept")
+        cluster.reaches(lease, "ended")
+        origin = cluster.node_of(lease)
+        drain = ["node", "drain", origin.name, "--address", origin.address]
+        restart(cluster, origin, NEW, token)
+        early = cluster.cli(*drain, binary=NEW)
+        assert early.returncode == 0, early.stderr
+        assert f"only {origin.name} has logs of {lease}" in early.stderr
+        cluster.ok("uncordon", origin.name)
+
+        for node in cluster.nodes:
+            if node is not origin:
+                restart(cluster, node, NEW, token)
+        wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
+        cluster.ok(*drain, binary=LATEST)
+        origin.power_off()
+        assert cluster.ok("logs", lease, binary=LATEST) == "kept\n"
