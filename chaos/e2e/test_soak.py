@@ -28,7 +28,7 @@ MINUTES = float(os.environ.get("HOLDFAST_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("HOLDFAST_SOAK_SEED") or random.randrange(10**6))
 VOTERS, WORKERS = 3, 2
 # Memory has room for the bounded caches that are still filling: recent events, ended leases and the index.
-# The blocking pool keeps about ten threads after its first burst, which can come late.
+# sled starts seven threads at its first flush, which can come late.
 ALLOWED = {"MiB": 16, "threads": 16, "descriptors": 8}
 
 

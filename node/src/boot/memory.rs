@@ -4,12 +4,20 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 const RELEASE_EVERY: Duration = Duration::from_secs(5);
+/// A blocking thread releases its pages when it exits. Tokio wakes idle ones in turn, so with its default of 10 s, one task a
+/// second would keep ten of them alive.
+const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(500);
+
+/// Has a runtime's threads release their memory when they are idle.
+pub(super) fn release_when_idle(runtime: &mut tokio::runtime::Builder) {
+    runtime.on_thread_park(release).thread_keep_alive(BLOCKING_KEEP_ALIVE);
+}
 
 /// Releases the calling thread's empty pages, if that is due.
 ///
 /// mimalloc does so only after 10,000 slow-path allocations on the same thread. A mostly idle thread would keep the buffers
 /// of each burst that another thread has freed.
-pub(super) fn release() {
+fn release() {
     thread_local!(static RELEASED: Cell<Instant> = Cell::new(Instant::now()));
     if RELEASED.get().elapsed() >= RELEASE_EVERY {
         mimalloc::collect(true);

@@ -80,7 +80,7 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
 /// transfers and the connections to learners are kept off it.
 fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.on_thread_park(super::memory::release);
+    super::memory::release_when_idle(&mut builder);
     let built = builder.worker_threads(workers).thread_name(name).enable_all().build();
     built.map_err(|error| DaemonError::failed(&error))
 }
