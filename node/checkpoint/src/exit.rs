@@ -28,7 +28,8 @@ fn silence_ms(timing: LeaseTiming) -> u64 {
 
 /// Returns when the exit may be reported.
 pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
-    let is_victim = !exit.is_success() && (is_evicted || (exit.needs_a_start() && is_disk_to_blame(&member).await));
+    let may_be_disk = matches!(exit, Exit::Code(_) | Exit::Signal(_));
+    let is_victim = !exit.is_success() && (is_evicted || (may_be_disk && is_disk_to_blame(&member).await));
     if is_victim && member.context.state().cluster.level >= version::ACCOUNTING {
         let fence = member.fence;
         member

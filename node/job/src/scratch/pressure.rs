@@ -78,13 +78,13 @@ fn share_of(state: &State, parts: &Parts, run: RunKey) -> Option<u64> {
     (milli * WHOLE / 1_000).checked_div(state.nodes.get(&parts.node)?.devices.len() as u64)
 }
 
-/// Measures the running workloads, and `exited`.
-fn measure(parts: &Parts, disk: Disk, exited: Option<RunKey>) -> Tenants {
+/// Measures the running workloads and, `with_exited`, the exited ones of leases that are still on this node.
+fn measure(parts: &Parts, disk: Disk, with_exited: bool) -> Tenants {
     let (state, mut tenants, mut shared) = ((parts.state)(), Tenants::new(), Vec::new());
     let mut counted = BTreeSet::new();
     for run in parts.runs_on_disk() {
         let directory = parts.directory(run);
-        let counts = exited == Some(run) || enter::is_running(&directory);
+        let counts = (with_exited && state.leases_on(parts.node).contains(&run.lease)) || enter::is_running(&directory);
         let Some(lease) = state.leases.get(&run.lease).filter(|_| counts) else {
             continue;
         };
@@ -200,22 +200,29 @@ fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: 
 ///
 /// This follows the exit, when files that the workload hid from measurement are gone.
 pub(crate) fn is_disk_to_blame(parts: &Parts, run: RunKey) -> bool {
-    let is_full = || parts.check_room(0).is_err();
-    if !is_full() {
+    let disk = Disk::of(parts);
+    if disk.free >= disk.floor() || !has_other_nodes(parts) {
         return false;
     }
-    let disk = Disk::of(parts);
     let is_modest = |usage: &Usage| usage.total() <= usage.allowance(disk.total / 2).max(disk.floor());
-    let tenants = measure(parts, disk, Some(run));
+    let tenants = measure(parts, disk, true);
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     // The tenant's cache may have been emptied during the measurement.
-    usage.is_some_and(is_modest) && is_full()
+    usage.is_some_and(is_modest) && Disk::of(parts).free < disk.floor()
+}
+
+fn has_other_nodes(parts: &Parts) -> bool {
+    let state = (parts.state)();
+    state
+        .nodes
+        .keys()
+        .any(|node| *node != parts.node && state.is_in_service(*node))
 }
 
 /// Kills another tenant's workload if that is over its allowance by what `tenant` lacks, and waits for its end. Blocks.
 pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let disk = Disk::of(parts);
-    let tenants = measure(parts, disk, None);
+    let tenants = measure(parts, disk, false);
     let over = furthest_over(&tenants, other_space(parts, disk), disk.floor());
     let over = over.filter(|(other, excess)| *other != tenant && *excess >= bytes);
     let Some((run, why)) = over.and_then(|over| choose_victim(parts, &tenants, over)) else {
@@ -312,7 +319,7 @@ impl Meter {
         if disk.free > self.safe_above && now_ms < self.next_ms && !has_newcomer(parts, is_known, &self.volume_bytes) {
             return;
         }
-        let (limit, tenants) = (disk.limit(parts), measure(parts, disk, None));
+        let (limit, tenants) = (disk.limit(parts), measure(parts, disk, false));
         let headroom = enforce_limits(parts, &tenants, limit).min(self.reserve_snapshots(parts, disk, &tenants));
         if disk.free < disk.floor() / 4 {
             self.critical_since_ms.get_or_insert(now_ms);
@@ -369,12 +376,7 @@ impl Meter {
             .filter(|(bytes, _)| needed > available && *bytes > disk.floor() / 2)
         {
             // Only once, so that a runaway writer does not fill one node after another.
-            let state = (parts.state)();
-            let has_others = state
-                .nodes
-                .keys()
-                .any(|node| *node != parts.node && state.is_in_service(*node));
-            if has_others && state.lease_fields(run.lease).disk_evictions.is_none() {
+            if has_other_nodes(parts) && (parts.state)().lease_fields(run.lease).disk_evictions.is_none() {
                 parts.engine.evict(run);
             }
             kill_and_report(
