@@ -90,3 +90,19 @@ def test_disk_pressure_spares_small_logs_and_reports_deleted_ones(cluster):
         assert "missing" not in cluster.cli("logs", silent).stderr
     finally:
         subprocess.run(["umount", "--lazy", disk], check=False)
+
+
+def test_draining_again_replaces_an_evicted_copy(cluster):
+    grow(cluster, 2)
+    lease = cluster.lease("echo kept")
+    cluster.reaches(lease, "ended")
+    origin = cluster.node_of(lease)
+    drain(cluster, origin)
+    cluster.ok("uncordon", origin.name)
+    files = list(cluster.root.glob("n?/executor/logs/*/lease-*/**/out.*"))
+    assert files
+    for file in files:
+        file.write_bytes(b"")
+    drain(cluster, origin)
+    origin.power_off()
+    assert cluster.ok("logs", lease) == "kept\n"

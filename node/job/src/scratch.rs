@@ -25,7 +25,7 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::log_store::RETIRED_DIR;
 use holdfast_executor::priority::demote_child;
 use holdfast_executor::supervised::TRASH_DIR;
-use holdfast_executor::supervisor::record::{CLAIM_FILE, WORK_DIR};
+use holdfast_executor::supervisor::record::{CLAIM_FILE, EXIT_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE};
 use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, TenantId};
@@ -357,6 +357,7 @@ pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
             empty_trash(parts);
         }
     }
+    logs::evict_recent(parts, Vec::new(), || !is_enough(0));
 }
 
 /// Deletes until the pressure is gone and `bytes` fit: stored logs, then the oldest of downloads, ended runs' files,
@@ -367,7 +368,11 @@ fn evict(parts: &Parts, bytes: u64) {
     logs::store_retired(parts);
     empty_trash(parts);
     let mut ended = Vec::from_iter(ended.into_iter().map(|run| (run, parts.directory(run))));
-    ended.sort_by_cached_key(|(_, path)| path.metadata().and_then(|found| found.modified()).ok());
+    // Eviction changes the time of the directory.
+    ended.sort_by_cached_key(|(_, path)| {
+        let exit = path.join(EXIT_FILE).metadata().or_else(|_| path.metadata());
+        exit.and_then(|found| found.modified()).ok()
+    });
     let files = ended
         .iter()
         .flat_map(|(_, run)| WRITTEN_DIRS.map(|name| run.join(name)));
@@ -390,9 +395,7 @@ fn evict(parts: &Parts, bytes: u64) {
         .for_each(remove);
     // A client may still be reading the output of the run that ended last.
     ended.pop();
-    if is_short() {
-        logs::evict_recent(parts, ended, is_short);
-    }
+    logs::evict_recent(parts, ended, is_short);
 }
 
 /// The images, caches and volumes of live runs, each with the run. `None` while the state may be too old to tell.

@@ -129,6 +129,9 @@ struct Candidate {
 
 /// Evicts drain copies and the logs of `ended` runs, given oldest first, while the disk `is_short` of space.
 pub(super) fn evict_recent(parts: &Parts, ended: Vec<(RunKey, PathBuf)>, is_short: impl Fn() -> bool) {
+    if !is_short() {
+        return;
+    }
     let (state, buckets) = ((parts.state)(), log_store::buckets(&parts.runs));
     let copies = buckets.iter().flat_map(|bucket| log_store::runs_in(bucket));
     let logs = copies.chain(ended).filter_map(|(run, directory)| {
@@ -190,9 +193,11 @@ fn truncate(stream: &Path) -> io::Result<()> {
         .iter()
         .filter(|path| *path != last)
         .try_for_each(fs::remove_file)?;
-    // Reusing the last segment takes neither a data block nor an inode.
+    let marker = stream.join(format!("out.{end:020}.log"));
+    // Created first, it keeps the end offset through a crash. Without a free inode, the rename alone must do.
+    let _ = File::create(&marker);
     let emptied = File::create(last)?;
-    fs::rename(last, stream.join(format!("out.{end:020}.log")))?;
+    fs::rename(last, marker)?;
     // `--since` falls back on this time.
     emptied.set_modified(modified)
 }

@@ -62,7 +62,7 @@ pub(crate) enum Message {
     Store(Log, Step),
     /// The sender has copied all its logs in this drain.
     Copied(Timestamp),
-    /// Returns how many of the placement's attempts on that node have a copy here.
+    /// Returns how complete the copy of that placement's log is here; 0 without one.
     Count(NodeId, LeaseId, Epoch),
 }
 
@@ -234,7 +234,8 @@ pub(super) fn respond(parts: &Parts, state: &State, from: NodeId, message: Messa
 
 fn receive(parts: &Parts, state: &State, from: NodeId, log: Log, step: Step) -> io::Result<bool> {
     let (staged, stored) = log.directories(&parts.runs, state.cluster.era, from);
-    if stored.exists() {
+    // An empty copy may be an evicted one, of which the sender has the original.
+    if size_of(&stored) > 0 {
         return Ok(true);
     }
     // Under disk pressure, the copy would be the first thing to be evicted.
@@ -261,13 +262,25 @@ fn receive(parts: &Parts, state: &State, from: NodeId, log: Log, step: Step) -> 
             // Each chunk, so that the Raft log's fsync never waits behind a whole segment.
             file.sync_data()?;
         }
-        Step::Commit { bytes } => copies::commit(&staged, &stored, bytes, log.ended.min(state.applied.stamp))?,
+        Step::Commit { bytes } => {
+            discard(parts, &stored);
+            copies::commit(&staged, &stored, bytes, log.ended.min(state.applied.stamp))?;
+            return Ok(true);
+        }
     }
-    Ok(stored.exists())
+    Ok(false)
 }
 
+fn size_of(log: &Path) -> u64 {
+    let names = copies::files(log).unwrap_or_default();
+    let files = names.iter().filter_map(|name| log.join(name).metadata().ok());
+    files.map(|file| file.len()).sum()
+}
+
+/// How complete this node's copy is: its bytes, plus one for each attempt.
 fn count(parts: &Parts, origin: NodeId, lease: LeaseId, epoch: Epoch) -> u64 {
-    copies::attempts(&parts.runs, (parts.state)().cluster.era, origin, lease, epoch).len() as u64
+    let attempts = copies::attempts(&parts.runs, (parts.state)().cluster.era, origin, lease, epoch);
+    attempts.iter().map(|log| 1 + size_of(log)).sum()
 }
 
 /// Whether a node has reported that its current drain copied all its logs.
@@ -283,7 +296,7 @@ pub(crate) async fn holder(parts: Arc<Parts>, origin: NodeId, lease: LeaseId, ep
     let (parts, request) = (&parts, &Request::Logs(Message::Count(origin, lease, epoch)));
     let nodes = replicas(&(parts.state)(), origin);
     let counts = nodes.into_iter().map(|node| async move {
-        let attempts = match node == parts.node {
+        let size = match node == parts.node {
             true => count(parts, origin, lease, epoch),
             false => timeout(BROADCAST_WITHIN, call(parts, node, 0, request))
                 .await
@@ -291,7 +304,7 @@ pub(crate) async fn holder(parts: Arc<Parts>, origin: NodeId, lease: LeaseId, ep
                 .ok()?
                 .as_u64()?,
         };
-        (attempts > 0).then_some((attempts, node))
+        (size > 0).then_some((size, node))
     });
     let counts: Vec<Option<(u64, NodeId)>> = join_all(counts).await;
     counts.into_iter().flatten().max().map(|(_, node)| node)
