@@ -103,7 +103,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-thawed": () => t("{node} is reachable again", { node }),
     "allocation-exited": () => exited(data.exit, node),
     "attempt-ended": () => t("Attempt {attempt} ended", { attempt }),
-    "lease-migrating": () => t("Rescheduling: {reason}", { reason }),
+    "lease-migrating": () => t("Interrupted: {reason}", { reason }),
     "lease-evicted": () => t("Evicted by a drain of {node}", { node }),
     "lease-preempted": () => t("Preempted by {by}", { by }),
     "lease-displaced": () => displaced(data),

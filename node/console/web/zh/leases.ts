@@ -100,7 +100,7 @@ export const leases = {
   "{node} is unreachable; billing paused": "{node} 不可达，暂停计费",
   "{node} is reachable again": "{node} 已恢复连接",
   "Attempt {attempt} ended": "第 {attempt} 次尝试已结束",
-  "Rescheduling: {reason}": "正在重新调度：{reason}",
+  "Interrupted: {reason}": "已中断：{reason}",
   "Evicted by a drain of {node}": "因 {node} 排空而被驱逐",
   "Size limit set to {count} GPUs": "规模上限设为 {count} 块 GPU",
   "Renewed to {time} in total": "已续租，总时长 {time}",
