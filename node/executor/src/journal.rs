@@ -237,6 +237,12 @@ fn rewrite(
         disk.open(&folder.join(FILE), Open::Write)
     };
     let file = write().map_err(|error| JournalError::Write(folder.join(FILE), error))?;
+    if let Some(native) = file.native() {
+        // A workload can fill the disk before it is killed, and recording its end must not stop the node. Where the space
+        // cannot be reserved, appends allocate it.
+        let size = COMPACT_BYTES + RECORD_BYTES_MAX as u64;
+        let _ = rustix::fs::fallocate(native, rustix::fs::FallocateFlags::KEEP_SIZE, 0, size);
+    }
     Ok((file, bytes.len() as u64))
 }
 

@@ -132,3 +132,14 @@ fn the_file_stays_small_however_long_the_node_lives() {
         &BTreeMap::from([(run(0), Remembered::Spawned)])
     );
 }
+
+#[test]
+fn appends_need_no_new_disk_space() {
+    use std::os::unix::fs::MetadataExt;
+
+    let directory = tempfile::tempdir().unwrap();
+    Journal::open(Arc::new(holdfast_storage::disk::RealDisk), directory.path()).unwrap();
+    let file = directory.path().join(FILE).metadata().unwrap();
+    assert_eq!(file.len(), 0);
+    assert!(file.blocks() * 512 > COMPACT_BYTES);
+}
