@@ -128,6 +128,8 @@ def test_a_missing_quorum_and_a_silent_node_freeze_and_thaw():
         logs_once(worker, "quorum lost", "lease was renewed after")
         assert worker.daemon.output().count("leader found") == 2
         voter.daemon.expect("the quorum is back")
+        # Without renewals in between, the two outages would be one.
+        time.sleep(2)
         with paused(worker):
             logs_once(voter, f"{lease} is frozen", f"{kept} is cut off")
         logs_once(voter, f"{lease} is thawed")

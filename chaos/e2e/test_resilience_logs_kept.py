@@ -99,7 +99,7 @@ def test_draining_again_replaces_an_evicted_copy(cluster):
     origin = cluster.node_of(lease)
     drain(cluster, origin)
     cluster.ok("uncordon", origin.name)
-    files = list(cluster.root.glob("n?/executor/logs/*/lease-*/**/out.*"))
+    files = list(cluster.root.glob("n?/executor/logs/*/lease-*/**/*.*"))
     assert files
     for file in files:
         file.write_bytes(b"")
