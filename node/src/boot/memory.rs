@@ -1,9 +1,11 @@
 //! Returns freed memory to the operating system.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const RELEASE_EVERY: Duration = Duration::from_secs(5);
+use holdfast_base::env::{Clock, OsClock};
+
+const RELEASE_EVERY_MS: u64 = 5_000;
 /// A blocking thread releases its pages when it exits. Tokio wakes idle ones in turn, so with its default of 10 s, one task a
 /// second would keep ten of them alive.
 const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(500);
@@ -18,9 +20,10 @@ pub(super) fn release_when_idle(runtime: &mut tokio::runtime::Builder) {
 /// mimalloc does so only after 10,000 slow-path allocations on the same thread. A mostly idle thread would keep the buffers
 /// of each burst that another thread has freed.
 fn release() {
-    thread_local!(static RELEASED: Cell<Instant> = Cell::new(Instant::now()));
-    if RELEASED.get().elapsed() >= RELEASE_EVERY {
+    thread_local!(static DUE_MS: Cell<u64> = const { Cell::new(0) });
+    let now_ms = OsClock.boot_ms();
+    if now_ms >= DUE_MS.get() {
         mimalloc::collect(true);
-        RELEASED.set(Instant::now());
+        DUE_MS.set(now_ms + RELEASE_EVERY_MS);
     }
 }
