@@ -18,7 +18,13 @@ impl State {
             .iter()
             .find(|line| line.meter.as_str() == DEVICE_TIME)
             .map(|line| line.from)
-            .or(meter.open.map(|open| open.from))?;
+            .or(meter.open.map(|open| open.from));
+        // A node that dies before its next renewal leaves no line.
+        let first_outage = self.lease_fields(lease.id()).outages.iter().flatten().next();
+        let started = started
+            .into_iter()
+            .chain(first_outage.map(|outage| outage.from))
+            .min()?;
         Some(started.max(self.books.month_start(head.month)).max(head.opened_at))
     }
 
