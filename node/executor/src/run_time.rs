@@ -7,6 +7,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::placement::Exit;
+use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::State;
 
 use crate::assignment::RunKey;
@@ -76,12 +77,13 @@ impl Reporter {
     }
 }
 
-/// Adds the run time to the report of an exit.
+/// Adds the run time to the report of an exit, also if this replica has not applied the start yet, as after a restart.
+/// Without it, the bill would run until the report.
 pub(crate) fn measured(report: Command, processes: &mut impl Processes, state: &State, now_ms: u64) -> Command {
     match report {
         Command::ReportExited {
             lease, epoch, attempt, ..
-        } if state.takes_run_time(lease, epoch) => {
+        } if state.cluster.level >= ACCOUNTING => {
             with_time(report, processes.run_time(RunKey { lease, epoch, attempt }, now_ms))
         }
         _ => report,
