@@ -20,8 +20,9 @@ from cluster import wait
 from lab import SWITCH
 from money_model import SECOND
 from money_scenario import FAULTS, PRICES, Scenario, now
+from services import call
 from tenancy import await_sandboxes
-from test_promises import judge_blame, judge_neighbours, world
+from test_promises import DISK_MIB, judge_blame, judge_neighbours, world
 from test_promises_data import STYLES, restart_and_judge, start_savers
 
 MINUTES = float(os.environ.get("HOLDFAST_SOAK_MINUTES", "30"))
@@ -151,7 +152,13 @@ def neighbours_round(here, draw):
 
 
 def blame_round(here, draw):
+    # A job must be able to reach its scratch limit. If earlier rounds' data fills the disk first, the node is to blame.
+    disk = here.cluster.nodes[1].data
+    call("mount", "-o", f"remount,size={2 * DISK_MIB}m", disk)
     judge_blame(here, draw.getrandbits(16), here.archive)
+    for big in disk.glob("executor/lease-*/work/big"):
+        big.unlink(missing_ok=True)
+    call("mount", "-o", f"remount,size={DISK_MIB}m", disk)
     # A node tries its programs again when it starts.
     here.cluster.nodes[-1].power_off()
     # With the image unpacked, a later round would not need the `umoci` that it breaks.
