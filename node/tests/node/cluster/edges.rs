@@ -439,6 +439,10 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
     // The trial container's files would free space when they go.
     let tried = async { while !machine.json(&["nodes"]).await.to_string().contains("\"containers\"") {} };
     tokio::time::timeout(WITHIN, tried).await.unwrap();
+    // Without its reserved blocks, as on a file system that has no `fallocate`, the journal's next append fails.
+    let journal = std::fs::File::options().write(true).open(data.join("executor/journal"));
+    let journal = journal.unwrap();
+    journal.set_len(journal.metadata().unwrap().len()).unwrap();
     let fill = disk.fill();
     let order = [
         "lease", "1xt4", "--for", "1h", "--yes", "--detach", "--", "sleep", "600",
