@@ -91,7 +91,6 @@ pub(super) fn decide(
         VolumeAction::DeleteSnapshots(only) => {
             only.map_or(Ok(()), |id| check_unused_snapshot(state, volume, id))?;
             let needed = change.needed(state);
-            change.status.superseded.retain(|_| only.is_some());
             history::prune(&mut change.files.list, |id| {
                 needed.contains(&id) || only.is_some_and(|only| only != id)
             });
