@@ -63,6 +63,8 @@ pub struct Saved {
     leases: BTreeMap<LeaseId, Past>,
     lost: BTreeSet<NodeId>,
     reachable: BTreeSet<NodeId>,
+    /// Joined nodes whose daemon has not started yet, and so cannot hold a replica.
+    unregistered: BTreeSet<NodeId>,
     voters: Vec<NodeId>,
 }
 
@@ -95,7 +97,8 @@ impl Saved {
             }
             Event::LeaseEnded { lease, .. } => drop(self.leases.remove(lease)),
             Event::VotersChanged { voters } => self.voters.clone_from(voters),
-            Event::NodeJoined { spec, .. } => drop(self.reachable.insert(spec.node)),
+            Event::NodeJoined { spec, .. } => drop(self.unregistered.insert(spec.node)),
+            Event::NodeRegistered { node, .. } => self.reachable.extend(self.unregistered.take(node)),
             Event::NodeReturned { node, .. } => drop(self.reachable.insert(*node)),
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => drop(self.reachable.remove(node)),
             _ => {}
