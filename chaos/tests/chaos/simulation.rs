@@ -80,7 +80,8 @@ fn seeds_hold_and_repeat_last_fifth() {
 /// (9000002), a hole in a log of which the power went while it let old segments go (20003536), requests that were rightly
 /// refused, which was taken for a fault (38000026, 40000120), and an exit that waited for a dropped member's checkpoint (62000059).
 /// In 1100740, a restarted daemon reported an exit without its run time. In 1200659, deleting snapshots discarded a lost node's files.
-/// In 1300057, a checker expected a replica on a node that had not registered yet.
+/// In 1300057, a checker expected a replica on a node that had not registered yet. In 1301319, a step that was committed
+/// twice lost its manifest's digest.
 #[test]
 fn what_was_found_once_holds() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");

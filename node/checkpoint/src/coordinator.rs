@@ -328,10 +328,11 @@ fn describe(
     taken: Timestamp,
     last: Option<ShardedCheckpoint>,
 ) -> ShardedCheckpoint {
-    // A step that is only amended keeps the digest and the size of its `manifest.json`.
+    // A step that is only amended, or that another rank captures again, keeps the digest and size of its `manifest.json`.
     let declared = last
         .as_ref()
-        .filter(|last| plan.step == Step::Same && last.shards.iter().all(|shard| shard.root.digest != last.manifest));
+        .filter(|last| [Step::Same, Step::Named(last.step)].contains(&plan.step))
+        .filter(|last| last.shards.iter().all(|shard| shard.root.digest != last.manifest));
     let declared = captured[0]
         .manifest
         .or(declared.map(|last| (last.manifest, last.bytes)));
