@@ -71,7 +71,7 @@ pub struct Config {
     /// Active checks of idle GPUs.
     pub checks: holdfast_control::check::Config,
     /// Scheduled backups.
-    pub backup: holdfast_job::backup::Config,
+    pub backup: crate::backup::Config,
     /// Webhooks.
     pub webhooks: WebhookConfig,
     /// What the daemon writes about itself.
@@ -301,7 +301,7 @@ impl Default for Config {
             payments: holdfast_api::payment::Config::default(),
             email: None,
             events: EventConfig::default(),
-            backup: holdfast_job::backup::Config::default(),
+            backup: crate::backup::Config::default(),
             webhooks: WebhookConfig::default(),
             log: LogConfig::default(),
             timing: Timing::default(),

@@ -45,7 +45,7 @@ const REQUEST_MAX: Duration = Duration::from_secs(600);
 const PRUNED_MAX: usize = 4;
 
 /// A key or prefix in a bucket.
-pub(crate) struct Bucket {
+pub struct Bucket {
     runtime: Handle,
     endpoint: Endpoint,
     connector: Connector,
@@ -124,7 +124,10 @@ impl Bucket {
     }
 
     /// Opens a bucket in the region and with the addressing style that its server asks for.
-    pub(crate) fn open_with(runtime: Handle, egress: Arc<Reach>, url: &str, variables: &Values) -> io::Result<Self> {
+    ///
+    /// # Errors
+    /// When a setting is invalid, or the endpoint is forbidden or unreachable.
+    pub fn open_with(runtime: Handle, egress: Arc<Reach>, url: &str, variables: &Values) -> io::Result<Self> {
         let (mut variables, mut virtual_host) = (variables.clone(), false);
         let mut bucket = Self::at(runtime, egress, url, &variables, virtual_host)?;
         // At most one correction of each.
@@ -251,7 +254,10 @@ impl Bucket {
     }
 
     /// The key of a path below this prefix.
-    pub(crate) fn below(&self, path: &str) -> io::Result<Key> {
+    ///
+    /// # Errors
+    /// When the path is not a valid key.
+    pub fn below(&self, path: &str) -> io::Result<Key> {
         Key::parse(format!("{}/{path}", self.key)).map_err(io::Error::other)
     }
 
@@ -268,7 +274,10 @@ impl Bucket {
     }
 
     /// The names of the objects directly below this prefix.
-    pub(crate) fn list(&self) -> io::Result<Vec<String>> {
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub fn list(&self) -> io::Result<Vec<String>> {
         self.list_at(&self.key)
     }
 
@@ -280,7 +289,10 @@ impl Bucket {
     }
 
     /// Reads an object into memory.
-    pub(crate) fn get(&self, key: &Key) -> io::Result<Vec<u8>> {
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub fn get(&self, key: &Key) -> io::Result<Vec<u8>> {
         self.get_up_to(key, usize::MAX)
     }
 
@@ -313,7 +325,10 @@ impl Bucket {
     }
 
     /// Deletes an object, if it exists.
-    pub(crate) fn remove(&self, key: &Key) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub fn remove(&self, key: &Key) -> io::Result<()> {
         self.wait(async {
             match self.store.delete(key).await {
                 Err(Error::NotFound { .. }) => Ok(()),

@@ -16,8 +16,6 @@
 //!
 //! `volume_files` copies files to and from a volume's snapshots, and `mirror` keeps the current one in a bucket.
 //!
-//! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
-//!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
 //! Programs that read their images run under [`confine`].
 //!
@@ -25,7 +23,6 @@
 
 mod access;
 mod archive;
-pub mod backup;
 pub mod boards;
 mod bucket;
 mod cache_scope;
@@ -66,6 +63,7 @@ mod volume;
 mod volume_files;
 pub mod voter;
 
+pub use bucket::Bucket;
 pub use context::{Config, Parts};
 #[doc(hidden)]
 pub use secret::open_secret;

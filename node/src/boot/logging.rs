@@ -11,27 +11,28 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::LogConfig;
 
-/// Log targets below `holdfast_node` that released versions had, and the targets that replace them.
+/// Log targets that released versions had, and the targets that replace them.
 const MOVED: &[(&str, &str)] = &[
-    ("api", "holdfast_api"),
-    ("boot::certificate", "holdfast_control::certificate"),
-    ("boot::device", "holdfast_control::inventory"),
-    ("boot::fleet", "holdfast_tools::fleet::driver"),
-    ("boot::label", "holdfast_control::host"),
-    ("boot::lease", "holdfast_control::node_lease"),
-    ("boot::node", "holdfast_control::incident"),
-    ("boot::scheduler", "holdfast_control::scheduler"),
-    ("boot::storage", "holdfast_control::retention"),
-    ("consensus", "holdfast_consensus"),
-    ("consensus::promise", "holdfast_consensus::acknowledged"),
-    ("device", "holdfast_device"),
-    ("executor", "holdfast_executor"),
-    ("net", "holdfast_net"),
-    ("telemetry::task", "holdfast_control::telemetry"),
-    ("transfer", "holdfast_checkpoint"),
-    ("transfer", "holdfast_transfer"),
-    ("transfer::courier", "holdfast_transfer::replicator"),
-    ("webhook::deliver", "holdfast_api::dispatcher"),
+    ("holdfast_job::backup", "holdfast_node::backup"),
+    ("holdfast_node::api", "holdfast_api"),
+    ("holdfast_node::boot::certificate", "holdfast_control::certificate"),
+    ("holdfast_node::boot::device", "holdfast_control::inventory"),
+    ("holdfast_node::boot::fleet", "holdfast_tools::fleet::driver"),
+    ("holdfast_node::boot::label", "holdfast_control::host"),
+    ("holdfast_node::boot::lease", "holdfast_control::node_lease"),
+    ("holdfast_node::boot::node", "holdfast_control::incident"),
+    ("holdfast_node::boot::scheduler", "holdfast_control::scheduler"),
+    ("holdfast_node::boot::storage", "holdfast_control::retention"),
+    ("holdfast_node::consensus", "holdfast_consensus"),
+    ("holdfast_node::consensus::promise", "holdfast_consensus::acknowledged"),
+    ("holdfast_node::device", "holdfast_device"),
+    ("holdfast_node::executor", "holdfast_executor"),
+    ("holdfast_node::net", "holdfast_net"),
+    ("holdfast_node::telemetry::task", "holdfast_control::telemetry"),
+    ("holdfast_node::transfer", "holdfast_checkpoint"),
+    ("holdfast_node::transfer", "holdfast_transfer"),
+    ("holdfast_node::transfer::courier", "holdfast_transfer::replicator"),
+    ("holdfast_node::webhook::deliver", "holdfast_api::dispatcher"),
 ];
 
 /// A valid `RUST_LOG` overrides the configured filter.
@@ -66,15 +67,15 @@ fn with_moved_targets(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')
         .map(|directive| directive.split_at(directive.find('=').unwrap_or(directive.len())))
-        .filter(|(target, _)| target.starts_with("holdfast_node") && !target.contains('['))
+        .filter(|(target, _)| target.starts_with("holdfast_node") || target.starts_with("holdfast_job"))
+        .filter(|(target, _)| !target.contains('['))
         .collect();
     // Of two directives for one target the later wins, so the more specific and the user's own come last.
     directives.sort_by_key(|(target, _)| target.len());
     let mut added = String::new();
     for (target, level) in directives {
         for (old, new) in MOVED {
-            let old = format!("holdfast_node::{old}");
-            if let Some(below) = target.strip_prefix(&old).or(old.starts_with(target).then_some("")) {
+            if let Some(below) = target.strip_prefix(old).or(old.starts_with(target).then_some("")) {
                 added += &format!("{new}{below}{level},");
             }
         }
@@ -94,6 +95,8 @@ mod tests {
         let nested = "holdfast_node::net=warn,holdfast_node=debug";
         for (filter, target, enabled) in [
             ("info", "holdfast_net::quic", false),
+            ("holdfast_job=debug", "holdfast_node::backup", true),
+            ("holdfast_job::bucket=debug", "holdfast_node::backup", false),
             (nested, "holdfast_net::quic", false),
             (nested, "holdfast_control::scheduler", true),
             ("holdfast_node::net::quic=debug", "holdfast_net::quic::serve", true),

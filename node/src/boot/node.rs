@@ -14,7 +14,6 @@ use holdfast_control::certificate::Signer;
 use holdfast_control::context::{Fatal, NodeRestarts, Shared, Stopper};
 use holdfast_control::{certificate, departure, host, incident, retention, scheduler};
 use holdfast_executor::worker::Worker;
-use holdfast_job::backup;
 use holdfast_net::Class;
 use holdfast_proto::label::Label;
 use tokio::runtime::{Handle, Runtime};
@@ -25,6 +24,7 @@ use super::checkpoints::Served;
 use super::link::{Link, NodeConsensus};
 use super::storage::Storage;
 use super::{api, device, genesis, recover, workloads};
+use crate::backup;
 use crate::cli::daemon::{DaemonError, Ready};
 use crate::config::Config;
 

@@ -99,7 +99,10 @@ impl Bucket {
     }
 
     /// Writes an object that needs no fencing.
-    pub(crate) fn overwrite(&self, key: &Key, content: &[u8]) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub fn overwrite(&self, key: &Key, content: &[u8]) -> io::Result<()> {
         let put = |fencing, checksum| {
             self.writer(Dialect { fencing, checksum })?
                 .put(key, &mut &*content, content.len() as u64, &|| Ok(()))

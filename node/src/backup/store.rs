@@ -1,5 +1,6 @@
 //! The files at a backup destination. All calls block.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -7,12 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use holdfast_api::delivery::egress::Reach;
+use holdfast_job::Bucket;
 use holdfast_proto::id::NodeId;
 use tokio::runtime::Handle;
 
 use super::config::{Config, Destination};
-use crate::bucket::Bucket;
-use crate::secret::Values;
 
 pub(super) trait Store {
     fn names(&self) -> io::Result<Vec<String>>;
@@ -40,7 +40,7 @@ pub(super) fn open(destination: &Destination, config: &Config, me: NodeId) -> io
 }
 
 /// The S3 settings under their usual names. Credentials that the configuration lacks come from the daemon's environment.
-fn variables(config: &Config) -> io::Result<Values> {
+fn variables(config: &Config) -> io::Result<BTreeMap<String, String>> {
     let credential = |name, configured: &Option<String>| (name, configured.clone().or(std::env::var(name).ok()));
     let id = credential("AWS_ACCESS_KEY_ID", &config.access_key_id);
     let secret = credential("AWS_SECRET_ACCESS_KEY", &config.secret_access_key);

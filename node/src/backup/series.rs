@@ -10,7 +10,6 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::store::Store;
-use crate::failed;
 
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
@@ -97,6 +96,10 @@ impl Series {
             deleted.map_err(|error| failed(format!("cannot delete {name}"), &error))
         })
     }
+}
+
+fn failed(operation: impl std::fmt::Display, error: &dyn std::error::Error) -> io::Error {
+    io::Error::other(format!("{operation}: {}", holdfast_base::error::chain(error)))
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub struct Source {
     pub state: ReadState,
     /// Confirms that the state is current.
     pub linearize: Arc<dyn Linearize>,
-    /// Tells the leader and the cluster time.
+    /// Reports the leader and the cluster time.
     pub standing: Arc<dyn Standing>,
 }
 
