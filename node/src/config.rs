@@ -33,7 +33,7 @@ pub struct Config {
     /// Folder of everything that the node remembers.
     pub data: PathBuf,
     /// The HTTP proxy of image pulls, buckets, backups, webhooks, payments and sign-in.
-    pub proxy: Option<holdfast_api::delivery::proxy::ProxyUrl>,
+    pub proxy: Option<holdfast_net::egress::proxy::ProxyUrl>,
     /// Hosts, domains and networks that are reached without it.
     pub no_proxy: Vec<String>,
     /// The node itself.

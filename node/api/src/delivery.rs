@@ -11,13 +11,13 @@
 //! nothing is posted, and the webhook says so.
 
 pub(crate) mod advice;
-pub mod egress;
 pub(crate) mod fragment;
 pub mod lifecycle;
 pub mod outlet;
-#[doc(hidden)]
-pub mod proxy;
 pub mod sign;
+
+#[doc(hidden)]
+pub use holdfast_net::egress;
 
 pub use self::outlet::{Message, Outlet};
 pub use self::sign::SigningSecret;

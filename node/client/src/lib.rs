@@ -12,6 +12,8 @@ mod error;
 pub mod event;
 pub mod history;
 pub mod invitation;
+#[doc(hidden)]
+pub mod job_backend;
 pub mod lane;
 mod lease;
 pub mod stream;

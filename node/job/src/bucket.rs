@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
-use holdfast_api::delivery::egress::Reach;
-use holdfast_api::delivery::outlet::guarded;
-use holdfast_api::delivery::proxy::Proxy;
+use holdfast_net::egress::Reach;
+use holdfast_net::egress::client::guarded;
+use holdfast_net::egress::proxy::Proxy;
 use holdfast_proto::job::split_url;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpRequest, HttpRequestBody, HttpService};

@@ -5,7 +5,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use holdfast_api::delivery::egress::Reach;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_checkpoint::Engine;
 use holdfast_checkpoint::platform::{Linux, Platform};
@@ -14,6 +13,7 @@ use holdfast_consensus::Propose;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::launch_config::Outfit;
 use holdfast_net::Transport;
+use holdfast_net::egress::Reach;
 use holdfast_proto::command::Command;
 use holdfast_proto::command::by_node;
 use holdfast_proto::host::SharedDirectory;

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use holdfast_api::backend::JobError;
-use holdfast_api::delivery::proxy::Proxy;
+use holdfast_client::job_backend::JobError;
+use holdfast_net::egress::proxy::Proxy;
 use serde_json::{Value, json};
 
 use crate::confine::{self, Role};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
-use holdfast_api::backend::Pinned;
+use holdfast_client::job_backend::Pinned;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use holdfast_api::backend::JobError;
 use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::secret::Secret;
+use holdfast_client::job_backend::JobError;
 use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, TenantId};

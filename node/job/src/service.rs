@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_api::backend::{self, Archive, FromNodes, JobError, JobFuture, MirrorCopy, Pinned, VolumePath};
-use holdfast_api::merge::Selection;
 use holdfast_checkpoint::volume::Volumes;
+use holdfast_client::job_backend::listing::Selection;
+use holdfast_client::job_backend::{self, Archive, FromNodes, JobError, JobFuture, MirrorCopy, Pinned, VolumePath};
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::assignment::RunKey;
@@ -202,7 +202,7 @@ impl Jobs {
     }
 }
 
-impl backend::Jobs for Jobs {
+impl job_backend::Jobs for Jobs {
     fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed> {
         let request = Request::Seal { tenant, name, value };
         Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })

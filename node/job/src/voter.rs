@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use holdfast_api::backend::JobError;
+use holdfast_client::job_backend::JobError;
 use holdfast_client::wire::storage::NodeFiles;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::customer::member::split_secret;

@@ -4,9 +4,12 @@
 //! traffic as [`quic`] does in production. A service learns its peer's identity from the TLS certificate, never from a message.
 //!
 //! Payloads are opaque. Order is preserved within one [`Channel`] only, and a call that failed may still have been executed.
+//!
+//! [`egress`] restricts the HTTP requests that a node sends on behalf of tenants.
 
 pub mod address_book;
 pub mod connection_limit;
+pub mod egress;
 #[doc(hidden)]
 pub mod learners;
 #[doc(hidden)]

@@ -7,8 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use holdfast_api::delivery::egress::Reach;
 use holdfast_job::Bucket;
+use holdfast_net::egress::Reach;
 use holdfast_proto::id::NodeId;
 use tokio::runtime::Handle;
 

@@ -4,13 +4,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_api::delivery::egress::Reach;
 use holdfast_checkpoint::Engine;
 use holdfast_control::context::{NodeKeeper, Shared};
 use holdfast_device::declared::device_id;
 use holdfast_job::boards::Boards;
 use holdfast_job::voter::Server;
 use holdfast_job::{Jobs, Parts};
+use holdfast_net::egress::Reach;
 use holdfast_proto::id::NodeId;
 
 use super::bootstrap::Beginning;

@@ -38,7 +38,7 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
     super::logging::history::start(&beginning.folder.part("support"));
     super::logging::init(&beginning.config.log);
     if let Some(url) = &beginning.config.proxy {
-        holdfast_api::delivery::proxy::Proxy::configure(url, &beginning.config.no_proxy);
+        holdfast_net::egress::proxy::Proxy::configure(url, &beginning.config.no_proxy);
     }
     super::disk::make_room(beginning.folder.root());
     let _log_lock = super::raft_directory::place(&beginning.config, beginning.file.node)?;

@@ -3,31 +3,24 @@
 //! Owns the seam [`Outlet`] and its real form over HTTP. Called by [`crate::dispatcher`]. The one rule: nothing that a receiver says is
 //! followed, kept or shown but its status and `Retry-After`: it may be a service inside that a tenant wants to read through us.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_base::error::chain;
-use holdfast_net::tls::web_client;
+use holdfast_net::egress::Reach;
+use holdfast_net::egress::client::guarded;
+use holdfast_net::egress::proxy::{Proxy, permit};
 use reqwest::Client;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
-use reqwest::redirect::Policy;
 
 use super::advice;
-use super::egress::Reach;
-use super::proxy::{Proxy, permit};
 
-/// Time to connect to a receiver.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a receiver to take an event, all in all: whoever needs longer takes it first and works on it later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// An answer that is longer is not read to its end; the connection is given up instead.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
-/// A connection that no event has used for so long is closed.
-const IDLE: Duration = Duration::from_secs(30);
 
 /// An event on its way, signed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,26 +77,6 @@ impl HttpOutlet {
     }
 }
 
-/// Starts a client for URLs that tenants choose. It connects only to names that `reach` permits, and follows no redirect. Check
-/// each URL with [`Reach::judge`] too, because an IP address is not looked up, and with [`permit`], because a proxy looks names up.
-///
-/// # Errors
-/// When the platform's root certificates cannot be loaded.
-#[doc(hidden)]
-pub fn guarded(reach: Arc<Reach>, proxy: Option<&Proxy>, encrypted: bool) -> Result<reqwest::ClientBuilder, String> {
-    Ok(Proxy::apply(proxy, Client::builder())
-        .redirect(Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .pool_idle_timeout(IDLE)
-        .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
-        .dns_resolver(Guard {
-            reach,
-            proxy: proxy.cloned(),
-            encrypted,
-        })
-        .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?))
-}
-
 impl Outlet for HttpOutlet {
     fn check(&self, url: &str) -> Result<(), String> {
         self.reach.judge(url).map(drop)
@@ -145,50 +118,5 @@ fn told(error: reqwest::Error) -> String {
     match error.is_timeout() {
         true => format!("it did not take the event within {} s", ANSWER_TIMEOUT.as_secs()),
         false => chain(&error.without_url()),
-    }
-}
-
-/// Looks names up, and forgets the addresses that may not be reached: whatever a name leads to later, this is what is connected to.
-struct Guard {
-    reach: Arc<Reach>,
-    proxy: Option<Proxy>,
-    encrypted: bool,
-}
-
-impl Resolve for Guard {
-    fn resolve(&self, name: Name) -> Resolving {
-        let (reach, encrypted) = (self.reach.clone(), self.encrypted);
-        let is_proxy = self.proxy.as_ref().is_some_and(|proxy| proxy.is_named(name.as_str()));
-        Box::pin(async move {
-            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let (reached, others): (Vec<SocketAddr>, Vec<_>) =
-                found.partition(|address| is_proxy || reach.permits(address.ip(), encrypted));
-            match (reached.is_empty(), others.first()) {
-                (true, Some(other)) => Err(Reach::refusal(other.ip()).into()),
-                _ => Ok(Box::new(reached.into_iter()) as Addrs),
-            }
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[tokio::test]
-    async fn a_name_that_leads_inside_leads_nowhere() {
-        let resolved = async |networks: &[&str]| {
-            let guard = Guard {
-                reach: Arc::new(Reach {
-                    networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
-                }),
-                proxy: None,
-                encrypted: true,
-            };
-            guard.resolve("localhost".parse().unwrap()).await.map(Iterator::count)
-        };
-        assert!(resolved(&[]).await.unwrap_err().to_string().contains("networks"));
-        assert_eq!(resolved(&["127.0.0.1/32"]).await.unwrap(), 1);
     }
 }

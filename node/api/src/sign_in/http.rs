@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use holdfast_base::error::chain;
+use holdfast_net::egress::proxy::Proxy;
 use holdfast_net::tls::web_client;
 use openidconnect::{AsyncHttpClient, HttpRequest, HttpResponse};
 use reqwest::header::ACCEPT;
@@ -18,7 +19,6 @@ use serde_json::Value;
 
 use super::config::is_secure;
 use super::error::SignInError;
-use crate::delivery::proxy::Proxy;
 
 /// Time for one request. A sign-in makes several within the API's own timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use holdfast_api::delivery::egress::Reach;
-use holdfast_api::delivery::proxy::{Proxy, permit};
+use holdfast_net::egress::Reach;
+use holdfast_net::egress::proxy::{Proxy, permit};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,

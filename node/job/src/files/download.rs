@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use holdfast_api::backend::{Archive, JobError};
-use holdfast_api::merge::{Listed, Selection, Version, short_hash};
 use holdfast_base::error::chain;
+use holdfast_client::job_backend::listing::{Listed, Selection, Version, short_hash};
+use holdfast_client::job_backend::{Archive, JobError};
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::FileEntry;

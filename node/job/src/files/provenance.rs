@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use holdfast_api::merge::{Provenance, Version, short_hash};
+use holdfast_client::job_backend::listing::{Provenance, Version, short_hash};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::setup::SETUP_FILE;

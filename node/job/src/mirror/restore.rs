@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Mutex;
 
-use holdfast_api::backend::MirrorCopy;
 use holdfast_checkpoint::snapshot::{self, ROW_BYTES_MAX, ROWS_MAX, Row};
+use holdfast_client::job_backend::MirrorCopy;
 use holdfast_client::wire::job::Frame;
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::id::TenantId;

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use holdfast_api::delivery::outlet::guarded;
-use holdfast_api::delivery::proxy::{Proxy, permit};
 use holdfast_base::error::chain;
+use holdfast_net::egress::client::guarded;
+use holdfast_net::egress::proxy::{Proxy, permit};
 use reqwest::header::{LINK, LOCATION, RANGE};
 use reqwest::{Client, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;

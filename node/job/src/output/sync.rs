@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
-use holdfast_api::merge::Version;
+use holdfast_client::job_backend::listing::Version;
 use holdfast_proto::job::Output;
 use object_store::path::Path as Key;
 use serde::{Deserialize, Serialize};

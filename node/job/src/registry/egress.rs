@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use holdfast_api::delivery::egress::Reach;
-use holdfast_api::delivery::proxy::{Proxy, permit};
+use holdfast_net::egress::Reach;
+use holdfast_net::egress::proxy::{Proxy, permit};
 use nix::libc;
 use nix::sched::{CloneFlags, unshare};
 use reqwest::Url;

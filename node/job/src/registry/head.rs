@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_api::delivery::egress::Reach;
-use holdfast_api::delivery::outlet::guarded;
-use holdfast_api::delivery::proxy::{Proxy, permit};
+use holdfast_net::egress::Reach;
+use holdfast_net::egress::client::guarded;
+use holdfast_net::egress::proxy::{Proxy, permit};
 use reqwest::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use reqwest::{Client, Response, StatusCode, Url};
 use serde_json::Value;

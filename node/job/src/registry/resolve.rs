@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use holdfast_api::backend::{JobError, Pinned};
-use holdfast_api::delivery::egress::Reach;
+use holdfast_client::job_backend::{JobError, Pinned};
+use holdfast_net::egress::Reach;
 use serde_json::Value;
 
 use super::head::{self, Head};

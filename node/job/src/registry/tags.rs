@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use holdfast_api::backend::Pinned;
+use holdfast_client::job_backend::Pinned;
 use holdfast_proto::id::TenantId;
 use serde::{Deserialize, Serialize};
 

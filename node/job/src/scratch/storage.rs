@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use holdfast_api::backend::JobError;
+use holdfast_client::job_backend::JobError;
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::billing::account::Status;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_api::backend::VolumePath;
 use holdfast_checkpoint::snapshot::{self, Content, Row, Snapshot, read_batches};
+use holdfast_client::job_backend::VolumePath;
 use holdfast_client::wire::job::CopyReport;
 use holdfast_proto::checkpoint::Chunk;
 use tokio_util::io::{StreamReader, SyncIoBridge};

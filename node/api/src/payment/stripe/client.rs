@@ -6,6 +6,7 @@ use std::time::Duration;
 use holdfast_base::error::chain;
 use holdfast_base::identity::secret::Secret;
 use holdfast_client::segment;
+use holdfast_net::egress::proxy::Proxy;
 use holdfast_net::tls::web_client;
 use reqwest::RequestBuilder;
 use reqwest::header::CONTENT_TYPE;
@@ -13,7 +14,6 @@ use reqwest::redirect::Policy;
 use serde_json::Value;
 
 use crate::Api;
-use crate::delivery::proxy::Proxy;
 use crate::payment::config::{Stripe, is_secure, read_secrets};
 use crate::payment::{invalid_amount, unavailable};
 use crate::problem::Failure;

@@ -1,8 +1,13 @@
-//! Where webhooks may lead: the public internet, and the networks that the operator names.
+//! The egress policy: URLs that tenants choose may lead to the public internet, and to the networks that the operator names.
 //!
-//! A tenant chooses the URL and a node inside the operator's network posts to it: without a rule that would open the network, the node
-//! itself and the metadata service of its cloud to any tenant. The one rule: what counts is the address that is connected to, not the name
-//! that leads there, so [`super::outlet`] asks again for every connection.
+//! Webhooks, registries and buckets are contacted from inside the operator's network. Without a policy, any tenant could reach that
+//! network, the node itself and its cloud's metadata service (SSRF). A name may later resolve differently, so the HTTP client checks
+//! the address of every connection.
+
+#[doc(hidden)]
+pub mod client;
+#[doc(hidden)]
+pub mod proxy;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

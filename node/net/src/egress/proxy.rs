@@ -9,7 +9,7 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use reqwest::{ClientBuilder, Url};
 use serde::Deserialize;
 
-use super::egress::Reach;
+use super::Reach;
 
 static CONFIGURED: OnceLock<Proxy> = OnceLock::new();
 

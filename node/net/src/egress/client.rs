@@ -1,0 +1,83 @@
+//! An HTTP client whose resolver enforces the egress policy.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_base::error::chain;
+use reqwest::Client;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::redirect::Policy;
+
+use super::Reach;
+use super::proxy::Proxy;
+use crate::tls::web_client;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A pooled connection is closed after this long without a request.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// Starts a client for URLs that tenants choose. It connects only to names that `reach` permits, and follows no redirect. Check
+/// each URL with [`Reach::judge`] too, because an IP address is not looked up, and with [`permit`](super::proxy::permit),
+/// because a proxy looks names up.
+///
+/// # Errors
+/// When the platform's root certificates cannot be loaded.
+pub fn guarded(reach: Arc<Reach>, proxy: Option<&Proxy>, encrypted: bool) -> Result<reqwest::ClientBuilder, String> {
+    Ok(Proxy::apply(proxy, Client::builder())
+        .redirect(Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .pool_idle_timeout(IDLE)
+        .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
+        .dns_resolver(Guard {
+            reach,
+            proxy: proxy.cloned(),
+            encrypted,
+        })
+        .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?))
+}
+
+/// Looks names up, and forgets the addresses that may not be reached: whatever a name leads to later, this is what is connected to.
+struct Guard {
+    reach: Arc<Reach>,
+    proxy: Option<Proxy>,
+    encrypted: bool,
+}
+
+impl Resolve for Guard {
+    fn resolve(&self, name: Name) -> Resolving {
+        let (reach, encrypted) = (self.reach.clone(), self.encrypted);
+        let is_proxy = self.proxy.as_ref().is_some_and(|proxy| proxy.is_named(name.as_str()));
+        Box::pin(async move {
+            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let (reached, others): (Vec<SocketAddr>, Vec<_>) =
+                found.partition(|address| is_proxy || reach.permits(address.ip(), encrypted));
+            match (reached.is_empty(), others.first()) {
+                (true, Some(other)) => Err(Reach::refusal(other.ip()).into()),
+                _ => Ok(Box::new(reached.into_iter()) as Addrs),
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_that_leads_inside_leads_nowhere() {
+        let resolved = async |networks: &[&str]| {
+            let guard = Guard {
+                reach: Arc::new(Reach {
+                    networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
+                }),
+                proxy: None,
+                encrypted: true,
+            };
+            guard.resolve("localhost".parse().unwrap()).await.map(Iterator::count)
+        };
+        assert!(resolved(&[]).await.unwrap_err().to_string().contains("networks"));
+        assert_eq!(resolved(&["127.0.0.1/32"]).await.unwrap(), 1);
+    }
+}
