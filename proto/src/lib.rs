@@ -16,6 +16,7 @@ mod macros;
 
 pub mod array;
 pub mod billing;
+pub mod catalog;
 pub mod check;
 pub mod checkpoint;
 mod codec;

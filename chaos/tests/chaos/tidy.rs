@@ -141,6 +141,44 @@ fn top_level_modules_form_no_cycle() {
     assert!(imports.is_empty(), "import cycles: {imports:#?}");
 }
 
+/// The crates that `package` depends on, directly or transitively, without dev-dependencies.
+fn dependencies(package: &str) -> BTreeSet<String> {
+    let output = std::process::Command::new(env!("CARGO"))
+        .args([
+            "tree",
+            "--frozen",
+            "--edges=no-dev",
+            "--prefix=none",
+            "--package",
+            package,
+        ])
+        .current_dir(root())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).unwrap();
+    tree.lines()
+        .filter_map(|line| line.split(' ').next())
+        .map(str::to_owned)
+        .collect()
+}
+
+#[test]
+fn jobs_do_not_depend_on_the_http_api_nor_the_scheduler_on_nvml() {
+    for (package, forbidden) in [
+        ("holdfast-job", "holdfast-api"),
+        ("holdfast-scheduler", "holdfast-device"),
+        ("holdfast-scheduler", "nvml-wrapper"),
+    ] {
+        let found = dependencies(package);
+        assert!(found.contains("holdfast-proto"), "{package}: {found:?}");
+        assert!(
+            !found.contains(forbidden),
+            "{package} depends on {forbidden}; see `cargo tree -p {package} -i {forbidden}`"
+        );
+    }
+}
+
 #[test]
 fn the_machine_is_pure() {
     let mut wrong = Vec::new();

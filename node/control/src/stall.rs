@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_consensus::poll::aligned;
-use holdfast_device::catalog;
 use holdfast_device::telemetry::task::SharedTelemetry;
 use holdfast_executor::activity::{Counters, Files};
 use holdfast_executor::assignment::RunKey;
+use holdfast_proto::catalog;
 use holdfast_proto::command::by_node;
 use holdfast_proto::fleet::FleetAction;
 use holdfast_proto::id::DeviceId;

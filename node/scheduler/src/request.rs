@@ -3,8 +3,8 @@
 //! Every planner of leases asks here, so that all of them plan the same. The one rule: what is not ready is told why, and
 //! not planned.
 
-use holdfast_device::catalog;
 use holdfast_proto::billing::account::Cause;
+use holdfast_proto::catalog;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::condition::{Condition, labels, milli, only, preferred};
 use holdfast_proto::device::ModelName;

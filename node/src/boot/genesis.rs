@@ -7,7 +7,7 @@ use holdfast_base::bearer::Bearer;
 use holdfast_base::join::JoinToken;
 use holdfast_consensus::Outcome;
 use holdfast_control::context::{Fatal, Shared};
-use holdfast_device::catalog;
+use holdfast_proto::catalog;
 use holdfast_proto::command::{Command, Envelope, InitCluster, by_node};
 use holdfast_proto::id::{Era, NodeId, TenantId};
 use holdfast_proto::limits::JOIN_TOKEN_MS_DEFAULT;

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use holdfast_base::gpus;
-use holdfast_device::catalog;
+use holdfast_proto::catalog;
 use holdfast_scheduler::pack::{Group, Kind, Models, Request, WHOLE};
 
 use crate::table::{Row, Table, TableError, shown};

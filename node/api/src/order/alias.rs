@@ -12,7 +12,7 @@ use holdfast_client::wire::pricing::{ComparisonOrder, PricingOrder};
 use holdfast_client::wire::reservation::ReservationOrder;
 use holdfast_client::wire::service::{ServiceOrder, ServiceUpdate};
 use holdfast_client::wire::token::LimitsOrder;
-use holdfast_device::catalog::resolve;
+use holdfast_proto::catalog::resolve;
 use holdfast_proto::id::Name;
 use holdfast_proto::tariff::{Price, Tariff};
 use holdfast_storage::machine::state::State as Machine;

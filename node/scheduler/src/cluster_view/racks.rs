@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_device::catalog;
+use holdfast_proto::catalog;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{DeviceId, Name, NodeId};
 use holdfast_proto::label::Label;

@@ -16,7 +16,7 @@ use holdfast_client::Client;
 use holdfast_client::event::{EventStream, Item};
 use holdfast_client::lane::LaneError;
 use holdfast_client::wire::lease::LeaseOrder;
-use holdfast_device::catalog::first_tariff;
+use holdfast_proto::catalog::first_tariff;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId, Name, ParseIdError};

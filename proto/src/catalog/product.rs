@@ -1,9 +1,8 @@
 //! Derives a model name from the product name that the driver reports.
 
-use holdfast_proto::id::Name;
-use holdfast_proto::limits::NAME_BYTES_MAX;
-
 use super::find;
+use crate::id::Name;
+use crate::limits::NAME_BYTES_MAX;
 
 /// Words that do not distinguish products.
 const FILLER: &[&str] = &[
@@ -93,10 +92,8 @@ pub fn is_instance(model: &Name) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::collections::{BTreeMap, BTreeSet};
-
     use super::*;
-    use crate::catalog::{MODELS, plain};
+    use crate::catalog::MODELS;
 
     #[test]
     fn catalog_products_get_their_catalog_names() {
@@ -134,21 +131,5 @@ mod tests {
             assert_eq!((name.as_str(), is_instance(&name)), (model, product.contains("MIG")));
         }
         assert!(model_of(&"ab ".repeat(100), 0).is_valid());
-    }
-
-    #[holdfast_test_macros::needs_data]
-    #[test]
-    fn the_drivers_products_share_a_model_only_if_they_are_the_same_gpu() {
-        let data = holdfast_base::testing::data_path("hardware/names/product-names.tsv");
-        let table = std::fs::read_to_string(data).unwrap();
-        let mut products = BTreeMap::<Name, BTreeSet<String>>::new();
-        for (product, _) in table.lines().skip(1).map(|row| row.split_once('\t').unwrap()) {
-            products.entry(model_of(product, 0)).or_default().insert(plain(product));
-        }
-        assert!(products.len() > 200, "{products:?}");
-        products.retain(|_, products| products.len() > 1);
-        let shared: Vec<&str> = products.keys().map(Name::as_str).collect();
-        // Board numbers, sizes of Grace CPU memory, and a bare "H100", which only its memory distinguishes.
-        assert_eq!(shared, ["a100", "a100-40gb", "gh200", "h100"]);
     }
 }

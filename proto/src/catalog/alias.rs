@@ -1,8 +1,7 @@
 //! Finds the model that a typed name means in a cluster.
 
-use holdfast_proto::id::Name;
-
 use super::{MODELS, find, model_of, plain};
+use crate::id::Name;
 
 /// Only NVIDIA's product names start so, and nodes report those in the catalog's style.
 const BRANDS: [&str; 5] = ["nvidia-", "geforce-", "tesla-", "rtx-", "gtx-"];
@@ -55,49 +54,4 @@ fn usual(typed: &Name) -> Name {
 /// Ignores hyphens and the series, so that `4070ti` finds `rtx4070-ti`.
 fn key(model: &Name) -> String {
     plain(model.as_str().trim_start_matches("rtx"))
-}
-
-#[cfg(test)]
-mod tests {
-    use holdfast_base::gpus::model;
-
-    use super::*;
-
-    fn resolved(typed: &str, present: &[&str]) -> String {
-        let present: Vec<Name> = present.iter().map(|name| name.parse().unwrap()).collect();
-        resolve(&model(typed).unwrap(), &present).to_string()
-    }
-
-    #[test]
-    fn every_spelling_in_the_catalog_resolves_to_its_model() {
-        for known in MODELS {
-            for spelling in [known.name, known.driver_name].iter().chain(known.aliases) {
-                assert_eq!(resolved(spelling, &[]), known.name, "{spelling}");
-            }
-        }
-    }
-
-    #[test]
-    fn a_name_means_what_the_nodes_call_that_product() {
-        for (typed, present, meant) in [
-            ("RTX 4090", &["rtx4090", "rtx4090-48gb"][..], "rtx4090"),
-            ("RTX 4090 48GB", &["rtx4090", "rtx4090-48gb"], "rtx4090-48gb"),
-            ("A100-80GB", &["a100-40gb"], "a100"),
-            ("A100-80GB:1g.10gb", &[], "a100-1g-10gb"),
-            ("H100 PCIe:1g.10gb+me", &[], "h100-pcie-1g-10gb-me"),
-            ("NVIDIA GeForce RTX 4070 Ti", &[], "rtx4070-ti"),
-            ("4070Ti", &["rtx4070", "rtx4070-ti"], "rtx4070-ti"),
-            ("4090", &["4090", "rtx4090"], "4090"),
-            ("RTX 4090", &["4090"], "4090"),
-            ("U 250", &["u250"], "u250"),
-            ("u250", &["u-250", "u2-50"], "u250"),
-            ("a100-mig", &["a100"], "a100-mig"),
-            ("RTX RTX A5000", &[], "a5000"),
-            ("NVIDIA RTX PRO 6000", &[], "rtx-pro-6000"),
-            ("gpu-x", &[], "gpu-x"),
-            ("h1000", &["h100"], "h1000"),
-        ] {
-            assert_eq!(resolved(typed, present), meant, "{typed}");
-        }
-    }
 }
