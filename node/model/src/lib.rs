@@ -2,6 +2,7 @@
 //!
 //! [`architecture`] reads a Hugging Face `config.json`. [`sizing`] computes the memory that one rank needs, and [`search`] finds the
 //! layouts that fit. [`experts`] places the experts of a mixture-of-experts (MoE) model on GPUs. [`dataset`] validates fine-tuning data.
+//! [`market`] ranks the GPUs that fit a model by availability and price, and [`tco`] compares renting GPUs with owning them.
 //!
 //! The public items serve sibling crates and may change.
 
@@ -10,10 +11,12 @@ pub mod config;
 pub mod dataset;
 pub mod engine;
 pub mod experts;
+pub mod market;
 mod quant;
 pub mod search;
 mod sheet;
 pub mod sizing;
+pub mod tco;
 pub mod weights;
 
 /// A mistake in a file that a user wrote.

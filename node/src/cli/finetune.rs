@@ -6,6 +6,7 @@ use clap::{Arg, Args, value_parser};
 use holdfast_client::Client;
 use holdfast_model::architecture::Basis;
 use holdfast_model::dataset::{self, Dataset};
+use holdfast_model::market::Choice;
 use holdfast_model::search::Fixed;
 use holdfast_model::sizing::{Case, Layout, Task, Verdict, Workload};
 use serde_json::json;
@@ -14,9 +15,8 @@ use super::console::Console;
 use super::error::{CliError, code};
 use super::fit::fraction;
 use super::lease::{self, LeaseArgs, Run};
-use super::model::market::{Choice, Market};
 use super::model::volume::Scope;
-use super::model::{self, Model, Weights, preflight};
+use super::model::{self, Model, Weights, market, preflight};
 use super::upload::Upload;
 use super::{copy, recipe, render, resource};
 
@@ -141,7 +141,7 @@ impl FinetuneArgs {
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
-        let market = Market::of_cluster(resource::offers(self.lease.shape.place.tenant.as_ref(), client).await?);
+        let market = market::from_offers(resource::offers(self.lease.shape.place.tenant.as_ref(), client).await?);
         let task = if self.method.eq_ignore_ascii_case("qlora") {
             Task::Qlora
         } else {
@@ -160,15 +160,17 @@ impl FinetuneArgs {
             cp: Some(1),
             ..Fixed::default()
         };
-        let mut choices = market.choices(&found.architecture, (workload, fixed), asked)?;
+        let mut choices = market
+            .choices(&found.architecture, (workload, fixed), asked)
+            .map_err(CliError::Usage)?;
         let is_one_node = self.lease.shape.nodes.is_none_or(|nodes| nodes == 1);
         let can_spread = |choice: &Choice<'_>| choice.nodes() == 1 && is_one_node;
         choices.retain(|choice| is_whole(choice.case) || can_spread(choice));
-        let choice = Choice::first_allowed(choices, &self.lease, client).await?;
+        let choice = market::first_allowed(choices, &self.lease, client).await?;
         let choice = choice.ok_or_else(|| {
             CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit --task lora`".to_owned())
         })?;
-        console.tell(&choice.apply(&mut self.lease)?);
+        console.tell(&market::apply(&choice, &mut self.lease)?);
         let base = match &found.weights {
             Weights::Directory(path) => Some(path.canonicalize().map_err(CliError::at(path))?.display().to_string()),
             Weights::Volume(location, _) => Some(location.to_string()),

@@ -4,6 +4,7 @@ use clap::{Args, value_parser};
 use holdfast_base::gpus::Devices;
 use holdfast_client::credentials::CredentialsError;
 use holdfast_model::architecture::{Architecture, Basis};
+use holdfast_model::market::{Choice, Market};
 use holdfast_model::search::{Fixed, needs_other_checkpoint, vllm_flags};
 use holdfast_model::sizing::{Estimate, GIB, KvDtype, Layout, Optimizer, Quant, Task, Verdict, Workload};
 use holdfast_proto::id::Name;
@@ -12,9 +13,8 @@ use serde::Serialize;
 
 use super::console::Console;
 use super::error::CliError;
-use super::model::market::{Choice, Market};
 use super::model::volume::Scope;
-use super::model::{self, Model, Weights};
+use super::model::{self, Model, Weights, market};
 use super::show::money;
 use super::{render, resource};
 
@@ -175,7 +175,7 @@ async fn market(args: &FitArgs, console: &mut Console<'_>) -> Result<Market, Cli
         Err(error) => Err(error),
     };
     match offers {
-        Ok(offers) => Ok(Market::of_cluster(offers)),
+        Ok(offers) => Ok(market::from_offers(offers)),
         Err(error) if args.tenant.is_some() || console.address.is_some() => Err(error),
         Err(CliError::Credentials(CredentialsError::Absent | CredentialsError::NoFolder)) => Ok(Market::of_catalog()),
         Err(error) => {
@@ -204,7 +204,9 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
     let (model, market) = (&found.architecture, market(&args, console).await?);
     let (mut workload, fixed) = args.engine.plan(model, args.task)?;
     workload.optimizer = args.optimizer.unwrap_or(workload.optimizer);
-    let choices = market.choices(model, (workload, fixed), args.gpus.as_ref())?;
+    let choices = market
+        .choices(model, (workload, fixed), args.gpus.as_ref())
+        .map_err(CliError::Usage)?;
     let name = match &found.weights {
         Weights::Absent => "MODEL".to_owned(),
         Weights::Volume(location, _) => location.to_string(),

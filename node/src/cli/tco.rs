@@ -1,24 +1,20 @@
 //! `holdfast tco`: renting under each plan against owning.
 
-mod cost;
-
 use clap::{Args, ValueEnum};
 use holdfast_base::money::Money;
 use holdfast_client::credentials::CredentialsError;
 use holdfast_client::wire::pricing::{Comparison, PlanCost};
 use holdfast_device::catalog::{self, GpuModel};
+use holdfast_model::tco::{self, Assumptions, BreakEven, Owning, Rate, Renting};
 use holdfast_proto::billing::display;
-use holdfast_proto::billing::money::{WHOLE_PPM, less};
+use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::month::STANDARD_MONTH;
-use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::tariff::Price;
 use serde::Serialize;
 use serde_json::json;
 
-use self::cost::{Assumptions, BreakEven, Owning, Rate, Renting};
 use super::amount::{self, rounded};
 use super::console::Console;
 use super::error::CliError;
@@ -127,15 +123,7 @@ fn rate(text: &str) -> Result<(Rate, Money), String> {
         }
     };
     let price: Money = price.parse()?;
-    Ok((rate_of(plan, months, price.micros), price))
-}
-
-fn rate_of(plan: Plan, months: Option<u32>, micros_per_gpu_hour: u64) -> Rate {
-    Rate {
-        plan,
-        months,
-        micros_per_gpu_hour,
-    }
+    Ok((Rate::new(plan, months, price.micros), price))
 }
 
 /// Rental rates, and where they come from.
@@ -179,7 +167,7 @@ pub(super) fn tco(args: &TcoArgs, console: &mut Console<'_>) -> Result<(), CliEr
     }
     rates.rates.sort_by_key(|rate| (rate.months, rate.plan));
     let assumptions = assumptions(args, &rates).map_err(CliError::Usage)?;
-    let compared = cost::compare(&assumptions, &rates.rates);
+    let compared = tco::compare(&assumptions, &rates.rates);
     let (owning, renting) = compared.ok_or_else(|| CliError::Usage("the total is too large to count".to_owned()))?;
     let report = Report {
         rates,
@@ -222,7 +210,7 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
     Ok(Some(Rates {
         model: comparison.plans.first().map_or(model, |cost| &cost.model).clone(),
         rates: plans
-            .map(|cost| rate_of(cost.plan, cost.months, cost.micros_per_hour))
+            .map(|cost| Rate::new(cost.plan, cost.months, cost.micros_per_hour))
             .collect(),
         currency: comparison.currency,
         source: "cluster",
@@ -233,21 +221,10 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
 /// Returns the rates of a new cluster.
 fn catalog_rates(model: &Name) -> Result<Rates, String> {
     let known = catalog::find(catalog::resolve(model, &[]).as_str()).map_err(|error| error.to_string())?;
-    let (model, tariff) = (known.model_name(), catalog::first_tariff());
-    let listed = tariff.prices.iter().filter(|price| price.model == model);
-    let metered = listed.map(|price: &Price| rate_of(price.plan, None, price.micros_per_device_hour));
-    let terms = Policy::default().commitments.into_iter();
-    let terms = terms.map(|term| {
-        rate_of(
-            Plan::Reserved,
-            Some(term.months),
-            less(known.micros_per_hour, term.discount_ppm),
-        )
-    });
     Ok(Rates {
-        rates: metered.chain(terms).collect(),
-        model,
-        currency: tariff.currency.clone(),
+        rates: tco::catalog_rates(known),
+        model: known.model_name(),
+        currency: catalog::first_tariff().currency,
         source: "catalog",
         overridden: false,
     })

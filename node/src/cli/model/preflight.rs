@@ -4,8 +4,8 @@ use holdfast_client::Client;
 use holdfast_client::wire::job::{ImageList, SecretList};
 use holdfast_client::wire::node::NodeList;
 use holdfast_model::engine::{TRANSFORMERS, TooOld, can_train, too_old};
+use holdfast_model::market::Choice;
 
-use super::market::Choice;
 use super::{Model, Weights, hub};
 use crate::cli::console::Console;
 use crate::cli::error::CliError;

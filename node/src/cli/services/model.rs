@@ -14,9 +14,8 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::fit::EngineArgs;
 use crate::cli::lease::LeaseArgs;
-use crate::cli::model::market::{Choice, Market};
 use crate::cli::model::volume::{Scope, mount_of};
-use crate::cli::model::{self, Model, preflight};
+use crate::cli::model::{self, Model, market, preflight};
 use crate::cli::upload::Upload;
 use crate::cli::{recipe, render, resource};
 
@@ -119,16 +118,18 @@ pub(super) async fn prepare(
             render::word(&plan.0.quant)
         )));
     }
-    let market = Market::of_cluster(resource::offers(lease.shape.place.tenant.as_ref(), client).await?);
-    let choices = market.choices(
-        &found.architecture,
-        plan,
-        Some(&lease.shape.place.devices).filter(|_| wanted.has_gpus),
-    )?;
-    let choice = Choice::first_allowed(choices, lease, client)
+    let market = market::from_offers(resource::offers(lease.shape.place.tenant.as_ref(), client).await?);
+    let choices = market
+        .choices(
+            &found.architecture,
+            plan,
+            Some(&lease.shape.place.devices).filter(|_| wanted.has_gpus),
+        )
+        .map_err(CliError::Usage)?;
+    let choice = market::first_allowed(choices, lease, client)
         .await?
         .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit`".to_owned()))?;
-    console.tell(&choice.apply(lease)?);
+    console.tell(&market::apply(&choice, lease)?);
     let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
     if let Some(tokens) = wanted.flags.context_length
         && !flags.iter().any(|flag| flag == "--max-model-len")

@@ -1,7 +1,10 @@
 //! The cost of owning and of renting GPUs, as a pure function of the assumptions.
 //!
-//! Both are linear in utilisation, so they cross at most once. Money is not discounted, and tax is left out on both sides.
+//! Both are linear in utilization, so they cross at most once. Money is not discounted, and tax is left out on both sides.
 
+use holdfast_device::catalog::{self, GpuModel};
+use holdfast_proto::billing::money::less;
+use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::lease::Plan;
 use serde::Serialize;
 
@@ -9,8 +12,10 @@ const HOURS_PER_MONTH: f64 = 730.0;
 
 /// Everything that the result depends on, except the rental rates. Amounts and watts are per GPU.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Assumptions {
+pub struct Assumptions {
+    /// How many GPUs are bought or rented.
     pub gpus: u32,
+    /// The period compared.
     pub years: u32,
     /// The share of the time in which the GPUs are busy, 0 to 1.
     pub utilisation: f64,
@@ -18,65 +23,110 @@ pub(super) struct Assumptions {
     pub purchase_micros: u64,
     /// The share of the purchase price that is recovered at the end.
     pub resale: f64,
+    /// Power when busy.
     pub gpu_watts: u32,
+    /// Power when idle.
     pub idle_watts: u32,
     /// The rest of the server, busy or not.
     pub server_watts: u32,
+    /// Charged on facility power.
     pub electricity_micros_per_kwh: u64,
     /// Facility power over IT power.
     pub pue: f64,
     /// Charged on peak IT power.
     pub hosting_micros_per_kw_month: u64,
+    /// Staff and maintenance.
     pub staff_micros_per_year: u64,
 }
 
 /// A way to rent.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct Rate {
+pub struct Rate {
+    /// On-demand, spot or reserved.
     pub plan: Plan,
     /// The term of a commitment, which is billed used or not and renewed until the period is covered.
     pub months: Option<u32>,
+    /// The price after discounts.
     pub micros_per_gpu_hour: u64,
+}
+
+impl Rate {
+    /// A commitment if it has `months`, and otherwise billed by use.
+    pub fn new(plan: Plan, months: Option<u32>, micros_per_gpu_hour: u64) -> Self {
+        Self {
+            plan,
+            months,
+            micros_per_gpu_hour,
+        }
+    }
+}
+
+/// Returns a new cluster's rates for a GPU model.
+pub fn catalog_rates(gpu: &GpuModel) -> Vec<Rate> {
+    let (model, tariff) = (gpu.model_name(), catalog::first_tariff());
+    let listed = tariff.prices.iter().filter(|price| price.model == model);
+    let metered = listed.map(|price| Rate::new(price.plan, None, price.micros_per_device_hour));
+    let terms = Policy::default().commitments.into_iter();
+    let terms = terms.map(|term| {
+        Rate::new(
+            Plan::Reserved,
+            Some(term.months),
+            less(gpu.micros_per_hour, term.discount_ppm),
+        )
+    });
+    metered.chain(terms).collect()
 }
 
 /// The cost of owning all GPUs for the whole period.
 #[derive(Debug, Serialize)]
-pub(super) struct Owning {
+pub struct Owning {
+    /// Paid at the start.
     pub purchase_micros: u64,
+    /// Recovered at the end.
     pub resale_micros: u64,
+    /// At the assumed utilization.
     pub electricity_micros: u64,
+    /// Without electricity.
     pub hosting_micros: u64,
+    /// Staff and maintenance.
     pub staff_micros: u64,
+    /// All costs less the resale value.
     pub total_micros: u64,
 }
 
 /// The cost of renting them.
 #[derive(Debug, Serialize)]
-pub(super) struct Renting {
+pub struct Renting {
+    /// The plan and its price.
     #[serde(flatten)]
     pub rate: Rate,
+    /// At the assumed utilization.
     pub total_micros: u64,
+    /// When owning is cheaper than this plan.
     #[serde(flatten)]
     pub break_even: BreakEven,
 }
 
-/// At which utilisations owning is cheaper than renting.
+/// At which utilizations owning is cheaper than renting.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(
     rename_all = "kebab-case",
     tag = "owning_is_cheaper",
     content = "break_even_utilisation"
 )]
-pub(super) enum BreakEven {
+pub enum BreakEven {
+    /// Above this utilization, 0 to 1.
     Above(f64),
-    /// A commitment's cost is fixed, while an owner's electricity rises with use.
+    /// Below this utilization: a commitment's cost is fixed, while an owner's electricity rises with use.
     Below(f64),
+    /// At any utilization.
     Always,
+    /// At no utilization.
     Never,
 }
 
 /// Returns the cost of owning, and of renting at each rate; `None` if an amount is too large to count.
-pub(super) fn compare(assumed: &Assumptions, rates: &[Rate]) -> Option<(Owning, Vec<Renting>)> {
+pub fn compare(assumed: &Assumptions, rates: &[Rate]) -> Option<(Owning, Vec<Renting>)> {
     let (gpus, years) = (f64::from(assumed.gpus), f64::from(assumed.years));
     let gpu_hours = gpus * years * 12.0 * HOURS_PER_MONTH;
     let kw = |watts: u32| f64::from(watts) / 1_000.0;
