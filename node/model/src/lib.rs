@@ -14,7 +14,7 @@ pub mod experts;
 pub mod market;
 mod quant;
 pub mod search;
-mod sheet;
+pub mod sheet;
 pub mod sizing;
 pub mod tco;
 pub mod weights;

@@ -46,7 +46,7 @@ pub(crate) fn rows(text: &str, is_sign: impl Fn(&[String]) -> bool) -> Result<Ve
         .and_then(|line| line.trim_matches('"').strip_prefix("sep=")?.bytes().next());
     let sample: String = text.split_inclusive('\n').take(SAMPLE_LINES).collect();
     let score = |delimiter: &u8| {
-        let signs = records(&sample, *delimiter)
+        let signs = checked_rows(&sample, *delimiter)
             .filter_map(Result::ok)
             .filter(|(_, cells)| is_sign(cells));
         signs.map(|(_, cells)| cells.len()).sum::<usize>()
@@ -54,34 +54,56 @@ pub(crate) fn rows(text: &str, is_sign: impl Fn(&[String]) -> bool) -> Result<Ve
     let delimiter = stated
         .or([b'|', b'\t', b';', b','].into_iter().max_by_key(score))
         .unwrap_or(b',');
-    records(text, delimiter)
+    checked_rows(text, delimiter)
         .filter(|row| stated.is_none() || !matches!(row, Ok((1, _))))
         .collect()
 }
 
-fn records(text: &str, delimiter: u8) -> impl Iterator<Item = Result<Row, LineError>> {
+/// A CSV record and its position in the text.
+pub struct Record<'a> {
+    /// The byte offset of `raw`.
+    pub offset: usize,
+    /// The line of the first field, from 1.
+    pub line: usize,
+    /// The source text, with any blank lines before it.
+    pub raw: &'a str,
+    /// Unquoted, but not trimmed.
+    pub fields: csv::StringRecord,
+}
+
+/// Splits text into records of any length. An unclosed quote swallows the rows after it, which callers detect in `raw`.
+pub fn records(text: &str, delimiter: u8) -> impl Iterator<Item = Record<'_>> {
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(delimiter)
         .has_headers(false)
         .flexible(true)
         .from_reader(text.as_bytes());
-    let (mut record, mut start, mut line) = (csv::StringRecord::new(), 0, 1);
-    let all = std::iter::from_fn(move || {
-        reader.read_record(&mut record).ok().filter(|more| *more)?;
-        let raw = &text[start..reader.position().byte() as usize];
-        let first = line + raw.bytes().take_while(|byte| *byte == b'\n').count();
-        (start, line) = (start + raw.len(), line + raw.matches('\n').count());
-        // The parser lets an unclosed quote swallow the rows after it.
-        let is_open = raw.trim().contains('\n') || start == text.len() && raw.starts_with('"');
+    let mut fields = csv::StringRecord::new();
+    std::iter::from_fn(move || {
+        let (offset, line) = (reader.position().byte() as usize, reader.position().line() as usize);
+        reader.read_record(&mut fields).ok().filter(|more| *more)?;
+        let raw = &text[offset..reader.position().byte() as usize];
+        let line = line + raw.bytes().take_while(|byte| *byte == b'\n').count();
+        Some(Record {
+            offset,
+            line,
+            raw,
+            fields: fields.clone(),
+        })
+    })
+}
+
+fn checked_rows(text: &str, delimiter: u8) -> impl Iterator<Item = Result<Row, LineError>> {
+    let all = records(text, delimiter).map(move |record| {
+        let raw = record.raw;
+        let is_open = raw.trim().contains('\n') || record.offset + raw.len() == text.len() && raw.starts_with('"');
         if is_open && !is_well_quoted(raw.trim_matches('\n'), delimiter) {
-            return Some(Err(LineError::new(
-                first,
-                "a quote is not closed, or not doubled inside a quoted cell",
-            )));
+            let what = "a quote is not closed, or not doubled inside a quoted cell";
+            return Err(LineError::new(record.line, what));
         }
-        let mut cells: Vec<String> = record.iter().map(str::to_owned).collect();
+        let mut cells: Vec<String> = record.fields.iter().map(str::to_owned).collect();
         while cells.pop_if(|cell| cell.trim().is_empty()).is_some() {}
-        Some(Ok((first, cells)))
+        Ok((record.line, cells))
     });
     all.filter(|row| !matches!(row, Ok((_, cells)) if cells.is_empty()))
 }

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use csv::{ReaderBuilder, StringRecord, Trim};
+use csv::StringRecord;
 use holdfast_base::text;
+use holdfast_model::sheet::{self, Record};
 
 /// Largest file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -86,10 +87,10 @@ pub fn read(path: &Path) -> Result<String, TableError> {
     Ok(text::with_lf(text::decode(&bytes).trim_start_matches('\u{feff}')))
 }
 
-/// Returns a reader that has skipped any title and yields the header as a record, and the header's delimiter.
+/// Returns the trimmed records from the header on, and the header's delimiter.
 ///
 /// The header is the first line that names two of the `expected` columns, or else the first line.
-pub(crate) fn reader<'a>(text: &'a str, expected: &[&str]) -> (csv::Reader<&'a [u8]>, u8) {
+pub(crate) fn records<'a>(text: &'a str, expected: &[&str]) -> (impl Iterator<Item = Record<'a>> + use<'a>, u8) {
     let is_header = |line: &str| {
         let titles = line.split(DELIMITERS.map(char::from));
         titles
@@ -104,17 +105,14 @@ pub(crate) fn reader<'a>(text: &'a str, expected: &[&str]) -> (csv::Reader<&'a [
     let header = text[title..].trim_start().lines().next().unwrap_or_default();
     let uses = |delimiter: &u8| header.matches(char::from(*delimiter)).count();
     let delimiter = DELIMITERS.into_iter().max_by_key(uses).unwrap_or(b',');
-    let mut builder = ReaderBuilder::new();
-    builder
-        .delimiter(delimiter)
-        .has_headers(false)
-        .flexible(true)
-        .trim(Trim::All);
-    let mut reader = builder.from_reader(text.as_bytes());
     // Read rather than cut off, so that positions stay those of the file.
-    let titles = text[..title].trim_end().len() as u64;
-    while reader.position().byte() < titles && reader.read_record(&mut StringRecord::new()).unwrap_or(false) {}
-    (reader, delimiter)
+    let titles = text[..title].trim_end().len();
+    let records = sheet::records(text, delimiter).skip_while(move |record| record.offset < titles);
+    let trimmed = records.map(|mut record| {
+        record.fields.trim();
+        record
+    });
+    (trimmed, delimiter)
 }
 
 /// Whether a header's field names a column, in any letter case and with any separators: `CPU Milli` is `cpu_milli`.
@@ -156,7 +154,7 @@ impl Table {
     }
 
     fn of(path: &Path, text: String, expected: &[&str]) -> Result<Self, TableError> {
-        let (mut reader, delimiter) = reader(&text, expected);
+        let (records, delimiter) = records(&text, expected);
         let mut table = Self {
             path: path.to_owned(),
             text: text.clone(),
@@ -166,15 +164,9 @@ impl Table {
             fields: StringRecord::new(),
             offsets: Vec::new(),
         };
-        let mut record = StringRecord::new();
-        while reader
-            .read_record(&mut record)
-            .map_err(|error| table.wrong(1, 1, error.to_string()))?
-        {
-            let offset = record.position().map_or(0, |position| position.byte() as usize);
+        for record in records {
+            let (offset, raw, record) = (record.offset, record.raw.trim(), record.fields);
             let (has, needs) = (record.len(), table.columns.len());
-            // The parser lets an unclosed quote swallow the rows after it.
-            let raw = text[offset..reader.position().byte() as usize].trim();
             if raw.contains('\n') && raw.matches('"').count() % 2 == 1 {
                 return Err(table.wrong_field(offset, has - 1, "unclosed quote"));
             } else if record.iter().all(str::is_empty) {

@@ -214,7 +214,7 @@ fn devices_of(placement: &Value) -> Vec<String> {
 
 /// The header, then the rows that are not empty.
 fn records(text: &str) -> impl Iterator<Item = csv::StringRecord> {
-    let all = table::reader(text, &COLUMNS).0.into_records().flatten();
+    let all = table::records(text, &COLUMNS).0.map(|record| record.fields);
     all.filter(|record| !record.iter().all(str::is_empty))
 }
 
