@@ -2,13 +2,12 @@
 //!
 //! Three production replicas run in this process, each on a runtime of its own that is torn down when the node is killed:
 //! Raft log, machine, event log, ring, filters and streams are the product's, on a real disk, in real time, because the
-//! interface runs on tokio. Only the wires and the sockets are left out. Each subscriber speaks the client lane's frames
+//! interface runs on tokio. Only the network and the sockets are left out. Each subscriber speaks the client lane's frames
 //! itself, and hides no repeat as the product's client would. The one rule: a leader counts as changed when another node
 //! leads, and a log as compacted when every node has let events go.
 
 mod node;
 mod reader;
-mod wires;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -28,6 +28,7 @@ use holdfast_consensus::wire::kind;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::view::picture;
 use holdfast_net::Class;
+use holdfast_net::memory::Network;
 use holdfast_net::router::{Door, KindRouter, Router};
 use holdfast_net::tls::joining_client;
 use holdfast_proto::command::{Command, Envelope};
@@ -48,8 +49,10 @@ use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use super::ProofError;
-use super::wires::{Wire, Wires};
 use crate::workload::setup;
+
+/// Frames that a channel buffers before it applies backpressure.
+pub(super) const CHANNEL_FRAMES: usize = 4;
 
 /// Replicas, all of which vote.
 const NODES: u64 = 3;
@@ -113,7 +116,7 @@ impl Doors {
 /// Three nodes and their folders.
 pub(super) struct Cluster {
     scratch: TempDir,
-    wires: Arc<Wires>,
+    network: Network,
     doors: Doors,
 }
 
@@ -126,7 +129,7 @@ impl Cluster {
         };
         let cluster = Self {
             scratch: tempfile::tempdir().map_err(ProofError::of)?,
-            wires: Arc::default(),
+            network: Network::with_capacity(CHANNEL_FRAMES),
             doors,
         };
         let nodes: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
@@ -225,7 +228,8 @@ impl Cluster {
     pub(super) fn change_leader(&mut self) -> Result<(), ProofError> {
         self.wait("a leader", |cluster| cluster.leader().is_some())?;
         let Some(killed) = self.leader() else { return Ok(()) };
-        self.wires.unplug(killed);
+        self.network.partition(killed);
+        self.network.remove(killed);
         let life = held(&self.doors.lives).remove(&killed);
         if let Some(Life { runtime, parts }) = life {
             runtime.shutdown_timeout(Duration::from_secs(5));
@@ -310,10 +314,7 @@ impl Cluster {
             machine,
             events: events.clone(),
             files: Arc::new(StoredSnapshots::new(snapshots)),
-            transport: Arc::new(Wire {
-                wires: self.wires.clone(),
-                me,
-            }),
+            transport: self.network.transport(me),
             router: router.clone(),
             clock: Arc::new(OsClock),
             applied_stamp: Arc::new(move || stamps.state().applied.stamp),
@@ -331,7 +332,8 @@ impl Cluster {
             Class::Control,
             Arc::new(KindRouter::default().with(kind::QUESTION, questions)),
         );
-        self.wires.plug(me, router);
+        self.network.add(me, router);
+        self.network.heal(me);
         let api = interface(
             me,
             &replica,

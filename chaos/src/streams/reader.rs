@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_client::wire::deliver::{Note, Noted, Subscribe, kind, take};
+use holdfast_net::memory::duplex;
 use holdfast_net::router::Door;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
 
-use super::node::Doors;
+use super::node::{CHANNEL_FRAMES, Doors};
 use super::number;
-use super::wires::pair;
 use crate::check::reading::Reading;
 use crate::random::Stream;
 
@@ -74,7 +74,7 @@ pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU6
 impl Place {
     /// Reads one stream for some frames, or until it ends.
     async fn sit(&mut self, door: Arc<dyn Door>, token: &str, frames: u64, last: u64) {
-        let (mut ours, theirs) = pair();
+        let (mut ours, theirs) = duplex(CHANNEL_FRAMES);
         tokio::spawn(door.serve(theirs, Arc::new(|| ())));
         self.account.connections += 1;
         let ask = Subscribe {

@@ -298,7 +298,7 @@ where
 mod tests {
     #![allow(clippy::unwrap_used)]
     use holdfast_base::env::OsClock;
-    use holdfast_net::Channel;
+    use holdfast_net::memory::Network;
     use holdfast_proto::event::Event;
     use holdfast_proto::time::Timestamp;
     use holdfast_storage::disk::memory::MemoryDisk;
@@ -306,19 +306,6 @@ mod tests {
     use openraft_rt_tokio::TokioRuntime;
 
     use super::*;
-
-    struct Direct(Arc<PastService<TokioRuntime>>);
-
-    impl Transport for Direct {
-        fn call(&self, to: NodeId, _: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
-            let response = self.0.clone().call(to, request);
-            Box::pin(async { Ok(response.await.unwrap()) })
-        }
-
-        fn open(&self, _: NodeId, _: Class) -> BoxFuture<'static, Result<Channel, NetError>> {
-            unreachable!("a backfill opens no stream")
-        }
-    }
 
     #[tokio::test]
     async fn the_telemetry_floor_comes_with_backfilled_events() {
@@ -346,9 +333,11 @@ mod tests {
         };
         while source.expire_telemetry(none, 0).unwrap() {}
         events.reset(Cursor { index: 101, sub: 0 }, at).unwrap();
+        let network = Network::default();
+        network.add_service(node, Class::Events, Arc::new(PastService::<TokioRuntime>::new(source)));
         let past = Past {
             events,
-            transport: Arc::new(Direct(Arc::new(PastService::new(source)))),
+            transport: network.transport(node),
             clock: Arc::new(OsClock),
         };
         while let Some(gap) = past.events.gap() {

@@ -1,10 +1,9 @@
-//! Clusters of real replicas: openraft, the real Raft log and snapshots, in one process, over wires that can be cut.
+//! Clusters of real replicas: openraft, the real Raft log and snapshots, in one process, over a network that can be partitioned.
 
 #![allow(clippy::unwrap_used)]
 
 mod handover;
 mod machine;
-mod wires;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,8 +13,9 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_base::identity::secret::Secret;
+use holdfast_net::Class;
+use holdfast_net::memory::Network;
 use holdfast_net::router::{KindRouter, Router};
-use holdfast_net::{Class, Transport};
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{ClusterId, Cursor, Digest, NodeId};
 use holdfast_proto::node::NodeRole;
@@ -34,7 +34,6 @@ use openraft_rt::Instant as _;
 use openraft_rt::watch::WatchReceiver;
 
 use self::machine::Tape;
-use self::wires::{Wire, Wires};
 use super::agreement::Hashes;
 use super::config::{Profile, config};
 use super::leadership::Lead;
@@ -103,7 +102,7 @@ impl Hashes for FixedHash {
 
 /// A cluster, with what all of its nodes would read from applied state.
 struct Cluster {
-    wires: Arc<Wires>,
+    network: Network,
     picture: Arc<Mutex<Picture>>,
     disks: BTreeMap<u64, Arc<MemoryDisk>>,
     nodes: BTreeMap<u64, Node>,
@@ -124,7 +123,7 @@ impl Cluster {
         let mut options = (*config(ClusterId([1; 16]), Profile::Metro).unwrap()).clone();
         adjust(&mut options);
         let mut cluster = Self {
-            wires: Arc::default(),
+            network: Network::default(),
             picture: Arc::default(),
             disks: BTreeMap::new(),
             nodes: BTreeMap::new(),
@@ -205,7 +204,7 @@ impl Cluster {
             promises: PromiseFile::in_data(disk, Path::new("/")),
             log: log.clone(),
             files: Arc::new(StoredSnapshots::new(store)),
-            transport: Arc::new(Wire::new(self.wires.clone(), NodeId(node))) as Arc<dyn Transport>,
+            transport: self.network.transport(NodeId(node)),
             router: router.clone(),
             clock: clock.clone(),
             applied_stamp: Arc::new(move || stamps.stamp()),
@@ -227,7 +226,7 @@ impl Cluster {
         let started = start(parts).await.unwrap();
         let control = KindRouter::default().with(super::wire::kind::QUESTION, started.questions.clone());
         assert!(router.register(Class::Control, Arc::new(control)));
-        self.wires.plug(NodeId(node), router);
+        self.network.add(NodeId(node), router);
         self.nodes.insert(
             node,
             Node {
@@ -240,9 +239,9 @@ impl Cluster {
         );
     }
 
-    /// Stops a node as a crash would: its wires first.
+    /// Stops a node as a crash would: its network first.
     async fn stop(&mut self, node: u64) {
-        self.wires.unplug(NodeId(node));
+        self.network.remove(NodeId(node));
         let stopped = self.nodes.remove(&node).unwrap();
         stopped.started.replica.raft().shutdown().await.unwrap();
     }
@@ -397,7 +396,7 @@ async fn a_leader_that_is_cut_off_gives_no_fresh_read_and_proposes_nothing() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let old = cluster.until_leader().await;
-    cluster.wires.cut(NodeId(old));
+    cluster.network.partition(NodeId(old));
     let others: Vec<u64> = (1..=3).filter(|node| *node != old).collect();
     cluster.insist(others[0], "on the other side").await;
 
@@ -410,7 +409,7 @@ async fn a_leader_that_is_cut_off_gives_no_fresh_read_and_proposes_nothing() {
     ));
     assert!(!cluster.tape(others[0]).contains(&"on the lost side".to_owned()));
 
-    cluster.wires.heal(NodeId(old));
+    cluster.network.heal(NodeId(old));
     cluster
         .until("the old leader has caught up", |cluster| {
             cluster.tape(old).contains(&"on the other side".to_owned())
@@ -424,8 +423,8 @@ async fn a_command_for_an_unreachable_leader_is_retried_with_backoff() {
     // The second of two nodes is a learner, which never forgets its leader.
     let cluster = Cluster::of(2, |_| {}).await;
     cluster.insist(2, "before").await;
-    cluster.wires.cut(NodeId(1));
-    let calls = || cluster.wires.calls(NodeId(2), Class::Control);
+    cluster.network.partition(NodeId(1));
+    let calls = || cluster.network.calls(NodeId(2), Class::Control);
     let before = calls();
     assert!(matches!(cluster.propose(2, "lost").await, Outcome::Unknown { .. }));
     // Ten seconds hold 29 tries, and 400 without backoff.
@@ -441,10 +440,10 @@ async fn a_follower_that_flaps_does_not_unseat_the_leader() {
     let term = |cluster: &Cluster| cluster.nodes[&leader].started.replica.leadership().term;
     let before = term(&cluster);
     for round in 0..3 {
-        cluster.wires.cut(NodeId(follower));
+        cluster.network.partition(NodeId(follower));
         // Long enough for several elections that a node without pre-vote would begin.
         tokio::time::sleep(Duration::from_millis(2_500)).await;
-        cluster.wires.heal(NodeId(follower));
+        cluster.network.heal(NodeId(follower));
         cluster.insist(leader, &format!("round {round}")).await;
         cluster
             .until("the follower is back", |cluster| {
@@ -454,7 +453,10 @@ async fn a_follower_that_flaps_does_not_unseat_the_leader() {
     }
     // On a busy machine the leader itself may have missed its heartbeats; the flapping alone raises no term.
     assert!(term(&cluster) <= before + 3, "{} to {}", before, term(&cluster));
-    assert!(cluster.wires.pre_votes() > 0, "the cut follower asked first");
+    assert!(
+        cluster.network.calls_of_kind(super::wire::kind::PRE_VOTE) > 0,
+        "the cut follower asked first"
+    );
 }
 
 /// Three nodes whose log begins after entry 100, and their leader: whoever joins needs a snapshot.
@@ -491,19 +493,19 @@ async fn a_late_node_is_brought_up_by_a_snapshot() {
         })
         .await;
     assert_eq!(cluster.tape(4), cluster.tape(leader));
-    assert!(cluster.wires.opened(Class::Snapshot) > 0);
+    assert!(cluster.network.opened(Class::Snapshot) > 0);
 }
 
 /// Seen in other systems: a follower that was being sent a snapshot was sent no heartbeats.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_gets_nowhere_holds_up_no_heartbeat() {
     let (mut cluster, leader) = purged().await;
-    cluster.wires.slow_down(Class::Snapshot);
+    cluster.network.pause(Class::Snapshot);
     cluster.join(4);
     cluster.start(4).await;
     cluster
         .until("a snapshot is on its way", |cluster| {
-            cluster.wires.opened(Class::Snapshot) > 0
+            cluster.network.opened(Class::Snapshot) > 0
         })
         .await;
     let begun_ms = OsClock.boot_ms();
@@ -522,7 +524,7 @@ async fn a_snapshot_that_gets_nowhere_holds_up_no_heartbeat() {
         })
         .await;
     assert!(!cluster.tape(4).contains(&"0".to_owned()));
-    cluster.wires.speed_up(Class::Snapshot);
+    cluster.network.resume(Class::Snapshot);
     cluster
         .until("the late node has everything", |cluster| {
             cluster.tape(4).contains(&"299".to_owned())
@@ -721,9 +723,9 @@ async fn a_vote_or_an_append_in_another_nodes_name_reaches_nobody() {
                 transfer: true,
             };
             let forged = holdfast_proto::frame::encode(kind, &asked);
-            let wire = Wire::new(cluster.wires.clone(), NodeId(from));
+            let transport = cluster.network.transport(NodeId(from));
             assert!(
-                wire.call(NodeId(leader), Class::Raft, forged).await.is_err(),
+                transport.call(NodeId(leader), Class::Raft, forged).await.is_err(),
                 "{claimed} by {from}"
             );
         }
@@ -756,10 +758,10 @@ async fn a_request_for_a_vote_that_comes_late_accuses_nobody() {
         last: None,
         transfer: false,
     };
-    let wire = Wire::new(cluster.wires.clone(), NodeId(late));
+    let transport = cluster.network.transport(NodeId(late));
     for kind in [super::wire::kind::VOTE, super::wire::kind::PRE_VOTE] {
         let request = holdfast_proto::frame::encode(kind, &asked);
-        assert!(wire.call(NodeId(leader), Class::Raft, request).await.is_err());
+        assert!(transport.call(NodeId(leader), Class::Raft, request).await.is_err());
     }
     assert!(promises.broken().is_empty());
     assert_eq!(cluster.until_leader().await, leader);

@@ -14,6 +14,8 @@ pub mod egress;
 pub mod learners;
 #[doc(hidden)]
 pub mod linger;
+#[doc(hidden)]
+pub mod memory;
 pub mod quic;
 pub mod rate_limit;
 pub mod router;

@@ -13,7 +13,7 @@ pub mod starts;
 pub mod store;
 pub mod target;
 #[cfg(test)]
-mod test_wire;
+mod test_cluster;
 pub mod threads;
 pub mod watch;
 pub mod wire;

@@ -10,7 +10,8 @@ use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_consensus::nodelease::client::{Applied, AskerSetup, Standing};
 use holdfast_consensus::nodelease::thread::{Duty, Keeper, KeeperSetup, Leadership, LeaseRuntime, Surroundings};
 use holdfast_consensus::nodelease::{ClusterView, Message, NodeView, Refusal, Renew, Reply, Timing, Verdict, wire};
-use holdfast_net::{Channel, Class, NetError, Service, Transport};
+use holdfast_net::memory::Network;
+use holdfast_net::{Class, Service};
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
@@ -39,8 +40,7 @@ struct Cluster {
     index: Mutex<u64>,
     leader: Mutex<Option<NodeId>>,
     duties: Mutex<Vec<(NodeId, Duty)>>,
-    services: Mutex<BTreeMap<NodeId, Arc<dyn Service>>>,
-    cut: Mutex<Vec<NodeId>>,
+    network: Network,
 }
 
 impl Cluster {
@@ -102,35 +102,6 @@ impl Surroundings for Place {
     }
 }
 
-struct Wire {
-    node: NodeId,
-    cluster: Arc<Cluster>,
-}
-
-impl Transport for Wire {
-    fn call(&self, to: NodeId, class: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
-        assert_eq!(class, Class::Lease);
-        let (from, cluster) = (self.node, self.cluster.clone());
-        Box::pin(async move {
-            let why = || "cut".to_owned();
-            if cluster.cut.lock().unwrap().iter().any(|cut| *cut == from || *cut == to) {
-                return Err(NetError::Unreachable { node: to, why: why() });
-            }
-            let service = cluster.services.lock().unwrap().get(&to).cloned();
-            let service = service.ok_or(NetError::Unreachable { node: to, why: why() })?;
-            let answer = service.call(from, request).await;
-            answer.map_err(|refusal| NetError::Refused {
-                node: to,
-                why: refusal.to_string(),
-            })
-        })
-    }
-
-    fn open(&self, to: NodeId, _: Class) -> BoxFuture<'static, Result<Channel, NetError>> {
-        Box::pin(std::future::ready(Err(NetError::NoAddress { node: to })))
-    }
-}
-
 struct Rig {
     cluster: Arc<Cluster>,
     keepers: Vec<Arc<Keeper<Place>>>,
@@ -156,9 +127,11 @@ fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
         index: Mutex::new(5),
         leader: Mutex::new(Some(NodeId(1))),
         duties: Mutex::new(Vec::new()),
-        services: Mutex::new(BTreeMap::new()),
-        cut: Mutex::new(cut),
+        network: Network::only(Class::Lease),
     });
+    for node in cut {
+        cluster.network.partition(node);
+    }
     let (mut keepers, mut runtimes) = (Vec::new(), Vec::new());
     for id in 1..=NODES {
         let runtime = LeaseRuntime::start().unwrap();
@@ -175,17 +148,14 @@ fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
                 node,
                 cluster: cluster.clone(),
             }),
-            transport: Arc::new(Wire {
-                node,
-                cluster: cluster.clone(),
-            }),
+            transport: cluster.network.transport(node),
             clock: Arc::new(OsClock),
             entropy: Arc::new(OsEntropy),
         });
         // The executor may be the first to see the registration.
         assert_eq!(keeper.permit(), None);
         runtime.handle().spawn(task);
-        cluster.services.lock().unwrap().insert(node, keeper.clone());
+        cluster.network.add_service(node, Class::Lease, keeper.clone());
         keepers.push(keeper);
         runtimes.push(runtime);
     }
@@ -219,12 +189,12 @@ fn every_node_is_renewed_the_leaders_own_too_and_a_cut_one_is_given_up_and_retur
     }
 
     let lone = NodeId(3);
-    rig.cluster.cut.lock().unwrap().push(lone);
+    rig.cluster.network.partition(lone);
     // On a very busy machine others may fall silent in the same tick.
     let given_up = |duty: &(NodeId, Duty)| matches!(&duty.1, Duty::Verdict(Verdict::Unreachable(nodes)) if nodes.contains(&(lone, Generation(1))));
     until("the giving up", || rig.cluster.saw(given_up).is_some());
     rig.cluster.set_status(lone, 1, NodeStatus::Unreachable);
-    rig.cluster.cut.lock().unwrap().clear();
+    rig.cluster.network.heal(lone);
     let returns = |duty: &(NodeId, Duty)| duty.0 == lone && matches!(duty.1, Duty::Return { .. });
     until("the wish to return", || rig.cluster.saw(returns).is_some());
     let Some((_, Duty::Return { generation, nonce })) = rig.cluster.saw(returns) else {

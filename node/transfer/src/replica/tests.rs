@@ -15,7 +15,7 @@ use holdfast_storage::disk::PrivateDisk;
 use holdfast_storage::machine::state::{Member, Meter, Node, Placement, Run};
 
 use super::*;
-use crate::test_wire::{LEASE, fence};
+use crate::test_cluster::{LEASE, fence};
 
 /// A state with nodes 1 (zone a), 2 (zone b) and 3 (zone c), and a lease whose only member runs on node 1.
 pub(crate) fn state() -> State {

@@ -6,7 +6,7 @@ use holdfast_storage::disk::RealDisk;
 
 use super::*;
 use crate::manifest::{newest_verified, verify};
-use crate::test_wire::{LEASE, Town, fence, name};
+use crate::test_cluster::{Cluster, LEASE, fence, name};
 use crate::wire::PIECE_BYTES;
 
 fn files() -> Vec<(&'static str, Vec<u8>)> {
@@ -16,35 +16,35 @@ fn files() -> Vec<(&'static str, Vec<u8>)> {
 
 #[tokio::test]
 async fn a_checkpoint_outlives_the_node_that_made_it() {
-    let town = Town::new();
-    let (maker, _holder, heir) = (town.node(1), town.node(2), town.node(3));
-    let folder = town.checkpoint(40, &files());
+    let cluster = Cluster::new();
+    let (maker, _holder, heir) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    let folder = cluster.checkpoint(40, &files());
 
     let checkpoint = maker.save(name(40), folder, &[NodeId(2)]).await.unwrap();
     assert_eq!(checkpoint.holders, [NodeId(1), NodeId(2)]);
     assert_eq!(checkpoint.bytes, u64::from(PIECE_BYTES) * 2 + 77 + 5);
 
-    town.kill(1);
-    fs::remove_dir_all(town.place.path().join("store-1")).unwrap();
-    let into = town.place.path().join("heir");
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.place.path().join("store-1")).unwrap();
+    let into = cluster.place.path().join("heir");
     heir.restore(LEASE, fence(50), &checkpoint, &into).await.unwrap();
     let (folder, read) = newest_verified(&RealDisk, &into).unwrap().unwrap();
     assert_eq!((read.manifest.step, read.digest), (40, checkpoint.manifest));
     assert_eq!(fs::read(folder.join("large")).unwrap(), files()[0].1);
 
     // The heir holds it now and needs nobody to restore it once more.
-    town.kill(2);
-    heir.restore(LEASE, fence(50), &checkpoint, &town.place.path().join("again"))
+    cluster.kill(2);
+    heir.restore(LEASE, fence(50), &checkpoint, &cluster.place.path().join("again"))
         .await
         .unwrap();
 }
 
 #[tokio::test]
 async fn a_dead_target_is_passed_over_for_the_next() {
-    let town = Town::new();
-    let (maker, _, third) = (town.node(1), town.node(2), town.node(3));
-    town.kill(2);
-    let folder = town.checkpoint(1, &[("w", vec![7; 100])]);
+    let cluster = Cluster::new();
+    let (maker, _, third) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    cluster.kill(2);
+    let folder = cluster.checkpoint(1, &[("w", vec![7; 100])]);
     let checkpoint = maker.save(name(1), folder, &[NodeId(2), NodeId(3)]).await.unwrap();
     assert_eq!(checkpoint.holders, [NodeId(1), NodeId(3)]);
     let held = third.store().find(LEASE, checkpoint.manifest).unwrap().unwrap();
@@ -53,10 +53,10 @@ async fn a_dead_target_is_passed_over_for_the_next() {
 
 #[tokio::test]
 async fn without_a_store_that_takes_it_nothing_is_said_to_be_saved() {
-    let town = Town::new();
-    let (maker, _) = (town.node(1), town.node(2));
-    town.kill(2);
-    let folder = town.checkpoint(1, &[("w", vec![7; 100])]);
+    let cluster = Cluster::new();
+    let (maker, _) = (cluster.node(1), cluster.node(2));
+    cluster.kill(2);
+    let folder = cluster.checkpoint(1, &[("w", vec![7; 100])]);
     let error = maker.save(name(1), folder.clone(), &[NodeId(2)]).await.unwrap_err();
     assert!(matches!(error, CourierError::Nobody(Some(_))), "{error}");
     let alone = maker.save(name(1), folder, &[]).await.unwrap();
@@ -65,14 +65,14 @@ async fn without_a_store_that_takes_it_nothing_is_said_to_be_saved() {
 
 #[tokio::test]
 async fn lost_answers_delay_a_transfer_and_break_nothing() {
-    let town = Town::new();
-    let (maker, _, heir) = (town.node(1), town.node(2), town.node(3));
-    town.lose_every(3);
+    let cluster = Cluster::new();
+    let (maker, _, heir) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    cluster.network.drop_response_every(3);
     let checkpoint = maker
-        .save(name(40), town.checkpoint(40, &files()), &[NodeId(2)])
+        .save(name(40), cluster.checkpoint(40, &files()), &[NodeId(2)])
         .await
         .unwrap();
-    let into = town.place.path().join("heir");
+    let into = cluster.place.path().join("heir");
     heir.restore(LEASE, fence(50), &checkpoint, &into).await.unwrap();
     assert_eq!(
         newest_verified(&RealDisk, &into).unwrap().unwrap().1.digest,
@@ -82,30 +82,30 @@ async fn lost_answers_delay_a_transfer_and_break_nothing() {
 
 #[tokio::test]
 async fn a_holder_whose_copy_has_rotted_is_passed_over_for_the_next() {
-    let town = Town::new();
-    let (maker, rotten, _, heir) = (town.node(1), town.node(2), town.node(3), town.node(4));
-    let folder = town.checkpoint(1, &[("w", vec![7; 5000])]);
+    let cluster = Cluster::new();
+    let (maker, rotten, _, heir) = (cluster.node(1), cluster.node(2), cluster.node(3), cluster.node(4));
+    let folder = cluster.checkpoint(1, &[("w", vec![7; 5000])]);
     let mut checkpoint = maker.save(name(1), folder.clone(), &[NodeId(2)]).await.unwrap();
     maker.save(name(1), folder, &[NodeId(3)]).await.unwrap();
     checkpoint.holders = vec![NodeId(2), NodeId(3)];
     let held = rotten.store().find(LEASE, checkpoint.manifest).unwrap().unwrap();
     fs::write(held.folder.join("w"), vec![8; 5000]).unwrap();
 
-    let into = town.place.path().join("heir");
+    let into = cluster.place.path().join("heir");
     heir.restore(LEASE, fence(50), &checkpoint, &into).await.unwrap();
     assert_eq!(fs::read(into.join("step-1/w")).unwrap(), vec![7; 5000]);
 }
 
 #[tokio::test]
 async fn an_own_copy_that_has_rotted_is_fetched_again() {
-    let town = Town::new();
-    let (maker, _) = (town.node(1), town.node(2));
-    let folder = town.checkpoint(1, &[("w", vec![7; 5000])]);
+    let cluster = Cluster::new();
+    let (maker, _) = (cluster.node(1), cluster.node(2));
+    let folder = cluster.checkpoint(1, &[("w", vec![7; 5000])]);
     let checkpoint = maker.save(name(1), folder, &[NodeId(2)]).await.unwrap();
     let held = maker.store().find(LEASE, checkpoint.manifest).unwrap().unwrap();
     fs::write(held.folder.join("w"), vec![8; 5000]).unwrap();
 
-    let into = town.place.path().join("again");
+    let into = cluster.place.path().join("again");
     maker.restore(LEASE, fence(50), &checkpoint, &into).await.unwrap();
     assert_eq!(fs::read(into.join("step-1/w")).unwrap(), vec![7; 5000]);
     let held = maker.store().find(LEASE, checkpoint.manifest).unwrap().unwrap();
@@ -114,15 +114,15 @@ async fn an_own_copy_that_has_rotted_is_fetched_again() {
 
 #[tokio::test]
 async fn a_checkpoint_that_nobody_holds_is_not_restored() {
-    let town = Town::new();
-    let (maker, holder, heir) = (town.node(1), town.node(2), town.node(3));
+    let cluster = Cluster::new();
+    let (maker, holder, heir) = (cluster.node(1), cluster.node(2), cluster.node(3));
     let checkpoint = maker
-        .save(name(1), town.checkpoint(1, &[("w", vec![7])]), &[NodeId(2)])
+        .save(name(1), cluster.checkpoint(1, &[("w", vec![7])]), &[NodeId(2)])
         .await
         .unwrap();
-    town.kill(1);
+    cluster.kill(1);
     holder.store().forget(LEASE).unwrap();
-    let into = town.place.path().join("heir");
+    let into = cluster.place.path().join("heir");
     let error = heir.restore(LEASE, fence(50), &checkpoint, &into).await.unwrap_err();
     assert!(matches!(error, CourierError::Nobody(Some(_))), "{error}");
     assert!(newest_verified(&RealDisk, &into).unwrap().is_none());
@@ -130,10 +130,10 @@ async fn a_checkpoint_that_nobody_holds_is_not_restored() {
 
 #[tokio::test]
 async fn a_shown_token_stops_the_old_start_and_a_dead_gate_does_not_stop_the_new_one() {
-    let town = Town::new();
-    let (old, _gate, new) = (town.node(1), town.node(2), town.node(3));
-    town.node(4);
-    town.kill(4);
+    let cluster = Cluster::new();
+    let (old, _gate, new) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    cluster.node(4);
+    cluster.kill(4);
     let shown = new
         .fence(LEASE, fence(50), &[NodeId(2), NodeId(3), NodeId(4)])
         .await
@@ -141,7 +141,7 @@ async fn a_shown_token_stops_the_old_start_and_a_dead_gate_does_not_stop_the_new
     assert_eq!(shown.silent, [NodeId(4)]);
 
     let late = old
-        .save(name(1), town.checkpoint(1, &[("w", vec![7])]), &[NodeId(2)])
+        .save(name(1), cluster.checkpoint(1, &[("w", vec![7])]), &[NodeId(2)])
         .await
         .unwrap_err();
     assert!(

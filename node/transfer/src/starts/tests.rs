@@ -10,7 +10,7 @@ use holdfast_storage::disk::RealDisk;
 use super::*;
 use crate::manifest::newest_verified;
 use crate::replica::tests::{Log, change, state};
-use crate::test_wire::{LEASE, Town, fence};
+use crate::test_cluster::{Cluster, LEASE, fence};
 
 /// The start that the log knows of.
 const RUN: RunKey = RunKey {
@@ -21,7 +21,7 @@ const RUN: RunKey = RunKey {
 
 /// Three nodes of which the first runs the lease; its replica's state can be changed.
 struct Scene {
-    town: Town,
+    cluster: Cluster,
     state: Arc<Mutex<Arc<State>>>,
     log: Arc<Log>,
     starts: Starts,
@@ -31,15 +31,15 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let town = Town::new();
-        let (own, holder, stranger) = (town.node(1), town.node(2), town.node(3));
+        let cluster = Cluster::new();
+        let (own, holder, stranger) = (cluster.node(1), cluster.node(2), cluster.node(3));
         let shared = Arc::new(Mutex::new(Arc::new(state())));
         let view = shared.clone();
         let log = Arc::new(Log::default());
         let replica = Replica::new(NodeId(1), Arc::new(move || view.lock().unwrap().clone()), log.clone());
         let starts = Starts::new(own, Arc::new(replica), Arc::new(|task| drop(tokio::spawn(task))));
         Self {
-            town,
+            cluster,
             state: shared,
             log,
             starts,
@@ -56,7 +56,7 @@ impl Scene {
 
     fn follow(&mut self, runs: &[RunKey]) {
         let state = self.state.lock().unwrap().clone();
-        self.starts.follow(&state, runs, |_| self.town.work());
+        self.starts.follow(&state, runs, |_| self.cluster.work());
     }
 
     fn committed(&self) -> Vec<u64> {
@@ -84,7 +84,7 @@ async fn a_start_is_watched_until_the_log_says_that_it_is_over() {
     scene.follow(&[RUN]);
     assert_eq!(scene.starts.watching.len(), 1);
 
-    scene.town.checkpoint(10, &[("w", vec![1, 2, 3])]);
+    scene.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
     scene.change(|lease| lease.placement.as_mut().unwrap().members[0].run = Run::Exited(Exit::Code(0)));
     scene.settle(&[RUN]).await;
     assert_eq!(
@@ -110,7 +110,7 @@ async fn a_start_whose_folder_is_gone_or_that_has_not_begun_is_not_watched() {
 #[tokio::test]
 async fn a_start_is_prepared_by_the_token_first_and_the_saved_state_second() {
     let scene = Scene::new();
-    let folder = scene.town.checkpoint(10, &[("w", vec![1, 2, 3])]);
+    let folder = scene.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
     let old = crate::wire::CheckpointName {
         lease: LEASE,
         fence: fence(40),
@@ -118,13 +118,13 @@ async fn a_start_is_prepared_by_the_token_first_and_the_saved_state_second() {
         step: 10,
     };
     let saved = scene.stranger.save(old, folder, &[NodeId(2)]).await.unwrap();
-    scene.town.kill(3);
+    scene.cluster.kill(3);
     scene.change(|lease| {
         lease.checkpoints.push(saved.clone());
         lease.placement.as_mut().unwrap().restore = Some(saved.clone());
     });
 
-    let into = scene.town.place.path().join("into");
+    let into = scene.cluster.place.path().join("into");
     scene.starts.preparing().prepare(LEASE, fence(42), &into).await.unwrap();
 
     assert_eq!(newest_verified(&RealDisk, &into).unwrap().unwrap().1.manifest.step, 10);

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use holdfast_proto::rejection::Rejection;
 
 use super::*;
-use crate::test_wire::{LEASE, Town, fence};
+use crate::test_cluster::{Cluster, LEASE, fence};
 
 /// Answers in the order that a test gives, then with yes; remembers what was proposed.
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl Log {
 }
 
 struct Scene {
-    town: Town,
+    cluster: Cluster,
     log: Arc<Log>,
     holder: Courier,
     ended: watch::Sender<bool>,
@@ -71,11 +71,11 @@ struct Scene {
 impl Scene {
     /// A watcher over a folder in which these steps are complete already.
     fn new(before: &[u64], restored: Option<u64>, answers: Vec<Outcome>) -> Self {
-        let town = Town::new();
+        let cluster = Cluster::new();
         for step in before {
-            town.checkpoint(*step, &content(*step));
+            cluster.checkpoint(*step, &content(*step));
         }
-        let (maker, holder) = (town.node(1), town.node(2));
+        let (maker, holder) = (cluster.node(1), cluster.node(2));
         let log = Arc::new(Log {
             answers: Mutex::new(answers.into()),
             ..Log::default()
@@ -84,14 +84,14 @@ impl Scene {
             lease: LEASE,
             fence: fence(42),
             rank: 0,
-            folder: town.work(),
+            folder: cluster.work(),
             restored,
             look_every: Duration::from_millis(20),
         };
         let (ended, when_ended) = watch::channel(false);
         let running = tokio::spawn(Watcher::new(maker, log.clone(), watched).run(when_ended));
         Self {
-            town,
+            cluster,
             log,
             holder,
             ended,
@@ -113,7 +113,7 @@ fn content(step: u64) -> Vec<(&'static str, Vec<u8>)> {
 #[tokio::test]
 async fn a_new_checkpoint_is_held_elsewhere_before_it_is_proposed() {
     let scene = Scene::new(&[], None, Vec::new());
-    scene.town.checkpoint(10, &content(10));
+    scene.cluster.checkpoint(10, &content(10));
     scene.log.wait_for(1).await;
     let proposed = scene.log.proposed.lock().unwrap()[0].clone();
     assert_eq!(proposed.holders, [NodeId(1), NodeId(2)]);
@@ -124,7 +124,7 @@ async fn a_new_checkpoint_is_held_elsewhere_before_it_is_proposed() {
 #[tokio::test]
 async fn the_last_checkpoint_before_the_end_is_not_missed() {
     let scene = Scene::new(&[], None, Vec::new());
-    scene.town.checkpoint(10, &content(10));
+    scene.cluster.checkpoint(10, &content(10));
     assert_eq!(scene.end().await, (vec![10], WatchEnd::Finished));
 }
 
@@ -158,10 +158,10 @@ async fn an_unsound_folder_is_passed_over_for_the_one_before_and_does_not_block_
     let scene = Scene::new(&[10], None, Vec::new());
     scene.log.wait_for(1).await;
     let bend = |folder: &Path| fs::write(folder.join("w"), b"unsound!").unwrap();
-    scene.town.checkpoint_bent(20, &content(20), bend);
-    scene.town.checkpoint(15, &content(15));
+    scene.cluster.checkpoint_bent(20, &content(20), bend);
+    scene.cluster.checkpoint(15, &content(15));
     scene.log.wait_for(2).await;
-    scene.town.checkpoint(30, &content(30));
+    scene.cluster.checkpoint(30, &content(30));
     scene.log.wait_for(3).await;
     let (steps, end) = scene.end().await;
     assert_eq!((steps[0], steps[2], end), (10, 30, WatchEnd::Finished));
@@ -172,7 +172,7 @@ async fn an_unsound_folder_is_passed_over_for_the_one_before_and_does_not_block_
 async fn each_unsound_folder_is_told_of_once_however_many_there_are() {
     let bend = |folder: &Path| fs::write(folder.join("w"), b"unsound!").unwrap();
     let scene = Scene::new(&[], None, Vec::new());
-    let wrong = scene.town.work().join("step-9");
+    let wrong = scene.cluster.work().join("step-9");
     fs::create_dir_all(&wrong).unwrap();
     fs::write(
         wrong.join("manifest.json"),
@@ -180,7 +180,7 @@ async fn each_unsound_folder_is_told_of_once_however_many_there_are() {
     )
     .unwrap();
     for step in [7, 8] {
-        scene.town.checkpoint_bent(step, &content(step), bend);
+        scene.cluster.checkpoint_bent(step, &content(step), bend);
     }
     let log = scene.log.clone();
     assert_eq!(scene.end().await, (vec![], WatchEnd::Finished));
@@ -196,7 +196,7 @@ async fn each_unsound_folder_is_told_of_once_however_many_there_are() {
 async fn a_start_that_is_over_saves_nothing_more() {
     let scene = Scene::new(&[], None, Vec::new());
     scene.holder.store().show(LEASE, fence(50)).unwrap();
-    scene.town.checkpoint(10, &content(10));
+    scene.cluster.checkpoint(10, &content(10));
     assert_eq!(scene.running.await.unwrap(), WatchEnd::Stale);
     assert!(scene.log.steps().is_empty());
 }
@@ -204,8 +204,8 @@ async fn a_start_that_is_over_saves_nothing_more() {
 #[tokio::test]
 async fn folders_that_are_not_complete_are_not_looked_at() {
     let scene = Scene::new(&[10], None, Vec::new());
-    fs::create_dir_all(scene.town.work().join("step-11")).unwrap();
-    fs::create_dir_all(scene.town.work().join("step-12.tmp")).unwrap();
-    fs::write(scene.town.work().join("step-13"), b"a file").unwrap();
+    fs::create_dir_all(scene.cluster.work().join("step-11")).unwrap();
+    fs::create_dir_all(scene.cluster.work().join("step-12.tmp")).unwrap();
+    fs::write(scene.cluster.work().join("step-13"), b"a file").unwrap();
     assert_eq!(scene.end().await, (vec![10], WatchEnd::Finished));
 }

@@ -1,17 +1,14 @@
-//! A transport between stores in one process, for tests: calls reach the receiver of the named node, and a test says
-//! which nodes are dead and which calls lose their answer.
+//! Checkpoint stores on an in-memory network, for tests.
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use holdfast_base::env::OsClock;
-use holdfast_net::{Channel, Class, NetError, Service, Transport};
+use holdfast_net::Class;
+use holdfast_net::memory::Network;
 use holdfast_proto::id::{Attempt, Epoch, Era, Fence, FencingToken, LeaseId, NodeId};
 use holdfast_storage::disk::PrivateDisk;
 
@@ -53,74 +50,16 @@ impl Access for Everyone {
 }
 
 /// A few nodes with a store each.
-pub(crate) struct Town {
+pub(crate) struct Cluster {
     pub(crate) place: tempfile::TempDir,
-    wires: Arc<Wires>,
+    pub(crate) network: Network,
 }
 
-#[derive(Default)]
-struct Wires {
-    receivers: Mutex<BTreeMap<NodeId, Arc<Receiver>>>,
-    dead: Mutex<BTreeSet<NodeId>>,
-    /// Each n-th call is executed and its answer is lost.
-    lossy: Mutex<Option<u32>>,
-    calls: Mutex<u32>,
-}
-
-/// What one node reaches the others by.
-struct Wire {
-    own: NodeId,
-    wires: Arc<Wires>,
-}
-
-impl Transport for Wire {
-    fn call(&self, to: NodeId, class: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
-        assert_eq!(class, Class::Transfer);
-        assert!(request.len() <= class.frame_bytes_max());
-        let receiver = self.wires.receivers.lock().unwrap().get(&to).cloned();
-        let is_dead = self.wires.dead.lock().unwrap().contains(&to);
-        let calls = {
-            let mut calls = self.wires.calls.lock().unwrap();
-            *calls += 1;
-            *calls
-        };
-        let is_lost = self
-            .wires
-            .lossy
-            .lock()
-            .unwrap()
-            .is_some_and(|every| calls.is_multiple_of(every));
-        let from = self.own;
-        Box::pin(async move {
-            let unreachable = NetError::Unreachable {
-                node: to,
-                why: "dead".into(),
-            };
-            let receiver = receiver.filter(|_| !is_dead).ok_or(unreachable)?;
-            let answer = receiver.call(from, request).await;
-            if is_lost {
-                return Err(NetError::Lost {
-                    node: to,
-                    why: "cut".into(),
-                });
-            }
-            answer.map_err(|refusal| NetError::Refused {
-                node: to,
-                why: refusal.0,
-            })
-        })
-    }
-
-    fn open(&self, to: NodeId, _: Class) -> BoxFuture<'static, Result<Channel, NetError>> {
-        Box::pin(std::future::ready(Err(NetError::NoAddress { node: to })))
-    }
-}
-
-impl Town {
+impl Cluster {
     pub(crate) fn new() -> Self {
         Self {
             place: tempfile::tempdir().unwrap(),
-            wires: Arc::default(),
+            network: Network::only(Class::Transfer),
         }
     }
 
@@ -130,20 +69,12 @@ impl Town {
         let store =
             Arc::new(Store::open(Arc::new(PrivateDisk), self.place.path().join(format!("store-{id}"))).unwrap());
         let receiver = Arc::new(Receiver::new(store.clone(), Arc::new(Everyone)));
-        self.wires.receivers.lock().unwrap().insert(own, receiver);
-        let wire = Arc::new(Wire {
-            own,
-            wires: self.wires.clone(),
-        });
-        Courier::new(own, store, wire, Arc::new(OsClock), u64::MAX)
+        self.network.add_service(own, Class::Transfer, receiver);
+        Courier::new(own, store, self.network.transport(own), Arc::new(OsClock), u64::MAX)
     }
 
     pub(crate) fn kill(&self, id: u64) {
-        self.wires.dead.lock().unwrap().insert(NodeId(id));
-    }
-
-    pub(crate) fn lose_every(&self, calls: u32) {
-        *self.wires.lossy.lock().unwrap() = Some(calls);
+        self.network.remove(NodeId(id));
     }
 
     /// The folder that work saves itself in.
