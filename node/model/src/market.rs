@@ -1,7 +1,7 @@
 //! The GPUs that a model is sized for: the cluster's, or else the catalog's.
 
 use holdfast_base::gpus::Devices;
-use holdfast_device::catalog::{self, Fabric, GpuModel};
+use holdfast_proto::catalog::{self, Fabric, GpuModel};
 use holdfast_proto::id::Name;
 use holdfast_proto::limits::LEASE_DEVICES_MAX;
 

@@ -2,9 +2,9 @@
 //!
 //! Both are linear in utilization, so they cross at most once. Money is not discounted, and tax is left out on both sides.
 
-use holdfast_device::catalog::{self, GpuModel};
 use holdfast_proto::billing::money::less;
 use holdfast_proto::billing::policy::Policy;
+use holdfast_proto::catalog::{self, GpuModel};
 use holdfast_proto::lease::Plan;
 use serde::Serialize;
 
