@@ -1,22 +1,22 @@
-//! Faults that a build can be told to have, so that the checkers and the benches can show that they would be found.
+//! Deliberately injected bugs, which show that the checkers and benchmarks would detect a real one.
 //!
-//! Only a build with the feature `planted` has them, and there only the one that `plant` names; in every other build
-//! [`has`] is the constant `false` and the broken branch is not compiled in. The rule: a plant breaks one rule, at the
-//! one place where the product keeps it.
+//! They exist only with the `planted` feature, where `plant` enables one at a time. In other builds [`has`] is the
+//! constant `false` and the faulty branch is compiled out. Each bug violates one invariant, at the place that enforces
+//! it.
 
-/// A rule that can be broken.
+/// A bug that can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Plant {
-    /// Supervisors let the work run on when the node lease's deadline passes.
+    /// Supervisors keep workloads running after the node lease expires.
     DeadlineIgnored = 1,
 }
 
 impl Plant {
-    /// Every plant.
+    /// All injectable bugs.
     pub const ALL: [Self; 1] = [Self::DeadlineIgnored];
 
-    /// Its name, as `HOLDFAST_PLANTED` gives it.
+    /// Returns the name used in `HOLDFAST_PLANTED`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -24,14 +24,14 @@ impl Plant {
         }
     }
 
-    /// The plant of that name.
+    /// Looks up a bug by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|plant| plant.name() == name)
     }
 }
 
-/// The variable of the environment that names the plant of a process and of those that it starts.
+/// The environment variable that selects the bug for a process and its children.
 pub const VARIABLE: &str = "HOLDFAST_PLANTED";
 
 #[cfg(feature = "planted")]
@@ -42,18 +42,18 @@ mod chosen {
 
     static CHOSEN: AtomicU8 = AtomicU8::new(0);
 
-    /// Breaks one rule from now on, or none.
+    /// Enables one bug, or none.
     pub fn plant(plant: Option<Plant>) {
         CHOSEN.store(plant.map_or(0, |plant| plant as u8), Ordering::Relaxed);
     }
 
-    /// Whether this rule is broken.
+    /// Whether this bug is enabled.
     #[must_use]
     pub fn has(plant: Plant) -> bool {
         CHOSEN.load(Ordering::Relaxed) == plant as u8
     }
 
-    /// The plant that was chosen.
+    /// Returns the enabled bug.
     #[must_use]
     pub fn chosen() -> Option<Plant> {
         Plant::ALL.into_iter().find(|plant| has(*plant))
@@ -63,14 +63,14 @@ mod chosen {
 #[cfg(feature = "planted")]
 pub use chosen::{chosen, has, plant};
 
-/// Whether this rule is broken: never, in this build.
+/// Whether this bug is enabled; always false in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
 pub const fn has(_: Plant) -> bool {
     false
 }
 
-/// The plant that was chosen: none, in this build.
+/// Returns the enabled bug; always `None` in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
 pub const fn chosen() -> Option<Plant> {

@@ -1,11 +1,10 @@
-//! What each replica has acknowledged of the committed log, kept in a file of its own.
+//! Persists the highest committed index that each replica has acknowledged (its *promise*), outside the Raft log.
 //!
-//! Every replica keeps what it knows of all of them, itself too: leaders tell the others. So a Raft log that comes back
-//! shorter than it was (an image that was rolled back, a folder restored from a copy, a drive that lost what it had
-//! synced) is found out by its own node when it starts, and by the others under whatever leader comes next. Called by
-//! the node's consensus.
+//! Every replica stores the indexes of all replicas, which the leader distributes. If a log loses acknowledged entries
+//! (a rolled-back disk image, a restored directory, a drive that drops fsynced writes), its own node detects that at
+//! startup, and so does any later leader.
 //!
-//! The rule: a promise covers committed entries only, so it never ends, and nothing may truncate what it covers.
+//! A promise covers only committed entries, so it never expires and those entries must never be truncated.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,33 +16,33 @@ use holdfast_proto::frame::{self, FrameError};
 use crate::disk::{Disk, Open};
 use crate::types::stored::kind;
 
-/// Node id to the last committed entry that the node has acknowledged.
+/// The highest committed index that each node has acknowledged, by node id.
 pub type Promised = BTreeMap<u64, u64>;
 
-/// Why promises could not be read or kept.
+/// An error loading or saving acknowledged indexes.
 #[derive(Debug, thiserror::Error)]
 pub enum PromiseError {
-    /// The file system refused.
+    /// A file operation failed.
     #[error("write acknowledged indexes in {}", file.display())]
     Files {
         /// The file.
         file: PathBuf,
-        /// What it said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// A newer build wrote it, or it is damaged.
+    /// The file is corrupt or was written by a newer version.
     #[error("read acknowledged indexes in {}", file.display())]
     Content {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// The decoding error.
         #[source]
         source: FrameError,
     },
 }
 
-/// The file.
+/// The file that stores the acknowledged indexes.
 #[derive(Debug, Clone)]
 pub struct PromiseFile {
     disk: Arc<dyn Disk>,
@@ -51,7 +50,7 @@ pub struct PromiseFile {
 }
 
 impl PromiseFile {
-    /// Names the file inside a data folder.
+    /// Returns a handle to the file in the data directory `data`.
     pub fn in_data(disk: Arc<dyn Disk>, data: &Path) -> Self {
         Self {
             disk,
@@ -59,10 +58,10 @@ impl PromiseFile {
         }
     }
 
-    /// Reads it; nothing was promised when there is none.
+    /// Loads the indexes. A missing file yields an empty map.
     ///
     /// # Errors
-    /// [`PromiseError`] when it is there and cannot be read.
+    /// [`PromiseError`] if the file exists but cannot be read.
     pub fn load(&self) -> Result<Promised, PromiseError> {
         let file = match self.disk.open(&self.path, Open::Read) {
             Ok(file) => file,
@@ -79,10 +78,10 @@ impl PromiseFile {
         Ok(pairs.into_iter().collect())
     }
 
-    /// Replaces it, durably.
+    /// Replaces the file atomically and durably.
     ///
     /// # Errors
-    /// [`PromiseError`]; what was there before is still there then.
+    /// [`PromiseError`] on an I/O error. The file is never left partly written.
     pub fn save(&self, promised: &Promised) -> Result<(), PromiseError> {
         self.write(promised).map_err(|error| self.failed(error))
     }
@@ -112,7 +111,7 @@ mod tests {
     use crate::disk::memory::{Faults, MemoryDisk};
 
     #[test]
-    fn a_crash_at_every_disk_call_leaves_the_old_or_the_new_promises() {
+    fn save_is_atomic_under_crashes() {
         let (old, new) = (Promised::from([(1, 5)]), Promised::from([(1, 9), (2, 7)]));
         for call in 0..6 {
             let disk = MemoryDisk::new(call);

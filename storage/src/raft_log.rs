@@ -1,12 +1,11 @@
-//! openraft's log storage on the journal: entries, vote, committed, truncations and purges in one ordered file.
+//! openraft's log storage. Entries, votes, the commit index, truncations and purges share one ordered journal.
 //!
-//! Opened by the node's boot and by the simulator; used by openraft alone. Asking is separate from writing: the handle
-//! updates the index in memory and queues a job, one writer takes the jobs in order, syncs once per group, and completes
-//! them. So any number of appends share a sync, and entries can be read before they are durable.
+//! Writes use group commit. The handle updates the in-memory index and queues a job; a single writer takes jobs in
+//! order and issues one fsync per group. Entries are readable before they are durable.
 //!
-//! The rules: nothing is reported flushed before the sync that covers it; reports come in the order of the appends; a
-//! vote goes through the same queue and file as entries, so a durable vote implies that every earlier append is durable.
-//! The last one is asserted, because openraft counts unflushed entries as flushed when it becomes leader (#2118).
+//! Appends are reported as flushed in order, and only after their fsync. Votes use the same queue and file, so a
+//! durable vote implies that all earlier appends are durable. This is asserted, because openraft treats unflushed
+//! entries as flushed when it becomes leader (openraft #2118).
 
 mod align;
 mod entry;
@@ -40,14 +39,14 @@ use flush::Queue;
 use index::{Index, Run};
 use writer::Work;
 
-/// How a Raft log is kept.
+/// Size limits of the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
     /// See [`journal::Options::segment_bytes`].
     pub segment_bytes: u32,
-    /// Memory for the newest entries; older ones are read from disk.
+    /// Size of the cache of recent entries. Older ones are read from disk.
     pub tail_bytes_max: usize,
-    /// Most bytes of entries that one read for replication returns; bounds what a lagging follower costs.
+    /// Byte limit of one replication read, which bounds the cost of a lagging follower.
     pub read_bytes_max: usize,
 }
 
@@ -64,20 +63,20 @@ impl Default for Options {
 /// Why a Raft log could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its journal could not.
+    /// The journal could not be opened.
     #[error("open the raft log")]
     Journal(#[from] journal::OpenError),
-    /// Entries are missing at its beginning.
+    /// Entries are missing at the start of the log.
     #[error(
         "the raft log in {} starts at entry {first}, expected {wanted}; this replica's copy cannot be trusted: move its \
          data directory away and rejoin the machine as a new node", dir.display()
     )]
     Gap {
-        /// The log's folder.
+        /// The log directory.
         dir: PathBuf,
-        /// The first entry found.
+        /// The first index found.
         first: u64,
-        /// The entry that should be the first.
+        /// The expected first index.
         wanted: u64,
     },
 }
@@ -100,14 +99,14 @@ impl Shared {
     }
 }
 
-/// A panic elsewhere must not hide the log from readers: the index is consistent between statements.
+/// Ignores poisoning: the index is consistent between statements, and a panic elsewhere must not lock readers out.
 fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A Raft log that was read and waits to be started.
+/// A Raft log that has been replayed from disk, but whose writer has not started.
 pub struct Opened {
-    /// The torn end that was cut off, if there was one.
+    /// The torn write that recovery truncated, if any.
     pub repair: Option<Repair>,
     writer: Writer,
     shared: Arc<Shared>,
@@ -115,7 +114,7 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// Opens the log in `dir`, or makes it there.
+    /// Opens or creates the log in `dir`.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Self, OpenError> {
         let (writer, shared, repair) = Writer::open(disk, dir, &options)?;
         Ok(Self {
@@ -126,7 +125,7 @@ impl Opened {
         })
     }
 
-    /// Serves the log from a thread of its own: production.
+    /// Runs the writer on a dedicated thread, as in production.
     pub fn start_thread<RT: AsyncRuntime>(
         self,
         observer: Option<Box<dyn SyncObserver>>,
@@ -142,7 +141,7 @@ impl Opened {
         ))
     }
 
-    /// Serves the log from a task that the caller spawns on `RT`, with syncs that take `sync_time`: simulation.
+    /// Returns the writer as a task to spawn on `RT`, for simulation. `sync_time` gives the latency of each fsync.
     pub fn start_task<RT: AsyncRuntime>(
         self,
         sync_time: impl FnMut() -> Duration + Send + 'static,
@@ -161,13 +160,13 @@ impl Opened {
 
 impl Debug for Opened {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Opened")
+        out.debug_struct("OpenedLog")
             .field("repair", &self.repair)
             .finish_non_exhaustive()
     }
 }
 
-/// The log's handle: openraft's storage and, cloned, its readers.
+/// A handle to the log. It implements openraft's log storage, and its clones serve as log readers.
 pub struct RaftLog<RT: AsyncRuntime> {
     shared: Arc<Shared>,
     queue: Arc<dyn Queue<RT>>,
@@ -193,24 +192,24 @@ impl<RT: AsyncRuntime> Debug for RaftLog<RT> {
 }
 
 impl<RT: AsyncRuntime> RaftLog<RT> {
-    /// Returns how many syncs there were and how many entries they covered.
+    /// Returns the number of fsyncs and of the entries that they covered.
     pub fn sync_stats(&self) -> SyncStats {
         *held(&self.shared.stats)
     }
 
-    /// Returns how many bytes the log's segments take on disk.
+    /// Returns the size of the log's segments on disk.
     pub fn disk_bytes(&self) -> u64 {
         self.shared.disk_bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits until everything asked for so far is durable.
+    /// Waits until all queued writes are durable.
     pub async fn settle(&self) -> io::Result<()> {
         self.queue_and_wait(|_| {}, |done| Work::Settle { done })
             .await
             .map(drop)
     }
 
-    /// Changes the index and queues the job that brings the change to disk; returns the job's number.
+    /// Updates the index and queues the job that persists the change. Returns the job number.
     fn queue(&self, change: impl FnOnce(&mut Index, u64), work: Work<RT>) -> io::Result<u64> {
         let number = {
             let mut index = held(&self.shared.index);
@@ -239,12 +238,12 @@ impl<RT: AsyncRuntime> RaftLog<RT> {
         Ok(number)
     }
 
-    /// Reads entries from memory and disk, at least one where there is one, until `bytes_max` is passed.
+    /// Reads entries from memory and disk until `bytes_max` is reached. The last entry may exceed the limit.
     fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         loop {
             let run = held(&self.shared.index).run(range.clone(), bytes_max);
             match self.read_run(run) {
-                // Purged since the index was looked at; now the index knows.
+                // A purge raced with the read. Retry with the updated index.
                 Err(ReadRunError::Read(ReadError::Removed { .. })) => {}
                 Err(error) => return Err(io::Error::other(describe(&error))),
                 Ok(entries) => return Ok(entries),
@@ -322,8 +321,8 @@ impl<RT: AsyncRuntime> RaftLogReader<Types<RT>> for RaftLog<RT> {
         self.read(half_open(&range), usize::MAX)
     }
 
-    /// Gives nothing when `start` is purged: openraft sends what it gets straight behind the entry before `start`, and a
-    /// purge may overtake a replication that an old failure seemed to have ended.
+    /// Returns no entries if `start` is purged, because openraft sends the result as if it began at `start`. A purge
+    /// can overtake a replication stream that a stale failure made appear finished.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, self.options.read_bytes_max)?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {
@@ -377,7 +376,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let index = held(&self.shared.index);
         let end = index.last.map_or(0, |last| last.index + 1);
-        // What was known to be committed may have been ahead of what this disk kept.
+        // The saved commit index may be ahead of the entries that survived on this disk.
         Ok(index.committed.filter(|committed| committed.index < end))
     }
 

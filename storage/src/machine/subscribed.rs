@@ -1,50 +1,50 @@
-//! What the cluster keeps for a reader of events: how far it has come, where events are posted to, and what was not taken.
+//! Replicated state of durable subscriptions and webhooks.
 
 use holdfast_proto::id::{Cursor, Digest, TokenId};
 use holdfast_proto::subscription::EventFilter;
 use holdfast_proto::time::Timestamp;
 
-/// A durable subscription and how far its reader has come.
+/// A durable subscription and its consumer's position.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Subscribed {
-    /// What it is about.
+    /// The events that it selects.
     pub filter: EventFilter,
-    /// When it was made.
+    /// When it was created.
     pub created: Timestamp,
-    /// Its reader is done with all events up to this one.
+    /// The consumer has processed all events up to and including this one.
     pub acknowledged: Cursor,
-    /// When its reader last said so; when it was made before the first time.
+    /// Time of the last acknowledgement; initially the creation time.
     pub acknowledged_at: Timestamp,
 }
 
-/// The receiver of a subscription's events, and what it did not take.
+/// A subscription's webhook endpoint and failed deliveries.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Hooked {
-    /// Where events are posted to.
+    /// The URL that events are posted to.
     pub url: String,
-    /// What the signing secret is derived with, beside the cluster's key.
+    /// Salt for deriving the signing secret from the cluster key.
     pub salt: Digest,
     /// Digest of the signing secret.
     pub secret: Digest,
-    /// The token that made it: it delivers for as long as this token works.
+    /// The token that created the webhook. Deliveries stop when it is no longer valid.
     pub token: TokenId,
-    /// The next event, if it was tried in vain.
+    /// The next event, if its delivery has failed and is being retried.
     pub failing: Option<Refused>,
-    /// Dead letters, ordered: events that were given up.
+    /// The dead-letter queue: events whose delivery was abandoned, in order.
     pub letters: Vec<Refused>,
 }
 
-/// An event that a webhook's receiver did not take.
+/// An event that could not be delivered to a webhook.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Refused {
     /// The event.
     pub event: Cursor,
-    /// How often it was tried.
+    /// Number of delivery attempts.
     pub attempts: u32,
-    /// What the last try came to, for a person.
+    /// Human-readable error of the last attempt.
     pub reason: String,
-    /// When that was.
+    /// Time of the last attempt.
     pub at: Timestamp,
-    /// Somebody asked for another try now.
+    /// An immediate retry was requested.
     pub due: bool,
 }

@@ -1,4 +1,4 @@
-//! What a tenant may take of shared nodes: fractional GPUs, the host's network and storage.
+//! Limits on a tenant's use of shared nodes: fractional GPUs, host networking and storage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,10 +132,10 @@ impl State {
         self.cluster.level >= version::TENANCY && fields.rdma == Some(true) && self.sandbox_uid(tenant).is_some()
     }
 
-    /// Checks a new request against what its tenant may share. Returns the number of nodes if it must have them whole.
+    /// Checks a new request against its tenant's sharing policy. Returns the node count if it must take whole nodes.
     ///
     /// # Errors
-    /// When it asks for a forbidden fraction, or for RoCE in a sandbox on part of a node.
+    /// If it requests a forbidden fraction, or RoCE in a sandbox on part of a node.
     pub fn check_tenancy(
         &self,
         tenant: &TenantId,
@@ -148,7 +148,7 @@ impl State {
         if !self.is_sandboxed_rdma(tenant, fields) {
             return Ok(None);
         }
-        // For each fabric and node size, the nodes whose devices the request could have all.
+        // For each fabric and node size, count the nodes on which every device matches the request.
         let mut sizes: BTreeMap<(u32, usize), u32> = BTreeMap::new();
         for (fabric, nodes) in self.fabrics().into_iter().enumerate() {
             for node in nodes {

@@ -1,4 +1,4 @@
-//! Whose an access token is, and which tokens it manages.
+//! Ownership of access tokens, and which tokens a caller may manage.
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::TokenId;
@@ -26,8 +26,9 @@ impl State {
         all.filter(move |access: &&Access| self.parent_of(access.token.token) == Some(token))
     }
 
-    /// Whether a token may list and revoke another without being an operator's: one that it created, or, if it is a session's,
-    /// itself and the same person's other tokens for the same tenant. An administrator also manages its members' tokens.
+    /// Whether a non-operator token may list and revoke `other`. Any token manages those that it created. A session
+    /// token also manages itself and the same user's other tokens for the tenant, and an administrator manages its
+    /// members' tokens.
     #[must_use]
     pub fn manages_token(&self, bearer: TokenId, other: TokenId) -> bool {
         let (Some(own), Some(theirs)) = (self.access_tokens.get(&bearer), self.access_tokens.get(&other)) else {

@@ -1,7 +1,6 @@
-//! Questions about the state: what is free, what waits, what a node must do, what a lease costs.
+//! Read-only queries over the state: free capacity, the queue, node assignments and lease costs.
 //!
-//! Scheduler, executor, API and leader duties ask here, so that all of them mean the same by a word. Nothing is
-//! changed, and nothing but the state and the arguments is looked at.
+//! They are pure functions, kept in one place so that all components share the same definitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use super::meter;
 use super::state::{Lease, Member, Node, Placement, Run, Shape, Slot, State};
 
-/// CPU and memory of a node that are not granted.
+/// A node's unallocated CPU and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MachineLeft {
     /// CPU, in thousandths of a core.
@@ -30,7 +29,7 @@ pub struct MachineLeft {
 }
 
 impl MachineLeft {
-    /// All that a node has; nothing before it has told.
+    /// Returns the node's full capacity, which is zero until it has reported its inventory.
     pub(super) fn whole(node: &Node) -> Self {
         let inventory = node.inventory.as_ref();
         Self {
@@ -39,13 +38,12 @@ impl MachineLeft {
         }
     }
 
-    /// Takes CPU and memory out.
     pub(super) fn take(&mut self, (cpu_milli, memory_mib): (u32, u32)) {
         self.cpu_milli = self.cpu_milli.saturating_sub(cpu_milli);
         self.memory_mib = self.memory_mib.saturating_sub(memory_mib);
     }
 
-    /// The less of each.
+    /// Component-wise minimum.
     pub(super) fn min(self, other: Self) -> Self {
         Self {
             cpu_milli: self.cpu_milli.min(other.cpu_milli),
@@ -54,77 +52,77 @@ impl MachineLeft {
     }
 }
 
-/// What a node must do about one allocation of its own.
+/// The action that a node must take for one of its allocations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Want {
-    /// Get ready for the attempt after this one, and report it.
+    /// Prepare the next attempt and report when it is ready.
     Prepare {
-        /// The attempt that it follows.
+        /// The preceding attempt.
         follows: Attempt,
     },
-    /// Get nothing ready and keep nothing running: it is ready, or others are awaited.
+    /// Neither prepare nor run anything: the rank is ready, or is waiting for other ranks.
     Wait,
-    /// Start the attempt, if this daemon start has prepared it; another one reports that it never will.
+    /// Start the attempt if this daemon incarnation prepared it. Any other incarnation reports it as not started.
     Start {
-        /// The only daemon start that may spawn it.
+        /// The only daemon incarnation that may spawn the attempt.
         incarnation: Incarnation,
     },
     /// Keep the attempt running.
     Run,
-    /// End it, and prove the end.
+    /// Stop the attempt and confirm that it has exited.
     Stop {
-        /// Why the lease ends; `None` when it goes on elsewhere or anew.
+        /// Why the lease is ending; `None` if it is migrating or restarting.
         reason: Option<EndReason>,
     },
 }
 
-/// One allocation of a node whose end is not proven.
+/// An unreleased allocation on a node, with the action to take.
 #[derive(Debug, Clone)]
 pub struct Assignment<'a> {
     /// The lease.
     pub lease: &'a Lease,
-    /// The placement that it is part of.
+    /// The placement that the allocation belongs to.
     pub placement: &'a Placement,
-    /// The node's part in it.
+    /// The node's rank in the placement.
     pub member: &'a Member,
-    /// What is to be done.
+    /// The action to take.
     pub want: Want,
 }
 
 impl Assignment<'_> {
-    /// Returns the token that fences the placement.
+    /// Returns the placement's fencing token.
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.placement.token
     }
 }
 
-/// What a lease has cost.
+/// A lease's charges so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bill {
-    /// Lines so far, in order.
+    /// Charges for closed billing intervals, in order.
     pub lines: Vec<ChargeLine>,
-    /// The line that would be written if the running stretch ended at the time asked about.
+    /// The charge for the open billing interval, if it were closed at the queried time.
     pub running: Option<ChargeLine>,
-    /// Sum of all of them, in micro-units.
+    /// Total of `lines` and `running`, in micro-units.
     pub total_micros: u64,
-    /// Code of the currency.
+    /// Currency code.
     pub currency: String,
 }
 
-/// A lease whose time or money is up, or that starts too late.
+/// A lease that has expired, run out of money or missed its start deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Due {
     /// The lease.
     pub lease: LeaseId,
-    /// What is up.
+    /// Why it must end.
     pub reason: EndReason,
-    /// The renewal seen, to name in the command.
+    /// The latest renewal. The command carries it so that a concurrent renewal is detected.
     pub renewal: u64,
 }
 
 impl State {
-    /// Returns the leases with a part on a node whose end is not proven, in order.
+    /// Returns the leases with an unreleased allocation on a node, in id order.
     #[must_use]
     pub fn leases_on(&self, node: NodeId) -> Vec<LeaseId> {
         let first = LeaseId { cell: 0, index: 0 };
@@ -135,11 +133,11 @@ impl State {
             .collect()
     }
 
-    /// Reports whether no entry between two times says that no leader had a majority: one that has writes something while work
-    /// runs.
+    /// Whether a gap in the log from `since` to `until` implies that quorum was lost. A leader with a quorum writes
+    /// entries regularly while anything is metered or a deletion notice is running.
     #[must_use]
     pub fn is_silence(&self, since: Timestamp, until: Timestamp) -> bool {
-        // A cluster without live leases may be silent, and what has ended is not looked through for nothing.
+        // An idle cluster may write nothing. Compare the counts first to avoid scanning ended leases.
         let meters_leases = || {
             self.leases.len() > self.ended.len()
                 && (self.live_leases().any(|lease| lease.meter.runs())
@@ -150,7 +148,7 @@ impl State {
             && (self.meters_reservations(since, until) || meters_leases() || self.awaits_deletion())
     }
 
-    /// Whether a node has announced a restart of its daemon, and is not back yet.
+    /// Whether a node has announced a daemon restart and is not back yet.
     pub(super) fn is_restarting(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.quiet_until.is_some())
     }
@@ -164,20 +162,20 @@ impl State {
             .find(|node| self.quiet_of(node.spec.node) > Some(time) && !self.leases_on(node.spec.node).is_empty())
     }
 
-    /// Returns a node's devices in order, bad and missing ones too.
+    /// Returns a node's devices in order, including unhealthy and missing ones.
     pub fn devices_of(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
         let ids = self.nodes.get(&node).map_or(&[][..], |node| &node.devices);
         ids.iter().filter_map(|device| self.devices.get(device))
     }
 
-    /// Returns the devices of a node that may be granted; none when the node takes no new work.
+    /// Returns a node's allocatable devices; none if the node is unschedulable.
     pub fn free_devices(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
         let takes = self.nodes.get(&node).is_some_and(|node| node.takes_work());
         self.devices_of(node).filter(move |slot| takes && self.is_free(slot))
     }
 
-    /// Returns the devices of a node that nobody holds and that are well, as far as can be known: none while the node
-    /// cannot be heard. A node that is kept from new work shows how far it is empty.
+    /// Returns a node's healthy, unallocated devices; none unless the node is ready. Unlike [`Self::free_devices`], it
+    /// includes those of a cordoned node, which shows the progress of a drain.
     pub fn heard_free(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
         let heard = self
             .nodes
@@ -186,32 +184,33 @@ impl State {
         self.devices_of(node).filter(move |slot| heard && self.is_free(slot))
     }
 
-    /// Returns the nodes that belong to the cluster, in order of their ids.
+    /// Returns the nodes that have not been removed, in id order.
     pub fn present_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.values().filter(|node| node.status != NodeStatus::Removed)
     }
 
-    /// Returns the highest level of the rules that every node's build knows: until all have told, that is the first.
+    /// Returns the highest cluster version that every node supports. It is 1 until all have reported their inventory.
     #[must_use]
     pub fn rules_known(&self) -> u32 {
         let known = |node: &Arc<Node>| node.inventory.as_ref().map_or(1, |inventory| inventory.rules());
         self.present_nodes().map(known).min().unwrap_or(1).min(super::LEVEL_MAX)
     }
 
-    /// Reports whether frames go to the disk and to other nodes without the zeros at their ends: every replica can read them so.
+    /// Whether every replica can read frames with their trailing zeros trimmed, so that they are stored and sent that
+    /// way.
     #[must_use]
     pub fn trims_frames(&self) -> bool {
         self.cluster.level >= frame::TRIMMED_LEVEL
     }
 
-    /// Returns the node with a label, or whose id is written so.
+    /// Looks up a node by id or label.
     #[must_use]
     pub fn node_named(&self, name: &str) -> Option<&Arc<Node>> {
         let by_id = name.parse().ok().and_then(|id: NodeId| self.nodes.get(&id));
         by_id.or_else(|| self.present_nodes().find(|node| node.spec.label.as_str() == name))
     }
 
-    /// Returns a node's CPU and memory that are not granted; what `except` holds counts as free.
+    /// Returns a node's unallocated CPU and memory, counting the allocation of `except` as free.
     #[must_use]
     pub fn machine_left(&self, node: &Node, except: Option<LeaseId>) -> MachineLeft {
         let mut left = MachineLeft::whole(node);
@@ -223,8 +222,7 @@ impl State {
         left
     }
 
-    /// Returns the leases that wait for a placement, in the order of the queue. Only those that
-    /// [`Lease::is_placeable`] may be placed yet.
+    /// Returns the queued leases in queue order. Check [`Lease::is_placeable`] before placing one.
     pub fn waiting(&self) -> impl Iterator<Item = &Arc<Lease>> {
         self.index
             .waiting
@@ -232,12 +230,12 @@ impl State {
             .filter_map(|(_, lease)| self.leases.get(lease))
     }
 
-    /// Returns the leases that are not over, in order of their ids.
+    /// Returns the leases that have not ended, in id order.
     pub fn live_leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
         self.leases.values().filter(|lease| !lease.status.is_ended())
     }
 
-    /// Returns the leases of a tenant (of all when `None`) and, if named, of one of its projects.
+    /// Returns all leases, optionally filtered by tenant and project.
     pub fn leases_of<'a>(
         &'a self,
         tenant: Option<&'a TenantId>,
@@ -250,7 +248,7 @@ impl State {
         })
     }
 
-    /// Returns what a node must do, one line for each allocation whose end is not proven.
+    /// Returns one assignment for each unreleased allocation on a node.
     #[must_use]
     pub fn assignments(&self, node: NodeId) -> Vec<Assignment<'_>> {
         let leases = self
@@ -274,7 +272,7 @@ impl State {
         all
     }
 
-    /// Returns the leases whose time or money is up at `now`, or that should have started by then.
+    /// Returns the leases that have expired, run out of money or missed their start deadline at `now`.
     #[must_use]
     pub fn due(&self, now: Timestamp) -> Vec<Due> {
         let due = |lease: &Arc<Lease>, (at, reason): (Timestamp, EndReason)| {
@@ -287,13 +285,13 @@ impl State {
         let up = self
             .live_leases()
             .filter_map(|lease| due(lease, self.lease_due(lease)?));
-        // Few leases have conditions, so these are looked through and not all leases once more.
+        // Few leases have conditions, so scan those instead of all leases again.
         let waiting = self.conditions.keys().filter_map(|lease| self.leases.get(lease));
         let late = waiting.filter_map(|lease| due(lease, (self.start_by(lease)?, EndReason::NotStarted)));
         up.chain(late).collect()
     }
 
-    /// Returns by when a lease has to start, while it goes on and has not.
+    /// Returns a lease's start deadline, unless it has started or is ending.
     #[must_use]
     pub fn start_by(&self, lease: &Lease) -> Option<Timestamp> {
         let waits = lease.expires.is_none()
@@ -304,7 +302,7 @@ impl State {
             .flatten()
     }
 
-    /// Returns what a lease has cost at `now`.
+    /// Returns a lease's charges up to `now`.
     #[must_use]
     pub fn bill(&self, lease: &Lease, now: Timestamp) -> Bill {
         let running = meter::line(lease, now);
@@ -318,7 +316,7 @@ impl State {
         }
     }
 
-    /// Returns the price of one device for an hour, before the tenant's discount.
+    /// Returns the price per device-hour, before the tenant's discount.
     #[must_use]
     pub fn price(&self, tariff: u32, model: &ModelName, plan: Plan) -> Option<u64> {
         match plan == Plan::Spot && self.books.month().is_some() {
@@ -335,7 +333,7 @@ impl State {
         Some(prices[at].micros_per_device_hour)
     }
 
-    /// Returns the models that the cluster has, in order.
+    /// Returns the cluster's device models, sorted.
     #[must_use]
     pub fn models(&self) -> Vec<ModelName> {
         let shapes = self.index.shapes.keys();
@@ -347,7 +345,7 @@ impl State {
         models.into_iter().cloned().collect()
     }
 
-    /// Reports whether a model is one of other devices than GPUs.
+    /// Whether a model is a non-GPU device.
     #[must_use]
     pub fn is_other(&self, model: &ModelName) -> bool {
         let mut shapes = self.index.shapes.keys();
@@ -360,8 +358,8 @@ impl State {
         self.labels.get(&node).map_or(&[], |labels| labels)
     }
 
-    /// Returns how many devices a request could get if the cluster were empty and all its nodes were heard: of those only that
-    /// its conditions take.
+    /// Returns the most devices that a request with these conditions could get if the cluster were idle and every node
+    /// reachable.
     #[must_use]
     pub fn most_that_fits(&self, request: &ResourceRequest, conditions: &[Condition]) -> u32 {
         let asked = condition::labels(conditions);
@@ -423,7 +421,7 @@ impl State {
         u32::try_from(most).unwrap_or(u32::MAX)
     }
 
-    /// What a node offers of the devices that a constraint takes: one island of them when they have to be together.
+    /// Returns a node's shape, counting only matching devices. With `same_island`, only the largest island counts.
     fn shape_of(&self, node: &Node, request: &ResourceRequest, only: &Only) -> Shape {
         let mut islands: BTreeMap<u16, BTreeMap<ModelName, u32>> = BTreeMap::new();
         let well = self.devices_of(node.spec.node).filter(|slot| !slot.grade.ends_work());
@@ -450,7 +448,7 @@ impl State {
     }
 }
 
-/// The most devices that a request could get of empty nodes: shapes, and how many nodes have each.
+/// Returns the most devices that a request could get from idle nodes, given as (shape, node count) pairs.
 fn most_of<'a>(shapes: impl Iterator<Item = (&'a Shape, u32)>, request: &ResourceRequest) -> u32 {
     let mut by_model: BTreeMap<&ModelName, u64> = BTreeMap::new();
     let (mut total, mut one_node) = (0_u64, 0_u64);
@@ -482,7 +480,7 @@ fn accepts(request: &ResourceRequest, model: &ModelName) -> bool {
     request.models.is_empty() || request.models.contains(model)
 }
 
-/// Returns how many devices a node's CPU and memory carry; `None` when its zone is not accepted.
+/// Returns how many devices a node's CPU and memory can support, or `None` if the request excludes its zone.
 pub(super) fn machine_bound(shape: &Shape, request: &ResourceRequest) -> Option<u64> {
     if !request.zones.is_empty() && !request.zones.contains(&shape.zone) {
         return None;
@@ -492,7 +490,6 @@ pub(super) fn machine_bound(shape: &Shape, request: &ResourceRequest) -> Option<
     Some(cpu.min(bound(shape.memory_mib, request.memory_mib_per_device)))
 }
 
-/// Returns what one member must do.
 fn want(lease: &Lease, placement: &Placement, member: &Member) -> Want {
     let current = placement.epoch == lease.epoch;
     let ends = lease.end_reason();
@@ -513,8 +510,8 @@ fn want(lease: &Lease, placement: &Placement, member: &Member) -> Want {
 }
 
 impl Lease {
-    /// Returns the CPU and memory that the lease has on a node. Two epochs of one lease never run at once, so the larger one
-    /// counts. A lease without GPUs takes nothing from those with GPUs.
+    /// Returns the lease's CPU and memory on a node. Two epochs of a lease never run concurrently, so only the larger
+    /// counts. CPU-only leases count as zero, so that they never block GPU leases.
     pub(super) fn machine_on(&self, node: NodeId) -> (u32, u32) {
         let members = self.placements().filter_map(|placement| placement.member(node));
         let granted = members
@@ -525,13 +522,13 @@ impl Lease {
         })
     }
 
-    /// Returns until when the lease may run as things stand: the lesser of its time and its money.
+    /// Returns when the lease will expire or reach its spending cap, whichever is earlier.
     #[must_use]
     pub fn run_until(&self) -> Option<Timestamp> {
         meter::due(self).map(|(at, _)| at)
     }
 
-    /// Returns how many devices it has now: what was given back, or is proven to be free of it, does not count.
+    /// Returns the number of devices in the lease's unreleased allocations.
     pub fn devices_now(&self) -> u32 {
         let has = |member: &&Member| !member.released && !self.status.is_ended();
         let members = self.placements().flat_map(|placement| &placement.members);
@@ -539,7 +536,7 @@ impl Lease {
         u32::try_from(devices.sum::<usize>()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the nodes of the present placement, by rank.
+    /// Returns the nodes of the current placement, in rank order.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         let members = self.placement.iter().flat_map(|placement| &placement.members);
         members.map(|member| member.allocation.node)

@@ -1,8 +1,8 @@
-//! Brings the log to the state, where a crash came between the two.
+//! Reconciles the log with the snapshot after a crash during snapshot installation.
 //!
-//! A snapshot from the leader is durable before the log has let go of what it replaces. openraft closes such a hole at
-//! its start only when the log's last id is lower than the snapshot's: ids compare by leader first, so entries of a later
-//! leader that were never committed look as if they reached further.
+//! A snapshot from the leader becomes durable before the entries that it replaces are purged. At startup, openraft
+//! repairs this only if the last log id is lower than the snapshot's. But log ids compare by leader first, so a later
+//! leader's uncommitted entries can appear to extend past the snapshot.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use crate::types::{LogId, Types};
 
-/// Makes a log hold the entry that the state ends with, or begin behind it. To be called before openraft starts.
+/// Ensures that the log either contains `applied` or starts after it. Call it before starting openraft.
 ///
 /// # Errors
 /// The log cannot be read or has stopped.
@@ -34,7 +34,7 @@ where
         if entries.iter().any(|entry| entry.log_id == applied) {
             return Ok(());
         }
-        // What follows another entry than the committed one was never committed either.
+        // The entry at this index conflicts with the committed one, so nothing after it was committed either.
         log.truncate_after(found.last_purged_log_id).await?;
     }
     log.purge(applied).await

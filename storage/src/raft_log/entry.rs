@@ -1,7 +1,7 @@
-//! What the Raft log writes into its journal: one kind of record per fact, in the order that openraft made them.
+//! Encoding of Raft log operations as journal records.
 //!
-//! Used by the log's writer and its readers. The rule: kinds are written down here and never reused, and a record is
-//! our own form, so that a new openraft reads what an older one left.
+//! Record kinds are never reused. The format is independent of openraft's, so logs stay readable when openraft is
+//! upgraded.
 
 use bytes::Bytes;
 
@@ -11,11 +11,11 @@ use crate::types::{Entry, LeaderId, LogId, Payload, Proposal, Vote};
 
 /// A vote; the payload is one byte, 1 when a quorum granted it.
 pub(super) const VOTE: u8 = 1;
-/// An entry without content, which a new leader begins with.
+/// The no-op entry that a new leader appends.
 pub(super) const BLANK: u8 = 2;
 /// An entry with a proposal.
 pub(super) const PROPOSAL: u8 = 3;
-/// An entry with a membership.
+/// A membership change.
 pub(super) const MEMBERSHIP: u8 = 4;
 /// Entries after this one were removed; the payload is one byte, 0 when all were.
 pub(super) const TRUNCATE: u8 = 5;
@@ -56,7 +56,7 @@ pub(super) fn to_vote(record: RecordRef<'_>) -> Vote {
     }
 }
 
-/// An entry with a proposal, whose bytes stay where they are.
+/// Builds a proposal's record without copying its payload.
 pub(super) fn of_proposal(id: LogId, proposal: &Proposal) -> RecordRef<'_> {
     RecordRef {
         kind: PROPOSAL,
@@ -75,7 +75,7 @@ pub(super) fn from_entry(entry: &Entry) -> Record {
     }
 }
 
-/// Why a record of the log is no entry.
+/// An error decoding a record as a log entry.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EntryError {
     #[error("record kind {kind} is not a raft log entry")]
@@ -145,7 +145,7 @@ pub(super) fn to_id(record: RecordRef<'_>) -> LogId {
     }
 }
 
-/// Returns how much memory an entry takes, about.
+/// Estimates an entry's size in memory, in bytes.
 pub(super) fn weight(entry: &Entry) -> usize {
     let payload = match &entry.payload {
         Payload::Blank => 0,

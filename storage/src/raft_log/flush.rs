@@ -1,9 +1,8 @@
-//! How jobs get to the log's writer: over a thread in production, inside a task in the simulator.
+//! Drives the log writer: from a thread in production, or from a task in the simulator. No other module depends on
+//! which.
 //!
-//! Both take everything that has queued up as one group, so the sync that is running is the batching window: no timer,
-//! and yet a busy log shares each sync among hundreds of entries.
-//!
-//! The rule: nothing but this file knows which of the two it is.
+//! Both take the queued jobs as one group, so the fsync in progress is the batching window. A busy log thus shares each
+//! fsync among hundreds of entries without a timer.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -20,7 +19,7 @@ use super::held;
 use super::writer::{Job, Writer};
 use crate::types::Types;
 
-/// Most jobs in one group, and most bytes of entries (the last job may pass it): bounds how long the first one waits.
+/// The job and byte limits of a group bound its first job's latency. The last job may exceed the byte limit.
 const GROUP_JOBS_MAX: usize = 4096;
 const GROUP_BYTES_MAX: usize = 4 << 20;
 
@@ -36,24 +35,24 @@ fn group<RT: AsyncRuntime>(mut queued: impl Iterator<Item = Job<RT>>) -> Vec<Job
     jobs
 }
 
-/// Where the log's handle leaves its jobs.
+/// The job queue between the log handle and the writer.
 pub(super) trait Queue<RT: AsyncRuntime>: Send + Sync {
-    /// Queues a job behind all earlier ones. False when the writer is gone.
+    /// Enqueues a job. Returns false if the writer has exited.
     fn push(&self, job: Job<RT>) -> bool;
 }
 
-/// Told about each sync, from the log thread; the node measures them with its clock.
+/// Callbacks from the log thread, for measuring fsync latency.
 pub trait SyncObserver: Send {
-    /// A group is about to be written, which a stalled disk can block too.
+    /// Called before a group is written, since a stalled disk can block writes too.
     #[doc(hidden)]
     fn writes(&mut self) {}
-    /// A group is written, its sync begins.
+    /// Called after a group is written, before its fsync.
     fn begins(&mut self);
-    /// The sync has ended and its jobs are completed.
+    /// Called after the fsync, once the group's jobs are completed.
     fn ends(&mut self);
 }
 
-/// The log thread. It ends once every handle of the log is gone.
+/// The writer thread. It exits once all log handles are dropped.
 #[derive(Debug)]
 pub struct LogThread(thread::JoinHandle<()>);
 
@@ -103,14 +102,15 @@ fn drain<RT: AsyncRuntime>(
             observer.ends();
         }
         if let Some(spare) = spare {
-            // Zeroing a segment takes longer than many syncs. When no thread can be had, the writer makes it itself.
+            // Zeroing a segment takes as long as many fsyncs. If the spawn fails, the writer creates the segment
+            // itself.
             preparing = thread::Builder::new()
                 .name("holdfast-segment".into())
                 .spawn(move || spare.run())
                 .ok();
         }
     }
-    // Whoever opens the folder next finds nobody at work in it.
+    // Leave no thread writing to the directory, which may be reopened right away.
     if let Some(preparing) = preparing {
         let _ = preparing.join();
     }
@@ -119,7 +119,7 @@ fn drain<RT: AsyncRuntime>(
 
 struct TaskQueue<RT: AsyncRuntime> {
     jobs: Jobs<RT>,
-    /// Not every runtime's sender can be shared between threads by itself.
+    /// In a mutex because not every runtime's sender is `Sync`.
     wake: Mutex<WatchSenderOf<Types<RT>, u64>>,
 }
 
@@ -133,9 +133,9 @@ impl<RT: AsyncRuntime> Queue<RT> for TaskQueue<RT> {
     }
 }
 
-/// Makes a queue and the task that serves it; the caller spawns the task on its runtime.
+/// Creates a queue and its writer task, which the caller spawns.
 ///
-/// `sync_time` says how long each sync takes; a crash in that time loses the group, as it would on a real disk.
+/// `sync_time` gives the latency of each fsync. A crash during that time loses the group, as on a real disk.
 pub(super) fn start_task<RT: AsyncRuntime>(
     writer: Writer,
     sync_time: impl FnMut() -> Duration + Send + 'static,

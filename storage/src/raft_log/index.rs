@@ -1,9 +1,8 @@
-//! What the Raft log knows in memory: where each entry lies, and the newest entries themselves.
+//! The Raft log's in-memory index: each entry's position on disk, and a cache of recent entries (the tail).
 //!
-//! The log's handle changes it when openraft asks for something, the log's writer when that has reached the file. The
-//! handle's side (`last`, `purged`, `tail`) is ahead; the writer's side (`first`, `places`) follows in the same order.
-//!
-//! The rule: an entry leaves the tail only after it was written, so each entry can be read from one or the other.
+//! The handle updates `last`, `purged` and `tail` when it queues an operation. The writer updates `first` and `places`
+//! in the same order when it writes the operation. An entry is evicted from the tail only after it is written, so it is
+//! always readable from memory or disk.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,13 +12,13 @@ use super::entry::weight;
 use crate::journal::Position;
 use crate::types::{Entry, LogId, Vote};
 
-/// Both sides of the index, under one lock.
+/// The handle's and the writer's views of the log, under one lock.
 #[derive(Debug)]
 pub(super) struct Index {
     /// The last saved vote; set once it is durable.
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// The newest job when that became known.
+    /// The last submitted job at the time `committed` was set.
     committed_at: u64,
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
@@ -33,9 +32,9 @@ pub(super) struct Index {
     written: u64,
     /// Jobs up to this one are durable.
     pub(super) durable: u64,
-    /// The newest job.
+    /// The last submitted job.
     pub(super) submitted: u64,
-    /// Why the log has stopped, once it has.
+    /// The error that stopped the log, if any.
     pub(super) failed: Option<Arc<str>>,
 }
 
@@ -46,12 +45,12 @@ struct Held {
     job: u64,
 }
 
-/// Where a run of entries is to be read from.
+/// The sources of a contiguous range of entries.
 #[derive(Debug, Default)]
 pub(super) struct Run {
-    /// These come first and lie on disk.
+    /// The start of the range, to be read from disk.
     pub(super) places: Vec<Position>,
-    /// These follow.
+    /// The rest of the range, from the cache.
     pub(super) entries: Vec<Entry>,
 }
 
@@ -75,25 +74,25 @@ impl Index {
         }
     }
 
-    /// Returns the number for the next job; jobs are numbered from 1 in the order that the file keeps.
+    /// Allocates the next job number. Jobs are numbered from 1 in write order.
     pub(super) fn number_job(&mut self) -> u64 {
         self.submitted += 1;
         self.submitted
     }
 
-    /// Notes what is committed; the writer takes it along.
+    /// Sets the commit index, which the writer persists with a later group.
     pub(super) fn commit(&mut self, id: LogId) {
         self.committed = Some(id);
         self.committed_at = self.submitted;
     }
 
-    /// Returns what is committed, once the file has everything up to `job` and that is all that was asked for before.
-    /// Ahead of an append or a truncation it would call entries committed that only the file still has.
+    /// Returns the commit index if it is safe to write after `job`, that is, if no job submitted before it is
+    /// outstanding. Written ahead of an append or truncation, it could mark stale entries in the file as committed.
     pub(super) fn committed_after(&self, job: u64) -> Option<LogId> {
         self.committed.filter(|_| self.committed_at <= job)
     }
 
-    /// Index of the first entry that is not purged, and of the one after the last.
+    /// Returns the index range of the unpurged entries.
     fn bounds(&self) -> Range<u64> {
         let end = self.last.map_or(0, |id| id.index + 1);
         let first_held = self.tail.front().map(|held| held.entry.log_id.index);
@@ -106,18 +105,18 @@ impl Index {
         first_known.max(after_purge)..end
     }
 
-    /// Says whether the writer's side has any entry.
+    /// Whether any entry has a position on disk.
     pub(super) fn has_places(&self) -> bool {
         !self.places.is_empty()
     }
 
-    /// Returns the first entry of an opened log and the one that should be, where they differ.
+    /// Returns the actual and expected first index of a replayed log, if they differ.
     pub(super) fn gap(&self) -> Option<(u64, u64)> {
         let wanted = self.purged.map_or(0, |id| id.index + 1);
         (self.has_places() && self.first != wanted).then_some((self.first, wanted))
     }
 
-    /// Takes in entries that were just handed over by openraft.
+    /// Caches an entry that `job` will write.
     pub(super) fn append(&mut self, entry: Entry, job: u64) {
         let index = entry.log_id.index;
         let next = self.last.map(|id| id.index + 1);
@@ -131,7 +130,7 @@ impl Index {
         self.tail.push_back(Held { entry, job });
     }
 
-    /// Forgets the entries after `after`.
+    /// Removes the entries after `after`.
     pub(super) fn truncate(&mut self, after: Option<LogId>) {
         let end = after.map_or(0, |id| id.index + 1);
         while self.tail.back().is_some_and(|held| held.entry.log_id.index >= end) {
@@ -143,7 +142,7 @@ impl Index {
         }
     }
 
-    /// Forgets the entries up to `upto`.
+    /// Removes the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
         while self
             .tail
@@ -153,14 +152,14 @@ impl Index {
             self.drop_front();
         }
         self.purged = self.purged.max(Some(upto));
-        // By index: the log may end with entries of a later leader that never came to be committed, and a snapshot that
-        // reaches beyond them takes their place.
+        // Compare indexes, not log ids: a snapshot can supersede a later leader's uncommitted entries, whose ids are
+        // higher.
         if self.last.is_none_or(|last| last.index <= upto.index) {
             self.last = self.purged;
         }
     }
 
-    /// Notes where the writer has put an entry.
+    /// Records where the writer put an entry.
     pub(super) fn place(&mut self, index: u64, position: Position) {
         if self.places.is_empty() {
             self.first = index;
@@ -173,13 +172,13 @@ impl Index {
         self.places.push_back(position);
     }
 
-    /// Notes that the writer has put a truncation after `after`.
+    /// Applies a truncation to the writer's view.
     pub(super) fn place_truncate(&mut self, after: Option<LogId>) {
         let end = after.map_or(0, |id| id.index + 1);
         self.places.truncate(end.saturating_sub(self.first) as usize);
     }
 
-    /// Notes that the writer has put a purge up to `upto`.
+    /// Applies a purge to the writer's view.
     pub(super) fn place_purge(&mut self, upto: LogId) {
         let gone = (upto.index + 1)
             .saturating_sub(self.first)
@@ -188,7 +187,7 @@ impl Index {
         self.first += gone;
     }
 
-    /// Notes that jobs up to `job` are in the file, and lets go of what need not be held any more.
+    /// Marks jobs up to `job` as written, and evicts written entries while the cache is over its limit.
     pub(super) fn note_written(&mut self, job: u64) {
         self.written = job;
         while self.tail_bytes > self.tail_bytes_max && self.tail.front().is_some_and(|held| held.job <= self.written) {
@@ -196,7 +195,7 @@ impl Index {
         }
     }
 
-    /// Returns where the entries of `range` are, as far as the log has them.
+    /// Locates the entries of `range`, clamped to the log's bounds, until `bytes_max` is reached.
     pub(super) fn run(&self, range: Range<u64>, bytes_max: usize) -> Run {
         let bounds = self.bounds();
         let (start, end) = (range.start.max(bounds.start), range.end.min(bounds.end));
@@ -238,9 +237,9 @@ mod tests {
     use super::*;
     use crate::types::LeaderId;
 
-    /// The file may still hold another leader's entries there, which a truncation under way takes out.
+    /// Until a queued truncation is written, the file may hold another leader's entries at the commit index.
     #[test]
-    fn what_is_committed_is_written_behind_everything_that_was_asked_for_before() {
+    fn commit_index_is_written_after_earlier_jobs() {
         let leader_id = LeaderId { term: 2, node_id: 1 };
         let (mut index, id) = (Index::new(0), LogId { leader_id, index: 7 });
         let (before, truncation) = (index.number_job(), index.number_job());

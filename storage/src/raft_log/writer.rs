@@ -1,10 +1,7 @@
-//! The one writer of the Raft log: takes jobs in order, stages them as one group, syncs once, completes in order.
+//! The Raft log's single writer, which implements group commit.
 //!
-//! It is driven by [`super::flush`]: by the log thread in production, by a task with a virtual clock in the simulator.
-//! It blocks only on the disk and knows no time.
-//!
-//! The rules: a job is completed only after the sync that covers it, and never before an earlier job; the first failure
-//! fails every job from then on.
+//! Jobs complete in order, and only after the fsync that covers them. The first failure also fails every later job. The
+//! writer blocks only on the disk and reads no clock, so [`super::flush`] can drive it in real or simulated time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,14 +21,14 @@ use crate::disk::Disk;
 use crate::journal::{self, Journal, Objection, Position, RecordRef, Repair, Scan, WriteError, describe};
 use crate::types::{Entry, LogId, Payload, Types, Vote};
 
-/// Something to write, in the order that openraft asked for it.
+/// A queued log operation with its sequence number.
 pub struct Job<RT: AsyncRuntime> {
     pub(super) number: u64,
     pub(super) work: Work<RT>,
 }
 
 impl<RT: AsyncRuntime> Job<RT> {
-    /// Returns about how many bytes the job adds to its group.
+    /// Estimates how many bytes the job adds to its group.
     pub(super) fn weight(&self) -> usize {
         match &self.work {
             Work::Append { entries, .. } => entries.iter().map(entry::weight).sum(),
@@ -51,58 +48,58 @@ pub(super) enum Work<RT: AsyncRuntime> {
     },
     Truncate(Option<LogId>),
     Purge(LogId),
-    /// Nothing to write; completed once everything before it is durable.
+    /// Writes nothing, and completes once all earlier jobs are durable.
     Settle {
         done: OneshotSenderOf<Types<RT>, io::Result<()>>,
     },
 }
 
-/// What waits for the sync of a group.
+/// A caller to notify after the group's fsync.
 enum Waiting<RT: AsyncRuntime> {
     Append(IOFlushed<Types<RT>>),
     Vote(Vote, OneshotSenderOf<Types<RT>, io::Result<()>>),
     Settle(OneshotSenderOf<Types<RT>, io::Result<()>>),
 }
 
-/// Jobs that are written and wait for one sync.
+/// Written jobs that await the same fsync.
 pub struct Group<RT: AsyncRuntime> {
     waiting: Vec<Waiting<RT>>,
     last_job: u64,
     entries: u64,
 }
 
-/// Syncs and what they covered, since the start.
+/// Counters since the log was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SyncStats {
-    /// Syncs.
+    /// Number of fsyncs.
     pub syncs: u64,
-    /// Entries that they made durable.
+    /// Number of entries made durable.
     pub entries: u64,
 }
 
-/// The writer's state.
+/// Writes jobs to the journal.
 pub struct Writer {
     journal: Journal,
     shared: Arc<Shared>,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// The highest entry in each segment, which decides when the segment may go.
+    /// The highest index in each segment. The segment can be deleted once that is purged.
     highest: BTreeMap<u32, u64>,
     last_job: u64,
     stats: SyncStats,
-    /// The first failure; it fails everything after it.
+    /// The first error, which fails all later jobs.
     failed: Option<Arc<str>>,
 }
 
-/// What is read back when the log is opened.
+/// The state rebuilt from the journal when the log is opened.
 struct Replay {
     index: Index,
     highest: BTreeMap<u32, u64>,
 }
 
 impl Replay {
-    /// Takes in the next record; an objection says what is wrong with it.
+    /// Applies the next record. Rejects out-of-order entries and unknown record kinds.
     fn take(&mut self, position: Position, record: RecordRef<'_>) -> Result<(), Objection> {
         let index = &mut self.index;
         match record.kind {
@@ -187,11 +184,7 @@ impl Writer {
             entries: 0,
         };
         for job in jobs {
-            assert_eq!(
-                job.number,
-                self.last_job + 1,
-                "a job of the raft log was lost or overtaken"
-            );
+            assert_eq!(job.number, self.last_job + 1, "a raft log job was lost or reordered");
             self.last_job = job.number;
             group.last_job = job.number;
             if let Err(error) = self.take(job.work, &mut group) {
@@ -208,7 +201,7 @@ impl Writer {
         group
     }
 
-    /// Makes a group durable and completes its jobs in order. Returns the work of preparing the next segment, if any.
+    /// Fsyncs a group and completes its jobs in order. Returns a job to preallocate the next segment, if one is needed.
     pub fn finish<RT: AsyncRuntime>(&mut self, group: Group<RT>) -> Option<journal::SpareJob> {
         if self.failed.is_none() {
             match self.journal.sync() {
@@ -239,7 +232,7 @@ impl Writer {
             .store(self.journal.disk_bytes(), Ordering::Relaxed);
     }
 
-    /// Writes down what was not worth a sync so far; called when no more jobs can come.
+    /// Persists the commit index. Call it after the last job.
     pub fn close(&mut self) {
         if self.failed.is_none() {
             let closed = self.stage_committed().and_then(|()| self.journal.sync());
@@ -247,7 +240,7 @@ impl Writer {
         }
     }
 
-    /// The first failure is final: what is on disk is not known from here on.
+    /// Stops the log permanently, since the state of the file is unknown after an I/O error.
     fn fail(&mut self, error: &WriteError) {
         if self.failed.is_none() {
             let text: Arc<str> = describe(error).into();
@@ -257,7 +250,7 @@ impl Writer {
         }
     }
 
-    /// Stages one job. After a failure nothing is staged any more, but whoever waits is still noted.
+    /// Stages one job. After a failure it only registers the waiter, which will receive the error.
     fn take<RT: AsyncRuntime>(&mut self, work: Work<RT>, group: &mut Group<RT>) -> Result<(), WriteError> {
         let running = self.failed.is_none();
         match work {
@@ -290,7 +283,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Stages entries that follow each other. Readers learn of their places together.
+    /// Stages consecutive entries, and publishes their positions to readers atomically.
     fn stage_entries(&mut self, entries: &[Entry]) -> Result<(), WriteError> {
         let mut places = Vec::with_capacity(entries.len());
         let staged = entries.iter().try_for_each(|entry| {
@@ -317,7 +310,7 @@ impl Writer {
         staged
     }
 
-    /// What is known to be committed goes with whatever is written next: it is worth neither a sync nor a wake-up.
+    /// The commit index piggybacks on the next write: it is not worth an fsync or a wake-up of its own.
     fn stage_committed(&mut self) -> Result<(), WriteError> {
         let known = held(&self.shared.index).committed_after(self.last_job);
         if let Some(id) = known.filter(|id| Some(*id) != self.committed) {
@@ -337,7 +330,7 @@ impl Writer {
         Ok(self.journal.stage(record))
     }
 
-    /// Begins a segment with what the segments before it say, so that they can be removed.
+    /// Repeats the vote, purge point and commit index in a new segment, so that older segments can be deleted.
     fn carry_over(&mut self) {
         let vote = self.vote.as_ref().map(entry::from_vote);
         let purged = self.purged.map(entry::from_purge);
@@ -358,7 +351,7 @@ impl Writer {
                 if answer.is_ok() {
                     held(&self.shared.index).vote = Some(vote);
                 }
-                // Nobody waits any more when the core has shut down; the vote is saved all the same.
+                // The receiver is gone if the Raft core has shut down. The vote is saved regardless.
                 let _ = done.send(answer);
             }
             Waiting::Settle(done) => {
@@ -367,7 +360,7 @@ impl Writer {
         }
     }
 
-    /// Removes the segments that hold nothing but purged entries.
+    /// Deletes the segments that contain only purged entries.
     fn remove_purged(&mut self) -> Result<(), WriteError> {
         let Some(purged) = self.purged else { return Ok(()) };
         let needed = |segment: u32| {

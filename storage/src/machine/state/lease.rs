@@ -12,7 +12,7 @@ impl Lease {
         self.requested.lease
     }
 
-    /// Returns why the lease ends or has ended.
+    /// Returns why the lease is ending or has ended.
     #[must_use]
     pub fn end_reason(&self) -> Option<EndReason> {
         match self.status {
@@ -21,7 +21,7 @@ impl Lease {
         }
     }
 
-    /// Returns every placement that is not proven to be over: earlier ones first, the present one last.
+    /// Returns every placement that is not yet confirmed to have ended, with the current one last.
     pub fn placements(&self) -> impl Iterator<Item = &Placement> {
         self.earlier.iter().chain(self.placement.as_ref())
     }
@@ -46,7 +46,7 @@ impl Lease {
         self.requested.terms.isolation == Isolation::Keep
     }
 
-    /// Returns the lease's class in the queue and its id, if it waits in it.
+    /// Returns the lease's sort key in the queue, (class, id), or `None` if it is not queued.
     #[must_use]
     pub fn queue_key(&self) -> Option<(u16, LeaseId)> {
         let waits = matches!(self.status, LeaseStatus::Pending | LeaseStatus::Migrating);
@@ -58,7 +58,7 @@ impl Lease {
         waits.then(|| (class, self.id()))
     }
 
-    /// Reports whether the lease has devices that nobody has told it to give up.
+    /// Whether the lease has a placement that it is not required to vacate.
     #[must_use]
     pub fn stays(&self) -> bool {
         let stays = matches!(
@@ -68,7 +68,7 @@ impl Lease {
         stays && self.placement.as_ref().is_some_and(|placement| !placement.given_up)
     }
 
-    /// Reports whether the lease's work needs to hear from `node`. A member that has done all its work is not awaited.
+    /// Whether the workload still depends on `node`. A rank that has exited successfully does not count.
     #[must_use]
     pub fn awaits(&self, node: NodeId) -> bool {
         let Some(placement) = &self.placement else { return false };
@@ -79,8 +79,8 @@ impl Lease {
             .is_some_and(|member| !member.released && !done(member))
     }
 
-    /// Reports whether the lease waits for a placement that may be committed now. A lease that runs is moved only when
-    /// one member's end is proven: its node is lost, it has reported its end, or it never started.
+    /// Whether a new placement may be committed now. A migrating lease qualifies only once at least one rank is known
+    /// not to be running: its node is lost, it reported its exit, or it never started.
     #[must_use]
     pub fn is_placeable(&self) -> bool {
         match self.status {
