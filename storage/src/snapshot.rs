@@ -1,10 +1,8 @@
-//! Snapshots: the whole state at one entry, as one file with a checksum and a state hash.
+//! Snapshot files: the full state at one log index, with a checksum and a state hash.
 //!
-//! The adapter builds and installs them; the node's consensus streams them between voters. A file is written under a
-//! temporary name, synced, read back and compared, and only then renamed; the one before stays until then and a while
-//! longer, so a damaged newest one has something to fall back to as long as the log reaches that far.
-//!
-//! The rule: whatever has a snapshot's name was proven once, and is proven again before it is used.
+//! A snapshot is written under a temporary name, fsynced, read back and verified, and only then renamed. It is verified
+//! again before use. The previous snapshot is retained as a fallback in case the newest is corrupt, which works as long
+//! as the log reaches back to it.
 
 mod body;
 mod file;
@@ -21,27 +19,27 @@ use crate::types::stored::{EntryId, MembersAt};
 pub use body::{Body, Pause};
 pub use file::{Header, SnapshotFile};
 
-/// Bytes are written, read and compared in pieces of this size.
+/// Chunk size for writing, reading and verifying.
 const PIECE: usize = 1 << 20;
 
-/// Proven snapshots kept: the newest, and the one before it.
+/// The newest snapshot and one fallback.
 const KEPT: usize = 2;
 
-/// Where the last damaged snapshot lies.
+/// File name given to the most recent corrupt snapshot.
 const DAMAGED: &str = "last.damaged";
 
-/// A name begins with the index in this many digits.
+/// Width of the index that starts a file name.
 const INDEX_DIGITS: usize = 20;
 
-/// Why a snapshot could not be kept or used.
+/// An error saving or loading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The folder could not be made, listed or synced.
+    /// The directory could not be created, listed or fsynced.
     #[error("open snapshot directory {}", dir.display())]
     Folder {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -50,7 +48,7 @@ pub enum SnapshotError {
     Write {
         /// The file.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -59,29 +57,29 @@ pub enum SnapshotError {
     Read {
         /// The file.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// A newer build wrote it.
+    /// The snapshot was written by a newer version.
     #[error("snapshot {} was written by a newer version of holdfast: {what}; upgrade and restart this node", file.display())]
     Newer {
         /// The file.
         file: PathBuf,
-        /// What this build does not know.
+        /// The unsupported part of the format.
         what: String,
     },
-    /// The bytes are not the snapshot that was written.
+    /// The file is corrupt.
     #[error("snapshot {} is corrupt: {what}", file.display())]
     Damaged {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// The check that failed.
         what: String,
     },
 }
 
-/// The folder of a replica's snapshots; clones share it.
+/// A replica's snapshot directory. Clones share it.
 #[derive(Debug, Clone)]
 pub struct SnapshotStore {
     folder: Arc<Folder>,
@@ -91,7 +89,7 @@ pub struct SnapshotStore {
 struct Folder {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Numbers temporary files, so that two at once do not meet.
+    /// Counter that keeps temporary file names unique.
     next: AtomicU64,
 }
 
@@ -104,7 +102,7 @@ pub struct Incoming {
 }
 
 impl SnapshotStore {
-    /// Opens the folder, makes it when it is missing, and clears away what was never finished.
+    /// Opens or creates the directory, and deletes leftover temporary files.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, SnapshotError> {
         let folder = Folder {
             disk,
@@ -129,9 +127,9 @@ impl SnapshotStore {
         })
     }
 
-    /// Returns the newest snapshot that is whole, and the damaged ones that were passed over to find it.
+    /// Returns the newest intact snapshot, and an error for each corrupt one that was skipped.
     ///
-    /// A damaged one loses its name, so that it is not counted among those that can be fallen back to.
+    /// Corrupt files are renamed so that they no longer count as fallbacks.
     pub fn newest(&self) -> Result<(Option<SnapshotFile>, Vec<SnapshotError>), SnapshotError> {
         let mut damaged = Vec::new();
         for name in self.names()?.into_iter().rev() {
@@ -147,8 +145,8 @@ impl SnapshotStore {
         Ok((None, damaged))
     }
 
-    /// Returns the last entry that even the oldest kept snapshot covers: entries up to it are needed by no restart,
-    /// whichever snapshot is found damaged. `None` while there is nothing to fall back to.
+    /// Returns the last index of the oldest retained snapshot, or `None` if there is no fallback yet. A restart needs
+    /// no entries up to that index, even if one snapshot is corrupt.
     pub fn covered(&self) -> Result<Option<u64>, SnapshotError> {
         let names = self.names()?;
         if names.len() < KEPT {
@@ -158,7 +156,7 @@ impl SnapshotStore {
         Ok(oldest.get(..INDEX_DIGITS).and_then(|digits| digits.parse().ok()))
     }
 
-    /// Returns how many bytes the folder takes.
+    /// Returns the total size of the directory's files.
     pub fn disk_bytes(&self) -> Result<u64, SnapshotError> {
         let Folder { disk, dir, .. } = &*self.folder;
         let failed = |source| SnapshotError::Folder {
@@ -167,7 +165,7 @@ impl SnapshotStore {
         };
         let mut bytes = 0;
         for name in disk.list(dir).map_err(failed)? {
-            // One that is replaced just now is not counted.
+            // Skip a file that was concurrently renamed or deleted.
             if let Ok(file) = disk.open(&dir.join(name), Open::Read) {
                 bytes += file.size().map_err(failed)?;
             }
@@ -175,7 +173,7 @@ impl SnapshotStore {
         Ok(bytes)
     }
 
-    /// Keeps the last damaged file beside, for whoever wants to look into it.
+    /// Keeps a corrupt file for inspection, replacing the previous one.
     fn set_aside(&self, name: &str) -> Result<(), SnapshotError> {
         let Folder { disk, dir, .. } = &*self.folder;
         let failed = |source| SnapshotError::Folder {
@@ -186,13 +184,13 @@ impl SnapshotStore {
         disk.sync_dir(dir).map_err(failed)
     }
 
-    /// Writes a snapshot, proves it and gives it its name.
+    /// Writes and verifies a snapshot, then renames it into place.
     pub fn save(&self, header: &Header, body: &[u8]) -> Result<SnapshotFile, SnapshotError> {
         self.write(header.clone(), None, |out| out.put(body))
     }
 
-    /// Writes a snapshot whose body comes piece by piece, proves it and gives it its name. What the header says of the
-    /// body is found out; `pause` is called after each piece and may hold the writing up.
+    /// Like [`Self::save`], but `fill` streams the body. The header's body length and hash are computed here. `pause`
+    /// is called after each chunk and may throttle the write.
     pub fn write(
         &self,
         header: Header,
@@ -210,7 +208,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Begins to receive a snapshot: the caller writes its bytes at any offsets, and finishes.
+    /// Starts receiving a snapshot. Write its bytes in any order, then call [`Incoming::finish`].
     pub fn receive(&self) -> Result<Incoming, SnapshotError> {
         let number = self.folder.next.fetch_add(1, Ordering::Relaxed);
         let path = self.folder.dir.join(format!("incoming-{number}.tmp"));
@@ -226,9 +224,9 @@ impl SnapshotStore {
         })
     }
 
-    /// Takes a proven snapshot into this folder under its own name, durably, and lets go of old ones.
+    /// Durably moves a verified snapshot to its final name, and deletes old snapshots.
     ///
-    /// One that lies in another folder is copied; that is how replicas in one process hand them over.
+    /// A snapshot from another store is copied, which lets replicas in one process exchange them.
     pub fn adopt(&self, snapshot: &SnapshotFile) -> Result<SnapshotFile, SnapshotError> {
         let Folder { disk, dir, .. } = &*self.folder;
         let path = dir.join(name(snapshot.header.last));
@@ -283,7 +281,7 @@ impl SnapshotStore {
 }
 
 impl Incoming {
-    /// Writes a piece at its offset.
+    /// Writes a chunk at `offset`.
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), SnapshotError> {
         let written = self.file.write_at(bytes, offset);
         written.map_err(|source| SnapshotError::Write {
@@ -292,7 +290,7 @@ impl Incoming {
         })
     }
 
-    /// Syncs what was received and proves that it is a whole snapshot. It has no name yet; see [`SnapshotStore::adopt`].
+    /// Fsyncs and verifies the file. It keeps its temporary name until [`SnapshotStore::adopt`].
     pub fn finish(self) -> Result<SnapshotFile, SnapshotError> {
         let (folder, path) = (self.store.folder.clone(), self.path.clone());
         let synced = self.file.sync_data();
@@ -308,9 +306,9 @@ impl Incoming {
         proven
     }
 
-    /// Gives up, and the space back.
+    /// Deletes the partial file.
     pub fn discard(self) {
-        // What cannot be removed now is removed when the folder is opened next.
+        // If this fails, the file is deleted when the store is next opened.
         let _ = self.store.folder.disk.remove(&self.path);
     }
 }
@@ -326,7 +324,7 @@ fn name(last: Option<EntryId>) -> String {
 }
 
 impl Header {
-    /// Returns what the snapshot covers, as openraft puts it.
+    /// Converts the header to openraft's snapshot metadata.
     pub fn meta(&self) -> Result<SnapshotMeta, crate::types::stored::MembersError> {
         Ok(SnapshotMeta {
             last_log_id: self.last.map(Into::into),

@@ -1,10 +1,7 @@
-//! The one way in for readers: the committed state, how far it is, and the events after a cursor.
+//! Read access to a replica's committed state, applied index and events.
 //!
-//! Scheduler, executor, API and event streams take a [`CommittedSource`]; openraft's adapter is its first
-//! implementation. Nothing here waits on consensus: what is read was committed and applied on this replica.
-//!
-//! The rule: what is announced is there. When a subscription says an index, [`CommittedSource::state`] is at least that
-//! far, and the events up to it can be read.
+//! Reads through [`CommittedSource`] are local and never wait for consensus. Once a subscription reports an index,
+//! [`CommittedSource::state`] has applied at least that index and the events up to it are readable.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,10 +15,10 @@ use crate::event_log::{EventLog, EventsError, RawEvent};
 use crate::hashes::{HashPoints, StateClaim};
 use crate::machine::State;
 
-/// Reads the newest applied state; cheap.
+/// Returns the latest applied state. Cheap to call.
 pub type ReadState = Arc<dyn Fn() -> Arc<State> + Send + Sync>;
 
-/// A state's hash and the entry that it is of.
+/// The state hash at a log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash {
     /// The last applied entry.
@@ -30,17 +27,17 @@ pub struct StateHash {
     pub hash: Digest,
 }
 
-/// What a replica has committed and applied.
+/// A replica's applied state and event log.
 pub trait CommittedSource: Send + Sync + 'static {
     /// Returns the state after the last applied entry.
     fn state(&self) -> Arc<State>;
 
-    /// Begins to watch how far entries are applied.
+    /// Subscribes to the applied index.
     fn applied(&self) -> Subscription;
 
-    /// Begins to watch how far entries are applied, woken only by those that may change what work depends on. Notes and
-    /// readers' positions come thousands of times a second. A source
-    /// that does not tell them apart wakes for each.
+    /// Subscribes to the applied index, but wakes only for entries that may affect workloads. This skips annotations
+    /// and consumer acknowledgements, which can arrive thousands of times a second. The default implementation wakes
+    /// for every entry.
     fn arranged(&self) -> Subscription {
         self.applied()
     }
@@ -48,16 +45,17 @@ pub trait CommittedSource: Send + Sync + 'static {
     /// Returns the next `limit` events after a cursor; fewer only where the log ends.
     ///
     /// # Errors
-    /// [`EventsError::Compacted`] or [`EventsError::Reset`] when some of them are gone from this replica.
+    /// [`EventsError::Compacted`] or [`EventsError::Reset`] if this replica lacks some of them.
     fn events(&self, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError>;
 
-    /// Returns the next `limit` events after a cursor if all that follow it are in memory: what needs no disk.
+    /// Returns the next `limit` events after a cursor without disk I/O, or `None` unless all later events are in
+    /// memory.
     fn recent_events(&self, _after: Cursor, _limit: usize) -> Option<Vec<Arc<EventRecord>>> {
         None
     }
 
-    /// Returns the events after a cursor as they lie on disk, about `bytes` of them; `None` where they are in memory or the log ends, and
-    /// where the source does not know them in this form.
+    /// Returns about `bytes` of encoded events after a cursor, read from disk. Returns `None` if they are in memory, at
+    /// the end of the log, or if the source does not support raw reads.
     ///
     /// # Errors
     /// As [`CommittedSource::events`].
@@ -65,7 +63,7 @@ pub trait CommittedSource: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Returns the last position whose events are gone from this replica.
+    /// Returns the last position whose events this replica lacks.
     fn events_floor(&self) -> Cursor;
 
     /// Returns the position up to which telemetry may be missing among the other events.
@@ -73,16 +71,16 @@ pub trait CommittedSource: Send + Sync + 'static {
         Cursor::default()
     }
 
-    /// Returns the newest position at which every replica keeps its state for comparison; `None` before the first.
+    /// Returns the latest position at which all replicas retain their state to compare hashes, if any.
     fn hash_point(&self) -> Option<Cursor>;
 
-    /// Returns what this replica's state hashed to at a position, if it kept it. Costs what had changed by then.
+    /// Returns this replica's state hash at a position, if retained. Hashing is incremental.
     fn hash_at(&self, at: Cursor) -> Option<Digest>;
 
-    /// Returns the last hash that came through the log, and that [`CommittedSource::hash_at`] is to be compared with.
+    /// Returns the last hash recorded in the log, to compare with [`CommittedSource::hash_at`].
     fn claimed_hash(&self) -> Option<StateClaim>;
 
-    /// Returns the hash of the present state; it costs what has changed since the last one.
+    /// Returns the hash of the current state. The cost is proportional to the changes since the last hash.
     fn state_hash(&self) -> StateHash {
         let state = self.state();
         StateHash {
@@ -92,13 +90,13 @@ pub trait CommittedSource: Send + Sync + 'static {
     }
 }
 
-/// The adapter's side of the source: it publishes, and closes when it goes.
+/// The [`CommittedSource`] that the adapter publishes to, and closes when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Published {
     state: RwLock<Arc<State>>,
     events: EventLog,
     progress: Arc<Progress>,
-    /// The same for entries that changed what work depends on.
+    /// Like `progress`, but advanced only by entries that may affect workloads.
     arranged: Arc<Progress>,
     pub(crate) hashes: HashPoints,
 }
@@ -117,9 +115,10 @@ impl Published {
         }
     }
 
-    /// `arranged` says whether what work depends on may have changed since the state before.
+    /// Publishes a new state and wakes subscribers.
     pub(crate) fn publish(&self, state: Arc<State>, arranged: bool) {
         let index = state.applied.index;
+        // Store the state first, so that a woken subscriber sees at least this index.
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
         self.progress.advance(index);
         if arranged {
@@ -179,7 +178,7 @@ impl CommittedSource for Published {
     }
 }
 
-/// How far entries are applied, for any number of waiters on any runtime, woken in the order in which they subscribed.
+/// A runtime-independent watch on the applied index. Waiters are woken in subscription order.
 #[derive(Debug, Default)]
 struct Progress(Mutex<Reached>);
 
@@ -204,7 +203,7 @@ impl Progress {
         self.wake(|reached| reached.closed = true);
     }
 
-    /// Wakes outside the lock, because a waker may run whatever it likes.
+    /// Wakes outside the lock, because a waker can run arbitrary code.
     fn wake(&self, change: impl FnOnce(&mut Reached)) {
         let waiting = {
             let mut reached = self.held();
@@ -215,7 +214,7 @@ impl Progress {
     }
 }
 
-/// Watches how far entries are applied on this replica.
+/// Watches this replica's applied index.
 #[derive(Debug)]
 pub struct Subscription {
     progress: Arc<Progress>,
@@ -233,18 +232,17 @@ impl Subscription {
         Self { progress, id, seen }
     }
 
-    /// Returns the last applied entry without waiting.
+    /// Returns the applied index without waiting.
     pub fn index(&self) -> u64 {
         self.progress.held().index
     }
 
-    /// Waits until the entry `index` is applied, and returns how far it is then; `None` once the replica has stopped.
+    /// Waits until `index` is applied and returns the applied index, or `None` if the replica stops first.
     pub async fn reached(&mut self, index: u64) -> Option<u64> {
         poll_fn(|cx| self.poll_reached(index, cx)).await
     }
 
-    /// Waits until something is applied that this subscription has not reported yet; `None` once the replica has
-    /// stopped.
+    /// Waits until the applied index passes the last one returned. Returns `None` if the replica stops first.
     pub async fn changed(&mut self) -> Option<u64> {
         let next = self.seen + 1;
         self.reached(next).await
@@ -265,7 +263,7 @@ impl Subscription {
 }
 
 impl Clone for Subscription {
-    /// The clone has seen what this one has.
+    /// The clone starts from the same last seen index.
     fn clone(&self) -> Self {
         let mut clone = Self::new(self.progress.clone());
         clone.seen = self.seen;
@@ -291,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subscription_reports_each_advance_once_and_the_end() {
+    fn subscription_reports_each_advance_once_then_closes() {
         let progress = Arc::new(Progress::default());
         let mut watch = Subscription::new(progress.clone());
         assert_eq!(polled(watch.changed()), Poll::Pending);
@@ -305,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_subscription_leaves_no_waker_behind() {
+    fn dropping_a_subscription_removes_its_waker() {
         let progress = Arc::new(Progress::default());
         let mut watch = Subscription::new(progress.clone());
         assert_eq!(polled(watch.changed()), Poll::Pending);

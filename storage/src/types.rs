@@ -1,15 +1,13 @@
-//! openraft's type configuration, generic over the runtime, and the few types of ours that it carries.
+//! openraft's type configuration. It is generic over the runtime: tokio in production, a deterministic one in the
+//! simulator.
 //!
-//! The Raft log, the adapter and the node's consensus name openraft through this file. In production the runtime is
-//! tokio; in the simulator it is a deterministic one, and everything else is the same code.
+//! **Leader ids are ordered within a term** (`leader_id_adv`: term, then node id). In standard Raft, a split vote costs
+//! another election timeout. Here a voter that voted for the lower id may still vote for the higher one, so the split
+//! resolves in the same term. In exchange, a node with a higher id can replace a leader within its term. *A term
+//! therefore does not identify a leader*: log ids are (term, node, index), and leadership checks must compare the whole
+//! leader id.
 //!
-//! **Leader ids are ordered within a term** (`leader_id_adv`: term, then node id). With the standard ids two candidates
-//! of one term can each hold some votes and both must wait for another election window; here a voter that granted the
-//! lower id still grants the higher one, so a split vote ends in its own term. What it costs: a leader may be succeeded
-//! within its term by a node with a higher id, so *a term does not name a leader, a leader id does*, and a log id is
-//! (term, node, index). Anything that asks "is this my own term" must compare the whole leader id.
-//!
-//! The rule: no type of openraft is ever written to disk or wire; [`stored`] has our own forms.
+//! openraft's types are never serialized. [`stored`] defines the disk and wire formats.
 
 pub mod stored;
 
@@ -28,16 +26,16 @@ use openraft::{AsyncRuntime, OptionalSend, RaftTypeConfig};
 /// The type configuration on runtime `RT`.
 pub struct Types<RT>(PhantomData<fn() -> RT>);
 
-/// Who leads or wants to: ordered by term, then by node.
+/// Identifies a leader or candidate. Ordered by term, then node id.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 
-/// Names one entry: leader and index.
+/// Identifies an entry by leader and index.
 pub type LogId = openraft::LogId<LeaderId>;
 
 /// A vote, granted by a quorum or not.
 pub type Vote = openraft::Vote<LeaderId>;
 
-/// What an entry holds.
+/// An entry's payload.
 pub type Payload = openraft::EntryPayload<Proposal, u64, Peer>;
 
 /// One entry of the Raft log.
@@ -49,10 +47,10 @@ pub type Membership = openraft::Membership<u64, Peer>;
 /// A membership and the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, Peer>;
 
-/// What a snapshot covers.
+/// A snapshot's last log id and membership.
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Peer>;
 
-/// Where a member is reached: the host and port of its Raft endpoint.
+/// A member's Raft endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Peer {
     /// `host:port`, as in the node's registration.
@@ -65,15 +63,15 @@ impl fmt::Display for Peer {
     }
 }
 
-/// What is proposed: the encoded envelope, kept as the bytes that go to the disk and to the other voters.
+/// An encoded command envelope. The same bytes are written to disk and replicated.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Bytes);
 
 impl Proposal {
-    /// Decodes the command that is proposed.
+    /// Decodes the proposed command.
     ///
     /// # Errors
-    /// [`FrameError`] when it is none.
+    /// [`FrameError`] if the bytes are not a valid envelope.
     pub fn envelope(&self) -> Result<Envelope, FrameError> {
         frame::restored(&self.0, Envelope::decode)
     }
@@ -91,21 +89,22 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What applying an entry answered.
+/// The result of applying an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The entry's index.
     pub index: u64,
-    /// What it was decided into, or why it was refused. Entries of openraft's own decide nothing.
+    /// The emitted events, or the rejection. No-op and membership entries emit no events.
     pub outcome: Result<Told, Rejection>,
 }
 
-/// Events as an answer carries them: the event log's own, until somebody takes them. Most of those who write a lot ask for none.
+/// The events in a reply. They are shared with the event log and cloned only on demand, since most high-volume writers
+/// ignore them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Told {
-    /// What the entry was decided into.
+    /// The events that this entry emitted.
     pub records: Vec<Arc<EventRecord>>,
-    /// What is still known of an earlier entry that decided the same request.
+    /// For a duplicate request, the retained events of the original.
     pub repeated: Vec<Event>,
 }
 
@@ -140,7 +139,7 @@ impl<RT: AsyncRuntime> RaftTypeConfig for Types<RT> {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-// Derives would ask the same of `RT`, which is only a name here.
+// Deriving these traits would require them of `RT`, which is only a marker.
 impl<RT> fmt::Debug for Types<RT> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("Types")
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn within_a_term_the_higher_node_outranks_a_vote_and_even_a_leader_of_the_lower_one() {
+    fn higher_node_id_wins_within_a_term() {
         assert!(vote(5, 2, false) > vote(5, 1, false));
         assert!(vote(5, 2, false) > vote(5, 1, true));
         assert!(vote(6, 1, false) > vote(5, 2, true));

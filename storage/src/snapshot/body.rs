@@ -1,21 +1,21 @@
-//! Writing a snapshot's body: piece by piece, hashed on its way, no faster than it may.
+//! Streams a snapshot body to disk, with hashing and optional throttling.
 //!
-//! The header lies before the body and names its digest, so it is written last, into the room that was left for it: its
-//! length does not depend on what it says of the body.
+//! The header precedes the body but contains its digest, so it is written last, into reserved space. Its length does
+//! not depend on the body.
 
 use std::sync::Arc;
 
 use super::file::{Header, encode_header};
 use super::{Incoming, PIECE, SnapshotError};
 
-/// Called with the number of bytes just written, on the thread that writes; may sleep.
+/// Throttling hook, called on the writing thread with the number of bytes just written. It may sleep.
 pub type Pause = Arc<dyn Fn(usize) + Send + Sync>;
 
-/// A snapshot's body while it is written.
+/// A buffered writer for a snapshot body.
 pub struct Body<'s> {
     incoming: &'s Incoming,
     pause: Option<&'s Pause>,
-    /// Where the body begins.
+    /// File offset of the body.
     begin: u64,
     written: u64,
     waiting: Vec<u8>,
@@ -37,7 +37,7 @@ impl<'s> Body<'s> {
     /// Appends bytes.
     ///
     /// # Errors
-    /// [`SnapshotError::Write`] when the disk refuses.
+    /// [`SnapshotError::Write`] if the write fails.
     pub fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.hasher.update(bytes);
         self.waiting.extend_from_slice(bytes);
@@ -67,7 +67,7 @@ impl<'s> Body<'s> {
         assert_eq!(
             head.len() as u64,
             self.begin,
-            "a header has one length, whatever it says of the body"
+            "the header length must not depend on the body"
         );
         self.incoming.write_at(&head, 0)
     }

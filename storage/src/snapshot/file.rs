@@ -1,6 +1,6 @@
-//! One snapshot file: a header frame, then the state's bytes.
+//! The snapshot file format: a checksummed header frame, then the encoded state.
 //!
-//! The header is a checksummed frame of its own form; the body's digest is in it. Reading one proves both.
+//! The header contains the body's digest. Opening a file verifies both.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use crate::disk::DiskFile;
 use crate::machine::State;
 use crate::types::stored::{EntryId, MembersAt, kind};
 
-/// A header is this long at most: members of ten thousand nodes with their addresses take less than a tenth.
+/// A membership of 10,000 nodes with their addresses takes less than 10 % of this.
 const HEADER_BYTES_MAX: usize = 16 << 20;
 
-/// What a snapshot covers and how to tell that it is whole.
+/// A snapshot's log position, membership and checksums.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Header {
-    /// The last entry in the state; `None` before there was one.
+    /// The last applied entry, if any.
     pub last: Option<EntryId>,
-    /// The members at that entry.
+    /// The membership at that entry.
     pub members: MembersAt,
     /// The state's hash; compared after decoding.
     pub state_hash: [u8; 32],
@@ -31,10 +31,10 @@ pub struct Header {
     pub body_bytes: u64,
 }
 
-/// A proven snapshot file, open for reading; clones share the handle.
+/// A verified snapshot file, open for reading. Clones share the handle.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile {
-    /// What it covers.
+    /// The decoded header.
     pub header: Header,
     pub(super) path: PathBuf,
     file: Arc<dyn DiskFile>,
@@ -46,7 +46,7 @@ pub(super) fn encode_header(header: &Header) -> Bytes {
     frame::encode(kind::SNAPSHOT, header)
 }
 
-/// Says whether a header's checksum holds: a version that is not ours is then a newer build's and no flipped bit.
+/// Checks the header's CRC, which distinguishes a newer format version from a flipped bit.
 fn is_sealed(head: &[u8]) -> bool {
     let (sealed, payload) = (&head[..12], &head[frame::HEADER_BYTES..]);
     let sum = crc32c::crc32c_append(crc32c::crc32c(sealed), payload);
@@ -54,7 +54,7 @@ fn is_sealed(head: &[u8]) -> bool {
 }
 
 impl SnapshotFile {
-    /// Reads a file from end to end and returns it when it is a whole snapshot.
+    /// Reads the whole file and verifies its header, length and digest.
     pub(super) fn prove(folder: Arc<Folder>, path: PathBuf, file: Arc<dyn DiskFile>) -> Result<Self, SnapshotError> {
         let damaged = |what: String| SnapshotError::Damaged {
             file: path.clone(),
@@ -112,12 +112,12 @@ impl SnapshotFile {
         Ok(proven)
     }
 
-    /// Returns the whole file's length, for whoever sends it.
+    /// Returns the file length, including the header.
     pub fn size(&self) -> u64 {
         self.body_at + self.header.body_bytes
     }
 
-    /// Reads a piece of the whole file, for whoever sends it; shorter only at the end.
+    /// Reads at `offset` in the file, including the header. A short read means end of file.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, SnapshotError> {
         let read = self.file.read_at(buffer, offset);
         read.map_err(|source| SnapshotError::Read {
@@ -126,7 +126,7 @@ impl SnapshotFile {
         })
     }
 
-    /// Returns the state's bytes.
+    /// Returns the encoded state.
     pub fn body(&self) -> Result<Vec<u8>, SnapshotError> {
         let mut body = Vec::with_capacity(self.header.body_bytes as usize);
         self.pieces(self.body_at, |_, piece| {
@@ -136,7 +136,8 @@ impl SnapshotFile {
         Ok(body)
     }
 
-    /// Has the state that this file holds read its billing segments from here. The handle outlives the file's name.
+    /// Makes `state`, which must be the state in this file, read its billing segments from the file. The handle stays
+    /// valid after the file is unlinked.
     pub(crate) fn serve_segments(&self, state: &State) {
         state.books.read_segments_from(self.size(), |offset, length| {
             let file = self.file.clone();

@@ -1,7 +1,7 @@
-//! Our own forms, on disk and on the wire, of what openraft hands us.
+//! Stable disk and wire formats for openraft's types.
 //!
-//! The Raft log, the snapshots and the node's Raft transport use them. openraft is an alpha whose serialised layouts
-//! change; these do not: kinds are written down here and never reused, and readers of one version read the one before.
+//! openraft is in alpha, and its serialized layouts change. These do not: frame kinds are never reused, and each
+//! version reads the previous one's format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use holdfast_proto::frame::{self, FrameError};
 
 use super::{LeaderId, LogId, Membership, Peer, StoredMembership};
 
-/// Kinds of frames; see `holdfast_proto::frame::kind::DISK`.
+/// Frame kinds; see `holdfast_proto::frame::kind::DISK`.
 pub mod kind {
     use holdfast_proto::frame::kind::DISK;
 
@@ -18,11 +18,11 @@ pub mod kind {
     pub const MEMBERS: u16 = DISK + 1;
     /// A snapshot's header.
     pub const SNAPSHOT: u16 = DISK + 2;
-    /// What replicas have promised. 3 is the index's.
+    /// The replicas' acknowledged indexes. `DISK + 3` is used by the lease index.
     pub const PROMISES: u16 = DISK + 4;
     /// A backup's header.
     pub const BACKUP: u16 = DISK + 5;
-    /// A backup's end.
+    /// A backup's trailer.
     pub const BACKUP_SEAL: u16 = DISK + 6;
 }
 
@@ -35,7 +35,7 @@ pub struct EntryId {
     pub term: u64,
     /// The leader.
     pub node: u64,
-    /// The entry's place.
+    /// The log index.
     pub index: u64,
 }
 
@@ -61,7 +61,7 @@ impl From<EntryId> for LogId {
     }
 }
 
-/// A membership: one set of voters, or two while it changes, and every member's address.
+/// A membership: one voter set, or two during joint consensus, and every member's address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Members {
     /// Sets of voters, each ordered.
@@ -70,16 +70,16 @@ pub struct Members {
     pub peers: Vec<(u64, String)>,
 }
 
-/// Why stored members are none.
+/// An error decoding a stored membership.
 #[derive(Debug, thiserror::Error)]
 pub enum MembersError {
-    /// The bytes are no such frame.
+    /// The bytes are not a membership frame.
     #[error("decode a membership")]
     Frame(#[from] FrameError),
-    /// They do not make a membership.
+    /// The frame decodes to an inconsistent membership.
     #[error("invalid stored membership: {reason}")]
     Invalid {
-        /// What openraft says.
+        /// openraft's error message.
         reason: String,
     },
 }
@@ -127,15 +127,15 @@ pub fn encode_membership(membership: &Membership) -> Bytes {
 /// Decodes a membership.
 ///
 /// # Errors
-/// [`MembersError`] when the bytes are not one.
+/// [`MembersError`] if the bytes are not a valid membership.
 pub fn decode_membership(bytes: &[u8]) -> Result<Membership, MembersError> {
     frame::decode::<Members>(kind::MEMBERS, bytes)?.try_into()
 }
 
-/// A membership with the entry that set it, as snapshots carry it.
+/// A membership and the entry that set it, as stored in snapshots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct MembersAt {
-    /// The entry; `None` before there was one.
+    /// The membership entry; `None` before the first.
     pub set_by: Option<EntryId>,
     /// The members.
     pub members: Members,
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_joint_membership_with_a_learner_reads_back_and_so_does_the_empty_one() {
+    fn joint_and_empty_memberships_round_trip() {
         let peers: BTreeMap<u64, Peer> = (1..=4)
             .map(|id| {
                 (
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_without_an_address_is_not_a_membership() {
+    fn voter_without_an_address_is_rejected() {
         let members = Members {
             voters: vec![vec![1]],
             peers: vec![],

@@ -1,4 +1,4 @@
-//! The adapter under openraft: the suite, restarts, crashes, snapshots, and entries that cannot be read.
+//! The state machine adapter: openraft's test suite, restarts, crashes, snapshots and undecodable entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ fn noted(index: u64) -> Entry {
     entry(index, Payload::Normal(Proposal(envelope.encode())))
 }
 
-/// Applies the first command as entry 1 and notes after it.
+/// Applies a range of entries: 0 is a no-op, 1 initializes the cluster, and the rest are annotations.
 async fn apply(adapter: &mut Adapter<Runtime>, range: std::ops::RangeInclusive<u64>) {
     let entries = range.map(|index| match index {
         0 => entry(0, Payload::Blank),
@@ -82,7 +82,7 @@ fn events(source: &dyn CommittedSource, mut after: Cursor) -> Vec<EventRecord> {
 }
 
 #[tokio::test]
-async fn what_is_announced_can_be_read() {
+async fn state_and_events_are_readable_at_the_notified_index() {
     let (mut adapter, _) = open_adapter(MemoryDisk::new(1));
     let source = adapter.source();
     let mut applied = source.applied();
@@ -101,9 +101,9 @@ async fn what_is_announced_can_be_read() {
     assert_eq!(applied.changed().await, None);
 }
 
-/// Until the level is raised an operator may go back to the build before, which reads whole events only.
+/// Until the cluster version is raised, an operator may roll back to a build that reads only untrimmed events.
 #[tokio::test]
-async fn events_are_kept_without_their_zeros_from_the_level_on_that_every_build_reads_them_so() {
+async fn events_are_trimmed_only_once_the_cluster_version_allows() {
     let (mut adapter, _) = open_adapter(MemoryDisk::new(1));
     let mut grown = Vec::new();
     let (mut next, mut before) = (2, 0);
@@ -126,7 +126,7 @@ async fn events_are_kept_without_their_zeros_from_the_level_on_that_every_build_
 }
 
 #[tokio::test]
-async fn a_committed_entry_that_cannot_be_decoded_stops_the_replica_with_a_clear_text() {
+async fn undecodable_committed_entry_stops_the_replica() {
     let (mut adapter, _) = open_adapter(MemoryDisk::new(1));
     let source = adapter.source();
     let damaged = entry(
@@ -142,7 +142,7 @@ async fn a_committed_entry_that_cannot_be_decoded_stops_the_replica_with_a_clear
 }
 
 #[tokio::test]
-async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state_and_events_as_the_whole_log() {
+async fn snapshot_plus_log_suffix_equals_full_replay() {
     let disk = MemoryDisk::new(1);
     let (hash, all) = {
         let (mut adapter, _) = open_adapter(disk.clone());
@@ -152,7 +152,7 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state_and_events_as_th
         let source = adapter.source();
         (source.state_hash(), events(&*source, Cursor::default()))
     };
-    // Events after the snapshot were never synced, so the crash may take them; the log gives them back.
+    // Events after the snapshot were not fsynced, so the crash may lose them. Replay restores them.
     disk.crash();
     let (mut adapter, _) = open_adapter(disk);
     assert_eq!(adapter.applied_state().await.unwrap().0.unwrap().index, 30);
@@ -162,12 +162,12 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state_and_events_as_th
     assert_eq!(events(&*source, Cursor::default()), all);
 }
 
-/// Seen in other systems: a large snapshot was written on the thread of Raft, so that heartbeats failed and one election followed another.
+/// Writing a large snapshot on the Raft thread would delay heartbeats and cause repeated elections.
 #[tokio::test]
-async fn entries_are_applied_while_a_snapshot_waits_for_its_disk() {
+async fn snapshot_fsync_does_not_block_apply() {
     let gate = GateDisk::new(MemoryDisk::new(1));
     let disk: Arc<dyn Disk> = Arc::new(gate.clone());
-    // A segment that does not fill up, for whoever closes one waits for the disk.
+    // Large enough not to rotate, which would block on an fsync.
     let options = event_log::Options {
         segment_bytes: 1 << 20,
         ..event_log::Options::default()
@@ -191,7 +191,7 @@ async fn entries_are_applied_while_a_snapshot_waits_for_its_disk() {
 }
 
 #[tokio::test]
-async fn a_damaged_newest_snapshot_gives_way_to_the_one_before() {
+async fn corrupt_snapshot_falls_back_to_the_previous_one() {
     let disk = MemoryDisk::new(1);
     let (mut adapter, _) = open_adapter(disk.clone());
     for upto in [20, 40] {
@@ -211,7 +211,7 @@ async fn a_damaged_newest_snapshot_gives_way_to_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_snapshot_from_another_replica_steps_over_events_and_says_so() {
+async fn installing_a_snapshot_reports_an_event_gap() {
     let (mut ahead, _) = open_adapter(MemoryDisk::new(1));
     apply(&mut ahead, 0..=50).await;
     snapshot(&mut ahead).await;
@@ -244,7 +244,7 @@ async fn a_snapshot_from_another_replica_steps_over_events_and_says_so() {
 }
 
 #[tokio::test]
-async fn another_snapshot_than_the_announced_one_is_refused() {
+async fn snapshot_with_mismatched_metadata_is_rejected() {
     let (mut adapter, _) = open_adapter(MemoryDisk::new(1));
     apply(&mut adapter, 0..=20).await;
     snapshot(&mut adapter).await;
@@ -259,7 +259,7 @@ async fn another_snapshot_than_the_announced_one_is_refused() {
     assert!(error.contains("was announced"), "{error}");
 }
 
-/// One life of a cluster of one; returns how many notes were acknowledged.
+/// Runs a single-node cluster for 12 annotations or until it fails. Returns the last acknowledged number.
 async fn live(disk: &MemoryDisk, first: u64) -> u64 {
     let Ok(single) = Single::start(disk).await else {
         return first - 1;
@@ -294,14 +294,14 @@ fn notes(events: &[EventRecord]) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_cluster_of_one_that_crashes_at_many_places_loses_nothing_it_acknowledged() {
+async fn single_node_crashes_lose_no_acknowledged_writes() {
     let calls = {
         let disk = MemoryDisk::new(0);
         assert_eq!(live(&disk, 1).await, 12);
         disk.calls()
     };
     assert!(calls > 60, "{calls} disk calls are too few to crash at");
-    // Opening alone takes the first dozen calls; its crashes have their own tests.
+    // Skip the calls made while opening, which have their own crash tests.
     for call in (20..calls).step_by(7) {
         let disk = MemoryDisk::new(call);
         disk.set_faults(Faults {

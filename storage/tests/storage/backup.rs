@@ -1,4 +1,4 @@
-//! Backups: whole or refused, whatever happens to the file.
+//! Backups: round trips, corruption detection and restore.
 
 use holdfast_proto::id::Era;
 use holdfast_storage::backup::{self, BackupError};
@@ -16,7 +16,7 @@ fn state() -> State {
 }
 
 #[test]
-fn a_backup_reads_back_as_the_state_of_one_entry() {
+fn backup_round_trips() {
     let state = state();
     let bytes = backup::encode(&state, "test").unwrap();
     let read = backup::read(&bytes).unwrap();
@@ -25,10 +25,10 @@ fn a_backup_reads_back_as_the_state_of_one_entry() {
 }
 
 #[test]
-fn a_backup_that_is_cut_anywhere_or_has_a_flipped_bit_is_refused() {
+fn truncated_or_corrupt_backup_is_rejected() {
     let bytes = backup::encode(&state(), "test").unwrap();
     for length in 0..bytes.len() {
-        assert!(backup::read(&bytes[..length]).is_err(), "cut to {length}");
+        assert!(backup::read(&bytes[..length]).is_err(), "truncated to {length}");
     }
     let longer = [&bytes[..], b"x"].concat();
     assert!(matches!(backup::read(&longer), Err(BackupError::Incomplete { .. })));
@@ -40,7 +40,7 @@ fn a_backup_that_is_cut_anywhere_or_has_a_flipped_bit_is_refused() {
 }
 
 #[test]
-fn a_state_without_a_cluster_is_not_backed_up() {
+fn uninitialized_state_cannot_be_backed_up() {
     assert!(matches!(
         backup::encode(&State::default(), "test"),
         Err(BackupError::NoCluster)
@@ -48,7 +48,7 @@ fn a_state_without_a_cluster_is_not_backed_up() {
 }
 
 #[test]
-fn a_restored_cluster_begins_in_a_higher_era_with_its_people_and_without_its_machines() {
+fn restore_raises_the_era_keeps_tokens_and_drops_nodes() {
     let before = state();
     let restored = before.restored();
     assert!(invariant::check(&restored).is_empty());
@@ -64,7 +64,7 @@ fn a_restored_cluster_begins_in_a_higher_era_with_its_people_and_without_its_mac
     }
     assert!(machine.apply(41, &init).outcome.is_ok());
     assert_eq!(machine.state().nodes.len(), 1);
-    // A second time only in a higher era, which a voter begins when it goes on alone.
+    // Initializing again requires a higher era, as when a surviving voter forces a new cluster.
     assert!(machine.apply(42, &init).outcome.is_err());
     if let holdfast_proto::command::Command::InitCluster(init) = &mut init.command {
         init.era = Era(9);
@@ -74,7 +74,7 @@ fn a_restored_cluster_begins_in_a_higher_era_with_its_people_and_without_its_mac
 }
 
 #[test]
-fn a_file_of_another_kind_is_called_that_and_not_an_incomplete_backup() {
+fn unrelated_file_is_reported_as_not_a_backup() {
     for bytes in [vec![0xff; 4_096], "# A text\n".repeat(99).into_bytes()] {
         let told = backup::read(&bytes).unwrap_err().to_string();
         assert!(told.starts_with("not a holdfast backup"), "{told}");

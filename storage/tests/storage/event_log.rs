@@ -61,7 +61,7 @@ fn expected(entries: std::ops::RangeInclusive<u64>) -> Vec<EventRecord> {
 }
 
 #[test]
-fn every_cursor_gets_all_events_after_it_in_order_from_memory_and_from_disk() {
+fn reads_from_any_cursor_are_complete_and_ordered() {
     let disk = MemoryDisk::new(1);
     let (log, _) = open(&disk);
     append(&log, 1..=300);
@@ -95,7 +95,7 @@ fn every_cursor_gets_all_events_after_it_in_order_from_memory_and_from_disk() {
 }
 
 #[test]
-fn events_as_they_lie_on_disk_join_those_in_memory_without_a_gap_from_every_cursor() {
+fn raw_disk_reads_continue_into_memory_without_a_gap() {
     let disk = MemoryDisk::new(1);
     let (log, _) = open(&disk);
     append(&log, 1..=300);
@@ -136,7 +136,7 @@ fn events_as_they_lie_on_disk_join_those_in_memory_without_a_gap_from_every_curs
 }
 
 #[test]
-fn trimmed_events_take_less_of_the_disk_and_are_told_as_whole_frames_behind_those_written_before() {
+fn trimmed_events_save_space_and_read_back_as_full_frames() {
     let disks = [1, 2].map(MemoryDisk::new);
     let [log, whole] = [&disks[0], &disks[1]].map(|disk| open(disk).0);
     append(&whole, 1..=900);
@@ -159,7 +159,7 @@ fn trimmed_events_take_less_of_the_disk_and_are_told_as_whole_frames_behind_thos
 }
 
 #[test]
-fn appending_an_entry_again_changes_nothing() {
+fn append_is_idempotent() {
     let disk = MemoryDisk::new(1);
     let (log, _) = open(&disk);
     append(&log, 1..=50);
@@ -174,7 +174,7 @@ fn appending_an_entry_again_changes_nothing() {
 }
 
 #[test]
-fn a_cursor_below_the_retained_events_is_told_so_and_where_to_go_on() {
+fn compacted_cursor_error_gives_the_resume_position() {
     let disk = MemoryDisk::new(1);
     let (log, _) = open(&disk);
     append(&log, 1..=300);
@@ -193,7 +193,7 @@ fn a_cursor_below_the_retained_events_is_told_so_and_where_to_go_on() {
             sub: 0,
         };
         let Err(EventsError::Compacted { gone }) = log.after(below, 10) else {
-            panic!("events were made up")
+            panic!("expected a compaction error")
         };
         assert_eq!(gone, floor);
         let kept: Vec<EventRecord> = expected(1..=300)
@@ -205,7 +205,7 @@ fn a_cursor_below_the_retained_events_is_told_so_and_where_to_go_on() {
 }
 
 #[test]
-fn retention_by_time_goes_by_the_stamps_and_keeps_the_newest_segment() {
+fn time_retention_uses_timestamps_and_keeps_the_newest_segment() {
     let disk = MemoryDisk::new(1);
     let (log, _) = open(&disk);
     append(&log, 1..=300);
@@ -225,13 +225,13 @@ fn retention_by_time_goes_by_the_stamps_and_keeps_the_newest_segment() {
     assert_eq!(left.last(), expected(1..=300).last());
 }
 
-/// What another replica sends of its log after a position.
+/// Returns the events that a peer would send for a backfill from `after`.
 fn fetched(from: &EventLog, after: Cursor, bytes: usize) -> Vec<EventRecord> {
     let raw = from.copy_after(after, bytes).unwrap();
     raw.iter().map(|raw| EventRecord::decode(&raw.frame).unwrap()).collect()
 }
 
-/// Fills every gap from another log, piece by piece.
+/// Backfills every gap from another log, in small batches.
 fn fill_all(log: &EventLog, from: &EventLog) -> Result<(), FillError> {
     while let Some(gap) = log.gap() {
         log.fill(gap, fetched(from, gap.after, 300))?;
@@ -239,7 +239,7 @@ fn fill_all(log: &EventLog, from: &EventLog) -> Result<(), FillError> {
     Ok(())
 }
 
-/// Applies up to `20`, steps over `21..=100`, goes on to `120`, steps over up to `203`, and goes on to `220`.
+/// Returns a log of entries `1..=220` in which snapshots skipped `21..=99` and `121..=203`.
 fn with_two_gaps(disk: &MemoryDisk) -> EventLog {
     let (log, _) = open(disk);
     append(&log, 1..=20);
@@ -255,7 +255,7 @@ fn at(index: u64, sub: u32) -> Cursor {
 }
 
 #[test]
-fn a_snapshot_that_steps_over_events_takes_none_that_were_here_and_readers_are_told_where_some_are_missing() {
+fn snapshot_keeps_existing_events_and_readers_see_the_gaps() {
     let disk = MemoryDisk::new(1);
     let mut log = with_two_gaps(&disk);
     log.sync().unwrap();
@@ -266,10 +266,10 @@ fn a_snapshot_that_steps_over_events_takes_none_that_were_here_and_readers_are_t
         ] {
             let read = log.after(after, 1000).unwrap();
             assert_eq!(read.last().unwrap().cursor, last);
-            for told in [log.after(last, 1).map(drop), log.copy_after(last, 1).map(drop)] {
+            for result in [log.after(last, 1).map(drop), log.copy_after(last, 1).map(drop)] {
                 assert!(
-                    matches!(told, Err(EventsError::Reset { gone: told }) if told == gone),
-                    "{told:?}"
+                    matches!(result, Err(EventsError::Reset { gone: reported }) if reported == gone),
+                    "{result:?}"
                 );
             }
         }
@@ -283,7 +283,7 @@ fn a_snapshot_that_steps_over_events_takes_none_that_were_here_and_readers_are_t
 }
 
 #[test]
-fn missing_events_are_filled_in_from_another_replica_newest_gap_first() {
+fn gaps_are_backfilled_newest_first() {
     let (disk, whole) = (MemoryDisk::new(1), open(&MemoryDisk::new(2)).0);
     append(&whole, 1..=230);
     let mut log = with_two_gaps(&disk);
@@ -316,7 +316,7 @@ fn missing_events_are_filled_in_from_another_replica_newest_gap_first() {
 }
 
 #[test]
-fn events_that_cannot_be_the_missing_ones_are_refused() {
+fn inconsistent_backfill_is_rejected() {
     let log = with_two_gaps(&MemoryDisk::new(1));
     let gap = log.gap().unwrap();
     let mut without_end = expected(121..=205);
@@ -330,7 +330,7 @@ fn events_that_cannot_be_the_missing_ones_are_refused() {
 }
 
 #[test]
-fn events_that_no_replica_has_any_more_are_told_as_gone_and_older_ones_are_kept() {
+fn unrecoverable_gap_reads_as_compacted_and_keeps_older_events() {
     let disk = MemoryDisk::new(1);
     let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
     append(&whole, 1..=230);
@@ -355,14 +355,14 @@ fn events_that_no_replica_has_any_more_are_told_as_gone_and_older_ones_are_kept(
     assert_eq!(
         (gap.after, gap.upto),
         (at(119, 2), at(150, 1)),
-        "whether they are gone is asked again"
+        "an abandoned gap is retried after a restart"
     );
     again.give_up(gap, at(180, 0)).unwrap();
     assert_eq!(again.gap(), None);
 }
 
 #[test]
-fn retention_takes_the_oldest_over_all_that_was_filled_in() {
+fn retention_deletes_oldest_first_across_backfilled_ranges() {
     let disk = MemoryDisk::new(1);
     let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
     append(&whole, 1..=230);
@@ -395,13 +395,13 @@ fn retention_takes_the_oldest_over_all_that_was_filled_in() {
 }
 
 #[test]
-fn a_crash_at_every_disk_call_of_stepping_over_and_filling_is_gone_on_from() {
+fn reset_and_backfill_resume_after_any_crash() {
     let whole = open(&MemoryDisk::new(2)).0;
     append(&whole, 1..=130);
     let snapshot = at(99, 2);
     let live = |disk: &MemoryDisk| -> Option<()> {
         let (log, _) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS).ok()?;
-        // What a replica does that starts with the snapshot.
+        // Mimic a replica that starts from the snapshot.
         if log.last() < snapshot {
             log.append(events(19)).ok()?;
             log.write().ok()?;
@@ -426,7 +426,7 @@ fn a_crash_at_every_disk_call_of_stepping_over_and_filling_is_gone_on_from() {
         });
         live(&disk);
         disk.crash();
-        live(&disk).unwrap_or_else(|| panic!("call {call}: it does not go on"));
+        live(&disk).unwrap_or_else(|| panic!("call {call}: recovery failed"));
         let log = open(&disk).0;
         let read = read_all(&log, at(19, 2), 50);
         assert_eq!(read, expected(20..=130), "call {call}");
@@ -434,7 +434,7 @@ fn a_crash_at_every_disk_call_of_stepping_over_and_filling_is_gone_on_from() {
 }
 
 #[test]
-fn a_crash_at_every_disk_call_keeps_what_was_synced_and_the_rest_can_be_appended_again() {
+fn crash_keeps_synced_events_and_allows_replay() {
     let live = |disk: &MemoryDisk| {
         let mut synced = 0;
         let Ok((log, _)) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS) else {
@@ -474,7 +474,7 @@ fn a_crash_at_every_disk_call_keeps_what_was_synced_and_the_rest_can_be_appended
         assert_eq!(read_all(&log, Cursor::default(), 7), kept, "call {call}");
         assert!(
             kept.len() >= expected(1..=synced).len(),
-            "call {call}: synced events are gone"
+            "call {call}: synced events were lost"
         );
         append(&log, 1..=150);
         assert_eq!(read_all(&log, Cursor::default(), 50), expected(1..=150), "call {call}");

@@ -1,7 +1,7 @@
-//! A data folder that this version wrote, kept for all later ones to read, and what a newer version's files are told.
+//! On-disk compatibility: a golden data directory stays readable, and newer formats produce an upgrade error.
 //!
-//! `UPDATE_GOLDEN=1` writes the folder anew. That is allowed before a release only: later versions add a folder of
-//! their own beside it and go on reading this one.
+//! `UPDATE_GOLDEN=1` regenerates the directory, which is allowed only before its release. Later formats add a directory
+//! of their own and must still read this one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBu
 
 use crate::support::{EVENT_LOG, RAFT_LOG, Runtime, commands};
 
-/// Entries in the log, and the last one in the snapshot.
+/// The last indexes in the log, in the snapshot, and purged.
 const LAST: u64 = 60;
 const IN_SNAPSHOT: u64 = 40;
 const PURGED: u64 = 20;
@@ -116,7 +116,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A copy of the folder, to be opened and changed.
+/// Returns a scratch copy of the golden directory.
 fn folder() -> tempfile::TempDir {
     let data = tempfile::tempdir().unwrap();
     copy(&kept(), data.path());
@@ -124,9 +124,9 @@ fn folder() -> tempfile::TempDir {
 }
 
 #[tokio::test]
-async fn the_folder_of_version_1_opens_with_everything_that_it_held() {
+async fn version_1_data_directory_is_fully_readable() {
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        // There is none the first time.
+        // The directory may not exist yet.
         let _ = fs::remove_dir_all(kept());
         write(&kept()).await;
     }
@@ -186,7 +186,7 @@ fn first_file(folder: &Path, ending: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn segments_of_a_newer_version_are_refused_and_called_sound() {
+async fn newer_segment_format_requires_an_upgrade() {
     for part in ["raft", "events"] {
         let data = folder();
         let file = first_file(&data.path().join(part), "seg");
@@ -207,7 +207,7 @@ async fn segments_of_a_newer_version_are_refused_and_called_sound() {
 }
 
 #[tokio::test]
-async fn records_of_a_kind_that_a_newer_version_has_added_are_refused_and_called_sound() {
+async fn unknown_record_kind_requires_an_upgrade() {
     let data = folder();
     let layout = journal::Options {
         purpose: "raft",
@@ -233,7 +233,7 @@ async fn records_of_a_kind_that_a_newer_version_has_added_are_refused_and_called
 }
 
 #[tokio::test]
-async fn a_snapshot_and_a_backup_of_a_newer_version_are_refused_and_called_sound() {
+async fn newer_snapshot_or_backup_requires_an_upgrade() {
     let data = folder();
     let reseal = |path: &Path| {
         let mut bytes = fs::read(path).unwrap();
@@ -251,7 +251,7 @@ async fn a_snapshot_and_a_backup_of_a_newer_version_are_refused_and_called_sound
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_a_version_is_damage_and_no_newer_version() {
+async fn flipped_version_bit_is_reported_as_corruption() {
     let data = folder();
     let snapshot = first_file(&data.path().join("snapshots"), "snap");
     let mut bytes = fs::read(&snapshot).unwrap();
