@@ -53,14 +53,14 @@ impl State {
     /// Returns a tenant's storage quota in bytes; `None` if it has none.
     #[must_use]
     pub fn storage_quota(&self, tenant: &TenantId) -> Option<u64> {
-        // Not before an operator can change it.
+        // No quota applies until the cluster version lets an operator change it.
         let applies = self.cluster.level >= version::TENANCY && self.sandbox_uid(tenant).is_some();
         let default = applies.then_some(STORAGE_BYTES_DEFAULT);
         let quota = self.tenant_fields(tenant).storage_bytes_max.or(default);
         quota.filter(|bytes| *bytes < STORAGE_BYTES_MAX)
     }
 
-    /// Returns what the chosen tenants store. It looks at every lease that has files.
+    /// Returns the storage usage of the selected tenants. Scans every lease that has files.
     #[must_use]
     pub fn stored(&self, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<&TenantId, Stored> {
         let (mut stored, mut seen) = (BTreeMap::<_, Stored>::new(), BTreeSet::new());
@@ -80,13 +80,13 @@ impl State {
         stored
     }
 
-    /// Returns what one tenant stores.
+    /// Returns one tenant's storage usage.
     #[must_use]
     pub fn stored_by(&self, tenant: &TenantId) -> Stored {
         self.stored(&|owner| owner == tenant).remove(tenant).unwrap_or_default()
     }
 
-    /// Whether a node may become a voter. Other nodes take its word for a caller's rights, but never a worker's.
+    /// Whether a node may become a voter. Such nodes are trusted to assert a caller's permissions; workers are not.
     #[must_use]
     pub fn may_vote(&self, node: NodeId) -> bool {
         let present = self.nodes.get(&node).filter(|node| node.status != NodeStatus::Removed);
@@ -111,7 +111,7 @@ impl State {
         ))
     }
 
-    /// Whether a node's verbs work from any network namespace. Those of RoCE need the host's interfaces.
+    /// Whether a node's RDMA verbs work from any network namespace. RoCE needs the host's interfaces.
     pub(super) fn has_infiniband(&self, node: NodeId) -> bool {
         self.fabric_of(node)
             .is_some_and(|fabric| fabric.ports.iter().all(|port| port.link_layer == "InfiniBand"))

@@ -45,7 +45,7 @@ impl State {
             || (person.is_some() && person == self.person_of(other) && (bearer == other || is_within))
     }
 
-    /// Whether a token is a session's or a tenant's own, and ended long enough ago to be forgotten.
+    /// Whether a session token or tenant-created token ended long enough ago to be garbage-collected.
     fn is_old(&self, access: &Access, now: Timestamp) -> bool {
         let (id, long_ago) = (access.token.token, |at| now.since(at) > PERSONAL_TOKEN_LIFE_MAX);
         let expired = access.token.expires.is_some_and(long_ago);

@@ -13,7 +13,7 @@ use holdfast_proto::volume::{Mount, Volume, VolumeName, VolumeProblem, VolumeSta
 use super::State;
 use super::state::{Lease, Run};
 
-/// Everything that the state has about one volume, workspace or saved image.
+/// A view of one volume, workspace or saved image.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct VolumeRef<'a> {
@@ -52,7 +52,7 @@ impl<'a> VolumeRef<'a> {
         self.shard(self.status.head?)
     }
 
-    /// The snapshot that a start with this mount gets.
+    /// Returns the snapshot that a lease with this mount starts from.
     #[must_use]
     pub fn snapshot_for(self, mount: &Mount) -> Option<u64> {
         if mount.writable {
@@ -133,7 +133,7 @@ impl State {
             .filter_map(|(_, fields)| self.volume_in(fields))
     }
 
-    /// Returns what a lease mounts.
+    /// Returns a lease's mounts.
     #[must_use]
     pub fn mounts_of(&self, lease: LeaseId) -> &[Mount] {
         self.lease_fields(lease).mounts.as_deref().unwrap_or_default()
@@ -149,7 +149,7 @@ impl State {
         })
     }
 
-    /// Returns the workspace of which a lease is a start.
+    /// Returns the workspace that a lease runs.
     #[must_use]
     pub fn workspace_of(&self, lease: LeaseId) -> Option<VolumeRef<'_>> {
         self.mounted_by(lease)
@@ -163,7 +163,7 @@ impl State {
         (!lease.status.is_ended()).then_some(lease)
     }
 
-    /// Returns the leases that read a volume, or wait at a gate to write it, each with its snapshot. It looks at every lease.
+    /// Returns the leases that read a volume, or wait at a gate to write it, each with its snapshot. Scans all leases.
     pub fn readers_of<'a>(&'a self, name: &'a VolumeName) -> impl Iterator<Item = (LeaseId, Option<u64>)> {
         let own = self.live_leases().filter(|lease| lease.requested.tenant == name.tenant);
         own.filter_map(|lease| {
@@ -214,7 +214,7 @@ impl State {
             .any(|node| self.status_of(*node) != NodeStatus::Removed)
     }
 
-    /// Returns a snapshot that a lease needs, and whose holders are all away.
+    /// Returns a snapshot that a lease needs, and whose holders are all unavailable.
     #[must_use]
     pub fn awaited_snapshot(&self, lease: LeaseId) -> Option<&Shard> {
         let is_ready = |node: &NodeId| self.status_of(*node) == NodeStatus::Ready;
@@ -235,13 +235,13 @@ impl State {
         }
     }
 
-    /// Whether the notice of a last warning is running. The leader then keeps time, so that gaps in the log are outages.
+    /// Whether a final deletion notice is running. The leader then writes regularly, so gaps in the log are outages.
     #[must_use]
     pub fn awaits_deletion(&self) -> bool {
         self.current_policy().keep_unpaid.is_some() && self.volumes().any(VolumeRef::has_last_warning)
     }
 
-    /// Returns the size of a volume's snapshots, for its quota and its bill. Data that a snapshot's parent has counts once.
+    /// Returns the size of a volume's snapshots, for its quota and its bill. Data shared with a parent counts once.
     #[must_use]
     pub fn snapshot_bytes(&self, files: &CheckpointSet) -> u64 {
         let is_stored = |snapshot: &&ShardedCheckpoint| snapshot.shards.iter().all(|shard| self.is_stored(shard));

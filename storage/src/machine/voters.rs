@@ -65,7 +65,7 @@ impl State {
     /// Whether a voter must give up its vote. A drained one of three keeps it: while it is up, the cluster tolerates a failure.
     #[must_use]
     pub fn must_yield_vote(&self, node: NodeId) -> bool {
-        // Another voter's restart or brief silence is no reason to shrink.
+        // Another voter's restart or brief outage is no reason to shrink.
         self.is_departing_voter(node)
             && self.successors().next().is_some()
             && (self.is_leaving(node)
@@ -73,7 +73,7 @@ impl State {
                 || !self.is_quorum_of_staying(|other| self.can_copy(other)))
     }
 
-    /// Whether a node's drain must wait for its leadership or its vote to move, or for a silent successor to return or be lost.
+    /// Whether a node's drain must wait for its leadership or its vote to move, or for an unreachable successor to return or be lost.
     #[must_use]
     pub fn awaits_handover(&self, node: NodeId, leader: NodeId) -> bool {
         self.is_departing_voter(node)

@@ -1,4 +1,4 @@
-//! The projections: what they answer, and that they can always be made again.
+//! The lease index: its queries, and rebuilding it from the event log.
 
 use std::fs;
 use std::path::Path;
@@ -74,7 +74,7 @@ fn ended(lease: u64) -> Event {
     }
 }
 
-/// Appends one entry with these events, stamped by its index.
+/// Appends one entry's events, with a timestamp derived from its index.
 fn append(log: &EventLog, index: u64, events: Vec<Event>) {
     let record = |(sub, event)| EventRecord {
         cursor: Cursor { index, sub: sub as u32 },
@@ -87,7 +87,7 @@ fn append(log: &EventLog, index: u64, events: Vec<Event>) {
     log.write().unwrap();
 }
 
-/// Six leases of two tenants; the even ones end, twice charged.
+/// Six leases of two tenants. The even ones are charged twice and end.
 fn log() -> EventLog {
     let options = Options {
         segment_bytes: 4096,
@@ -112,7 +112,7 @@ fn log() -> EventLog {
     log
 }
 
-/// Leaves a store of the whole log behind, closed.
+/// Indexes the whole log and closes the store.
 fn fill(place: &Path, log: &EventLog) {
     let index = Index::new(place, log.clone());
     catch_up(&index);
@@ -158,7 +158,7 @@ fn assert_answers(index: &Index) {
 }
 
 #[test]
-fn ended_leases_and_the_events_of_each_are_found_also_after_a_restart() {
+fn ended_leases_and_their_events_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let log = log();
     {
@@ -175,14 +175,14 @@ fn ended_leases_and_the_events_of_each_are_found_also_after_a_restart() {
 }
 
 #[test]
-fn a_lease_is_found_once_however_often_it_was_written_while_it_lived() {
+fn lease_written_repeatedly_is_indexed_once() {
     let dir = tempfile::tempdir().unwrap();
     let log = log();
     let lease = LeaseId::from_index(40);
     let steps = [requested(40, "blue"), charged(40, 5), charged(40, 6), ended(40)];
     for (index, event) in (40..).zip(steps) {
         append(&log, index, vec![event]);
-        // Each read writes what was folded; each turn begins like a new process after a crash.
+        // Each read flushes pending updates, and each iteration reopens the index as if after a crash.
         let index = Index::new(&dir.path().join("index"), log.clone());
         catch_up(&index);
         index.events_of(lease, Cursor::default(), 10).unwrap();
@@ -198,7 +198,7 @@ fn a_lease_is_found_once_however_often_it_was_written_while_it_lived() {
 }
 
 #[test]
-fn a_damaged_store_is_moved_aside_and_made_again() {
+fn corrupt_store_is_quarantined_and_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("index");
     let log = log();
@@ -215,9 +215,9 @@ fn a_damaged_store_is_moved_aside_and_made_again() {
     assert!(dir.path().join("index.damaged").exists());
 }
 
-/// sled gives no space back for what is deleted.
+/// sled does not reclaim the space of deleted keys.
 #[test]
-fn a_store_that_has_grown_far_beyond_what_it_holds_is_made_again() {
+fn bloated_store_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("index");
     let log = log();
@@ -247,26 +247,26 @@ fn a_store_that_has_grown_far_beyond_what_it_holds_is_made_again() {
 }
 
 #[test]
-fn a_store_that_is_gone_cut_or_left_half_made_is_made_again() {
-    type Harm = fn(&Path);
-    let harm: [(&str, Harm); 4] = [
-        ("the folder is gone", |place| fs::remove_dir_all(place).unwrap()),
-        ("the file is cut", |place| {
+fn missing_truncated_or_partial_store_recovers() {
+    type Fault = fn(&Path);
+    let faults: [(&str, Fault); 4] = [
+        ("the directory is missing", |place| fs::remove_dir_all(place).unwrap()),
+        ("the file is truncated", |place| {
             let file = fs::File::options().write(true).open(place.join("db")).unwrap();
             file.set_len(file.metadata().unwrap().len() / 3).unwrap();
         }),
         ("the file is empty", |place| fs::write(place.join("db"), b"").unwrap()),
-        // What a killed process leaves of a snapshot that it was writing.
+        // Left behind by a process that was killed while writing a sled snapshot.
         ("half a snapshot", |place| {
             fs::write(place.join("snap.0000000000000123.generating"), b"half a snapsh").unwrap();
         }),
     ];
-    for (what, harm) in harm {
+    for (what, inject) in faults {
         let dir = tempfile::tempdir().unwrap();
         let place = dir.path().join("index");
         let log = log();
         fill(&place, &log);
-        harm(&place);
+        inject(&place);
         let index = Index::new(&place, log);
         catch_up(&index);
         println!("{what}");
@@ -275,7 +275,7 @@ fn a_store_that_is_gone_cut_or_left_half_made_is_made_again() {
 }
 
 #[test]
-fn whichever_byte_is_flipped_the_answers_are_right_or_the_store_is_made_again() {
+fn bit_flips_never_cause_wrong_results() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("index");
     let log = log();
@@ -283,13 +283,13 @@ fn whichever_byte_is_flipped_the_answers_are_right_or_the_store_is_made_again() 
         fill(&place, &log);
         let file = place.join("db");
         let mut bytes = fs::read(&file).unwrap();
-        // Bytes that hold something, spread over the file.
+        // Pick non-zero bytes from across the file.
         let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         bytes[used[used.len() * flip / 10]] ^= 0x10;
         fs::write(&file, bytes).unwrap();
 
         let index = Index::new(&place, log.clone());
-        // A failure on the way is reported, and the next catch-up makes the store again.
+        // The first read may fail, in which case the next catch-up rebuilds the store.
         let read = || -> Result<_, IndexError> {
             while index.catch_up()?.events > 0 {}
             let ended = index.ended(None, None, 10)?;
@@ -304,7 +304,7 @@ fn whichever_byte_is_flipped_the_answers_are_right_or_the_store_is_made_again() 
 }
 
 #[test]
-fn a_store_that_is_ahead_of_the_event_log_is_made_again() {
+fn store_ahead_of_the_event_log_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("index");
     {
@@ -320,7 +320,7 @@ fn a_store_that_is_ahead_of_the_event_log_is_made_again() {
 }
 
 #[test]
-fn events_that_are_gone_are_stepped_over_and_said_to_be_missing() {
+fn compacted_events_are_skipped_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let log = log();
     log.retain(Retention {
@@ -329,14 +329,14 @@ fn events_that_are_gone_are_stepped_over_and_said_to_be_missing() {
     })
     .unwrap();
     let floor = log.floor();
-    assert!(floor.index > 0, "nothing is gone; the test shows nothing");
+    assert!(floor.index > 0, "the test needs compacted events");
     let index = Index::new(&dir.path().join("index"), log.clone());
     catch_up(&index);
     assert_eq!(index.position().unwrap(), (log.last(), Some(floor)));
 }
 
 #[test]
-fn events_that_another_replica_gave_later_are_folded_too() {
+fn backfilled_events_are_indexed() {
     let dir = tempfile::tempdir().unwrap();
     let (whole, options) = (
         log(),
@@ -384,7 +384,7 @@ fn pruned_at(last: u64) -> (tempfile::TempDir, EventLog, Index) {
 }
 
 #[test]
-fn how_a_lease_ended_is_known_while_its_outputs_may_be_kept() {
+fn ended_lease_is_indexed_while_its_outputs_may_be_retained() {
     let (_dir, log, index) = pruned_at(RETENTION_MAX.0 / 10 + 120);
     assert!(log.floor().index > 120);
     let is_known = |lease| index.ended_lease(LeaseId::from_index(lease)).unwrap().is_some();
@@ -392,14 +392,14 @@ fn how_a_lease_ended_is_known_while_its_outputs_may_be_kept() {
 }
 
 #[test]
-fn paging_from_the_expired_middle_of_a_history_meets_an_expired_position() {
+fn paging_through_expired_history_returns_an_expired_position() {
     let (_dir, log, index) = pruned_at(200);
     let middle = Cursor { index: 120, sub: 1 };
     assert!(index.events_of(LeaseId::from_index(1), middle, 1).unwrap()[0] <= log.floor());
 }
 
 #[test]
-fn an_old_lease_leaves_the_index_with_its_events() {
+fn old_lease_is_pruned_with_its_events() {
     let (_dir, log, index) = pruned_at(RETENTION_MAX.0 / 10 + 200);
     let kept = log.floor().index + 1..200;
     assert!(kept.start > 150);

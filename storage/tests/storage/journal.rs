@@ -1,4 +1,4 @@
-//! The journal against crashes, damage, full disks and failed syncs.
+//! The journal under crashes, corruption, full disks and failed fsyncs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn segment(number: u32) -> PathBuf {
     dir().join(format!("{number:010}.seg"))
 }
 
-/// Record number `index`; sizes differ so that they end at all kinds of places.
+/// Builds record `index`. Sizes vary to cover many alignments.
 fn record(index: u64) -> Record {
     let payload = Bytes::from(vec![index as u8; (index * 37 % 200) as usize]);
     Record {
@@ -93,7 +93,7 @@ fn records_read_back_in_order_over_many_segments() {
 }
 
 #[test]
-fn a_crash_at_every_disk_call_keeps_what_was_acknowledged_and_never_invents() {
+fn crash_leaves_a_prefix_with_all_acknowledged_records() {
     for seed in 0..4 {
         let calls = {
             let disk = MemoryDisk::new(seed);
@@ -120,7 +120,7 @@ fn a_crash_at_every_disk_call_keeps_what_was_acknowledged_and_never_invents() {
                 found.len()
             );
 
-            // What was recovered is a base to go on from, and survives the next crash.
+            // The recovered journal accepts appends and survives another crash.
             let next = found.len() as u64 + 1;
             append(&mut journal, next, 12, 1).1.unwrap();
             disk.crash();
@@ -132,7 +132,7 @@ fn a_crash_at_every_disk_call_keeps_what_was_acknowledged_and_never_invents() {
 }
 
 #[test]
-fn a_flipped_bit_is_repaired_in_the_last_group_and_stops_the_node_anywhere_else() {
+fn bit_flip_is_repaired_in_the_last_group_and_fatal_elsewhere() {
     let layout = {
         let disk = MemoryDisk::new(1);
         append(&mut open(&disk, Scan::All).unwrap().0, 1, 60, 2).1.unwrap();
@@ -170,7 +170,7 @@ fn a_flipped_bit_is_repaired_in_the_last_group_and_stops_the_node_anywhere_else(
 }
 
 #[test]
-fn the_text_of_a_corruption_names_file_offset_and_next_step() {
+fn corruption_error_names_file_offset_and_next_step() {
     let disk = MemoryDisk::new(1);
     append(&mut open(&disk, Scan::All).unwrap().0, 1, 60, 2).1.unwrap();
     disk.corrupt(&segment(1), 64 + 41, |bytes| bytes[0] ^= 1);
@@ -186,7 +186,7 @@ fn the_text_of_a_corruption_names_file_offset_and_next_step() {
 }
 
 #[test]
-fn a_file_cut_short_is_repaired_at_the_end_and_refused_before_it() {
+fn truncation_is_repaired_only_in_the_last_segment() {
     let fresh = || {
         let disk = MemoryDisk::new(1);
         append(&mut open(&disk, Scan::All).unwrap().0, 1, 60, 2).1.unwrap();
@@ -199,7 +199,7 @@ fn a_file_cut_short_is_repaired_at_the_end_and_refused_before_it() {
         disk.cut(&segment(last.segment), u64::from(cut));
         let (mut journal, _, found) = open(&disk, Scan::All).unwrap();
         let kept = if cut == last.offset + last.size { 60 } else { 59 };
-        assert_eq!(found.len(), kept, "cut at {cut}");
+        assert_eq!(found.len(), kept, "truncated at {cut}");
         append(&mut journal, kept as u64 + 1, 60, 1).1.unwrap();
         drop(journal);
         assert_eq!(open(&disk, Scan::All).unwrap().2.len(), kept + 60);
@@ -210,7 +210,7 @@ fn a_file_cut_short_is_repaired_at_the_end_and_refused_before_it() {
 }
 
 #[test]
-fn a_damaged_header_is_made_anew_when_nothing_was_ever_written_behind_it() {
+fn corrupt_header_is_rewritten_only_in_an_empty_segment() {
     let fresh = |count| {
         let disk = MemoryDisk::new(1);
         let (mut journal, ..) = open(&disk, Scan::All).unwrap();
@@ -219,7 +219,7 @@ fn a_damaged_header_is_made_anew_when_nothing_was_ever_written_behind_it() {
         (disk, tail)
     };
     for torn in [0, 1, 63, 64] {
-        // The spare after the segment that is being written.
+        // The preallocated segment after the active one.
         let (disk, tail) = fresh(60);
         if torn == 64 {
             disk.corrupt(&segment(tail + 1), 0, |bytes| bytes[40] ^= 1);
@@ -231,7 +231,7 @@ fn a_damaged_header_is_made_anew_when_nothing_was_ever_written_behind_it() {
         append(&mut journal, 61, 60, 1).1.unwrap();
         drop(journal);
         assert_eq!(open(&disk, Scan::All).unwrap().2.len(), 120, "torn at {torn}");
-        // The segment that is being written: what it holds was acknowledged.
+        // The active segment, which holds acknowledged records.
         let (disk, tail) = fresh(60);
         disk.corrupt(&segment(tail), 0, |bytes| bytes[40] ^= 1);
         assert!(matches!(open(&disk, Scan::All), Err(OpenError::Corrupt { .. })));
@@ -247,7 +247,7 @@ fn a_missing_segment_is_corruption() {
         disk.remove(&segment(gone)).unwrap();
         let opened = open(&disk, Scan::All);
         if gone == 1 {
-            // Without its first segment a journal looks purged; that the owner knows better is the owner's test.
+            // A missing first segment looks like a purge. Only the journal's owner can detect it.
             assert_ne!(opened.unwrap().2[0].1.index, 1);
         } else {
             assert!(
@@ -261,7 +261,7 @@ fn a_missing_segment_is_corruption() {
 }
 
 #[test]
-fn a_full_disk_stops_the_journal_and_it_goes_on_once_space_is_freed() {
+fn full_disk_stops_the_journal_until_space_is_freed() {
     let disk = MemoryDisk::new(1);
     let (mut journal, _, _) = open(&disk, Scan::All).unwrap();
     disk.set_faults(Faults {
@@ -282,7 +282,7 @@ fn a_full_disk_stops_the_journal_and_it_goes_on_once_space_is_freed() {
 }
 
 #[test]
-fn a_new_journal_on_a_full_disk_says_so_and_leaves_nothing_in_the_way() {
+fn creation_on_a_full_disk_fails_cleanly() {
     let disk = MemoryDisk::new(1);
     disk.set_faults(Faults {
         capacity_bytes: Some(100),
@@ -295,7 +295,7 @@ fn a_new_journal_on_a_full_disk_says_so_and_leaves_nothing_in_the_way() {
 }
 
 #[test]
-fn a_failed_sync_is_never_tried_again() {
+fn failed_fsync_is_never_retried() {
     let disk = MemoryDisk::new(1);
     let (mut journal, _, _) = open(&disk, Scan::All).unwrap();
     journal.stage(&record(1));
@@ -310,10 +310,10 @@ fn a_failed_sync_is_never_tried_again() {
     assert_eq!(disk.calls(), 0);
 }
 
-/// The system shows what a failed sync has dropped, and has nothing to do at the next one. Whoever starts then must not build on
-/// it: found by simulated disks that fail, and that lose their power later.
+/// After a failed fsync, the page cache still serves the unwritten data, and the next fsync skips it. Recovery must
+/// make that data durable before appending to it, or a later power loss leaves a hole.
 #[test]
-fn what_a_failed_sync_dropped_is_durable_once_it_was_shown_to_the_next_start() {
+fn records_recovered_after_a_failed_fsync_are_durable() {
     for count in 0..60 {
         let disk = MemoryDisk::new(count);
         let (mut journal, _, _) = open(&disk, Scan::All).unwrap();
@@ -336,7 +336,7 @@ fn what_a_failed_sync_dropped_is_durable_once_it_was_shown_to_the_next_start() {
 }
 
 #[test]
-fn old_segments_go_and_the_rest_opens_without_them() {
+fn journal_reopens_after_old_segments_are_removed() {
     let disk = MemoryDisk::new(1);
     let (mut journal, _, _) = open(&disk, Scan::All).unwrap();
     append(&mut journal, 1, 200, 4).1.unwrap();
@@ -353,9 +353,9 @@ fn old_segments_go_and_the_rest_opens_without_them() {
     }
 }
 
-/// Found by simulated clusters: of two names that had been removed together, the later one alone was gone.
+/// Without a directory fsync between two unlinks, a crash can persist only the later one.
 #[test]
-fn power_that_goes_while_segments_are_removed_leaves_no_hole() {
+fn power_loss_during_segment_removal_leaves_no_hole() {
     for (seed, calls) in (0..8).flat_map(|seed| (0..8).map(move |calls| (seed, calls))) {
         let disk = MemoryDisk::new(seed);
         let (mut journal, _, _) = open(&disk, Scan::All).unwrap();
@@ -365,7 +365,7 @@ fn power_that_goes_while_segments_are_removed_leaves_no_hole() {
             power_off_after: Some(calls),
             ..Faults::default()
         });
-        // It ends in an error, where the power goes.
+        // Fails when the power is lost.
         let _ = journal.remove_before(keep.segment);
         drop(journal);
         disk.crash();
@@ -376,7 +376,7 @@ fn power_that_goes_while_segments_are_removed_leaves_no_hole() {
 }
 
 #[test]
-fn a_quick_open_shows_first_records_and_the_whole_tail_and_a_scan_reads_the_rest() {
+fn tail_scan_skips_records_that_remain_readable() {
     let disk = MemoryDisk::new(1);
     append(&mut open(&disk, Scan::All).unwrap().0, 1, 200, 4).1.unwrap();
     let (journal, _, found) = open(&disk, Scan::Tail).unwrap();
@@ -393,7 +393,7 @@ fn a_quick_open_shows_first_records_and_the_whole_tail_and_a_scan_reads_the_rest
 }
 
 #[test]
-fn another_journals_segment_is_refused() {
+fn segment_of_another_journal_is_rejected() {
     let disk = MemoryDisk::new(1);
     drop(open(&disk, Scan::All).unwrap());
     let other = Options {

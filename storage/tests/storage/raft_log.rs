@@ -1,4 +1,4 @@
-//! The Raft log: openraft's own suite, and what it must keep across crashes, damage and slow syncs.
+//! The Raft log's durability under crashes, corruption and slow fsyncs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use crate::support::gate::GateDisk;
 use crate::support::{Runtime, proposal};
 
-/// Small segments and almost no memory, so that every path is taken.
+/// Small segments and a tiny cache, to exercise rotation and disk reads.
 const OPTIONS: Options = Options {
     segment_bytes: 4096,
     tail_bytes_max: 600,
@@ -34,7 +34,7 @@ fn open(disk: impl Disk) -> (RaftLog<Runtime>, LogThread) {
         .unwrap()
 }
 
-/// The log served by a task: segments are prepared in its line, so that a run makes the same disk calls each time.
+/// Runs the writer as a task. It preallocates segments inline, so the sequence of disk calls is deterministic.
 fn open_in_task(disk: &MemoryDisk) -> Result<(RaftLog<Runtime>, JoinHandle<()>), OpenError> {
     let opened = Opened::open(Arc::new(disk.clone()), dir(), OPTIONS)?;
     let (log, task) = opened.start_task(|| Duration::ZERO);
@@ -75,7 +75,7 @@ async fn all(log: &mut RaftLog<Runtime>) -> Vec<Entry> {
 }
 
 #[tokio::test]
-async fn everything_asked_for_is_there_after_a_restart() {
+async fn all_operations_survive_a_restart() {
     let disk = MemoryDisk::new(1);
     let (mut log, thread) = open(disk.clone());
     append(&mut log, 1, 0..60).await.unwrap();
@@ -104,14 +104,14 @@ async fn everything_asked_for_is_there_after_a_restart() {
     );
     assert!(
         !disk.list(dir()).unwrap().contains(&"0000000001.seg".into()),
-        "a purged segment stays"
+        "a purged segment was not deleted"
     );
     drop(log);
     thread.join();
 }
 
 #[tokio::test]
-async fn entries_are_readable_before_they_are_durable_and_from_disk_after_memory_lets_go() {
+async fn entries_are_readable_before_fsync_and_after_cache_eviction() {
     let disk = GateDisk::new(MemoryDisk::new(1));
     let (mut log, thread) = open(disk.clone());
     disk.close();
@@ -135,7 +135,7 @@ async fn entries_are_readable_before_they_are_durable_and_from_disk_after_memory
 }
 
 #[tokio::test]
-async fn a_read_for_replication_is_bounded_in_bytes_and_never_empty() {
+async fn replication_read_is_bounded_and_never_empty() {
     let (mut log, thread) = open(MemoryDisk::new(1));
     append(&mut log, 1, 0..80).await.unwrap();
     let mut next = 0;
@@ -153,9 +153,9 @@ async fn a_read_for_replication_is_bounded_in_bytes_and_never_empty() {
     thread.join();
 }
 
-/// Entries from further on would be sent as if they followed the one before those that were asked for.
+/// Otherwise openraft would send later entries as if they began at the requested index.
 #[tokio::test]
-async fn a_read_for_replication_gives_nothing_where_its_first_entry_is_purged() {
+async fn replication_read_from_a_purged_index_is_empty() {
     let (mut log, _thread) = open(MemoryDisk::new(1));
     append(&mut log, 1, 0..9).await.unwrap();
     log.purge(id(1, 4)).await.unwrap();
@@ -163,9 +163,8 @@ async fn a_read_for_replication_gives_nothing_where_its_first_entry_is_purged() 
     assert_eq!(log.limited_get_log_entries(5, 6).await.unwrap(), [entry(1, 5)]);
 }
 
-/// Seen in other systems: the storage said "on disk" before it was.
 #[tokio::test]
-async fn nothing_is_reported_flushed_before_the_sync_has_returned() {
+async fn flush_is_reported_only_after_fsync() {
     let disk = GateDisk::new(MemoryDisk::new(1));
     let (mut log, thread) = open(disk.clone());
     disk.close();
@@ -174,7 +173,7 @@ async fn nothing_is_reported_flushed_before_the_sync_has_returned() {
     disk.wait_for_sync();
     assert!(
         flushed.try_recv().is_err(),
-        "flushed was reported while the sync had not returned"
+        "the flush was reported before fsync returned"
     );
     disk.open();
     flushed.await.unwrap().unwrap();
@@ -198,7 +197,7 @@ async fn a_vote_is_never_durable_before_the_appends_ahead_of_it() {
     tokio::task::yield_now().await;
     assert!(first.try_recv().is_err() && second.try_recv().is_err() && !voting.is_finished());
 
-    // The sync that runs covers the first append only; the group after it holds the second append and the vote.
+    // The fsync in progress covers only the first append. The next group has the second append and the vote.
     disk.let_one_through();
     (&mut first).await.unwrap().unwrap();
     disk.wait_for_sync();
@@ -213,7 +212,7 @@ async fn a_vote_is_never_durable_before_the_appends_ahead_of_it() {
     thread.join();
 }
 
-/// One life of a log: appends, votes, truncations and purges; says what was acknowledged before the power went.
+/// Appends, votes and purges until done or the disk fails. Returns the acknowledged entry count and term.
 async fn live(disk: &MemoryDisk) -> (u64, u64) {
     let Ok((mut log, task)) = open_in_task(disk) else {
         return (0, 0);
@@ -239,7 +238,7 @@ async fn live(disk: &MemoryDisk) -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn a_crash_at_every_disk_call_keeps_each_acknowledged_entry_and_vote() {
+async fn crash_keeps_acknowledged_entries_and_votes() {
     let calls = {
         let disk = MemoryDisk::new(0);
         live(&disk).await;
@@ -273,7 +272,7 @@ async fn a_crash_at_every_disk_call_keeps_each_acknowledged_entry_and_vote() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_fails_the_append_and_everything_after_it_for_good() {
+async fn failed_fsync_stops_the_log_permanently() {
     let disk = MemoryDisk::new(1);
     let (mut log, task) = open_in_task(&disk).unwrap();
     append(&mut log, 1, 0..5).await.unwrap();
@@ -286,13 +285,13 @@ async fn a_failed_sync_fails_the_append_and_everything_after_it_for_good() {
     disk.set_faults(Faults::default());
     append(&mut log, 1, 6..7).await.unwrap_err();
     log.save_vote(&vote(3)).await.unwrap_err();
-    assert_eq!(disk.calls(), 0, "the log went on writing after a failed sync");
+    assert_eq!(disk.calls(), 0, "the log kept writing after a failed fsync");
     drop(log);
     task.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_full_disk_stops_the_log_and_a_restart_with_space_has_everything_acknowledged() {
+async fn full_disk_stops_the_log_without_losing_acknowledged_entries() {
     let disk = MemoryDisk::new(1);
     let (mut log, thread) = open(disk.clone());
     disk.set_faults(Faults {
@@ -318,9 +317,9 @@ async fn a_full_disk_stops_the_log_and_a_restart_with_space_has_everything_ackno
     thread.join();
 }
 
-/// A later leader's entries that never came to be committed have the higher ids, though a snapshot reaches beyond them.
+/// A later leader's uncommitted entries have higher log ids than the snapshot, despite their lower indexes.
 #[tokio::test]
-async fn a_snapshot_takes_the_place_of_uncommitted_entries_of_a_later_leader() {
+async fn snapshot_supersedes_uncommitted_entries_of_a_later_leader() {
     let disk = MemoryDisk::new(1);
     let (mut log, thread) = open(disk.clone());
     append(&mut log, 4, 0..3).await.unwrap();
@@ -343,14 +342,14 @@ async fn goes_on_after_the_snapshot(log: &mut RaftLog<Runtime>) {
 }
 
 #[tokio::test]
-async fn a_log_is_brought_to_the_snapshot_that_a_crash_left_ahead_of_it() {
+async fn align_reconciles_the_log_with_the_snapshot() {
     // The log holds 4.0 to 4.2 and then 5.3 to 5.5.
     let table = [
-        ("it holds the entry", Some(id(4, 1)), None, 6),
-        ("the state has nothing", None, None, 6),
-        ("it ends before, with higher ids", Some(id(4, 8)), Some(id(4, 8)), 0),
-        ("it disagrees at the end", Some(id(4, 5)), Some(id(4, 5)), 0),
-        ("it disagrees before its end", Some(id(4, 4)), Some(id(4, 4)), 0),
+        ("log contains the entry", Some(id(4, 1)), None, 6),
+        ("nothing applied", None, None, 6),
+        ("shorter log with higher ids", Some(id(4, 8)), Some(id(4, 8)), 0),
+        ("conflict at the last entry", Some(id(4, 5)), Some(id(4, 5)), 0),
+        ("conflict before the last entry", Some(id(4, 4)), Some(id(4, 4)), 0),
     ];
     for (name, applied, purged, left) in table {
         let (mut log, _thread) = open(MemoryDisk::new(1));
@@ -365,7 +364,7 @@ async fn a_log_is_brought_to_the_snapshot_that_a_crash_left_ahead_of_it() {
 }
 
 #[tokio::test]
-async fn a_log_without_its_first_segment_is_refused() {
+async fn log_without_its_first_segment_is_rejected() {
     let disk = MemoryDisk::new(1);
     let (mut log, thread) = open(disk.clone());
     append(&mut log, 1, 0..90).await.unwrap();
@@ -377,7 +376,7 @@ async fn a_log_without_its_first_segment_is_refused() {
 }
 
 #[tokio::test]
-async fn the_machines_own_file_system_keeps_a_log_too() {
+async fn log_persists_on_the_real_file_system() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("raft");
     let start = || {

@@ -1,4 +1,4 @@
-//! Snapshots: proven before they have a name, and what happens when the newest one is damaged.
+//! The snapshot store: verification, atomic saves and fallback after corruption.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,7 +49,7 @@ fn files(disk: &MemoryDisk) -> Vec<PathBuf> {
 }
 
 #[test]
-fn the_newest_is_found_its_bytes_read_back_and_two_are_kept() {
+fn newest_snapshot_round_trips_and_two_are_retained() {
     let disk = MemoryDisk::new(1);
     let store = store(&disk);
     assert_eq!(newest_index(&store), None);
@@ -63,7 +63,7 @@ fn the_newest_is_found_its_bytes_read_back_and_two_are_kept() {
 }
 
 #[test]
-fn a_newest_snapshot_of_zeros_torn_or_flipped_falls_back_to_the_one_before() {
+fn corrupt_snapshot_falls_back_to_the_previous_one() {
     type Damage = fn(&MemoryDisk, &Path);
     let damages: [(&str, Damage); 4] = [
         ("zeros", |disk, path| disk.corrupt(path, 0, |bytes| bytes.fill(0))),
@@ -84,7 +84,7 @@ fn a_newest_snapshot_of_zeros_torn_or_flipped_falls_back_to_the_one_before() {
 }
 
 #[test]
-fn a_crash_at_every_disk_call_leaves_the_old_or_the_new_snapshot() {
+fn save_is_atomic_under_crashes() {
     let calls = {
         let disk = MemoryDisk::new(0);
         let store = store(&disk);
@@ -118,7 +118,7 @@ fn a_crash_at_every_disk_call_leaves_the_old_or_the_new_snapshot() {
 }
 
 #[test]
-fn a_full_disk_gives_the_space_back_and_keeps_the_old_snapshot() {
+fn full_disk_discards_the_partial_file_and_keeps_the_old_snapshot() {
     let disk = MemoryDisk::new(1);
     let store = store(&disk);
     save(&store, 10).unwrap();
@@ -132,7 +132,7 @@ fn a_full_disk_gives_the_space_back_and_keeps_the_old_snapshot() {
 }
 
 #[test]
-fn a_received_snapshot_counts_only_when_every_byte_has_come() {
+fn received_snapshot_must_be_complete() {
     let (there, here) = (MemoryDisk::new(1), MemoryDisk::new(2));
     let sent = save(&store(&there), 40).unwrap();
     let receiver = store(&here);

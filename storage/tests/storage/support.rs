@@ -1,4 +1,4 @@
-//! What several storage tests share: the runtime, replicas on a disk in memory, first commands, a gated disk.
+//! Shared test fixtures: the runtime, in-memory replicas, sample commands and a disk with blockable fsyncs.
 
 pub(crate) mod commands;
 pub(crate) mod gate;
@@ -15,7 +15,7 @@ use holdfast_storage::{event_log, raft_log};
 /// tokio, as in production.
 pub(crate) type Runtime = openraft_rt_tokio::TokioRuntime;
 
-/// Small segments and almost no memory, so that every path is taken.
+/// Small segments and a tiny cache, to exercise rotation and disk reads.
 pub(crate) const RAFT_LOG: raft_log::Options = raft_log::Options {
     segment_bytes: 4096,
     tail_bytes_max: 600,
@@ -42,7 +42,7 @@ pub(crate) fn try_open_adapter(disk: impl Disk) -> Result<(Adapter<Runtime>, Ope
     Adapter::open(&disk, &Folders::in_data(Path::new("/data")), EVENT_LOG)
 }
 
-/// Opens an adapter on a sound disk.
+/// Opens an adapter, and panics on failure.
 pub(crate) fn open_adapter(disk: impl Disk) -> (Adapter<Runtime>, Opening) {
     try_open_adapter(disk).unwrap()
 }

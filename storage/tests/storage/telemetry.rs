@@ -1,4 +1,4 @@
-//! Telemetry expires before the other events, which stay whole.
+//! Telemetry expires before the other events, which are unaffected.
 
 use std::path::Path;
 use std::sync::Arc;

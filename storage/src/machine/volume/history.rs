@@ -1,4 +1,4 @@
-//! Which snapshots of a volume are kept, and how much they take together.
+//! Retention and size accounting of volume snapshots.
 //!
 //! Snapshots form a tree, because a restore makes an older one the parent of the next.
 

@@ -164,7 +164,7 @@ async fn sealed_records_survive_snapshots_their_replacement_transfer_and_a_resto
             bytes[0] ^= 1
         })
     };
-    // Even a state from before reads its records from the newest file, and notices damage there.
+    // Even an older state reads its records from the newest file, and detects corruption there.
     flip();
     assert!(early.books.records(JANUARY, drop).is_err() && backup::encode(&early, "test").is_err());
     flip();
@@ -350,7 +350,7 @@ fn a_commitment_is_billed_month_by_month_although_the_cluster_was_off() {
     );
 }
 
-/// Overdrawn workloads ran for free elsewhere, because nothing triggered the settlement.
+/// If nothing triggered settlement, an overdrawn workload would run for free.
 #[test]
 fn funds_for_ten_minutes_buy_exactly_ten_although_the_leader_changes() {
     let mut desk = desk(9_000, 13);

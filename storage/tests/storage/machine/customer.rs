@@ -10,7 +10,7 @@ use super::billing::{Desk, entries, micros, records};
 use super::words::Words;
 use super::world::{World, name, tenant_token};
 
-/// `customer VERB NAME key=value …`. After `enter` or `token`, `as=@NAME` speaks with the new token.
+/// `customer VERB NAME key=value …`. After `enter` or `token`, `as=@NAME` authenticates with the new token.
 pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
     let [verb, subject] = &words.bare[..] else {
         return Err("customer VERB NAME".to_owned());

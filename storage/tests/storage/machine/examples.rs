@@ -1,4 +1,4 @@
-//! The worked billing examples, played through the state machine. `HOLDFAST_DATA` supplies the table that they must match.
+//! Runs the worked billing examples through the state machine. `HOLDFAST_DATA` supplies the table that they must match.
 
 use holdfast_proto::billing::ledger::{Kind, Record};
 use holdfast_proto::billing::month::Month;
@@ -10,7 +10,7 @@ use super::billing::{Desk, audit, entries, records};
 
 const HOUR: u64 = 3_600;
 
-/// A cluster with a minimum charge of 60 s, at so many seconds after the start of a day.
+/// A cluster with a minimum charge of 60 s, at the given second of a day.
 fn desk(month: &str, day: u64, seconds: u64, prices: &str, policy: &str) -> Desk {
     let start = month.parse::<Month>().unwrap().start().0 + ((day - 1) * 24 * HOUR + seconds) * 1_000;
     let model = prices.split(':').next().unwrap();

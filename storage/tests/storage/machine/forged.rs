@@ -1,5 +1,5 @@
-//! Forged commands: whatever can be decoded can be applied. Real envelopes are damaged under a right checksum; those
-//! that the decoder still believes are applied to the state that they were made for, and to one that they were not.
+//! Mutation fuzzing: any command that decodes must be safe to apply. Valid envelopes are mutated and given a correct
+//! checksum. Those that still decode are applied to the original state and to an empty one.
 
 use holdfast_proto::command::Envelope;
 use holdfast_proto::frame;
@@ -17,7 +17,7 @@ fn step(seed: &mut u64) -> usize {
     usize::try_from(*seed >> 33).unwrap()
 }
 
-/// Damages a few bytes of an envelope's archive and returns what the decoder makes of it.
+/// Mutates a few payload bytes of an envelope, and returns the result if it still decodes.
 fn forge(envelope: &Envelope, seed: &mut u64) -> Option<Envelope> {
     let frame = envelope.encode();
     let (kind, payload) = frame::open(&frame).unwrap();
@@ -35,7 +35,7 @@ fn forge(envelope: &Envelope, seed: &mut u64) -> Option<Envelope> {
 }
 
 #[test]
-fn a_forged_command_is_decided_and_never_panics_or_breaks_an_invariant() {
+fn forged_commands_never_panic_or_violate_invariants() {
     let (mut seed, mut applied, mut accepted) = (7, 0, 0);
     for history in 0..6 {
         let mut author = Author::new(1000 + history);

@@ -1,5 +1,4 @@
-//! Writes random lines of scripts: mostly what nodes, scheduler and tenants would say in the present state, sometimes
-//! what was true a while ago, sometimes nonsense.
+//! Generates random script lines: mostly plausible commands for the current state, with some stale or invalid ones.
 
 #![allow(unreachable_pub)]
 
@@ -16,7 +15,7 @@ use super::world::World;
 pub const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 const ZONES: [&str; 5] = ["a", "b", "c", "a", "b"];
 
-/// Lines that make the cluster. `n1` votes and is never lost, so that somebody can speak.
+/// Returns the lines that set up the cluster. `n1` is a voter and is never lost, so it can always propose.
 pub fn cluster() -> Vec<String> {
     let mut lines = vec!["init-cluster node=a/n1 prices=a100:12,h100:24".to_owned()];
     for (at, (label, zone)) in NODES.iter().zip(ZONES).enumerate() {
@@ -46,10 +45,10 @@ pub fn cluster() -> Vec<String> {
 pub struct Author {
     seed: u64,
     now_ms: u64,
-    /// Lines of some time ago, for late copies.
+    /// Earlier lines, to replay as delayed duplicates.
     said: Vec<String>,
     incarnation: u64,
-    /// It also writes billing commands, and lets days pass.
+    /// Whether to include billing commands and jumps to the end of the month.
     billing: bool,
 }
 
@@ -68,7 +67,7 @@ impl Author {
         Self { billing, ..self }
     }
 
-    /// What operators and the leader say about money.
+    /// Generates a billing command from an operator or the leader.
     fn money(&mut self, world: &World) -> String {
         let (tenant, number) = (["blue", "green"][self.below(2)], self.below(50));
         let (on, amount) = (number % 2 == 0, number * 20_000);
@@ -91,7 +90,7 @@ impl Author {
                 format!("post tenant={tenant} kind=refund month={month} amount=0.01 reference=r{number}")
             }
             6 if number < 10 => {
-                // To just before the month's end.
+                // Jump to just before the end of the month.
                 self.now_ms = self.now_ms.max(Month::of(Timestamp(self.now_ms)).end().0 - 2_000);
                 "keep-time".to_owned()
             }
@@ -116,12 +115,12 @@ impl Author {
         all.get(at)
     }
 
-    /// Writes the next line.
+    /// Generates the next line.
     pub fn line(&mut self, world: &World) -> String {
         let steps = [0, 0, 1, 20, 500, 3000, 40_000];
         self.now_ms += *self.pick(&steps).unwrap();
         if self.below(12) == 0 {
-            // A late copy, as the network makes them.
+            // Simulate a delayed duplicate from the network.
             if let Some(late) = self
                 .said
                 .get(self.said.len().saturating_sub(1 + self.seed as usize % 60))
@@ -158,7 +157,7 @@ impl Author {
         format!("{text} t={}.{:03}", self.now_ms / 1000, self.now_ms % 1000)
     }
 
-    /// Adds run times, true or not, announced restarts and isolated workloads.
+    /// Adds arbitrary run-time reports, announced restarts and isolated workloads.
     fn metered(&mut self, world: &World, text: String) -> String {
         let (alive, frozen) = (self.below(400_000), self.below(3) * 2_000);
         let time = format!("fields={{'run_time':{{'alive':{alive},'frozen':{frozen}}}}}");
@@ -214,7 +213,7 @@ impl Author {
         self.pick(&all).copied()
     }
 
-    /// What an executor would say.
+    /// Generates an executor's report for one assignment.
     fn member(&mut self, world: &World) -> Option<String> {
         let node = self.some_node(world, |_| true)?;
         let state = world.machine.state();
@@ -252,7 +251,7 @@ impl Author {
         })
     }
 
-    /// What a scheduler would say: it takes the first devices that look free, and does not always look.
+    /// Generates a first-fit placement, which sometimes ignores whether the devices are free.
     fn place(&mut self, world: &World) -> Option<String> {
         let state = world.machine.state();
         let lease = self.some_lease(world, |lease| lease.queue_key().is_some())?;
@@ -289,7 +288,7 @@ impl Author {
         })
     }
 
-    /// What the leader and the nodes' daemons would say about nodes.
+    /// Generates a node lifecycle command from the leader or a daemon.
     fn node(&mut self, world: &World) -> Option<String> {
         let node = self.some_node(world, |node| node.spec.node.0 != 1)?;
         let label = Self::label(world, node.spec.node);
@@ -384,7 +383,7 @@ impl Author {
         )
     }
 
-    /// What tenants and the scheduler would say about reservations.
+    /// Generates a reservation command from a tenant or the scheduler.
     fn reservation(&mut self, world: &World) -> Option<String> {
         let state = world.machine.state();
         let all: Vec<_> = state.reservations.values().cloned().collect();
@@ -411,7 +410,7 @@ impl Author {
         ))
     }
 
-    /// What a scheduler would say about leases that have to leave, and tenants about their sizes.
+    /// Generates a displacement by the scheduler, or a resize by a tenant.
     fn displaced(&mut self, world: &World) -> Option<String> {
         let lease = self.some_lease(world, Lease::stays)?;
         let head = format!("lease={} epoch={}", lease.id(), lease.epoch);
@@ -473,8 +472,7 @@ impl Author {
         })
     }
 
-    /// Something that nobody in his right mind says now.
-    /// What readers of the event stream say, in and out of turn.
+    /// Generates a subscription or webhook command, possibly out of order.
     fn subscription(&mut self, world: &World) -> String {
         let tenant = ["blue", "green"][self.below(2)];
         let head = format!("subscription=s{} tenant={tenant}", self.below(3));

@@ -1,8 +1,8 @@
-//! Random histories: seeded sequences of commands, sensible and senseless, on a cluster of five nodes.
+//! Seeded random sequences of valid and invalid commands on a five-node cluster.
 //!
-//! After every entry the invariants are checked and a witness that sees only the public stream checks the gravest of
-//! them on its own: no attempt starts while an earlier one may run, no device is granted twice, nothing is charged
-//! after its end. At the end the log is replayed, the stream folded, the state encoded and decoded.
+//! The invariants are checked after every entry. An independent checker verifies the main safety properties from the
+//! event stream alone: no attempt starts while an earlier one may run, no device is allocated twice, and no lease is
+//! charged after it ends. Finally, log replay, event folding and an encoding round trip must each reproduce the state.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::random::Author;
 use super::words::Words;
 use super::world::World;
 
-/// Seeds of an ordinary run; `MACHINE_SEEDS=N` plays more.
+/// Default number of seeds; override with `MACHINE_SEEDS=N`.
 const SEEDS: u64 = 20;
 const ENTRIES: usize = 600;
 
@@ -29,7 +29,7 @@ fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
     for text in super::random::cluster() {
         assert!(line(&mut world, &text), "{text}");
     }
-    // Every other history has today's rules from its start, or from its middle.
+    // Half of the billing runs upgrade to the latest cluster version, at the start or midway.
     let upgrade = (billing && seed % 2 == 1).then_some(if seed % 4 == 1 { 0 } else { ENTRIES / 2 });
     for level in (8..=13).filter(|_| billing) {
         assert!(line(&mut world, &format!("raise-machine-level level={level}")));
@@ -87,7 +87,7 @@ fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
     assert_eq!(
         decoded.encode(),
         state.encode(),
-        "seed {seed}: the bytes depend on the state alone"
+        "seed {seed}: encoding must be deterministic"
     );
 }
 
@@ -98,7 +98,7 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
     for seed in 0..asked.unwrap_or(SEEDS) {
         play(seed, false, &mut seen);
     }
-    // Histories that never reach the hard parts would prove nothing.
+    // Guard against a generator that never reaches the difficult transitions.
     for (event, least) in [
         ("lease-activated", 150),
         ("lease-migrating", 60),
@@ -116,7 +116,7 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
 }
 
 #[test]
-fn random_histories_with_billing_keep_the_ledger_whole() {
+fn random_histories_with_billing_keep_the_ledger_consistent() {
     let mut seen = BTreeMap::new();
     let asked = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..asked.unwrap_or(2 * SEEDS) {

@@ -1,12 +1,18 @@
-//! Plays a script: applies its lines and writes what they were decided into under them.
+//! The script runner: applies each command and prints its events or rejection below it.
 //!
-//! Lines are `[t=SECONDS] command key=value …`. Besides the commands by their names there are: `cluster` (a ready
-//! cluster; `shown` shows its events), `run lease=L1` (prepares and starts all members), `twin key=value` (the last
-//! refused command again, with one value changed; it must be accepted), `fresh` (an empty machine), `again` (the last
-//! line's envelope once more), `free` and `show lease=L1` (what the views say), `subscribe-many`
-//! (subscriptions until an owner has so many), `wait until=SECONDS` (a leader keeps time and ticks), `funds tenant=blue`,
-//! `reconcile` (takes every step that is due for a service), `boot lease=L1 on=n1:0` (places and runs a lease silently),
-//! `advance lease=L1` (takes every step that is due for a gated lease), `hash` (pins the stored layout of the state).
+//! A line is `[t=SECONDS] command key=value …`. Besides state machine commands, these directives exist:
+//!
+//! - `cluster`: set up a ready cluster; `shown` prints its events.
+//! - `fresh`: reset the state machine.
+//! - `run lease=L1`: prepare and start all ranks.
+//! - `boot lease=L1 on=n1:0`: place and run a lease without output.
+//! - `twin key=value`: repeat the last rejected command with one value changed; it must be accepted.
+//! - `again`: apply the last envelope again.
+//! - `free`, `show lease=L1`, `funds tenant=blue`, `outages`, `uptime`, `grace`: print query results.
+//! - `subscribe-many tenant=blue until=N`: create subscriptions until the tenant has N.
+//! - `wait until=SECONDS`: advance the clock and tick as a leader would.
+//! - `reconcile`, `advance lease=L1`: take every due step of a service or a gated lease.
+//! - `hash`: print the state hash, which pins the stored layout.
 
 #![allow(unreachable_pub)]
 
@@ -27,13 +33,13 @@ use serde_json::Value;
 use super::words::{Words, millis};
 use super::world::{World, tenant_token};
 
-/// What the scripts have spoken of.
+/// The commands, events and rejections that the scripts exercise.
 #[derive(Default)]
 pub struct Coverage {
     pub commands: BTreeSet<String>,
     pub events: BTreeSet<String>,
     pub rejections: BTreeSet<String>,
-    /// Codes whose refused command was accepted with one value changed.
+    /// Rejection codes whose command was accepted after changing one value.
     pub twins: BTreeSet<String>,
 }
 
@@ -46,7 +52,7 @@ struct Player<'a> {
     stream: blake3::Hasher,
 }
 
-/// Plays a script. Returns it as it should read, and a digest of the bytes of its events.
+/// Runs a script. Returns its text with the actual output, and a digest of its encoded events.
 pub fn play(text: &str, coverage: &mut Coverage) -> Result<(String, String), String> {
     let mut player = Player {
         world: World::default(),
@@ -58,7 +64,7 @@ pub fn play(text: &str, coverage: &mut Coverage) -> Result<(String, String), Str
     };
     for (at, line) in text.lines().enumerate() {
         if line.starts_with("  ") {
-            continue; // An expectation, written anew below its command.
+            continue; // Expected output, which is regenerated.
         }
         player.out.push_str(line);
         player.out.push('\n');
@@ -105,7 +111,10 @@ impl Player<'_> {
                 return Ok(());
             }
             "twin" => {
-                let (refused, code) = self.refused.clone().ok_or("nothing was refused before this twin")?;
+                let (refused, code) = self
+                    .refused
+                    .clone()
+                    .ok_or("`twin` needs a preceding rejected command")?;
                 if words.values.len() > 1 {
                     return Err("a twin changes one value".to_owned());
                 }
@@ -113,7 +122,7 @@ impl Player<'_> {
                 words.values.extend(changed.values);
                 let applied = self.command(&words)?;
                 if let Err(rejection) = applied.outcome {
-                    return Err(format!("the twin was refused too: {rejection}"));
+                    return Err(format!("the twin was rejected too: {rejection}"));
                 }
                 self.coverage.twins.insert(code);
                 return Ok(());
@@ -168,7 +177,7 @@ impl Player<'_> {
         Ok(applied)
     }
 
-    /// Writes an expectation, with the script's names instead of ids.
+    /// Prints an output line, replacing ids with the script's names.
     fn say(&mut self, text: &str) {
         let mut text = text.to_owned();
         for (at, lease) in self.world.leases.iter().enumerate().rev() {
@@ -223,7 +232,7 @@ impl Player<'_> {
         Ok(())
     }
 
-    /// Lets time pass with a leader, and shows what its ticks decide.
+    /// Advances the clock as a leader would, and prints the events of its ticks.
     fn wait(&mut self, words: &Words) -> Result<(), String> {
         let until = words.seconds("until")?;
         while self.world.now_ms < until {
@@ -257,7 +266,7 @@ impl Player<'_> {
             }
             self.accept(&format!("service name={} action='reconcile'", service.name))?;
         }
-        Err("reconciliation does not come to rest".to_owned())
+        Err("reconciliation does not converge".to_owned())
     }
 
     fn advance(&mut self, words: &Words) -> Result<(), String> {
@@ -277,7 +286,7 @@ impl Player<'_> {
             }
             self.accept(&format!("set value={{'gate':{{'advance':'{id}'}}}} as=n1"))?;
         }
-        Err("the gate does not come to rest".to_owned())
+        Err("the gate does not converge".to_owned())
     }
 
     fn boot(&mut self, words: &Words) -> Result<(), String> {
@@ -333,7 +342,7 @@ impl Player<'_> {
         self.uptime(words)
     }
 
-    /// Makes subscriptions until an owner has so many.
+    /// Creates subscriptions until the tenant has `until` of them.
     fn subscribe_many(&mut self, words: &Words) -> Result<(), String> {
         let (tenant, until) = (words.get("tenant")?, words.number("until")?);
         let length = self.out.len();
@@ -353,10 +362,10 @@ impl Player<'_> {
         applied
             .outcome
             .map(drop)
-            .map_err(|rejection| format!("`{line}` was refused: {rejection}"))
+            .map_err(|rejection| format!("`{line}` was rejected: {rejection}"))
     }
 
-    /// Prepares and starts every member of a lease's placement, with its node's present daemon.
+    /// Prepares and starts every rank of a lease, using each node's current incarnation.
     fn run(&mut self, words: &Words) -> Result<(), String> {
         let id = self.world.lease(words)?;
         let t = words.opt("t").map(|t| format!("t={t} ")).unwrap_or_default();
@@ -442,7 +451,7 @@ impl Player<'_> {
     }
 }
 
-/// Checks that replaying the log, folding the stream and reading the encoded state all give the same.
+/// Checks that log replay, event folding and an encoding round trip each reproduce the state.
 fn verify(world: &World) -> Result<(), String> {
     let state = world.machine.state();
     let mut replayed = Machine::default();
@@ -452,22 +461,22 @@ fn verify(world: &World) -> Result<(), String> {
         replayed.apply(*index, &envelope);
     }
     if replayed.state() != state || replayed.state().hash() != state.hash() {
-        return Err("replaying the log gives another state".to_owned());
+        return Err("replaying the log gives a different state".to_owned());
     }
     let mut folded = State::default();
     world.records.iter().for_each(|record| folded.fold(record));
     if folded.hash() != state.hash() {
-        return Err("folding the public stream gives another state".to_owned());
+        return Err("folding the event stream gives a different state".to_owned());
     }
     super::billing::audit(state)?;
     let decoded = State::decode(&state.encode()).map_err(|error| error.to_string())?;
     if decoded != *state || decoded.hash() != state.hash() {
-        return Err("the decoded state is another".to_owned());
+        return Err("the decoded state differs".to_owned());
     }
     Ok(())
 }
 
-/// Writes an event as its name and its fields, the bulky ones shortened.
+/// Formats an event as its name and fields, omitting the bulky ones.
 pub fn render(event: &Event) -> String {
     if let Some(text) = super::billing::render(event).or_else(|| super::service::render(event)) {
         return text;

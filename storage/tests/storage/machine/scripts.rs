@@ -1,11 +1,11 @@
-//! Golden scripts: each file of `scripts/` is a sentence, commands, and under each command the events or the rejection
-//! that it was decided into. `UPDATE_SCRIPTS=1` rewrites the expectations; a person then reads the difference.
+//! Golden scripts. Each file in `scripts/` has a description, then commands, each followed by its expected events or
+//! rejection. `UPDATE_SCRIPTS=1` rewrites the expectations; review the diff afterwards.
 //!
-//! `machine/streams.txt` holds a digest of the bytes of all events of each script: one log must be decided into the same
-//! events by every later version.
+//! `machine/streams.txt` holds a digest of each script's encoded events, because every later version must derive the
+//! same events from the same log.
 //!
-//! After every command the invariants are checked; at the end of a script the log is replayed, the public stream is
-//! folded from nothing, and the state is encoded and decoded: all three must give the same state hash.
+//! The invariants are checked after every command. At the end of a script, log replay, event folding and an encoding
+//! round trip must all give the same state hash.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -34,7 +34,11 @@ fn run_all() -> Coverage {
     let mut streams = String::new();
     for path in scripts() {
         let text = std::fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("# "), "{} must open with a sentence", path.display());
+        assert!(
+            text.starts_with("# "),
+            "{} must start with a description",
+            path.display()
+        );
         let played = match super::script::play(&text, &mut coverage) {
             Ok((played, stream)) => {
                 writeln!(streams, "{stream} {}", path.file_name().unwrap().display()).unwrap();
@@ -58,26 +62,26 @@ fn run_all() -> Coverage {
     coverage
 }
 
-/// Compares the bytes of every event, of which a script shows only what a person wants to read.
+/// Compares the digests of the encoded events, since scripts show only selected fields.
 fn check_streams(streams: &str, update: bool) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/storage/machine/streams.txt");
     if update {
         std::fs::write(&path, streams).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    assert_eq!(golden, streams, "a script's events have other bytes than before");
+    assert_eq!(golden, streams, "a script's encoded events have changed");
 }
 
 fn difference(expected: &str, played: &str) -> String {
     let lines = expected.lines().zip(played.lines()).enumerate();
     let differing = lines.filter(|(_, (a, b))| a != b).take(5);
     differing
-        .map(|(at, (a, b))| format!("{:>4} expected {a}\n     played   {b}\n", at + 1))
+        .map(|(at, (a, b))| format!("{:>4} expected {a}\n     actual   {b}\n", at + 1))
         .collect()
 }
 
 #[test]
-fn scripts_play_as_written_and_speak_of_every_command_event_and_rejection() {
+fn scripts_match_and_cover_every_command_event_and_rejection() {
     let coverage = run_all();
     let missing = |all: BTreeSet<&'static str>, seen: &BTreeSet<String>| {
         all.into_iter().filter(|name| !seen.contains(*name)).collect::<Vec<_>>()
@@ -89,12 +93,16 @@ fn scripts_play_as_written_and_speak_of_every_command_event_and_rejection() {
         "commands that no script applies"
     );
     let events = Event::TABLE.iter().map(|(_, name, _)| *name).collect();
-    assert_eq!(missing(events, &coverage.events), [""; 0], "events that no script sees");
+    assert_eq!(
+        missing(events, &coverage.events),
+        [""; 0],
+        "events that no script emits"
+    );
     let codes: BTreeSet<&str> = Rejection::CODES.iter().copied().collect();
     assert_eq!(
         missing(codes.clone(), &coverage.rejections),
         [""; 0],
-        "rejections that no script sees"
+        "rejections that no script triggers"
     );
     assert_eq!(
         missing(codes, &coverage.twins),

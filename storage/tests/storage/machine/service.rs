@@ -1,4 +1,4 @@
-//! The script lines of services: `create-service` and `update-service` with the words of `create-lease`, `settings` and `job`;
+//! The script lines of services: `create-service` and `update-service` with the arguments of `create-lease`, `settings` and `job`;
 //! `service action=JSON`; and `check lease=L1 node=n1 finding=JSON`.
 
 use holdfast_proto::command::Command;

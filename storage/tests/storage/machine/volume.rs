@@ -9,7 +9,7 @@ use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, VolumeKind, 
 use super::words::Words;
 use super::world::World;
 
-/// It is about blue's workspace `dev` by default. `snapshot` is a position in its list.
+/// Targets blue's workspace `dev` by default. `snapshot` is a position in its list.
 pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
     let kind = serde_json::from_value(words.opt("kind").unwrap_or("workspace").into()).unwrap();
     let name = VolumeName::new(

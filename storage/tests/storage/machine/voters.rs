@@ -1,4 +1,4 @@
-//! What the drain or removal of a node waits for and leaves behind.
+//! Preconditions and effects of draining or removing a node.
 
 use holdfast_proto::id::NodeId;
 use holdfast_storage::machine::LEVEL_MAX;
@@ -10,7 +10,7 @@ fn cluster() -> Desk {
 }
 
 #[test]
-fn the_only_voter_waits_for_a_silent_successor() {
+fn the_only_voter_waits_for_an_unreachable_successor() {
     for silence in ["quiet-node node=n2 span=120", "mark-node-unreachable node=n2"] {
         let (mut desk, voter) = (cluster(), NodeId(1));
         for line in ["remove-node node=n3", silence, "drain-node node=n1 for=600"] {

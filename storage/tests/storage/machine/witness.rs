@@ -1,4 +1,4 @@
-//! A subscriber that trusts nobody: it checks the gravest promises from the public stream alone.
+//! An independent checker of the main safety properties, which uses only the public event stream.
 
 #![allow(unreachable_pub)]
 
@@ -11,16 +11,16 @@ use holdfast_proto::id::{Attempt, Cursor, DeviceId, Epoch, LeaseId, NodeId};
 #[derive(Default)]
 pub struct Witness {
     last: Option<Cursor>,
-    /// Members of each granted placement that are not ended: their devices.
+    /// The devices of each unreleased allocation.
     granted: BTreeMap<(LeaseId, Epoch, NodeId), Vec<DeviceId>>,
-    /// Members that may run: accepted or started, not ended with proof, and not on a lost node.
+    /// Ranks that may be running: accepted or started, with no confirmed exit, and not on a lost node.
     running: BTreeSet<(LeaseId, Epoch, NodeId)>,
-    /// Members that were running when their node was lost.
+    /// Ranks that were running when their node was lost.
     lost: BTreeSet<(LeaseId, Epoch, NodeId)>,
     epochs: BTreeMap<LeaseId, Epoch>,
     attempts: BTreeMap<LeaseId, (Epoch, Attempt)>,
     tokens: BTreeMap<LeaseId, u64>,
-    /// Leases that hold parts of devices, in thousandths.
+    /// The share of each fractional-GPU lease, in thousandths.
     shares: BTreeMap<LeaseId, u32>,
     ended: BTreeSet<LeaseId>,
 }
@@ -47,7 +47,7 @@ impl Witness {
                     .insert(*lease, token.index)
                     .is_some_and(|last| last >= token.index)
                 {
-                    return Err(format!("the token of {lease} did not rise"));
+                    return Err(format!("the fencing token of {lease} did not increase"));
                 }
                 self.epochs.insert(*lease, *epoch);
                 for allocation in allocations {
@@ -100,7 +100,7 @@ impl Witness {
     fn grant(&mut self, lease: LeaseId, epoch: Epoch, node: NodeId, devices: &[DeviceId]) -> Result<(), String> {
         let milli = |lease: &LeaseId| self.shares.get(lease).copied().unwrap_or(1000);
         for device in devices {
-            // The next epoch of one lease may take over what its earlier one still holds.
+            // A lease's next epoch may reuse devices that its previous epoch still holds.
             let holds =
                 |(key, held): &(&(LeaseId, Epoch, NodeId), &Vec<DeviceId>)| key.0 != lease && held.contains(device);
             let others: BTreeSet<LeaseId> = self.granted.iter().filter(holds).map(|(key, _)| key.0).collect();
@@ -138,7 +138,8 @@ impl Witness {
     }
 }
 
-/// Returns the lease that must not have ended. A node that was cut off can still say how long one ran.
+/// Returns the lease that must be live for this event. A partitioned node may report run time after the lease has
+/// ended.
 fn needs_live(event: &Event) -> Option<LeaseId> {
     match event {
         Event::FieldsSet(set) if set.fields.rank_report.is_some() => None,

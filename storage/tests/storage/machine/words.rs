@@ -1,14 +1,14 @@
-//! Lines of a script: a verb and `key=value` words; values with spaces stand in double quotes.
+//! Parses script lines: a verb and `key=value` arguments. Values with spaces are double-quoted.
 
 #![allow(unreachable_pub)]
 
 use std::collections::BTreeMap;
 
-/// A command line.
+/// A parsed script line.
 #[derive(Debug, Clone, Default)]
 pub struct Words {
     pub verb: String,
-    /// Bare words after the verb.
+    /// Positional arguments.
     pub bare: Vec<String>,
     pub values: BTreeMap<String, String>,
 }
@@ -67,7 +67,7 @@ pub fn millis(text: &str) -> Option<u64> {
         .checked_add(part.get(..3)?.parse().ok()?)
 }
 
-/// Splits at spaces outside double quotes. `\n`, `\0`, `\e` stand for the control characters; `*N` repeats the quoted text.
+/// Splits at spaces outside double quotes. Inside quotes, `\n`, `\0` and `\e` are escapes for control characters.
 fn split(line: &str) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
     let mut rest = line.chars().peekable();
@@ -89,7 +89,7 @@ fn split(line: &str) -> Result<Vec<String>, String> {
         }
     }
     if quoted {
-        return Err("a quote is open at the end of the line".to_owned());
+        return Err("unterminated quote".to_owned());
     }
     if !word.is_empty() {
         words.push(word);

@@ -1,5 +1,4 @@
-//! A machine under test with the names that scripts use for nodes, devices, leases and tokens, and the commands that
-//! lines of a script stand for.
+//! The state machine under test. Translates script lines into commands, and script names into ids.
 
 #![allow(unreachable_pub)]
 
@@ -40,7 +39,7 @@ pub struct World {
     pub machine: Machine,
     pub index: u64,
     pub now_ms: u64,
-    /// Labels of nodes, in the order of their first mention. The place is the number that ids are made of.
+    /// Node labels in order of first mention. A node's id is its position plus one.
     pub labels: Vec<String>,
     pub leases: Vec<LeaseId>,
     pub reservations: Vec<ReservationId>,
@@ -60,7 +59,7 @@ fn digest(number: u64) -> Digest {
     Digest(bytes)
 }
 
-/// The token of a tenant: a number made of its name.
+/// Derives a tenant's token id from its name.
 pub fn tenant_token(tenant: &str) -> TokenId {
     TokenId(tenant.bytes().fold(0x7e_0000, |sum, byte| sum * 31 + u64::from(byte)) & 0xff_ffff)
 }
@@ -125,7 +124,7 @@ impl World {
         }
     }
 
-    /// Makes the envelope that a line stands for.
+    /// Builds the envelope for a script line.
     pub fn envelope(&mut self, words: &Words) -> Made<Envelope> {
         if let Some(at) = words.opt("t") {
             self.now_ms = millis(at).ok_or(format!("t={at} is not a time"))?;
@@ -492,8 +491,8 @@ impl World {
         })
     }
 
-    /// Reads `devices=8xh100[+4xa100]`, numbered from 0 (or from=N); `without=n1.3` leaves some out, `of=n2` takes
-    /// another node's.
+    /// Reads `devices=8xh100[+4xa100]`, numbered from 0. `without=n1.3` omits devices, and `of=n2` uses another node's
+    /// device ids.
     fn inventory(&mut self, words: &Words, label: &str) -> Made<Inventory> {
         let without = self.devices(words, "without")?;
         let of = words.opt("of").unwrap_or(label).to_owned();
@@ -767,7 +766,7 @@ impl World {
         })
     }
 
-    /// Reads `on=n1:0-3,6/n2:0`, with `cpu=` and `memory=` for each member.
+    /// Reads `on=n1:0-3,6/n2:0`, with `cpu=` and `memory=` for each rank.
     fn allocations(&mut self, words: &Words) -> Made<Vec<Allocation>> {
         let mut all = Vec::new();
         for (rank, part) in words
@@ -857,7 +856,8 @@ fn rollup(device: DeviceId) -> Rollup {
     }
 }
 
-/// Reads `prices=h100:24,a100:12`, in units for one device and one hour, under all three plans at the same price.
+/// Reads `prices=h100:24,a100:12/5`, in currency units per device-hour. All plans cost the same, unless a spot price
+/// follows `/`.
 pub fn tariff(words: &Words, version: u32) -> Made<Tariff> {
     let mut prices = Vec::new();
     for text in words.list("prices") {
@@ -879,7 +879,7 @@ pub fn tariff(words: &Words, version: u32) -> Made<Tariff> {
     })
 }
 
-/// Reads `subscription=NAME [tenant=OWNER]`; without an owner it is the cluster's.
+/// Reads `subscription=NAME [tenant=OWNER]`. Without a tenant, the subscription is cluster-wide.
 fn subscription_command(words: &Words, machine: &Machine) -> Made<Command> {
     let key = SubscriptionKey {
         tenant: words.opt("tenant").map(name).transpose()?,
@@ -913,7 +913,7 @@ fn subscription_command(words: &Words, machine: &Machine) -> Made<Command> {
     })
 }
 
-/// Reads `webhook=NAME [tenant=OWNER]`; what became of its events as `through=`, `failed=`, `given-up=` or `recovered=`.
+/// Reads `webhook=NAME [tenant=OWNER]`, and a delivery result from `through=`, `failed=`, `given-up=` or `recovered=`.
 fn webhook_command(words: &Words, machine: &Machine) -> Made<Command> {
     let key = SubscriptionKey {
         tenant: words.opt("tenant").map(name).transpose()?,
@@ -1031,7 +1031,7 @@ fn prefer(words: &Words) -> Made<Condition> {
     Ok(Condition::Prefer(Box::new(prefer)))
 }
 
-/// Reads `h100:8`, or `spend:60` in units an hour; `any` for no bound.
+/// Reads `h100:8`, or `spend:60` in currency units per hour. `any` means unlimited.
 fn limit(text: &str) -> Made<Limit> {
     let (what, most) = text.split_once(':').ok_or("limits=MODEL:COUNT")?;
     let most = (most != "any")

@@ -11,7 +11,7 @@ use holdfast_proto::time::Timestamp;
 const NODE: NodeId = NodeId(1);
 const TOKEN: TokenId = TokenId(1);
 
-/// The first command of a cluster.
+/// Initializes a single-node cluster.
 pub(crate) fn init() -> Envelope {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&NODE.0.to_be_bytes());
@@ -57,12 +57,12 @@ pub(crate) fn init() -> Envelope {
     envelope(Principal::Node(NODE), 1, Command::InitCluster(Box::new(init)))
 }
 
-/// Raises the level of the machine's rules.
+/// Raises the cluster version.
 pub(crate) fn raise(level: u32, stamp: u64) -> Envelope {
     envelope(Principal::Node(NODE), stamp, Command::RaiseMachineLevel { level })
 }
 
-/// A note in the log: one event.
+/// An annotation, which emits exactly one event.
 pub(crate) fn note(text: &str, stamp: u64) -> Envelope {
     let operator = Principal::Bearer {
         token: TOKEN,

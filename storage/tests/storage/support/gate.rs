@@ -1,4 +1,4 @@
-//! A disk whose syncs wait until the test lets them through.
+//! A disk whose fsyncs block until the test releases them.
 
 use std::io;
 use std::path::Path;
@@ -52,7 +52,7 @@ impl GateDisk {
         self.change(|gate| gate.passes += 1);
     }
 
-    /// Blocks until a sync stands at the closed gate.
+    /// Waits until an fsync is blocked at the gate.
     pub(crate) fn wait_for_sync(&self) {
         let gate = self.gate.0.lock().unwrap();
         drop(

@@ -1,4 +1,4 @@
-//! A cluster of one: real openraft on the Raft log and the adapter, without a network.
+//! A single-node cluster: real openraft on the Raft log and the adapter, without a network.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,7 +24,7 @@ use super::{RAFT_LOG, Runtime, try_open_adapter};
 
 type T = Types<Runtime>;
 
-/// There is nobody to talk to.
+/// A network on which every peer is unreachable.
 struct Alone;
 
 fn nobody() -> Unreachable<T> {
@@ -65,7 +65,7 @@ impl RaftNetworkV2<T> for Alone {
     }
 }
 
-/// One life of the only replica.
+/// A running single-node cluster.
 pub(crate) struct Single {
     pub(crate) raft: Raft<T, Adapter<Runtime>>,
     pub(crate) source: Arc<dyn CommittedSource>,
@@ -73,7 +73,7 @@ pub(crate) struct Single {
 }
 
 impl Single {
-    /// Starts the replica on what the disk holds; fails when the disk does.
+    /// Starts the replica from the disk's contents. Fails on disk errors.
     pub(crate) async fn start(disk: &MemoryDisk) -> Result<Self, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let opened = Opened::open(Arc::new(disk.clone()), Path::new("/data/raft"), RAFT_LOG);
@@ -101,7 +101,7 @@ impl Single {
         })
     }
 
-    /// Makes the cluster of one.
+    /// Bootstraps the Raft membership.
     pub(crate) async fn initialize(&self) -> Result<(), String> {
         let members = BTreeMap::from([(
             1,
@@ -122,7 +122,7 @@ impl Single {
         written.map(|written| written.data).map_err(|error| error.to_string())
     }
 
-    /// Stops it; what was written stays written, and the power may go after.
+    /// Stops the replica and waits for its log writer, so that the test can then crash the disk.
     pub(crate) async fn stop(self) {
         // A replica that has failed is stopped already.
         let _ = self.raft.shutdown().await;
