@@ -53,7 +53,7 @@ impl State {
     /// Returns a tenant's storage quota in bytes; `None` if it has none.
     #[must_use]
     pub fn storage_quota(&self, tenant: &TenantId) -> Option<u64> {
-        // No quota applies until the cluster version lets an operator change it.
+        // The default does not apply until the cluster version lets an operator change it.
         let applies = self.cluster.level >= version::TENANCY && self.sandbox_uid(tenant).is_some();
         let default = applies.then_some(STORAGE_BYTES_DEFAULT);
         let quota = self.tenant_fields(tenant).storage_bytes_max.or(default);

@@ -57,7 +57,7 @@ pub trait SyncObserver: Send {
 pub struct LogThread(thread::JoinHandle<()>);
 
 impl LogThread {
-    /// Waits until the thread has written down everything and ended.
+    /// Waits for the thread to flush its jobs and exit.
     pub fn join(self) {
         // A panic in the thread has been reported by the panic hook and has failed every waiting job.
         let _ = self.0.join();
