@@ -1,10 +1,10 @@
-//! A decision in the making: the events so far, and the state as they leave it.
+//! A decision in progress: the events emitted so far, and the resulting state.
 //!
-//! Rules emit events into a draft and go on to look at what these have changed (a member's exit may end a lease, free
-//! its devices and let another start). They cannot change the state themselves: only folding an event does.
+//! Command handlers change the state only by emitting events, and can read their effect at once. For example, a rank's
+//! exit may end a lease, free its devices and let another lease start.
 //!
-//! The one rule: a command is refused before its first event. So events are folded in place, and no part of the state has
-//! to be copied for a way back. The few rules that must look at what would be say so: see [`Draft::suppose`].
+//! A command must be rejected before its first event. Events can therefore be folded in place, without copying the
+//! state for a rollback. The few handlers that need a rollback use [`Draft::suppose`].
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use super::state::{Lease, Node, State};
 /// The draft of one entry's decision.
 pub(super) struct Draft<'a> {
     state: &'a mut State,
-    /// The state before the first event, where the command may be refused after it.
+    /// The state to roll back to, if the first event was tentative.
     before: Option<State>,
     index: u64,
     at: Timestamp,
     request: Option<RequestKey>,
     records: Vec<Arc<EventRecord>>,
-    /// How many of the records were there before the decision.
+    /// Number of records that predate this decision.
     begun: usize,
     /// The user who will own what the command creates.
     pub(super) owner: Option<String>,
@@ -53,7 +53,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Adds an event, and folds it. The command is not refused any more.
+    /// Emits an event and folds it into the state. After this, only a decision that began with [`Self::suppose`] may be
+    /// rejected.
     pub(super) fn emit(&mut self, event: Event) {
         let record = Arc::new(EventRecord {
             cursor: self.cursor(),
@@ -65,11 +66,11 @@ impl<'a> Draft<'a> {
         self.records.push(record);
     }
 
-    /// Adds the first event of a decision, and folds it, where the command may still be refused for what follows from it.
+    /// Emits a decision's first event and saves a rollback point, so that the command can still be rejected.
     pub(super) fn suppose(&mut self, event: Event) {
         assert!(
             self.records.len() == self.begun,
-            "a way back leads to the state before all events"
+            "only the first event of a decision can be tentative"
         );
         self.before = Some(self.state.clone());
         self.emit(event);
@@ -91,12 +92,12 @@ impl<'a> Draft<'a> {
         self.records[self.begun..].iter().map(|record| &record.event)
     }
 
-    /// Ends the decision; gives its events.
+    /// Commits the decision and returns the entry's events.
     pub(super) fn finish(self) -> Vec<Arc<EventRecord>> {
         self.records
     }
 
-    /// Drops the decision: the state is as it was. Gives the events from before it.
+    /// Rolls the decision back and returns the events that predate it.
     pub(super) fn drop(mut self) -> Vec<Arc<EventRecord>> {
         match self.before {
             Some(before) => {
@@ -105,18 +106,18 @@ impl<'a> Draft<'a> {
             }
             None => assert!(
                 self.records.len() == self.begun,
-                "a command is refused before its first event, or supposes it"
+                "a command must be rejected before its first event, unless that event is tentative"
             ),
         }
         self.records
     }
 
-    /// The state as the events so far leave it.
+    /// The state, including the events emitted so far.
     pub(super) fn state(&self) -> &State {
         self.state
     }
 
-    /// The cluster version in force.
+    /// The current cluster version.
     pub(super) fn level(&self) -> u32 {
         self.state.cluster.level
     }
@@ -128,7 +129,7 @@ impl<'a> Draft<'a> {
 
     /// Position of the next event.
     pub(super) fn cursor(&self) -> Cursor {
-        let sub = u32::try_from(self.records.len()).expect("one entry decides far fewer events than that");
+        let sub = u32::try_from(self.records.len()).expect("an entry's event count fits in u32");
         Cursor { index: self.index, sub }
     }
 
@@ -158,7 +159,8 @@ impl<'a> Draft<'a> {
             .ok_or(Rejection::LeaseUnknown { lease })
     }
 
-    /// Returns a lease that `principal` may change. Another tenant's lease is as good as none: its id tells nothing.
+    /// Returns a lease that `principal` may change. Another tenant's lease is reported as unknown, to hide its
+    /// existence.
     pub(super) fn own_lease(&self, lease: LeaseId, principal: &Principal) -> Result<Arc<Lease>, Rejection> {
         let found = self.lease(lease)?;
         match owns(principal, &found.requested.tenant) {
@@ -176,7 +178,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Reports whether `principal` may change what belongs to `tenant`.
+/// Whether `principal` may change the resources of `tenant`.
 pub(super) fn owns(principal: &Principal, tenant: &TenantId) -> bool {
     match principal {
         Principal::Bearer {

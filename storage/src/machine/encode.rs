@@ -1,7 +1,6 @@
-//! The state as bytes, for snapshots: a row of checksummed frames, each holding some entries of one map.
+//! Snapshot encoding of the state: a sequence of checksummed frames, each with a batch of entries from one map.
 //!
-//! Maps are written in order and read back by insertion, so that the bytes depend on the state alone. A state is read
-//! whole or not at all.
+//! Maps are written in key order, so equal states encode to equal bytes. Decoding is all or nothing.
 
 use std::io;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use super::gate::gate_maps;
 use super::map::Map;
 use super::state::{ClusterState, Position, State};
 
-/// Kinds of the frames of a state; numbers are never reused.
+/// Frame kinds. Numbers are never reused.
 mod kind {
     use holdfast_proto::frame::kind::DISK;
 
@@ -49,50 +48,50 @@ mod kind {
     pub(super) const SERVICES: u16 = DISK + 0x127;
     /// The first map of the gates; up to seven follow.
     pub(super) const GATES: u16 = DISK + 0x128;
-    /// The head of the books; their maps follow, up to [`super::SEGMENT_KIND`].
+    /// The header of the billing state. Its maps follow, up to [`super::SEGMENT_KIND`].
     pub(super) const BOOKS: u16 = DISK + 0x130;
     pub(super) const END: u16 = DISK + 0x10f;
     pub(super) const WEBHOOKS: u16 = DISK + 0x118;
 }
 
-/// Entries in one frame: with the largest command in each, a frame still stays under its limit.
+/// Small enough that a frame stays under its size limit even if every entry holds the largest command.
 const ENTRIES_PER_FRAME: usize = 128;
 
-/// Why bytes are not a state.
+/// An error decoding a state snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A frame is damaged or of another version.
+    /// A frame is corrupt or has an unsupported version.
     #[error("frame at byte {at} of the state")]
     Frame {
-        /// Where it starts.
+        /// Byte offset of the frame.
         at: usize,
-        /// What is wrong with it.
+        /// The cause.
         #[source]
         source: FrameError,
     },
-    /// A frame is not one that a state has.
+    /// A frame has an unknown kind.
     #[error("frame kind {kind:#06x} at byte {at} is no part of a state; this build may be too old")]
     Kind {
-        /// Where it starts.
+        /// Byte offset of the frame.
         at: usize,
-        /// Its kind.
+        /// The unknown kind.
         kind: u16,
     },
-    /// The bytes end before the state does.
+    /// The input ends before the end frame.
     #[error("the state is cut off after {at} bytes")]
     Truncated {
-        /// How many there are.
+        /// Length of the input in bytes.
         at: usize,
     },
     /// Bytes follow the end of the state.
     #[error("{extra} bytes follow the state")]
     Trailing {
-        /// How many.
+        /// Number of trailing bytes.
         extra: usize,
     },
 }
 
-/// Takes a state's frames, one after the other.
+/// Receives encoded frames in order.
 trait Sink<E>: FnMut(&[u8]) -> Result<(), E> {}
 
 impl<E, F: FnMut(&[u8]) -> Result<(), E>> Sink<E> for F {}
@@ -155,7 +154,7 @@ impl State {
         out.freeze()
     }
 
-    /// Encodes the whole state piece by piece, so that a large one never lies in memory twice.
+    /// Encodes the state frame by frame, so that a large state is never in memory twice.
     ///
     /// If a billing segment cannot be read, the bytes end there and do not decode.
     ///
@@ -217,7 +216,7 @@ impl State {
         put(out, kind::WEBHOOKS, &self.webhooks, |hook| (**hook).clone())?;
         put(out, kind::TARIFFS, &self.tariffs, |tariff| (**tariff).clone())?;
         put(out, kind::REQUESTS, &self.requests, Clone::clone)?;
-        // One to a frame, because each holds several templates.
+        // One service per frame, because each holds several templates.
         for (name, service) in self.services.iter() {
             out(&frame::encode(
                 kind::SERVICES,
@@ -236,7 +235,7 @@ impl State {
     /// Decodes a state.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are not one whole, unchanged state.
+    /// [`DecodeError`] if the input is corrupt or truncated, or has unknown frames or trailing bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut state = Self::default();
         let mut at = 0;
@@ -262,7 +261,7 @@ impl State {
         }
     }
 
-    /// Takes in one frame; false when no state has its kind.
+    /// Decodes one frame into the state. Returns false if its kind is unknown.
     fn take_frame(&mut self, kind: u16, payload: &[u8]) -> Result<bool, FrameError> {
         match kind {
             kind::HEAD => {
@@ -317,7 +316,7 @@ impl State {
     }
 }
 
-/// Returns the length of the frame that `bytes` start with; `None` when they end before it does.
+/// Returns the length of the first frame in `bytes`, or `None` if it is truncated.
 fn frame_length(bytes: &[u8]) -> Option<usize> {
     let head = bytes.first_chunk::<HEADER_BYTES>()?;
     let payload = u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize;

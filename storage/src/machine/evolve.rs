@@ -1,8 +1,7 @@
-//! Folds events into the state: the only place that changes it.
+//! Folds events into the state. Commands change the state in no other way.
 //!
-//! Every event has an arm, checked by the compiler. An event is a fact, so nothing here refuses: what cannot apply to
-//! this state (a foreign stream) changes nothing and never panics. Nothing but the record and the state is looked at,
-//! so that any subscriber who folds the public stream gets the same state.
+//! Folding cannot fail or panic: an event that does not apply, such as one from another cluster's stream, is ignored.
+//! It depends only on the event record and the state, so a subscriber that folds the public stream gets the same state.
 
 mod billing;
 mod cluster;
@@ -53,7 +52,7 @@ impl State {
         coverage::fold(self, record);
     }
 
-    /// Has the files below change what the event is about.
+    /// Dispatches an event to the submodule for its entity.
     #[allow(clippy::too_many_lines, reason = "a line for each event, so that none is forgotten")]
     fn evolve(&mut self, record: &EventRecord) {
         match &record.event {
@@ -130,7 +129,7 @@ impl State {
             | Event::ServiceMetered(_)
             | Event::ServiceDeleted(_) => service::fold(self, record),
             Event::FieldsSet(set) => self.set_fields(set),
-            // Only the books change.
+            // These change only the billing state.
             Event::ReservationCharged(_)
             | Event::LedgerPosted(_)
             | Event::MonthClosed { .. }
@@ -143,7 +142,7 @@ impl State {
             | Event::LeaseRepriced { .. }
             | Event::TransferMetered { .. }
             | Event::BillsImported(_) => {}
-            // Facts for subscribers; the rules do not look at them.
+            // Informational events for subscribers.
             Event::RollupReported { .. }
             | Event::Annotated { .. }
             | Event::HealthWarned(_)
@@ -178,7 +177,7 @@ impl State {
         }
     }
 
-    /// Changes a lease, if it is there, and keeps the queue in step.
+    /// Updates a lease, if it exists, and keeps the queue index consistent.
     fn change_lease(&mut self, lease: LeaseId, change: impl FnOnce(&mut Lease)) {
         let Some(lease) = self.leases.get_mut(&lease).map(Arc::make_mut) else {
             return;
@@ -197,7 +196,7 @@ impl State {
         }
     }
 
-    /// Changes a node, if it is there.
+    /// Updates a node, if it exists.
     fn change_node(&mut self, node: NodeId, change: impl FnOnce(&mut Node)) {
         if let Some(node) = self.nodes.get_mut(&node) {
             change(Arc::make_mut(node));

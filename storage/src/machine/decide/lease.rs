@@ -1,4 +1,4 @@
-//! Decides leases as a whole: requests, releases, renewals, their time and money, and the states they save.
+//! Decides lease requests, releases, renewals, expiry and checkpoints.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use super::fields::set;
 use super::settle::end;
 use super::{account, admission, mail, owner, shape};
 
-/// Most stores that one checkpoint may name.
+/// Maximum number of nodes that a checkpoint may list as holders.
 const HOLDERS_MAX: usize = 64;
 
 pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> Result<(), Rejection> {
@@ -70,7 +70,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> R
     }
 }
 
-/// Refuses a change of a lease that is over or told to end.
+/// Rejects a change to a lease that is ending or has ended.
 pub(super) fn goes_on(lease: &Lease) -> Result<(), Rejection> {
     match lease.status {
         LeaseStatus::Ending(_) | LeaseStatus::Ended(_) => {
@@ -90,7 +90,8 @@ pub(super) fn create(
     conditioned(draft, project, create, Vec::new(), fields)
 }
 
-/// Decides a request with its conditions. The reserved plan gets its reservation here, where no other request can intervene.
+/// Decides a request and records its conditions. For the reserved plan, the reservation is chosen here, so that the
+/// choice cannot race with another request.
 fn conditioned(
     draft: &mut Draft,
     project: Option<&ProjectId>,
@@ -122,7 +123,7 @@ fn conditioned(
     Ok(())
 }
 
-/// Decides the request for a lease under conditions that are checked on their own already.
+/// Admits a lease request. The caller has validated `conditions`.
 fn request(
     draft: &mut Draft,
     project: Option<&ProjectId>,
@@ -174,7 +175,7 @@ fn request(
         admission::admit_lease(draft, project, create, conditions, fields.unbilled == Some(true))?;
     }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {
-        // The id is the log index, so two replicas cannot name one lease differently.
+        // The ID is the log index, so all replicas assign the same one.
         lease: LeaseId::from_index(draft.index()),
         tenant: create.tenant.clone(),
         project: project.cloned(),
@@ -192,13 +193,13 @@ fn request(
         .blocked(&create.tenant, (project, draft.owner.as_deref()), false)
         .is_some()
     {
-        // Money may have come free since the last alert.
+        // Funds may have been freed since the last alert.
         account::review(draft, Some(&create.tenant));
     }
     Ok(())
 }
 
-/// Decides a new lease under conditions.
+/// Decides a new lease that has conditions.
 pub(super) fn create_with(
     draft: &mut Draft,
     project: Option<&ProjectId>,
@@ -213,7 +214,8 @@ pub(super) fn create_with(
     conditioned(draft, project, &asked.lease, asked.conditions.clone(), fields)
 }
 
-/// Checks that a lease fits the reservation that it claims. What it costs and counts for was checked when that was made.
+/// Checks that a lease fits the reservation that it claims. Model and spend limits were checked when the reservation
+/// was created.
 fn claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) -> Result<(), Rejection> {
     let known = draft.state().reservations.get(&reservation);
     let reserved = known
@@ -265,7 +267,7 @@ fn fits_reserved(request: &ResourceRequest, reservation: ReservationId, parts: &
     Err(Rejection::ReservationConflict { problem })
 }
 
-/// Checks the place in the queue that is asked for.
+/// Checks the requested priority against the tenant's maximum.
 fn priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     let tenant = &create.tenant;
     let most = draft.state().limits_of(tenant).iter().find_map(|limit| match limit {
@@ -280,7 +282,7 @@ fn priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     )
 }
 
-/// A gated lease need only fit the quota by itself.
+/// Checks the tenant's device quota. A gated lease only has to fit the quota on its own.
 fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition], fields: &Fields) -> Result<(), Rejection> {
     let Some(tenant) = draft.state().tenants.get(&create.tenant) else {
         return Ok(());
@@ -329,7 +331,8 @@ fn models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     }
 }
 
-/// Checks the tenant's limits: one accepted model must be left for all devices, and the least that they cost.
+/// Checks the tenant's limits: one accepted model must have quota for all devices, and the lowest possible rate must
+/// fit the spend limit.
 fn limits(draft: &Draft, create: &CreateLease, billed_milli: u32, is_gated: bool) -> Result<(), Rejection> {
     let (state, tenant, request) = (draft.state(), &create.tenant, &create.request);
     if state.limits_of(tenant).is_empty() {
@@ -390,7 +393,7 @@ fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<
     extend(draft, id, more)
 }
 
-/// Renews a lease, whoever asks.
+/// Renews a lease without checking ownership.
 pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     goes_on(&lease)?;
@@ -398,7 +401,7 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
         return Err(wrong_state(&lease, "an unbilled lease cannot be renewed"));
     }
     if lease.expires.is_some_and(|expires| expires <= draft.at()) {
-        // Its supervisors have stopped the work at that time already.
+        // The supervisors already stopped the workload at the expiry time.
         return Err(wrong_state(&lease, "its time was up before this renewal"));
     }
     shape::duration(more)?;
@@ -421,13 +424,15 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
     Ok(())
 }
 
-/// Ends a lease whose time or money is up, or that should have started by now. The proposer names the renewal that it saw,
-/// so one that slept cannot end what was renewed meanwhile; and whether it is due is decided by the stamp, not by its clock.
+/// Ends a lease that has expired, reached its cost cap or missed its start deadline.
+///
+/// `renewal` is the last renewal that the proposer saw, so a stale proposal cannot end a renewed lease. The deadline is
+/// compared with the entry's timestamp, not the proposer's clock.
 fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     goes_on(&lease)?;
     if !matches!(reason, EndReason::Expired | EndReason::Capped | EndReason::NotStarted) {
-        // In the words of every version so far: an old log is decided into what it was.
+        // The text omits `NotStarted`, but it is hashed and must not change: old logs have to replay identically.
         return Err(shape::out_of_range(
             "reason",
             format!("{reason:?}"),
@@ -460,8 +465,8 @@ fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64)
     Ok(())
 }
 
-/// Finds a lease for a node that speaks of its attempt's saved states. A member that is lost, or of an earlier placement,
-/// has no say any more.
+/// Returns the lease if the calling node may report its checkpoints. Ranks that are lost, released or part of an
+/// earlier placement are fenced off.
 fn of_member(draft: &Draft, who: &Principal, id: LeaseId, fence: Fence) -> Result<Arc<Lease>, Rejection> {
     let lease = draft.lease(id)?;
     check_fence(draft, &lease, fence)?;
@@ -475,7 +480,7 @@ fn of_member(draft: &Draft, who: &Principal, id: LeaseId, fence: Fence) -> Resul
     }
 }
 
-/// Takes a saved state of the attempt that holds the lease's token.
+/// Commits a checkpoint from the attempt that holds the lease's fencing token.
 fn commit_checkpoint(
     draft: &mut Draft,
     who: &Principal,

@@ -186,7 +186,7 @@ pub(super) fn remove(draft: &mut Draft, who: &Principal, tenant: &TenantId, user
     let state = draft.state().clone();
     let known = find(&state, tenant, user).filter(|member| member.status != MembershipStatus::Removed);
     let mut member = known.ok_or(CustomerProblem::MemberUnknown)?;
-    // An operator can replace a founder who has lost their account at the identity provider.
+    // An operator can replace a tenant's creator who has lost their account at the identity provider.
     if !matches!(
         who,
         Principal::Bearer {

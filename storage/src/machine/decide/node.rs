@@ -1,4 +1,4 @@
-//! Decides the life of nodes: joining, daemon starts, silence, loss, return, and what each means for their leases.
+//! Decides the node lifecycle (join, register, unreachable, lost, return) and its effect on leases.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, NodeWork};
@@ -29,7 +29,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
         } => register(draft, *node, *incarnation, *replaces, *boot, address),
         Command::MarkNodeUnreachable { node, generation } => unreachable(draft, *node, *generation, fields.last_heard),
         Command::MarkNodeLost { node, generation } => lost(draft, *node, *generation),
-        // The nonce was compared by the leader that refused: it alone knows what it sent.
+        // The leader has checked the nonce. Only it knows which one it sent when it rejected the renewal.
         Command::ReturnNode {
             node,
             incarnation,
@@ -56,7 +56,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
     }
 }
 
-/// Checks that a daemon start is its node's present one.
+/// Checks that `given` is the node's current incarnation.
 pub(super) fn is_present(node: &Node, given: Incarnation) -> Result<(), Rejection> {
     match node.incarnation == Some(given) {
         true => Ok(()),
@@ -68,7 +68,7 @@ pub(super) fn is_present(node: &Node, given: Incarnation) -> Result<(), Rejectio
     }
 }
 
-/// Checks a node's description on its own. The id is part of the key's digest, so nobody can take another's.
+/// Validates a node spec. The ID must be a prefix of the key's digest, so that no node can claim another's ID.
 pub(super) fn check_spec(level: u32, spec: &NodeSpec) -> Result<(), Rejection> {
     shape::name(level, "label", &spec.label)?;
     shape::name(level, "zone", &spec.zone)?;
@@ -102,7 +102,7 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
         return Err(Rejection::TokenRevoked { token });
     }
     let fleet = draft.state().fleet_token(token);
-    // A joining node that did not hear the answer asks again.
+    // Joining is idempotent, because a node retries if the response is lost.
     let repeats = match draft.level() {
         ..FLEETS => join.used_by == Some(spec.node),
         _ => is_admitted(draft, spec) && (join.used_by == Some(spec.node) || join.token.expires > draft.at()),
@@ -150,7 +150,7 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
     Ok(())
 }
 
-/// Whether this very node is a member. Its address may differ, because it reports that at every start.
+/// Whether this exact node has already joined. The address is ignored, because a node reports it again at every start.
 fn is_admitted(draft: &Draft, spec: &NodeSpec) -> bool {
     draft.node(spec.node).is_ok_and(|node| {
         let address = spec.address.clone();
@@ -225,7 +225,7 @@ fn status_name(status: NodeStatus) -> &'static str {
     }
 }
 
-/// Refuses what the node's state does not allow.
+/// Builds the rejection for a command that the node's status does not allow.
 pub(super) fn wrong_state(node: &Node, needed: &str) -> Rejection {
     Rejection::NodeState {
         node: node.spec.node,
@@ -234,7 +234,8 @@ pub(super) fn wrong_state(node: &Node, needed: &str) -> Rejection {
     }
 }
 
-/// The node cannot be heard. Its work may run on, so nothing is placed anew; but nobody pays for what is not seen.
+/// Marks a node unreachable and suspends billing for its leases. They are not rescheduled yet, because their workloads
+/// may still be running.
 fn unreachable(
     draft: &mut Draft,
     node: NodeId,
@@ -271,7 +272,8 @@ fn unreachable(
     Ok(())
 }
 
-/// The node's lease has ended: whatever ran there is stopped or frozen, which is proof enough to go on elsewhere.
+/// Marks a node lost. Its node lease has expired, so its workloads are stopped or frozen and can safely resume
+/// elsewhere.
 fn lost(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), Rejection> {
     let known = draft.node(node)?;
     in_generation(&known, generation)?;
@@ -291,7 +293,7 @@ fn lost(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), R
     Ok(())
 }
 
-/// The node is back. It takes back what has not been placed elsewhere; a placement that was ordered first wins.
+/// Marks a node ready again and resumes its workloads, except those whose new placement was committed first.
 fn returned(
     draft: &mut Draft,
     node: NodeId,
@@ -333,7 +335,7 @@ fn returned(
     Ok(())
 }
 
-/// Reports whether work that a node names is what the log has there.
+/// Whether a workload that a node reports is the current epoch and attempt of a lease placed there.
 fn is_current(draft: &Draft, node: NodeId, done: &NodeWork) -> bool {
     let lease = draft.state().leases.get(&done.lease);
     let placement = lease.and_then(|lease| lease.placement.as_ref());
@@ -343,7 +345,7 @@ fn is_current(draft: &Draft, node: NodeId, done: &NodeWork) -> bool {
     })
 }
 
-/// Reports whether a lease that waited for its nodes has them all.
+/// Whether a frozen or migrating lease can resume in place, because every node that it waits for is ready.
 fn thaws(draft: &Draft, lease: &Lease) -> bool {
     let waits = matches!(lease.status, LeaseStatus::Frozen | LeaseStatus::Migrating);
     let Some(placement) = lease

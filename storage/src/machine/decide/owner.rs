@@ -26,8 +26,8 @@ pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Re
     }
     let (state, (command, fields)) = (draft.state(), envelope.command.split());
     let user = user_of(state, &envelope.principal);
-    // The leases of a workspace, service or array are its owner's, whoever starts them. Otherwise its stored request could name the
-    // starter's secrets and volumes.
+    // The leases of a workspace, service or array belong to its owner, not to the caller. Otherwise its stored request
+    // could name the caller's secrets and volumes.
     let owner = parent(state, command, fields).map_or(user, |parent| state.ownership(&parent).owner);
     if let Principal::Bearer {
         role: Role::Member,

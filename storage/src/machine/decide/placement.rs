@@ -1,7 +1,8 @@
-//! Decides placements: the scheduler proposes from what it saw, and every rule is checked again at the entry itself.
+//! Decides placements. The scheduler's view may be stale, so every constraint is checked again when the entry is
+//! applied.
 //!
-//! A gang is granted whole or not at all. The next epoch of a lease may take over devices that its earlier one still
-//! holds; nothing of it starts before that one is proven to be over.
+//! A gang is placed atomically. A lease's new epoch may take over devices that the previous epoch still holds, but does
+//! not start until that epoch is confirmed stopped.
 
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     assign_network(draft, &lease, allocations.len());
     forget_image_nodes(draft, id);
     super::failover::clear_standby(draft, id);
-    // Its grace period is held back from now on, and the next placement must see what that leaves.
+    // Funds for the grace period are now held back, and the next placement must see the reduced balance.
     if draft.state().billed_grace(&lease) > Span(0) && draft.state().books.account(tenant).is_limited() {
         account::review(draft, Some(tenant));
     }
@@ -145,7 +146,7 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
     Ok(slots)
 }
 
-/// Checks that a lease which asks for RDMA has all its nodes on one fabric.
+/// Checks that all nodes of an RDMA lease are on one fabric.
 fn fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
     let state = draft.state();
     let together = |nodes: &Vec<NodeId>| allocations.iter().all(|member| nodes.contains(&member.node));
@@ -155,7 +156,7 @@ fn fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<()
     }
 }
 
-/// Returns the CPU and memory of a node that the lease can have for as long as it may last.
+/// Returns the CPU and memory that a node has available for the lease's whole duration.
 fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
     let (state, now, id) = (draft.state(), draft.at(), lease.id());
     let window = Window {
@@ -175,7 +176,8 @@ fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
     state.left_within(node, Some(id), window, now)
 }
 
-/// Checks that a lease which claims a reservation keeps to it, and that any other is gone before somebody else's begins.
+/// Checks that a lease stays within the reservation that it claims. Without a claim, it must end before any reservation
+/// of its devices begins.
 fn calendar(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
     let (state, now) = (draft.state(), draft.at());
     if let Some(claimed) = state.claim_of(lease.id()) {
@@ -214,8 +216,8 @@ fn claim(draft: &Draft, lease: &Lease, id: ReservationId, allocations: &[Allocat
     Ok(())
 }
 
-/// Checks that a grant which is larger than what the lease counts for fits the quota. One that is not was admitted
-/// before, and a quota that was lowered since does not strand running work.
+/// Checks the quota only if the placement has more devices than the lease was admitted with, so that lowering a quota
+/// does not strand running workloads.
 fn quota(draft: &Draft, lease: &Lease, devices: u32) -> Result<(), Rejection> {
     let name = &lease.requested.tenant;
     let tenant = draft
@@ -239,10 +241,10 @@ fn quota(draft: &Draft, lease: &Lease, devices: u32) -> Result<(), Rejection> {
     }
 }
 
-/// Checks that what is granted is within the tenant's limits on models and money.
+/// Checks the placement against the tenant's model and spend limits.
 fn limits(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], micros_per_hour: u64) -> Result<(), Rejection> {
     let (state, tenant) = (draft.state(), &lease.requested.tenant);
-    // What it has of a reservation was within the limits when that was made.
+    // Reserved devices were checked against the limits when the reservation was created.
     if state.limits_of(tenant).is_empty() || state.claim_of(lease.id()).is_some() {
         return Ok(());
     }
@@ -269,7 +271,7 @@ fn limits(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], micros_per_hour: u6
     }
 }
 
-/// Checks that enough of a device is free for the lease; what an earlier epoch of it holds is.
+/// Checks that a large enough fraction of a device is free. The share of the lease's earlier epochs counts as free.
 fn check_share(draft: &Draft, lease: &Lease, slot: &Slot) -> Result<(), String> {
     let (id, device) = (lease.id(), slot.device.id);
     if let Some(holder) = slot.holder.filter(|holder| holder.lease != id) {
@@ -282,7 +284,8 @@ fn check_share(draft: &Draft, lease: &Lease, slot: &Slot) -> Result<(), String> 
     }
 }
 
-/// Returns what all devices together cost for an hour, by the tariff of the request. Those of a reservation are paid by it.
+/// Returns the placement's hourly rate under the lease's tariff. It is zero inside a reservation, which is billed
+/// instead.
 fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], allocations: &[Allocation]) -> Result<u64, Rejection> {
     if draft.state().is_uncharged(lease) {
         return Ok(0);
@@ -302,8 +305,8 @@ fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], allocations: &[Alloca
     Ok(draft.state().lease_rate(lease, allocations))
 }
 
-/// Returns the newest saved state that a store which can be heard holds. Work that has saved its state does not start
-/// from nothing because a store is away for a while: it waits, unless the store is gone for good.
+/// Returns the newest checkpoint on a reachable node. If there is none, the lease waits rather than restart from
+/// scratch, unless every holder has been removed.
 fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rejection> {
     let unreachable = || conflict(lease, "no node that holds a saved state of it can be heard");
     if draft.state().awaited_snapshot(lease.id()).is_some() {

@@ -1,8 +1,8 @@
-//! Decides that a lease gives its devices up to one with a better right, and whether priority is one.
+//! Decides spot preemption and the priority preemption policy.
 //!
-//! The scheduler chooses whom, and when nothing else helps. Who has the better right is said in [`super::super::right`]. The one
-//! rule: a lease has its devices for a while before they are taken, and only for one that waits. In the queue that one goes
-//! first, so the two never take turns.
+//! The scheduler picks victims as a last resort; [`super::super::right`] defines which leases are eligible. A victim is
+//! guaranteed a minimum run time and is preempted only for a queued lease. It then queues behind that lease, so the two
+//! cannot preempt each other in a loop.
 
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::condition;
@@ -20,7 +20,7 @@ use super::attempt::{in_epoch, wrong_state};
 use super::service::evict::drain_first;
 use super::{fees, settle, shape};
 
-/// Takes the devices of a spot lease.
+/// Preempts a spot lease in favour of `by`.
 pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, condition::LEVEL, "preemption")?;
     let (lease, better) = (draft.lease(id)?, draft.lease(by)?);
@@ -37,7 +37,7 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
         &better,
         "only a lease that waits and is not spot has a better right",
     )?;
-    // The scheduler asks again until the notice has run out.
+    // The scheduler repeats the proposal until the notice period ends.
     let notice = draft.state().policy(lease.requested.tariff).reclaim_notice;
     fees::warn(draft, &lease, Cause::Reclaimed, draft.at().plus(notice));
     if draft
@@ -54,7 +54,8 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
     Ok(())
 }
 
-/// Checks that a lease has to give its devices up by now to one that waits; `needed` says what that one would have to be.
+/// Checks that `lease` may be preempted now for another, queued lease. `needed` is the rejection text if that lease
+/// does not qualify.
 pub(super) fn yields(draft: &Draft, lease: &Lease, better: &Lease, needed: &str) -> Result<(), Rejection> {
     let kept = draft.state().yields_after(lease, better.right());
     let Some(kept) = kept.filter(|_| better.queue_key().is_some()) else {
@@ -63,7 +64,7 @@ pub(super) fn yields(draft: &Draft, lease: &Lease, better: &Lease, needed: &str)
     has_had(draft, lease, kept)
 }
 
-/// Checks that a lease has had its devices for so long.
+/// Checks that a lease has held its devices for at least `run`.
 pub(super) fn has_had(draft: &Draft, lease: &Lease, run: Span) -> Result<(), Rejection> {
     let granted = lease.placement.as_ref().map(|placement| placement.granted);
     let due = granted.unwrap_or_default().plus(run);
@@ -73,7 +74,7 @@ pub(super) fn has_had(draft: &Draft, lease: &Lease, run: Span) -> Result<(), Rej
     }
 }
 
-/// Says whether priority is a better right, and on which terms.
+/// Sets the priority preemption policy. `None` disables it.
 pub(super) fn set(draft: &mut Draft, preemption: Option<Preemption>) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, LEVEL, "preemption by priority")?;
     if let Some(terms) = preemption.filter(|terms| !(RUN_MS_MIN..=RUN_MS_MAX).contains(&terms.run.0)) {

@@ -1,4 +1,5 @@
-//! Decides the removal of a node. A removed node is cut off, so a voter is demoted first, while it still counts for the quorum.
+//! Decides the removal of a node. A removed node is disconnected, so a voter is demoted first, while it still counts
+//! towards the quorum.
 
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Entity;
@@ -36,7 +37,7 @@ pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Res
     Ok(())
 }
 
-/// Takes a node out for good. One that is lost cannot come back for its work any more, so its leases move.
+/// Removes a node permanently. Leases that were waiting for it to return migrate.
 pub(super) fn remove(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
     let known = draft.node(node)?;
     if draft.state().cluster.voters.contains(&node) {

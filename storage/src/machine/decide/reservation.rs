@@ -1,7 +1,7 @@
-//! Decides reservations: their making, their devices, their end and what they cost.
+//! Decides the creation, relocation, cancellation and expiry of reservations, and their charges.
 //!
-//! Whoever proposes has planned the devices; every rule is checked again at the entry. The one rule: a device is reserved
-//! for one at a time, and only when whoever has it now is gone by then.
+//! The proposer picks the devices, and every constraint is checked again when the entry is applied. Reservations of a
+//! device never overlap, and begin only after its current leases end.
 
 use std::sync::Arc;
 
@@ -147,7 +147,7 @@ fn window(draft: &Draft, asked: &ReserveDevices, months: Option<u32>) -> Result<
     })
 }
 
-/// Checks that devices can be had for a whole window, and returns them.
+/// Checks that the devices are available for the whole window, and returns them.
 fn devices(
     draft: &Draft,
     (request, conditions): (&ResourceRequest, &[Condition]),
@@ -182,16 +182,16 @@ fn free(draft: &Draft, slot: &Slot, window: Window) -> Result<(), String> {
     }
 }
 
-/// Checks what the tenant may have at once, over all of its reservations that meet the window.
+/// Checks the tenant's quota and limits against the peak of its reservations within the window.
 fn bounds(
     draft: &Draft,
-    asked: &ReserveDevices,
+    args: &ReserveDevices,
     window: Window,
     own: &[Arc<Reserved>],
     slots: &[Arc<Slot>],
     micros_per_hour: u64,
 ) -> Result<(), Rejection> {
-    let (state, tenant) = (draft.state(), &asked.tenant);
+    let (state, tenant) = (draft.state(), &args.tenant);
     let booked = |amount: &dyn Fn(&Reserved) -> u64| {
         let all: Vec<_> = own.iter().map(|one| (one.made.window, amount(one))).collect();
         peak(&all, window)
@@ -239,7 +239,7 @@ fn bounds(
     Ok(())
 }
 
-/// Gives a reservation back. Leases that claim it would be left without devices, so they go first.
+/// Cancels a reservation. Leases that claim it must be released first, or they would be left without devices.
 fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields) -> Result<(), Rejection> {
     let reserved = found(draft, id)?;
     if !owns(who, &reserved.made.tenant) {
@@ -294,7 +294,7 @@ fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<()
     }
 }
 
-/// Gives a reservation other devices, or none when nothing could serve it.
+/// Moves a reservation to other devices, or leaves it with none if no suitable ones exist.
 fn relocate(draft: &mut Draft, asked: &MoveReservation) -> Result<(), Rejection> {
     let id = asked.reservation;
     let reserved = found(draft, id)?;
@@ -319,7 +319,7 @@ fn relocate(draft: &mut Draft, asked: &MoveReservation) -> Result<(), Rejection>
     if reserved.made.allocations == asked.allocations {
         return Ok(());
     }
-    // What it had is free for it, too.
+    // Release the old devices first, so that the new allocation can reuse them.
     if !reserved.made.allocations.is_empty() {
         draft.suppose(moved(&[]));
     }
@@ -346,7 +346,7 @@ fn abandon_placements(draft: &mut Draft, id: ReservationId) {
     }
 }
 
-/// Ends a reservation whose window is over, and with it the leases that still wait for it.
+/// Ends a reservation whose window has passed, and the leases that still claim it.
 fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
     let reserved = found(draft, id)?;
     let until = reserved.made.window.until;
@@ -373,7 +373,7 @@ fn close(draft: &mut Draft, reserved: &Reserved, cancelled_micros: Option<u64>) 
         tenant: made.tenant.clone(),
         had,
         micros_per_hour: made.micros_per_hour,
-        // Limits on prices, devices and windows keep this far below the top of the range.
+        // The limits on prices, device counts and windows rule out an overflow.
         amount_micros: made.price_micros(had).unwrap_or(u64::MAX).max(least),
     })));
     draft.emit(Event::ReservationEnded {

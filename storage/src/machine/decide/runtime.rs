@@ -1,4 +1,4 @@
-//! Decides what follows from nodes' reports of run time: lines for time that the meter left out, and the credit for lost work.
+//! Reconciles billing with the run time that nodes report: charges unmetered time and credits lost progress.
 
 use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, REPORTED_TIME};
 use holdfast_proto::billing::money::signed;
@@ -50,9 +50,9 @@ impl Unsettled {
         })
     }
 
-    /// Takes the report of a rank that is running, if one was requested.
+    /// Applies a running rank's report, if one was requested.
     pub(super) fn runs(mut self, draft: &mut Draft, attempt: Attempt, time: RunTime) {
-        // Of a rank that the log has given up, only the exit is awaited.
+        // For an abandoned rank, only the exit report counts.
         let holds = draft
             .lease(self.lease)
             .is_ok_and(|lease| lease.holds_gpus_on(self.epoch, self.node));
@@ -371,7 +371,7 @@ impl Unsettled {
             true => unsaved,
             false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
         };
-        // A save on SIGTERM keeps the work, but the stalled time is lost all the same.
+        // A checkpoint on SIGTERM preserves progress, but the stalled time is still lost.
         let stalled = self.stalled_by_fault(state).unwrap_or_default().min(billed);
         let lost = Span(lost.0 + stalled.0)
             .min(unsaved.max(stalled))

@@ -237,7 +237,7 @@ impl Subject<'_> {
             }
         }
         configure(draft, configured);
-        // New settings do not mend a revision that has failed, and the stable one is serving.
+        // New settings do not fix a failed revision, and the stable one is serving.
         if template.is_some() || !(status.halted && status.stable.is_some()) {
             self.roll_out(draft, number);
         } else {

@@ -1,7 +1,7 @@
-//! What follows from a change of a lease's members: devices come free, the next attempt starts, the lease moves or ends.
+//! Advances a lease after its ranks change state: frees devices, starts the next attempt, migrates or ends it.
 //!
-//! Other rules call this after they have emitted what happened. It looks at the state as it is then, so it does not
-//! matter which of several changes came last.
+//! This is level-triggered. It runs after the caller has emitted its events and reads only the resulting state, so the
+//! order of the changes does not matter.
 
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields};
@@ -17,7 +17,7 @@ use super::super::state::{Lease, Member, Placement};
 use super::runtime::Unsettled;
 use super::{fees, fields};
 
-/// Lets everything follow that the members' states allow now.
+/// Makes every transition that the ranks' current states allow.
 pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -27,7 +27,7 @@ pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
         return;
     }
     for placement in lease.placements() {
-        // A placement in force keeps its devices between attempts and while its lost node may come back.
+        // The current placement keeps its devices between attempts, and while a lost node may still return.
         if ending || placement.given_up || placement.epoch < lease.epoch {
             release(draft, id, placement);
         }
@@ -39,7 +39,7 @@ pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
     }
 }
 
-/// Frees the devices of every member whose end is proven.
+/// Frees the devices of every rank that is confirmed stopped.
 pub(super) fn release(draft: &mut Draft, lease: LeaseId, placement: &Placement) {
     for member in placement
         .members
@@ -57,7 +57,7 @@ pub(super) fn release(draft: &mut Draft, lease: LeaseId, placement: &Placement) 
     }
 }
 
-/// Ends a lease that owes no more proof.
+/// Marks an ending lease as ended once it holds no GPUs and has no live tasks.
 fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -84,8 +84,8 @@ fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
     }
 }
 
-/// Accepts the next attempt when it may start: every member is prepared by its node's present daemon, every node is
-/// heard, and every earlier attempt, of all epochs, is proven to be over.
+/// Accepts the next attempt once every node is ready, every rank was prepared by its node's current incarnation, and
+/// all earlier attempts of all epochs are confirmed stopped.
 fn accept(draft: &mut Draft, id: LeaseId) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -99,7 +99,7 @@ fn accept(draft: &mut Draft, id: LeaseId) {
         let heard = node.is_some_and(|node| node.status == NodeStatus::Ready && node.incarnation.is_some_and(prepared));
         heard && !member.may_run() && member.lost.is_none()
     };
-    // First the test without look-ups, because this runs for every rank of a gang.
+    // Do the check that needs no lookups first, because this runs once per rank.
     let reported = placement.members.iter().all(|member| member.prepared.is_some());
     if reported && lease.earlier.is_empty() && placement.members.iter().all(ready) {
         let (token, epoch, attempt) = (placement.token, placement.epoch, placement.attempt.next());
@@ -114,7 +114,7 @@ fn accept(draft: &mut Draft, id: LeaseId) {
     }
 }
 
-/// Closes the stretch that is being metered, with its line.
+/// Closes the open billing interval with a charge line.
 pub(super) fn charge(draft: &mut Draft, lease: &Lease) {
     let line = meter::line(lease, draft.at());
     if let Some(line) = line.and_then(|line| draft.state().within_funds(lease, line, draft.at())) {
@@ -122,7 +122,7 @@ pub(super) fn charge(draft: &mut Draft, lease: &Lease) {
     }
 }
 
-/// Ends a lease: its members must stop, and it is over once they have proven it.
+/// Starts to end a lease. It stays `Ending` until all ranks are confirmed stopped.
 pub(super) fn end(draft: &mut Draft, id: LeaseId, reason: EndReason) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -144,7 +144,7 @@ pub(super) fn end(draft: &mut Draft, id: LeaseId, reason: EndReason) {
     settle(draft, id);
 }
 
-/// Ends the present attempt for all members. Returns false when the lease has no attempts left and ends with it.
+/// Ends the current attempt on all ranks. Returns false if no attempts are left, which fails the lease.
 pub(super) fn end_attempt(draft: &mut Draft, id: LeaseId) -> bool {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return false;
@@ -168,8 +168,8 @@ pub(super) fn end_attempt(draft: &mut Draft, id: LeaseId) -> bool {
     false
 }
 
-/// Sends a lease to its next placement. A placement that is given up stops first; one that has only lost a node stays
-/// as it is, because the node may return before another place is found.
+/// Requeues a lease for a new placement. An abandoned placement is stopped first. One that has only lost a node is left
+/// as it is, because the node may return before the lease is placed again.
 pub(super) fn migrate(draft: &mut Draft, id: LeaseId, reason: &str) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -195,7 +195,7 @@ pub(super) fn migrate(draft: &mut Draft, id: LeaseId, reason: &str) {
     settle(draft, id);
 }
 
-/// Requeues a lease that has lost its right to its GPUs. A workspace stops instead: it would be billed again while nobody uses it.
+/// Requeues a preempted lease. A workspace stops instead, or it would be billed again while nobody uses it.
 pub(super) fn preempt(draft: &mut Draft, id: LeaseId, reason: &str) {
     if draft.state().workspace_of(id).is_none() {
         return migrate(draft, id, reason);

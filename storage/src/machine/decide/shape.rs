@@ -1,4 +1,5 @@
-//! Limits of single values: texts, names, numbers, lists. What is refused here could hurt a screen, a path or a sum.
+//! Stateless validation of text, names, numbers and lists. It guards against terminal escapes, unsafe paths and
+//! arithmetic overflow.
 
 use std::fmt::Display;
 
@@ -16,19 +17,19 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version::{FLEETS, INITIAL};
 use holdfast_proto::workload::Workload;
 
-/// Characters of a refused value that are shown back.
+/// Maximum number of characters of a value that a rejection quotes.
 const SHOWN_CHARS: usize = 64;
 
-/// Most CPU for one device, a thousand cores in thousandths.
+/// Maximum CPU per device, in millicores (1,000 cores).
 const CPU_MILLI_PER_DEVICE_MAX: u32 = 1_000_000;
 
-/// Most memory for one device, 16 TiB in MiB.
+/// Maximum memory per device, in MiB (16 TiB).
 const MEMORY_MIB_PER_DEVICE_MAX: u32 = 16 * 1024 * 1024;
 
 /// Longest time between SIGTERM and SIGKILL, 1 h.
 const GRACE_MS_MAX: u64 = 3_600_000;
 
-/// Refuses a value; what is shown of it is short and free of control characters.
+/// Builds the rejection for an invalid value, which is truncated and has its control characters replaced.
 pub(super) fn out_of_range(field: &str, given: impl Display, allowed: &str) -> Rejection {
     let given = given.to_string();
     let plain = |c: char| if c.is_control() { '\u{fffd}' } else { c };
@@ -46,7 +47,7 @@ pub(super) fn out_of_range(field: &str, given: impl Display, allowed: &str) -> R
     }
 }
 
-/// Checks that `given` lies in `range`.
+/// Checks that `given` is in `range`.
 pub(super) fn within<T: PartialOrd + Display>(
     field: &str,
     given: T,
@@ -62,12 +63,12 @@ pub(super) fn within<T: PartialOrd + Display>(
     Err(out_of_range(field, given, &allowed))
 }
 
-/// Checks a free text: bounded, and without control characters, which could rewrite a screen.
+/// Checks that free text is within the size limit and has no control characters, which could corrupt a terminal.
 pub(super) fn text(field: &str, given: &str) -> Result<(), Rejection> {
     if given.len() > TEXT_BYTES_MAX {
         return Err(out_of_range(field, given, &format!("at most {TEXT_BYTES_MAX} bytes")));
     }
-    // Plain ASCII is nearly all there is, and is told at a fraction of the cost of looking at each character.
+    // Fast path: nearly all text is printable ASCII, and scanning bytes is much cheaper than decoding characters.
     let plain = given
         .bytes()
         .fold(true, |plain, byte| plain & matches!(byte, 0x20..=0x7e));
@@ -77,7 +78,7 @@ pub(super) fn text(field: &str, given: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Checks a name that programs compare with their own spelling, such as a GPU model.
+/// Checks a name that programs match exactly, such as a GPU model.
 pub(super) fn dns_label(field: &str, given: &Name) -> Result<(), Rejection> {
     match given.is_dns_label() {
         true => Ok(()),
@@ -85,7 +86,7 @@ pub(super) fn dns_label(field: &str, given: &Name) -> Result<(), Rejection> {
     }
 }
 
-/// Checks a name that a person chose, by the rules of cluster version `level`.
+/// Checks a user-chosen name against the syntax of cluster version `level`.
 pub(super) fn name(level: u32, field: &str, given: &Name) -> Result<(), Rejection> {
     match level >= FLEETS && given.is_valid() {
         true => Ok(()),
@@ -93,7 +94,7 @@ pub(super) fn name(level: u32, field: &str, given: &Name) -> Result<(), Rejectio
     }
 }
 
-/// Checks a list of names: short, each right, none twice.
+/// Checks a list of names for length, syntax and duplicates.
 fn names(level: u32, field: &str, given: &[Name]) -> Result<(), Rejection> {
     if given.len() > REQUEST_MODELS_MAX {
         let allowed = format!("at most {REQUEST_MODELS_MAX} names");
@@ -108,7 +109,7 @@ fn names(level: u32, field: &str, given: &[Name]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks where a node says that it is reached.
+/// Checks a node's advertised address.
 pub(super) fn address(address: &NodeAddress) -> Result<(), Rejection> {
     let host = address.host.as_str();
     let unspecified = ["", "0.0.0.0", "::", "[::]", "*"].contains(&host);
@@ -127,7 +128,7 @@ pub(super) fn address(address: &NodeAddress) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a resource request on its own, before the cluster is looked at.
+/// Checks a resource request's ranges and names, but not whether it fits the cluster.
 pub(super) fn request(level: u32, request: &ResourceRequest) -> Result<(), Rejection> {
     if !request.is_cpu_only() || level < holdfast_proto::version::WORKSPACES {
         within("devices", request.devices_min, 1..=LEASE_DEVICES_MAX)?;
@@ -144,12 +145,12 @@ pub(super) fn request(level: u32, request: &ResourceRequest) -> Result<(), Rejec
     )?;
     let memory = request.memory_mib_per_device;
     within("memory for each device", memory, 0..=MEMORY_MIB_PER_DEVICE_MAX)?;
-    // Models keep the first alphabet.
+    // Model names are DNS labels in every cluster version.
     names(INITIAL, "models", &request.models)?;
     names(level, "zones", &request.zones)
 }
 
-/// Checks that the rules that something needs are in force.
+/// Checks that the cluster version is high enough for a feature.
 pub(super) fn level(present: u32, needed: u32, what: &str) -> Result<(), Rejection> {
     match present < needed {
         true => Err(out_of_range(
@@ -161,7 +162,7 @@ pub(super) fn level(present: u32, needed: u32, what: &str) -> Result<(), Rejecti
     }
 }
 
-/// Checks conditions on their own, and against the request that they belong to.
+/// Checks that conditions are valid and consistent with their request.
 pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Rejection> {
     self::level(level, LEVEL, "conditions")?;
     within("number of conditions", conditions.len(), 1..=CONDITIONS_MAX)?;
@@ -182,9 +183,9 @@ pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Co
                 let named = prefer.models.len() + prefer.zones.len();
                 within("number of preferences", named, 1..=2 * PREFERRED_MAX)?;
             }
-            // Whose it is, and how much it has, the reservation itself says.
+            // Ownership and capacity are checked later, against the reservation.
             Condition::Claim(_) => {}
-            // Whether it is over already, the time of the entry says.
+            // Checked later, against the entry's timestamp.
             Condition::StartBy(_) => {}
             Condition::Only(only) => self::only(only, request)?,
             Condition::Labelled(labelled) => {
@@ -196,7 +197,7 @@ pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Co
     Ok(())
 }
 
-/// Checks labels: few, each right, and one value for each key.
+/// Checks labels for count, syntax and duplicate keys.
 pub(super) fn labels(level: u32, labels: &[Label]) -> Result<(), Rejection> {
     within("number of labels", labels.len(), 0..=LABELS_MAX)?;
     for (place, label) in labels.iter().enumerate() {
@@ -210,7 +211,7 @@ pub(super) fn labels(level: u32, labels: &[Label]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks what devices have to be: something, and enough of them when they are named.
+/// Checks that a device constraint is not empty, and that an explicit device list is long enough.
 fn only(only: &Only, request: &ResourceRequest) -> Result<(), Rejection> {
     if *only == Only::default() {
         return Err(out_of_range(
@@ -226,7 +227,7 @@ fn only(only: &Only, request: &ResourceRequest) -> Result<(), Rejection> {
     }
 }
 
-/// Checks what is preferred: each once, within bounds, and nothing that the request rules out.
+/// Checks that preferences are unique, have weights in range and name only values that the request accepts.
 fn weights(level: u32, what: &str, weights: &[Weight], accepted: &[Name]) -> Result<(), Rejection> {
     within(
         &format!("number of preferred {what}s"),
@@ -262,7 +263,7 @@ fn listed(names: &[Name]) -> String {
     names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Checks terms on their own.
+/// Checks a lease's duration, cost cap and grace period.
 pub(super) fn terms(terms: &Terms) -> Result<(), Rejection> {
     duration(terms.duration)?;
     if let Some(cap) = terms.cap_micros {
@@ -274,7 +275,7 @@ pub(super) fn terms(terms: &Terms) -> Result<(), Rejection> {
     }
 }
 
-/// Checks the length of a lease.
+/// Checks a lease's duration.
 pub(super) fn duration(duration: Span) -> Result<(), Rejection> {
     if (LEASE_DURATION_MS_MIN..=LEASE_DURATION_MS_MAX).contains(&duration.0) {
         return Ok(());
@@ -283,7 +284,7 @@ pub(super) fn duration(duration: Span) -> Result<(), Rejection> {
     Err(out_of_range("duration", duration, &allowed))
 }
 
-/// Checks what is to run: it must fit an argument list, and no word of it may end early at a NUL.
+/// Checks that a workload's arguments and environment fit the `exec` limits and contain no NUL.
 pub(super) fn workload(workload: &Workload, has_default_command: bool) -> Result<(), Rejection> {
     let words = workload.command.len() + workload.environment.len();
     within(

@@ -10,7 +10,7 @@ use holdfast_proto::version;
 use super::super::draft::Draft;
 use super::{account, fields, shape, token};
 
-/// Adding a key again binds it to the new bearer, so that a token can be rotated.
+/// Adding a key again binds it to the caller's token, so that tokens can be rotated.
 pub(super) fn set_key(
     draft: &mut Draft,
     who: &Principal,

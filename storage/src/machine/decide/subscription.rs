@@ -1,7 +1,7 @@
-//! Decides durable subscriptions: their making, how far their readers have come, their end.
+//! Decides the creation, acknowledgement and removal of durable subscriptions.
 //!
-//! Whose they are is the table of origins' business. The one rule: an acknowledged position never goes back, and never
-//! lies behind the last event.
+//! Ownership is checked earlier, during authorization. An acknowledged position never moves backwards or past the last
+//! event.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ pub(super) fn create(draft: &mut Draft, asked: &Subscription) -> Result<(), Reje
     Ok(())
 }
 
-/// Saying the same position again changes nothing, so a retry needs no request id.
+/// Idempotent, so a retry needs no request ID.
 pub(super) fn acknowledge(draft: &mut Draft, key: &SubscriptionKey, through: Cursor) -> Result<(), Rejection> {
     let acknowledged = found(draft, key)?.acknowledged;
     happened(draft, through)?;
@@ -79,7 +79,7 @@ pub(super) fn found(draft: &Draft, key: &SubscriptionKey) -> Result<Arc<Subscrib
     draft.state().subscriptions.get(key).cloned().ok_or_else(unknown)
 }
 
-/// Checks that a position is not behind the last event.
+/// Checks that a position is not past the last event.
 pub(super) fn happened(draft: &Draft, position: Cursor) -> Result<(), Rejection> {
     let last = draft.state().cluster.cursor;
     match position > last {
@@ -88,7 +88,7 @@ pub(super) fn happened(draft: &Draft, position: Cursor) -> Result<(), Rejection>
     }
 }
 
-/// Checks a filter on its own. Whether there is such a type, lease or node is not asked: there may be one later.
+/// Validates a filter. The types, leases and nodes that it names need not exist yet.
 fn check(draft: &Draft, filter: &EventFilter) -> Result<(), Rejection> {
     if !filter.topics.is_sorted_by(|a, b| a < b) {
         return Err(shape::out_of_range(

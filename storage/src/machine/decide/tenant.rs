@@ -15,11 +15,11 @@ use holdfast_proto::tenant::{Limit, Role};
 use super::super::draft::Draft;
 use super::{account, shape, token};
 
-/// Most prices of one tariff.
+/// Maximum number of prices in a tariff.
 const PRICES_MAX: usize = 1024;
 
-/// Highest price of one device and one hour: a million units. With the limits on devices and durations it keeps every
-/// amount below 2^64.
+/// Maximum price per device-hour: a million currency units. Together with the limits on device counts and durations,
+/// this keeps every amount below 2^64.
 pub(super) const PRICE_MICROS_MAX: u64 = 1_000_000 * 1_000_000;
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> Result<(), Rejection> {
@@ -60,7 +60,8 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
     }
 }
 
-/// Sets bounds; those that are not named stay, so that two operators who set different ones do not undo each other.
+/// Merges `limits` into the tenant's existing ones, so that operators who set different limits do not overwrite each
+/// other.
 fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<(), Rejection> {
     draft.tenant(tenant)?;
     shape::level(draft.state().cluster.level, LEVEL, "limits")?;
@@ -91,7 +92,7 @@ fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<
     Ok(())
 }
 
-/// Where a limit stands among a tenant's: models by name, then money, then priority.
+/// Orders a tenant's limits: models by name, then spend, then priority.
 fn place_of(limit: &Limit) -> (u8, Option<&Name>) {
     match limit {
         Limit::Model(limit) => (0, Some(&limit.model)),
@@ -100,7 +101,7 @@ fn place_of(limit: &Limit) -> (u8, Option<&Name>) {
     }
 }
 
-/// Checks prices on their own: each bounded, each model and plan once.
+/// Validates a tariff. Prices must be in range, and sorted by model and plan without duplicates.
 pub(super) fn check_tariff(tariff: &Tariff) -> Result<(), Rejection> {
     let currency = tariff.currency.as_bytes();
     if currency.len() != 3 || !currency.iter().all(u8::is_ascii_uppercase) {

@@ -90,7 +90,7 @@ pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection>
     let join = state.join_tokens.get(&token).map(|join| join.revoked);
     match access.or(join) {
         None => Err(Rejection::TokenUnknown { token }),
-        // Whoever had a leaked session may have added a key and signed out.
+        // An attacker with a leaked session may have added a key and signed out.
         Some(true) if state.ssh_keys().any(|(.., key)| key.token == Some(token)) => {
             ssh::remove_keys_of(draft, &[token]);
             Ok(())
@@ -141,7 +141,7 @@ pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> R
     Ok(())
 }
 
-/// Creates a token for the bearer, or an administrator's token for a `member`.
+/// Creates a token for the caller or, if the caller is an administrator, for `member`.
 pub(super) fn create_own(
     draft: &mut Draft,
     who: &Principal,
@@ -216,7 +216,7 @@ pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> 
 
 pub(super) fn bearer(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
     let Principal::Bearer { token, .. } = who else {
-        unreachable!("the table of origins admits only bearers");
+        unreachable!("authorization admits only token holders");
     };
     let access = draft.state().access_tokens.get(token);
     access

@@ -1,7 +1,7 @@
-//! Decides webhooks: their making, their secrets, what became of their events, and another try.
+//! Decides webhook creation, secret rotation, delivery reports and retries.
 //!
-//! A webhook is a subscription with a receiver: the subscription's rules hold for it, its name and its position. The one
-//! rule here: an event is given up in the entry that makes it a dead letter, so that none is lost between the two.
+//! A webhook is a subscription with a URL, and shares its name and position. An undeliverable event is dead-lettered
+//! and acknowledged in the same log entry, so it cannot be lost in between.
 
 use std::sync::Arc;
 
@@ -38,14 +38,14 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command, fiel
             draft.emit(Event::DeliveriesRetried { key: key.clone() });
             Ok(())
         }
-        _ => unreachable!("decide.rs routes commands of webhooks only"),
+        _ => unreachable!("decide.rs routes webhook commands only"),
     }
 }
 
-/// The token that webhooks are made with.
+/// Returns the ID of the caller's token.
 fn token(who: &Principal) -> TokenId {
     let Principal::Bearer { token, .. } = who else {
-        unreachable!("the table of origins lets bearers alone make webhooks");
+        unreachable!("authorization lets only token holders create webhooks");
     };
     *token
 }
@@ -93,7 +93,7 @@ fn rotate(draft: &mut Draft, who: &Principal, asked: &RotateWebhook, overlap: Op
     Ok(())
 }
 
-/// Checks a URL as far as its bytes go. Where it leads is the business of the nodes that post to it.
+/// Checks a URL's syntax. Its destination is checked by the node that delivers to it.
 fn url(given: &str) -> Result<(), Rejection> {
     let plain = given.bytes().all(|byte| byte.is_ascii_graphic());
     let web = given.starts_with("https://") || given.starts_with("http://");
@@ -106,7 +106,7 @@ fn url(given: &str) -> Result<(), Rejection> {
     }
 }
 
-/// What a leader of before says late is behind the position by then, and changes nothing.
+/// Records a delivery result. A late report from a former leader is for an acknowledged event, and changes nothing.
 fn report(draft: &mut Draft, key: &SubscriptionKey, delivery: &Delivery) -> Result<(), Rejection> {
     let hook = found(draft, key)?;
     let is_letter = |event: Cursor| hook.letters.iter().any(|letter| letter.event == event);

@@ -1,4 +1,5 @@
-//! Folds events into the books. It runs before the other folds, so it sees a lease as the event found it.
+//! Folds events into the billing state. It runs before the lease is updated, so it sees the lease as it was before the
+//! event.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -157,7 +158,7 @@ impl State {
         };
         let entry = self.lease_entry(lease, line, month);
         let stops = line.meter.as_str() == DEVICE_TIME && lease.meter.runs() && self.billed_grace(lease) > Span(0);
-        // At the end of its time, the supervisors have told it to stop before the log did.
+        // Supervisors stop a workload at its expiry time, before the log records the end.
         let stopping = stops.then(|| lease.expires.map_or(at, |expires| expires.min(at)));
         if line.meter.as_str() != REPORTED_TIME {
             self.books.change_tab(line.lease, |tab| {

@@ -1,4 +1,4 @@
-//! Folds what happens to the cluster as a whole: identity, voters, tokens, tenants, prices, levels.
+//! Folds cluster-wide events: identity, voters, tokens, tenants, prices and the cluster version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::ClusterInitialized { cluster, era } => {
             state.cluster.id = Some(*cluster);
             state.cluster.era = *era;
-            // A cluster that begins anew keeps the rules that its state was made under.
+            // A restored cluster keeps the cluster version of its backup.
             state.cluster.level = state.cluster.level.max(1);
         }
         Event::VotersChanged { voters } => state.cluster.voters.clone_from(voters),
@@ -69,7 +69,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Puts rules in force. Those of [`LEVEL`] count what tenants have, from what they have at that time on.
+/// Raises the cluster version. Fair-share usage is tracked from [`LEVEL`] on, starting with the current placements.
 fn level_raised(state: &mut State, level: u32, at: Timestamp) {
     let counts = state.cluster.level < LEVEL && level >= LEVEL;
     state.cluster.level = level;
@@ -84,7 +84,7 @@ fn level_raised(state: &mut State, level: u32, at: Timestamp) {
 }
 
 fn join_token(state: &mut State, token: &JoinToken, at: Timestamp) {
-    // Tokens that expired long ago would pile up; their text is then "there is no token", which is true enough.
+    // Prune tokens that expired long ago. They are then rejected as unknown instead of expired.
     let keep = Span(JOIN_TOKEN_MS_MAX);
     let old = |join: &Join| join.token.expires.plus(keep) < at;
     let gone: Vec<TokenId> = state
@@ -115,7 +115,7 @@ fn revoke(state: &mut State, token: TokenId) {
     }
 }
 
-/// Takes new prices, and forgets those that no lease was requested under.
+/// Installs a new tariff, and drops old ones that no lease refers to.
 fn tariff_set(state: &mut State, tariff: &Tariff) {
     state.cluster.tariff = tariff.version;
     state.tariffs.insert(tariff.version, Arc::new(tariff.clone()));

@@ -1,4 +1,4 @@
-//! Keeps the indexes over the state in step with it, and builds them anew for a state that was read from a snapshot.
+//! Maintains the state's secondary indexes, and rebuilds them after a snapshot is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ impl State {
         self.index = index;
     }
 
-    /// Returns what a node offers, if it belongs to the cluster and has reported.
+    /// Returns a node's shape, unless it was removed or has not reported its inventory.
     pub(in super::super) fn shape(&self, node: &Node) -> Option<Shape> {
         let inventory = node.inventory.as_ref().filter(|_| node.status != NodeStatus::Removed)?;
         let mut devices: BTreeMap<ModelName, u32> = BTreeMap::new();
@@ -59,7 +59,7 @@ impl State {
         })
     }
 
-    /// Takes a node's shape out before a change of the node or its devices...
+    /// Removes a node from the shape counts. Call this before changing the node or its devices.
     pub(super) fn drop_shape(&mut self, node: NodeId) {
         let Some(shape) = self.nodes.get(&node).and_then(|node| self.shape(node)) else {
             return;
@@ -72,7 +72,7 @@ impl State {
         }
     }
 
-    /// ... and puts it back in after the change.
+    /// Adds a node to the shape counts. Call this after changing the node or its devices.
     pub(super) fn put_shape(&mut self, node: NodeId) {
         let Some(shape) = self.nodes.get(&node).and_then(|node| self.shape(node)) else {
             return;
@@ -83,27 +83,24 @@ impl State {
 }
 
 impl Index {
-    /// Notes on which nodes a reservation has devices.
+    /// Indexes a reservation by the nodes of its devices.
     pub(super) fn reserve(&mut self, made: &Reservation) {
         for part in &made.allocations {
             self.reserved_on.insert((part.node, made.reservation), ());
         }
     }
 
-    /// Forgets it.
     pub(super) fn unreserve(&mut self, made: &Reservation) {
         for part in &made.allocations {
             self.reserved_on.remove(&(part.node, made.reservation));
         }
     }
 
-    /// Puts a lease of a tenant into the queue.
     pub(super) fn enter(&mut self, (class, lease): (u16, LeaseId), tenant: &TenantId) {
         self.waiting.insert((class, lease), ());
         self.queues.insert((class, tenant.clone(), lease), ());
     }
 
-    /// Takes it out.
     pub(super) fn leave(&mut self, (class, lease): (u16, LeaseId), tenant: &TenantId) {
         self.waiting.remove(&(class, lease));
         self.queues.remove(&(class, tenant.clone(), lease));

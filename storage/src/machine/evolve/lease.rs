@@ -1,4 +1,4 @@
-//! Folds what happens to a lease as a whole: its request, its states, its money, its saved states.
+//! Folds lease events: requests, status changes, charges and checkpoints.
 
 use std::sync::Arc;
 
@@ -139,14 +139,15 @@ fn lease_requested(state: &mut State, requested: &LeaseRequested, record: &Event
     hold(state, &requested.tenant, 0, devices);
 }
 
-/// Counts `now` devices against the tenant's quota where it was `before`.
+/// Updates a tenant's quota usage when a lease's device count changes from `before` to `now`.
 pub(super) fn hold(state: &mut State, tenant: &TenantId, before: u32, now: u32) {
     if let Some(tenant) = state.tenants.get_mut(tenant) {
         tenant.held = tenant.held.saturating_sub(before).saturating_add(now);
     }
 }
 
-/// Counts `now` placed devices of the tenant where there were `before`, from the level on that knows of usage.
+/// Updates a tenant's fair-share usage when a lease's placed devices change from `before` to `now`. Does nothing below
+/// cluster version [`LEVEL`].
 pub(super) fn have(state: &mut State, tenant: &TenantId, before: u32, now: u32, at: Timestamp) {
     if state.cluster.level < LEVEL || (before == now && !state.usage.contains_key(tenant)) {
         return;
@@ -201,7 +202,7 @@ fn next_to_forget(state: &State, now: Timestamp) -> Option<(Cursor, LeaseId)> {
 }
 
 impl Lease {
-    /// Returns the status that the present placement's work gives the lease when all its nodes are heard.
+    /// Returns the status that the lease resumes with once all its nodes are reachable.
     fn resumed_status(&self) -> LeaseStatus {
         match &self.placement {
             Some(placement) if placement.attempt_runs() && placement.activated => LeaseStatus::Active,

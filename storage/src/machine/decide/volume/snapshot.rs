@@ -167,7 +167,8 @@ pub(super) fn report(
     Ok(())
 }
 
-/// A snapshot is never rejected for its size. Instead, a writer is stopped if it goes on adding to a full quota.
+/// A snapshot is never rejected for its size. Instead, a writer is stopped if it keeps growing the volume while over
+/// quota.
 fn enforce_quota(draft: &mut Draft, name: &VolumeName) {
     let state = draft.state();
     let Ok(volume) = state.volume(name) else { return };
