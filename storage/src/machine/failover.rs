@@ -20,7 +20,7 @@ const BLAME: Span = Span::seconds(30);
 
 #[doc(hidden)]
 impl State {
-    /// Returns for how long a node of the lease's current placement may be silent before the lease fails over.
+    /// Returns how long a node of the lease's current placement may be unreachable before the lease fails over.
     #[must_use]
     pub fn failover_after(&self, lease: &Lease) -> Span {
         let resumes = lease.requested.kind != LeaseKind::Service && lease.requested.terms.isolation != Isolation::Stop;
@@ -31,10 +31,10 @@ impl State {
         }
     }
 
-    /// Returns until when a lease waits for a silent node, and the node, if it still does at `now`.
+    /// Returns the failover deadline and the unreachable node, if the lease is still waiting for one at `now`.
     #[must_use]
     pub fn failover_wait(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, NodeId)> {
-        // An attempt that is still starting has no work to lose.
+        // An attempt that is still starting has no progress to lose.
         let placement = lease.placement.as_ref().filter(|placement| placement.activated)?;
         let can_resume = lease.status == LeaseStatus::Migrating && placement.attempt_runs() && !placement.given_up;
         if !can_resume || lease.nodes().any(|node| self.drains.contains_key(&node)) {

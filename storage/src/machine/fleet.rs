@@ -1,4 +1,5 @@
-//! Queries over fleet health, and what is due. The scheduler and the rules ask the same questions, so that they agree.
+//! Queries over fleet health and the actions that are due. The scheduler and the state machine share them, so that they
+//! agree.
 
 use holdfast_proto::device::Grade;
 use holdfast_proto::fields::Entity;
@@ -21,7 +22,7 @@ const FAULT_TO_CRASH_MAX: Span = Span::seconds(35 * 60);
 const GPU_MOVES_MAX: u32 = 3;
 
 impl State {
-    /// Returns what the cluster does about risks and idle leases.
+    /// Returns the policy for at-risk GPUs and idle leases.
     #[must_use]
     pub fn health_policy(&self) -> HealthPolicy {
         self.fields_of(&Entity::Cluster)
@@ -160,7 +161,7 @@ impl State {
         !voters.contains(&node) || voters.iter().filter(is_up).count() * 2 > voters.len()
     }
 
-    /// Says what keeps a node from its next phase, unless that is only its turn.
+    /// Returns what blocks a node's next phase, unless it is only waiting for its turn.
     #[must_use]
     pub fn maintenance_waits_for(&self, run: &Maintenance, step: &MaintenanceStep) -> Option<&'static str> {
         let is_drained = self.drains.get(&step.node).is_some_and(|drain| drain.drained.is_some());

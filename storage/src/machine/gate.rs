@@ -1,6 +1,6 @@
 //! Gated leases: what they wait for, and their next step.
 //!
-//! The leader asks which steps are due and proposes them. The rule for the proposal asks again and carries the step out.
+//! The leader proposes the steps that are due. The state machine recomputes each step before it applies it.
 #![doc(hidden)]
 
 mod room;
@@ -23,7 +23,8 @@ use super::array::{Array, FIRST, Task};
 use super::map::Map;
 use super::state::Lease;
 
-/// Most tasks of one array in the queue. More would take quota from the tenant's other leases without starting sooner.
+/// Maximum number of queued tasks per array. More would take quota from the tenant's other leases without starting
+/// sooner.
 const QUEUED_MAX: usize = 32;
 
 /// Calls `$each!(offset, name)` for every map of [`Gates`]. Offsets are never reused.
@@ -57,20 +58,20 @@ pub(super) struct Gates {
     pub stored: Map<LeaseId, u64>,
 }
 
-/// What keeps a lease out of the queue.
+/// The preconditions that keep a lease out of the queue.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Gate {
     /// The log index of its request or its latest task. The lowest gets quota first.
     pub turn: u64,
     /// The dependencies that have not ended, and whether each must succeed.
     pub awaited: Vec<(LeaseId, bool)>,
-    /// The first that did not. It is kept here because ended leases are forgotten.
+    /// The first dependency that failed. It is stored here because ended leases are evicted.
     pub(super) failure: Option<GateFailure>,
     /// The size of its request.
     pub(super) bytes: u64,
 }
 
-/// What a gated lease does next.
+/// A gated lease's next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Wait(Wait),

@@ -1,8 +1,8 @@
-//! The state hash: one digest over everything that follows from the public event stream.
+//! The state hash: a digest of all state that is derived from the public event stream.
 //!
-//! It depends on the entries of each map and on nothing else, so a replica that replayed the log, one that loaded a
-//! snapshot and a subscriber that folded the stream get the same. Each map's part is a sum of digests that is cached
-//! in its nodes: a hash costs what has changed since the last one.
+//! It depends only on the maps' entries, so replaying the log, loading a snapshot and folding the stream all give the
+//! same hash. Each map caches sums of digests in its tree nodes, so the cost is proportional to the changes since the
+//! last hash.
 
 use std::cell::RefCell;
 
@@ -17,11 +17,13 @@ use super::gate::gate_maps;
 use super::map::{Map, Sum};
 use super::state::State;
 
-/// Room that a value is given first: most fit.
+/// Initial buffer capacity, enough for most values.
 const VALUE_BYTES: usize = 1024;
 
-/// Where values are laid out, one after the other, as bytes that depend on the value alone. An empty buffer for each would cost twice
-/// what the digest does: rkyv pads it with no bytes at an address that is not mapped, which AVX-512 processors are slow to do.
+/// A reusable buffer for serializing values deterministically.
+///
+/// A new, empty buffer per value would cost twice as much as the digest: rkyv writes zero bytes of padding to its
+/// unmapped address, which is slow on AVX-512 processors.
 struct Desk(RefCell<AlignedVec>);
 
 impl Desk {
@@ -29,7 +31,7 @@ impl Desk {
         Self(RefCell::new(AlignedVec::with_capacity(VALUE_BYTES)))
     }
 
-    /// Shows the bytes of a value.
+    /// Serializes a value and passes its bytes to the closure.
     fn lay<T, R>(&self, value: &T, look: impl FnOnce(&[u8]) -> R) -> R
     where
         T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
@@ -64,7 +66,7 @@ fn owned<K: Clone, V: Clone>(key: &K, value: &V) -> (K, V) {
 }
 
 impl State {
-    /// Returns the digest of the state. `applied` is no part of it.
+    /// Returns the digest of the state, excluding `applied`.
     #[must_use]
     pub fn hash(&self) -> Digest {
         let desk = Desk::new();
@@ -72,7 +74,7 @@ impl State {
         desk.lay(&self.cluster, |bytes| {
             hasher.update(bytes);
         });
-        // Values that carry their own key are hashed alone; the others with it.
+        // The key is hashed only if the value does not contain it.
         hasher.update(&sum(&self.nodes, |_, node| desk.digest(&**node)));
         hasher.update(&sum(&self.devices, |_, slot| desk.digest(&**slot)));
         hasher.update(&sum(&self.leases, |_, lease| desk.digest(&**lease)));
@@ -121,7 +123,7 @@ impl State {
         });
         macro_rules! add {
             ($offset:literal, $map:ident) => {
-                // Maps above 14 are unknown to older builds, whose hash must hold while they are empty.
+                // Older builds lack the maps above 14. Skip those while they are empty, so that the hashes match.
                 let is_later = $offset > 14;
                 if !(is_later && self.books.$map.is_empty()) {
                     hasher.update(if is_later { &[$offset][..] } else { &[] });
@@ -134,7 +136,7 @@ impl State {
         book_maps!(add);
     }
 
-    /// Parts that came with later builds: without any, the hash is that of builds which do not know them.
+    /// Hashes the parts that older builds lack. Empty ones are skipped, so that the hashes match.
     fn hash_later_parts(&self, desk: &Desk, hasher: &mut blake3::Hasher) {
         if !self.conditions.is_empty() {
             hasher.update(&sum(&self.conditions, |lease, conditions| {

@@ -1,7 +1,7 @@
-//! What must always hold of a state, as checks that name what is wrong.
+//! Invariant checks over the state.
 //!
-//! Tests run them after every entry; the simulator and a replica that has loaded a snapshot may run them too. A
-//! violation is a defect of the rules, never an input error. The numbers are those of the design's list.
+//! Tests run them after every log entry. A violation is always a bug in the state machine, never bad input. The number
+//! in a check's comment is the [`Violation::invariant`] that it reports.
 
 mod gate;
 mod volume;
@@ -30,7 +30,7 @@ use super::state::{Holder, Lease, Placement, Refused, Run, State};
 pub struct Violation {
     /// Number of the invariant.
     pub invariant: u8,
-    /// What is wrong.
+    /// Description of the violation.
     pub what: String,
 }
 
@@ -53,7 +53,8 @@ impl Found {
     }
 }
 
-/// Every instance is its tenant's and runs a known revision, and the desired size is within the settings.
+/// 2: every instance belongs to its service's tenant and runs a known revision, and the desired count is within the
+/// settings.
 fn services(state: &State, found: &mut Found) {
     for (name, service) in state.services.iter() {
         let (settings, status) = (&service.settings, &service.status);
@@ -81,7 +82,7 @@ fn services(state: &State, found: &mut Found) {
     }
 }
 
-/// Checks everything.
+/// Checks all invariants and returns the violations.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
     let mut found = Found(Vec::new());
@@ -108,7 +109,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     found.0
 }
 
-/// 1: no device is in two live allocations, and the map of holders says what the leases say.
+/// 1: no device is in two live allocations, and each device's holder matches the leases.
 fn devices(state: &State, found: &mut Found) {
     let mut holders: BTreeMap<DeviceId, Holder> = BTreeMap::new();
     for (id, lease) in &state.leases {
@@ -130,7 +131,12 @@ fn devices(state: &State, found: &mut Found) {
     }
     for (id, slot) in &state.devices {
         let held = holders.get(id).copied();
-        let what = || format!("device {id} is held by {:?}, its leases say {held:?}", slot.holder);
+        let what = || {
+            format!(
+                "device {id} is held by {:?}, but by {held:?} according to the leases",
+                slot.holder
+            )
+        };
         found.unless(slot.holder == held, 1, what);
         shares(state, *id, slot.holder.is_some(), found);
         let listed = state
@@ -143,17 +149,17 @@ fn devices(state: &State, found: &mut Found) {
     }
 }
 
-/// 1: what is held of a device in parts is at most the whole, and nothing when somebody holds the whole.
+/// 1: a device's fractions add up to at most one, and an exclusively held device has none.
 fn shares(state: &State, id: DeviceId, whole: bool, found: &mut Found) {
     let sharers = state.sharers(id);
     let held: u32 = sharers.iter().map(|sharer| u32::from(sharer.milli)).sum();
     let most = if whole { 0 } else { u32::from(DEVICE_MILLI) };
     found.unless(held <= most, 1, || {
-        format!("{held} thousandths of device {id} are held, {most} may be: {sharers:?}")
+        format!("{held} thousandths of device {id} are held, above the limit of {most}: {sharers:?}")
     });
 }
 
-/// 1: what tenants hold is the sum of their live leases.
+/// 1: a tenant's quota usage is the sum over its live leases.
 fn quotas(state: &State, found: &mut Found) {
     let mut held: BTreeMap<&TenantId, u32> = BTreeMap::new();
     for lease in state.live_leases() {
@@ -162,12 +168,17 @@ fn quotas(state: &State, found: &mut Found) {
     }
     for (name, tenant) in &state.tenants {
         let counted = held.get(name).copied().unwrap_or(0);
-        let what = || format!("tenant {name} holds {counted} devices, {} are counted", tenant.held);
+        let what = || {
+            format!(
+                "tenant {name} holds {counted} devices, but its quota usage is {}",
+                tenant.held
+            )
+        };
         found.unless(counted == tenant.held, 1, what);
     }
 }
 
-/// What the queue counts as had by tenants now is the sum of their placements, from the level on that knows of it.
+/// 1: a tenant's fair-share device count is the sum over its placements, from cluster version [`LEVEL`] on.
 fn usage(state: &State, found: &mut Found) {
     if state.cluster.level < LEVEL {
         return;
@@ -181,12 +192,12 @@ fn usage(state: &State, found: &mut Found) {
     for (name, devices) in placed {
         let counted = state.usage_of(name).devices;
         found.unless(counted == devices, 1, || {
-            format!("tenant {name} has {devices} devices in placements, the queue counts {counted}")
+            format!("tenant {name} has {devices} placed devices, but its fair-share count is {counted}")
         });
     }
 }
 
-/// 2: while an attempt may run, nothing of an earlier placement may.
+/// 2: the current placement never runs at the same time as an earlier one.
 fn attempts(lease: &Lease, found: &mut Found) {
     let runs = |placement: &Placement| placement.members.iter().any(super::state::Member::may_run);
     let id = lease.id();
@@ -203,7 +214,7 @@ fn attempts(lease: &Lease, found: &mut Found) {
     });
 }
 
-/// 3: a placement has every member of its gang.
+/// 3: a placement contains the whole gang.
 fn gang(lease: &Lease, found: &mut Found) {
     let request = &lease.requested.request;
     for placement in lease.placements() {
@@ -216,7 +227,7 @@ fn gang(lease: &Lease, found: &mut Found) {
     }
 }
 
-/// The one status of a lease and the facts below it agree.
+/// 8 and 9: a lease's status is consistent with its meter and its ranks.
 fn status(state: &State, lease: &Lease, found: &mut Found) {
     let id = lease.id();
     let placement = lease.placement.as_ref();
@@ -237,13 +248,13 @@ fn status(state: &State, lease: &Lease, found: &mut Found) {
         LeaseStatus::Ended(_) => !owes,
     };
     found.unless(agrees, 9, || {
-        format!("{id} is {:?}, which its members do not bear out", lease.status)
+        format!("{id} is {:?}, which is inconsistent with its ranks", lease.status)
     });
     let metered = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
     found.unless(metered || lease.meter.open.is_none(), 8, || {
-        format!("{id} is {:?} and still pays", lease.status)
+        format!("{id} is {:?} but still billed", lease.status)
     });
-    // A member that may run belongs to an attempt that was accepted.
+    // A rank may run only in an accepted attempt.
     let accepted = |placement: &Placement| {
         placement.attempt.0 > 0 || placement.members.iter().all(|member| matches!(member.run, Run::Idle))
     };
@@ -252,7 +263,8 @@ fn status(state: &State, lease: &Lease, found: &mut Found) {
     });
 }
 
-/// 7 and 8: lines follow from their own figures and add up; the cap holds.
+/// 7 and 8: each charge line equals duration times rate, the lines add up to the total, and the total is within the
+/// cap.
 fn money(lease: &Lease, found: &mut Found) {
     let id = lease.id();
     let mut sum = 0_u64;
@@ -260,7 +272,7 @@ fn money(lease: &Lease, found: &mut Found) {
     for line in &lease.meter.lines {
         let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
         let amount = amount_micros(charged, line.micros_per_hour);
-        let what = || format!("a line of {id} says {} where {amount:?} follows", line.amount_micros);
+        let what = || format!("a line of {id} charges {}, expected {amount:?}", line.amount_micros);
         found.unless(amount == Some(line.amount_micros), 7, what);
         // Reported time fills the unpaid parts of other lines.
         if line.meter.as_str() != REPORTED_TIME {
@@ -307,7 +319,8 @@ fn metering(state: &State, found: &mut Found) {
     found.unless(covered, 8, || "reservations and their coverage differ".to_owned());
 }
 
-/// 7: the postings of each currency sum to zero, a tenant owes what its statements say, and only what lives is metered.
+/// 7: each currency's postings sum to zero, a tenant's balance matches its statements, and only live leases and
+/// reservations are metered.
 fn books(state: &State, found: &mut Found) {
     let books = &state.books;
     let mut sums: BTreeMap<(Option<&TenantId>, &str), i128> = BTreeMap::new();
@@ -329,9 +342,7 @@ fn books(state: &State, found: &mut Found) {
         found.unless(settled, 7, || format!("{id} is not running and has the tab {tab:?}"));
     }
     let booked = books.month().is_none() || books.bookings.keys().eq(state.reservations.keys());
-    found.unless(booked, 7, || {
-        "the reservations are not those that are billed".to_owned()
-    });
+    found.unless(booked, 7, || "the live and the billed reservations differ".to_owned());
 }
 
 /// 7: an invoice's bands hold all its lines, closing it posted exactly its total, and no number is used twice.
@@ -367,7 +378,7 @@ fn invoices(state: &State, found: &mut Found) {
     });
 }
 
-/// 10: a member is lost only while its node is lost, in that generation.
+/// 10: a rank is lost only while its node is lost in the same generation.
 fn loss(state: &State, found: &mut Found) {
     for lease in state.live_leases() {
         let placement = lease.placement.iter();
@@ -390,17 +401,17 @@ fn loss(state: &State, found: &mut Found) {
     }
 }
 
-/// 1: no device is reserved twice at one time, and whoever has it is gone in time.
+/// 1: reservations of a device never overlap, and other leases end before a reservation begins.
 fn reservations(state: &State, found: &mut Found) {
     let over = state
         .reserved_with
         .keys()
         .find(|id| !state.reservations.contains_key(id));
     found.unless(over.is_none(), 1, || {
-        format!("{over:?} is over, and its conditions are kept")
+        format!("{over:?} has ended but still has conditions")
     });
     for (id, one) in &state.reservations {
-        // What was is of no concern: it may have got devices since that another one had then.
+        // Ignore the past: it may since have moved to devices that another reservation held then.
         let window = Window {
             from: one.made.window.from.max(state.applied.stamp),
             ..one.made.window
@@ -417,18 +428,15 @@ fn reservations(state: &State, found: &mut Found) {
     for lease in state.live_leases().filter(|lease| lease.stays()) {
         let Some(expires) = lease.expires else { continue };
         let gone = expires.plus(lease.requested.terms.grace);
-        // Of what is reserved already, only what came later than the lease could be in its way; no rule lets it.
+        // Neither placement, renewal nor a later reservation may create an overlap.
         let by = state.leaves_by(lease, state.applied.stamp);
         found.unless(by.is_none_or(|by| gone <= by), 1, || {
-            format!(
-                "{} lasts until {gone}, its devices are somebody else's from {by:?} on",
-                lease.id()
-            )
+            format!("{} lasts until {gone}, but must free its devices by {by:?}", lease.id())
         });
     }
 }
 
-/// 5: nobody has acknowledged what has not happened, and no owner has more subscriptions than are kept.
+/// 5: no acknowledged position is past the last event, and no owner exceeds the subscription limit.
 fn subscriptions(state: &State, found: &mut Found) {
     let mut kept: BTreeMap<Option<&TenantId>, usize> = BTreeMap::new();
     for (key, one) in &state.subscriptions {
@@ -447,7 +455,7 @@ fn subscriptions(state: &State, found: &mut Found) {
     });
 }
 
-/// 5: a webhook delivers a subscription: what waits lies ahead of its position, and what was given up behind it.
+/// 5: every webhook has a subscription. Its failing event is unacknowledged, and its dead letters are acknowledged.
 fn webhooks(state: &State, found: &mut Found) {
     for (key, hook) in &state.webhooks {
         let position = state.subscriptions.get(key).map(|one| one.acknowledged);
@@ -459,17 +467,20 @@ fn webhooks(state: &State, found: &mut Found) {
             && ordered
             && hook.letters.len() <= LETTERS_MAX;
         found.unless(sound, 5, || {
-            format!("webhook {} stands at {position:?} with {hook:?}", key.subscription)
+            format!(
+                "webhook {} is inconsistent with its position {position:?}: {hook:?}",
+                key.subscription
+            )
         });
     }
 }
 
-/// 5: what is derived from the state is what deriving it anew gives.
+/// 5: the incrementally maintained indexes equal rebuilt ones.
 fn indexes(state: &State, found: &mut Found) {
     let mut fresh = state.clone();
     fresh.reindex();
     found.unless(fresh.index == state.index, 5, || {
-        "an index does not follow from the state".to_owned()
+        "an index differs from its rebuilt copy".to_owned()
     });
 }
 

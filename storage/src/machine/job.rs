@@ -14,10 +14,10 @@ use holdfast_proto::volume::VolumeName;
 use super::State;
 use super::state::Lease;
 
-/// What a lease needs of each of its nodes, beyond devices.
+/// A lease's requirements for each of its nodes, other than devices.
 #[derive(Debug, Clone, Copy)]
 pub struct HostNeeds<'a> {
-    /// Whose lease.
+    /// The lease's tenant.
     pub tenant: &'a TenantId,
     /// Its devices.
     pub request: &'a ResourceRequest,

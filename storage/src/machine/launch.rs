@@ -1,6 +1,7 @@
-//! What follows from a launch that a node fails: the lease backs off from that node, and other leases prefer other nodes.
+//! Launch failures: the lease backs off from the node, and other leases prefer other nodes.
 //!
-//! A failure may depend on the request in ways that no node can tell, so it neither cordons the node nor ends the lease.
+//! The request itself may be the cause, and a node cannot always detect that. So a failure neither cordons the node nor
+//! ends the lease.
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::host::HostFeature;

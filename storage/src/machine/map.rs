@@ -1,9 +1,9 @@
-//! An ordered map whose clones share their parts: the container of everything that a replica remembers.
+//! A persistent ordered map, used for all replicated state.
 //!
-//! A B-tree of reference-counted nodes. Cloning is O(1); a change copies the few nodes on its path when a clone still
-//! holds them. So a snapshot or a published state costs nothing while it is taken, and little while it is kept. Each
-//! node also caches the sum of its entries' digests, so that the state hash costs what has changed since the last one.
-//! The one rule: order and sum depend on the entries alone, never on the history that led to them.
+//! It is a copy-on-write B-tree with reference-counted nodes. Cloning is O(1), and a write copies only the shared nodes
+//! on its path, so snapshots are cheap to take and to keep. Each node caches the sum of its entries' digests, which
+//! makes the state hash incremental. Iteration order and sums depend only on the entries, never on the order of the
+//! writes.
 
 mod append;
 mod changes;
@@ -12,16 +12,16 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-/// Most entries of a leaf and most children of a branch; a fuller one is split in two. A change copies a node on each level, and the next
-/// state hash looks at all of a changed leaf.
+/// Maximum number of entries in a leaf or children in a branch. It is small because a write copies one node per level,
+/// and the next state hash rehashes the whole leaf.
 const FANOUT_MAX: usize = 16;
 
-/// A digest that adds up: the sum over entries does not depend on their order or grouping.
+/// An additive digest: the sum over entries is independent of their order and grouping.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sum(pub [u64; 4]);
 
 impl Sum {
-    /// Takes a 32-byte digest as a sum of one.
+    /// Converts a single 32-byte digest.
     #[must_use]
     pub fn of(digest: &[u8; 32]) -> Self {
         let lane = |at: usize| {
@@ -41,7 +41,7 @@ impl Sum {
     }
 }
 
-/// The map.
+/// An ordered map with O(1) clones.
 pub struct Map<K, V> {
     root: Option<Arc<Tree<K, V>>>,
     len: usize,
@@ -61,7 +61,7 @@ enum Kind<K, V> {
 
 impl<K: Clone, V: Clone> Clone for Tree<K, V> {
     fn clone(&self) -> Self {
-        // Only changes copy a node, so the copy starts without a sum.
+        // A node is cloned only to be modified, so its cached sum is not copied.
         let kind = match &self.kind {
             Kind::Leaf(entries) => Kind::Leaf(copy_to_change(entries)),
             Kind::Branch(children) => Kind::Branch(copy_to_change(children)),
@@ -70,7 +70,7 @@ impl<K: Clone, V: Clone> Clone for Tree<K, V> {
     }
 }
 
-/// A copy with room for what comes: without it the next change would move all of it again.
+/// Copies a node's items with spare capacity, so that the next insert does not reallocate.
 fn copy_to_change<T: Clone>(list: &[T]) -> Vec<T> {
     let mut copy = Vec::with_capacity(FANOUT_MAX + 1);
     copy.extend_from_slice(list);
@@ -87,7 +87,7 @@ impl<K, V> Tree<K, V> {
 }
 
 impl<K, V> Map<K, V> {
-    /// Makes an empty map.
+    /// Creates an empty map.
     #[must_use]
     pub const fn new() -> Self {
         Self { root: None, len: 0 }
@@ -105,8 +105,8 @@ impl<K, V> Map<K, V> {
         self.len == 0
     }
 
-    /// Reports whether this is a clone of the other and neither was changed since. Two maps that were made apart are never
-    /// the same, whatever they hold.
+    /// Whether one map is an unmodified clone of the other, or both are empty. This compares root pointers, not
+    /// contents.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         match (&self.root, &other.root) {
@@ -133,7 +133,8 @@ impl<K, V> Map<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// Returns the sum of `digest` over all entries; what did not change since the last call is not visited.
+    /// Returns the sum of `digest` over all entries. Unchanged subtrees use their cached sums, so every call must pass
+    /// the same function.
     pub fn sum(&self, digest: &impl Fn(&K, &V) -> Sum) -> Sum {
         self.root.as_deref().map_or(Sum::default(), |root| root.sum(digest))
     }
@@ -165,13 +166,13 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         self.get(key).is_some()
     }
 
-    /// Returns the value of `key` for a change.
+    /// Returns a mutable reference to the value of `key`.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
         if !self.contains_key(key) {
-            return None; // Without this look a miss would copy a path.
+            return None; // Otherwise a miss would copy the path.
         }
         let mut tree = Arc::make_mut(self.root.as_mut()?);
         loop {
@@ -189,7 +190,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         }
     }
 
-    /// Puts `value` at `key`; returns the value that was there.
+    /// Inserts an entry and returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let Some(root) = self.root.as_mut() else {
             self.root = Some(Arc::new(Tree::of(Kind::Leaf(vec![(key, value)]))));
@@ -204,7 +205,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         old
     }
 
-    /// Takes the value of `key` out.
+    /// Removes `key` and returns its value.
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -215,6 +216,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         let root = self.root.as_mut()?;
         let old = Arc::make_mut(root).remove(key);
         self.len -= usize::from(old.is_some());
+        // Collapse the root while it is empty or has a single child.
         loop {
             let lower = match self.root.as_deref().map(|root| &root.kind) {
                 Some(Kind::Leaf(entries)) if entries.is_empty() => None,
@@ -272,7 +274,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
     }
 }
 
-/// Returns the place of the child whose range holds `key`.
+/// Returns the index of the child whose range contains `key`.
 fn child_of<K: Borrow<Q>, Q: Ord + ?Sized, C>(children: &[(K, C)], key: &Q) -> usize {
     children
         .partition_point(|(least, _)| least.borrow() <= key)
@@ -302,13 +304,13 @@ impl<K, V> Tree<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> Tree<K, V> {
-    /// A root over two halves.
+    /// Creates a root with two children.
     fn over(left: Arc<Self>, right: Self) -> Self {
         let children = vec![(left.least().clone(), left), (right.least().clone(), Arc::new(right))];
         Self::of(Kind::Branch(children))
     }
 
-    /// Returns the value that was there, and the right half when the node was split.
+    /// Returns the previous value, and the new right sibling if the node was split.
     fn insert(&mut self, key: K, value: V) -> (Option<V>, Option<Self>) {
         self.sum = OnceLock::new();
         match &mut self.kind {
@@ -334,7 +336,8 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
         }
     }
 
-    /// Takes `key` out, and every child that this empties. Half-empty nodes stay: removals are few or take whole ends.
+    /// Removes `key` and any child that becomes empty. There is no rebalancing, because removals are either rare or
+    /// clear a range at one end.
     fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -362,8 +365,8 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
     }
 }
 
-/// Cuts the upper half off a list that is too long. One that grew at its end is cut there, so that nodes filled in
-/// order (log indexes, times) stay full.
+/// Splits an overfull node and returns its upper half. After an append, only the last item is split off, so that
+/// sequential keys (log indexes, timestamps) leave nodes full.
 fn split<T>(list: &mut Vec<T>, grew_at: usize) -> Option<Vec<T>> {
     let cut = match grew_at + 1 == list.len() {
         true => list.len() - 1,
@@ -426,7 +429,7 @@ impl<'a, K, V> IntoIterator for &'a Map<K, V> {
 
 /// Entries of a [`Map`] in order.
 pub struct Iter<'a, K, V> {
-    /// Nodes from the root down, each with the place of its next entry or child.
+    /// The path from the root, with the index of each node's next entry or child.
     path: Vec<(&'a Tree<K, V>, usize)>,
 }
 
@@ -465,7 +468,7 @@ mod tests {
         Sum::of(blake3::hash(&[key.to_le_bytes(), value.to_le_bytes()].concat()).as_bytes())
     }
 
-    /// A small generator; the tests' only source of variety.
+    /// A linear congruential generator.
     pub(super) fn step(seed: &mut u64) -> u64 {
         *seed = seed
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -474,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn it_agrees_with_the_standard_map_after_every_change() {
+    fn matches_btree_map_after_every_write() {
         for mut seed in 0..20 {
             let (mut map, mut model) = (Map::new(), BTreeMap::new());
             let keys = [8, 100, 3000][usize::try_from(seed % 3).unwrap()];
@@ -499,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_keeps_what_it_saw() {
+    fn clone_is_unaffected_by_writes() {
         let mut map: Map<u64, u64> = (0..1000).map(|key| (key, key)).collect();
         let before = map.clone();
         assert!(map.is_same(&before) && !map.is_same(&Map::new()));
@@ -513,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_depends_on_the_entries_and_not_on_their_history() {
+    fn sum_is_independent_of_write_order() {
         let mut up: Map<u64, u64> = (0..500).map(|key| (key, 1)).collect();
         let mut down: Map<u64, u64> = (0..900).rev().map(|key| (key, 1)).collect();
         assert_ne!(up.sum(&digest), down.sum(&digest));

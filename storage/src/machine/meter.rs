@@ -1,8 +1,8 @@
-//! What a lease costs: stretches of running time, from which invoice lines are made.
+//! Meters a lease's run time in billing intervals, and turns them into charge lines.
 //!
-//! A stretch opens when all members run, stands while one of them is not heard, and is closed by exactly one line.
-//! Silence is priced from proof: what a returning node says it did, clamped to the stamped gap. A line is rounded
-//! once, never reaches past the lease's time, and is cut so that the sum of all lines stays within the cap.
+//! An interval opens when all ranks are running, is suspended while one is unreachable, and is closed by exactly one
+//! line. A suspension is billed only for the run time that the returning node reports, clamped to the gap in the log.
+//! Each line is rounded once, ends by the lease's expiry, and is truncated to keep the total within the cost cap.
 
 use holdfast_proto::billing::ledger::DEVICE_TIME;
 use holdfast_proto::id::Cursor;
@@ -12,7 +12,7 @@ use holdfast_proto::time::{Span, Timestamp};
 
 use super::state::{Lease, Stretch};
 
-/// Opens a stretch for the present placement.
+/// Opens a billing interval for the current placement.
 pub(super) fn open(lease: &mut Lease, at: Timestamp, opened_at: Cursor) {
     let Some(placement) = &lease.placement else { return };
     lease.meter.open = Some(Stretch {
@@ -26,7 +26,7 @@ pub(super) fn open(lease: &mut Lease, at: Timestamp, opened_at: Cursor) {
     });
 }
 
-/// Stops charging: a member is not heard.
+/// Suspends billing while a rank is unreachable.
 pub(super) fn suspend(lease: &mut Lease, at: Timestamp) {
     if let Some(open) = &mut lease.meter.open {
         open.suspended.get_or_insert(at);
@@ -34,8 +34,8 @@ pub(super) fn suspend(lease: &mut Lease, at: Timestamp) {
     }
 }
 
-/// Goes on charging: all members are heard again. A lease on one node pays for the part of the gap in which its node
-/// proves that it ran; a gang pays nothing for it, because members that wait for each other do no work.
+/// Resumes billing once all ranks are reachable. A single-node lease pays for the part of the gap in which its node
+/// reports that it ran. A gang pays for none of it, because ranks that wait for each other make no progress.
 pub(super) fn resume(lease: &mut Lease, at: Timestamp, opened_at: Cursor) {
     let alone = lease
         .placement
@@ -51,14 +51,14 @@ pub(super) fn resume(lease: &mut Lease, at: Timestamp, opened_at: Cursor) {
     stretch.unpaid = Span(stretch.unpaid.0.saturating_add(unpaid.0));
 }
 
-/// Leaves out time in which no leader was there. What is not heard is not charged anyway.
+/// Excludes time without a leader from billing. A suspended interval is not being charged anyway.
 pub(super) fn leave_out(lease: &mut Lease, silence: Span) {
     if let Some(open) = lease.meter.open.as_mut().filter(|open| open.suspended.is_none()) {
         open.unpaid = Span(open.unpaid.0.saturating_add(silence.0));
     }
 }
 
-/// Returns the line that closes the open stretch at `at`; `None` when there is nothing to charge.
+/// Returns the line that closes the open interval at `at`, or `None` if there is nothing to charge.
 pub(super) fn line(lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
     let open = lease.meter.open.as_ref()?;
     let mut until = open.suspended.unwrap_or(at).max(open.from);
@@ -81,7 +81,7 @@ pub(super) fn line(lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
         until,
         unpaid: Span(length.0 - charged.0),
         micros_per_hour: open.micros_per_hour,
-        // Limits on prices, devices and durations keep this far below the top of the range.
+        // The limits on prices, device counts and durations rule out an overflow.
         amount_micros: amount_micros(charged, open.micros_per_hour).unwrap_or(u64::MAX),
         opened_at: open.opened_at,
     })
@@ -93,7 +93,8 @@ fn span_left(lease: &Lease, micros_per_hour: u64) -> Option<Span> {
     affordable(cap.saturating_sub(lease.meter.charged_micros), micros_per_hour)
 }
 
-/// Returns when the lease's time or money is up, and which of them; `None` while nothing bounds it.
+/// Returns when the lease expires or reaches its cost cap, whichever is first, and the reason. `None` if it has neither
+/// deadline or is already ending.
 #[must_use]
 pub fn due(lease: &Lease) -> Option<(Timestamp, EndReason)> {
     if matches!(lease.status, LeaseStatus::Ending(_) | LeaseStatus::Ended(_)) {
@@ -107,13 +108,13 @@ pub fn due(lease: &Lease) -> Option<(Timestamp, EndReason)> {
     }
 }
 
-/// Returns when only the cost of `reserve` is left of a lease's cap, if it runs on as it does.
+/// Returns when the rest of a lease's cap will cover only `reserve` more run time at the current rate.
 pub(super) fn capped_at(lease: &Lease, reserve: Span) -> Option<Timestamp> {
     let placement = lease.placement.as_ref()?;
     let left = Span(span_left(lease, placement.micros_per_hour)?.0.saturating_sub(reserve.0));
     match &lease.meter.open {
         Some(open) if open.suspended.is_none() => Some(open.from.plus(open.unpaid).plus(left)),
-        // Nothing is charged now; when nothing is left, not even a first millisecond of the next stretch is.
+        // The meter is not running, so the lease is due only if the cap is already exhausted.
         _ => (left == Span(0)).then_some(lease.since),
     }
 }
@@ -145,7 +146,7 @@ pub(super) fn extra(lease: &Lease, meter: &str, from: Timestamp, span: Span, ope
 }
 
 pub(super) fn named(meter: &str) -> MeterName {
-    meter.parse().expect("a constant of the name's alphabet")
+    meter.parse().expect("meter name constants are valid")
 }
 
 #[cfg(test)]
@@ -155,11 +156,11 @@ mod tests {
     use super::super::invariant::tests::active;
     use super::*;
 
-    /// Rate of the samples: one micro-unit for each millisecond.
+    /// One micro-unit per millisecond.
     const RATE: u64 = 3_600_000;
 
     #[test]
-    fn a_line_charges_what_ran_within_time_and_cap() {
+    fn line_is_bounded_by_expiry_and_cap() {
         // (from, unpaid, suspended, expires, cap, at) -> (until, unpaid, amount)
         for (given, expected) in [
             ((0, 0, None, 9000, 9000, 5000), Some((5000, 0, 5000))),
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_due_at_the_lesser_of_its_time_and_its_money() {
+    fn lease_is_due_at_earlier_of_expiry_and_cap() {
         for (expires, cap, expected) in [
             (Some(9000), None, Some((9000, EndReason::Expired))),
             (Some(9000), Some(500), Some((1500, EndReason::Capped))),
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_pushes_the_cap_out_by_what_was_not_charged() {
+    fn unbilled_time_postpones_cap() {
         let mut lease = active(RATE, Some(500));
         open(&mut lease, Timestamp(1000), Cursor::default());
         suspend(&mut lease, Timestamp(1100));
@@ -217,10 +218,10 @@ mod tests {
         assert_eq!(due(&lease), Some((Timestamp(1560), EndReason::Capped)));
     }
 
-    /// Seen in other systems: whole seconds were billed for each interval, and the rest was lost each time.
+    /// Billing each interval in whole seconds would lose the remainder at every migration.
     #[test]
-    fn parts_of_a_moved_lease_are_each_rounded_once_and_add_up() {
-        // 13 moves, 250 minutes in all, at a rate that does not divide.
+    fn each_interval_is_rounded_once() {
+        // 13 intervals, at a rate that does not divide evenly.
         let mut lease = active(1_000_003, None);
         let mut at = Timestamp(0);
         for part in 1..=13 {

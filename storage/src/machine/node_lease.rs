@@ -17,7 +17,7 @@ impl State {
         self.fields_of(&Entity::Cluster).lease_timing.unwrap_or_default()
     }
 
-    /// Returns the next step towards the configured timing. One node that may vote and asks for long leases is enough.
+    /// Returns the next step towards the configured timing. WAN timing applies if any node that may vote requests it.
     #[must_use]
     pub fn next_lease_timing(&self) -> Option<LeaseTiming> {
         let mut eligible = self.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
@@ -35,10 +35,11 @@ impl State {
         self.lease_timing().ttl_ms().max(SILENCE_MS_MIN)
     }
 
-    /// Returns from when a node that is found unreachable `at` is not billed. A new leader's record of it may be much older.
+    /// Returns when billing stops for a node that is marked unreachable at `at`. The last contact is clamped, because a
+    /// new leader's record of it may be much older.
     pub(super) fn failed_at(&self, last_heard: Timestamp, at: Timestamp) -> Timestamp {
         let failed = last_heard.clamp(Timestamp(at.0.saturating_sub(self.detection_ms())), at);
-        // The meters have left out the time without a quorum already.
+        // The meters already exclude the time without a quorum.
         let metered = self.fields_of(&Entity::Cluster).quorum_since;
         failed.max(metered.filter(|since| *since <= at).unwrap_or_default())
     }

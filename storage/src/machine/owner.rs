@@ -1,4 +1,4 @@
-//! Whose a resource is within its tenant, and which members may use it.
+//! Ownership and sharing of resources within a tenant.
 #![doc(hidden)]
 
 use holdfast_proto::customer::member::{MembershipStatus, Resource, personal_secret, split_secret};
@@ -105,8 +105,8 @@ impl State {
             .is_some_and(|member| member.status != MembershipStatus::Removed)
     }
 
-    /// Returns the stored name of a credential that nodes use for an owner unasked: the owner's, or else the tenant's. A colleague's
-    /// never counts, because a shared endpoint would redirect everyone's data.
+    /// Returns the stored name of a credential that nodes use implicitly: the owner's, or else the tenant's. A
+    /// colleague's is never used, because a shared endpoint would redirect everyone's data.
     #[must_use]
     pub fn credential_for(&self, tenant: &TenantId, owner: Option<&str>, name: &str) -> Option<String> {
         let member = owner.filter(|user| self.is_restricted(tenant, user));

@@ -1,12 +1,14 @@
-//! The queue: in which order leases wait, so that no tenant waits because another one asks for much.
+//! Fair-share ordering of the lease queue, so that one tenant's backlog does not starve the others.
 //!
-//! Spot goes after all others: it has what they leave. Priority is an order: no lease goes before one of a higher priority. Within one, work that has lost its place goes first;
-//! then whoever has waited for [`AGED_MS`], oldest first; then the tenant that has had least of the cluster lately. What a tenant has had fades
-//! with a half-life of [`HALF_LIFE_MS`], and each device that it has, or would have by its own leases before this one,
-//! counts as if it had had it for an hour already.
+//! Spot leases come last, and priority is strict. Within one priority, the order is:
 //!
-//! Scheduler, API and tests ask here, so that all of them mean the same by a place in the queue. The one rule: integers
-//! only, from the state and a time, so that every replica gives the same order.
+//! 1. Requeued leases, which have lost a placement.
+//! 2. Leases that have waited for [`AGED_MS`], oldest first.
+//! 3. The rest, starting with the tenant that has the lowest recent usage.
+//!
+//! Usage decays with a half-life of [`HALF_LIFE_MS`]. Each device that a tenant holds, or requests further ahead in the
+//! queue, adds one device-hour. All arithmetic is in integers, so every replica computes the same order from the same
+//! state and time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -19,31 +21,32 @@ use holdfast_proto::time::Timestamp;
 
 use super::state::{Lease, State, Usage, queue_class};
 
-/// In so long, what a tenant has had counts half: 6 hours.
+/// Half-life of fair-share usage: 6 hours.
 pub const HALF_LIFE_MS: u64 = 6 * 3_600_000;
 
-/// Who has waited so long goes before all younger ones of its priority: 1 hour.
+/// After waiting this long, a lease precedes all newer leases of its priority: 1 hour.
 pub const AGED_MS: u64 = 3_600_000;
 
-/// A device that a tenant has counts as if it had had it for this long already: 1 hour.
+/// Usage added for each device that a tenant currently holds: 1 hour.
 const HELD_MS: u128 = 3_600_000;
 
-/// The half-life over the natural logarithm of 2, in milliseconds: what a device had for ever comes to.
+/// The half-life divided by ln 2. The usage of a device that is held forever converges to this.
 const MEAN_LIFE_MS: u128 = 31_162_212;
 
-/// One, in the fixed point that factors are counted in.
+/// 1.0 in fixed point, with 48 fractional bits.
 const ONE: u128 = 1 << 48;
 
-/// The natural logarithm of 2 in that fixed point.
+/// ln 2 in fixed point.
 const LN_2: u128 = 195_103_586_505_167;
 
-/// Returns what is left of one after `ms` of fading, in the fixed point of [`ONE`].
+/// Returns the fraction of usage that remains after `ms`, scaled by [`ONE`].
 fn faded(ms: u64) -> u128 {
     let halves = ms / HALF_LIFE_MS;
     if halves >= 48 {
         return 0;
     }
-    // 2^-x = e^-y for the part of a half-life that remains; the series of e^-y is exact to a few units after sixteen terms.
+    // For the fractional half-life x, 2^-x = e^-y with y = x ln 2. Sixteen terms of the Taylor series are accurate to a
+    // few units.
     let y = u128::from(ms % HALF_LIFE_MS) * LN_2 / u128::from(HALF_LIFE_MS);
     let (mut plus, mut minus, mut term) = (ONE, 0, ONE);
     for place in 1..=16 {
@@ -57,7 +60,7 @@ fn faded(ms: u64) -> u128 {
 }
 
 impl Usage {
-    /// Returns what the tenant has had by `now`, in device milliseconds that fade.
+    /// Returns the decayed usage at `now`, in device-milliseconds.
     #[must_use]
     pub fn had(&self, now: Timestamp) -> u128 {
         let factor = faded(now.since(self.at).0);
@@ -65,27 +68,27 @@ impl Usage {
         before + u128::from(self.devices) * MEAN_LIFE_MS * (ONE - factor) / ONE
     }
 
-    /// Notes that the tenant has `now` devices where it had `before`.
+    /// Records that a device count changed from `before` to `now`.
     pub(super) fn change(&mut self, before: u32, now: u32, at: Timestamp) {
         self.had = u64::try_from(self.had(at)).unwrap_or(u64::MAX);
         self.at = self.at.max(at);
         self.devices = self.devices.saturating_sub(before).saturating_add(now);
     }
 
-    /// How much the tenant stands back at `now`.
+    /// Returns the fair-share weight at `now`. The lowest weight goes first.
     fn weight(&self, now: Timestamp) -> u128 {
         self.had(now) + u128::from(self.devices) * HELD_MS
     }
 }
 
-/// A tenant's next lease in a race of tenants.
+/// A min-heap entry: a tenant's weight, its next lease and its ID.
 type Runner<'a> = Reverse<(u128, LeaseId, &'a TenantId)>;
 
-/// The order as it is made.
+/// The queue order under construction.
 struct Order {
     leases: Vec<LeaseId>,
     most: usize,
-    /// The place of the lease that is asked about.
+    /// The position of the hypothetical lease [`NEXT`], once it is reached.
     place: Option<usize>,
 }
 
@@ -96,15 +99,15 @@ impl Order {
     }
 }
 
-/// Stands for a lease that is not requested yet: it is younger than all that are.
+/// A placeholder ID for a lease that has not been requested yet. It sorts after all real IDs.
 const NEXT: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX,
 };
 
 impl State {
-    /// Returns the first leases that wait for a placement, at most `most`, in the order of the queue at `now`. Only those
-    /// that [`Lease::is_placeable`] may be placed yet.
+    /// Returns up to `most` waiting leases in queue order at `now`. Some may not be placeable yet; see
+    /// [`Lease::is_placeable`].
     #[must_use]
     pub fn queue(&self, now: Timestamp, most: usize) -> Vec<&Arc<Lease>> {
         if self.cluster.level < LEVEL {
@@ -114,7 +117,7 @@ impl State {
         order.leases.iter().filter_map(|lease| self.leases.get(lease)).collect()
     }
 
-    /// Returns how many leases would wait before one that a tenant requested now.
+    /// Returns how many leases would be ahead of one that the tenant requested now.
     #[must_use]
     pub fn queue_before(&self, now: Timestamp, tenant: &TenantId, plan: Plan, priority: u8) -> usize {
         if self.cluster.level < LEVEL {
@@ -138,13 +141,13 @@ impl State {
         self.index.queues.len() >= count && self.classes(None).into_keys().map(own).sum::<usize>() >= count
     }
 
-    /// Returns what a tenant has had.
+    /// Returns a tenant's fair-share usage.
     #[must_use]
     pub fn usage_of(&self, tenant: &TenantId) -> Usage {
         self.usage.get(tenant).copied().unwrap_or_default()
     }
 
-    /// Moves a replacement to the class of leases that have lost their place; see [`queue_class`].
+    /// Moves a replacement instance to the class of requeued leases; see [`queue_class`].
     pub(super) fn inherited_key(&self, (class, lease): (u16, LeaseId)) -> (u16, LeaseId) {
         (class & !u16::from(self.lease_fields(lease).replaces.is_some()), lease)
     }
@@ -164,7 +167,7 @@ impl State {
         order
     }
 
-    /// Tenants whose leases wait, by the order of their priorities.
+    /// Returns the tenants with waiting leases in each queue class.
     fn classes<'a>(&'a self, next: Option<(u16, &'a TenantId)>) -> BTreeMap<u16, Vec<&'a TenantId>> {
         let mut classes: BTreeMap<u16, Vec<&TenantId>> = BTreeMap::new();
         let mut key = self.index.queues.first().map(|(key, ())| key);
@@ -182,8 +185,8 @@ impl State {
         classes
     }
 
-    /// Puts those of one class that have waited long or had a place, oldest first. Returns the first id that has not, and whether the
-    /// order wants more.
+    /// Appends a class's aged and requeued leases, oldest first. Returns the first remaining ID, and whether `order`
+    /// has room for more.
     fn aged(&self, class: u16, now: Timestamp, order: &mut Order) -> (LeaseId, bool) {
         let first = LeaseId { cell: 0, index: 0 };
         for ((other, id), ()) in self.index.waiting.iter_from(&(class, first)) {
@@ -198,7 +201,7 @@ impl State {
         (NEXT, true)
     }
 
-    /// Orders a tenant's leases of one class by the rule for tenants, applied to its users. `None` if it has no members.
+    /// Orders a tenant's leases of one class by fair share among its users. `None` if it has only administrators.
     fn turns(&self, class: u16, tenant: &TenantId, from: LeaseId, now: Timestamp) -> Option<Vec<LeaseId>> {
         self.members_of(tenant).find(|(_, member)| !member.is_admin)?;
         let weight_of = |user: &str| {
@@ -222,8 +225,8 @@ impl State {
         Some(turns.into_iter().map(|(_, id)| id).collect())
     }
 
-    /// Puts the others of one priority: always the tenant's next that stands back least. Returns whether the order wants
-    /// more.
+    /// Appends the rest of a class, always taking the next lease of the tenant with the lowest weight. Returns whether
+    /// to continue with the next class.
     fn race<'a>(
         &'a self,
         class: u16,
@@ -278,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_tenant_has_had_fades_by_half_in_each_half_life() {
+    fn usage_halves_every_half_life() {
         assert_eq!(faded(0), ONE);
         for (halves, left) in [(1, ONE / 2), (2, ONE / 4), (10, ONE >> 10)] {
             let exact = faded(halves * HALF_LIFE_MS);
@@ -290,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_same_however_often_it_is_counted_up_to_a_millisecond_each_time() {
+    fn usage_is_independent_of_update_frequency() {
         let mut often = Usage::default();
         often.change(0, 8, Timestamp(1_000));
         let once = often;
@@ -300,7 +303,7 @@ mod tests {
         let end = Timestamp(50_000_000);
         let (often, once) = (often.had(end), once.had(end));
         assert!(once.abs_diff(often) <= 200, "{once} {often}");
-        // Never more than devices had for ever come to.
+        // Usage stays below its asymptote.
         assert!(once < 8 * MEAN_LIFE_MS);
     }
 }

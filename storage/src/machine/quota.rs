@@ -1,8 +1,7 @@
-//! Limits: what bounds a tenant beyond its number of devices, and what its leases have of that.
+//! Tenants' limits on GPU models and hourly spend, and the usage that counts against them.
 //!
-//! Rules ask here at a request and at a placement, the scheduler before it plans, the API for people. Nothing is kept:
-//! what leases have follows from their placements, and from their requests while they wait. The one rule: a limit that
-//! is lowered takes nothing from a lease that had a placement; a lease that waits for its first one keeps to it.
+//! Usage is not stored. It is computed from placements, or from requests while leases wait. Lowering a limit takes
+//! nothing from a lease that has been placed, but applies to one that waits for its first placement.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +18,17 @@ use super::billing::share::total;
 use super::calendar::Reserved;
 use super::state::{Lease, State};
 
-/// What leases have of what limits bound.
+/// Usage that counts against a tenant's limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Used {
     /// Devices, by model.
     pub models: BTreeMap<ModelName, u32>,
-    /// Micro-units for one hour.
+    /// Hourly spend in micro-units.
     pub micros_per_hour: u64,
 }
 
 impl Used {
-    /// Counts more.
+    /// Adds `more`, saturating on overflow.
     pub fn add(&mut self, more: &Self) {
         for (model, count) in &more.models {
             let sum = self.models.entry(model.clone()).or_default();
@@ -38,7 +37,7 @@ impl Used {
         self.micros_per_hour = self.micros_per_hour.saturating_add(more.micros_per_hour);
     }
 
-    /// Counts less.
+    /// Subtracts `less`, saturating at zero.
     pub fn take(&mut self, less: &Self) {
         for (model, count) in &less.models {
             if let Some(sum) = self.models.get_mut(model) {
@@ -53,12 +52,12 @@ impl Used {
     }
 }
 
-/// What a tenant's limits leave.
+/// The remaining headroom under a tenant's limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Left {
     /// Devices of each model that is limited.
     pub models: BTreeMap<ModelName, u32>,
-    /// Micro-units for one hour; `None` for any amount.
+    /// Hourly spend in micro-units; `None` if unlimited.
     pub micros_per_hour: Option<u64>,
 }
 
@@ -69,7 +68,7 @@ impl Left {
         self.models.get(model).copied().unwrap_or(u32::MAX)
     }
 
-    /// Reports whether so much an hour is left.
+    /// Whether an hourly rate fits the spend limit.
     #[must_use]
     pub fn pays(&self, micros_per_hour: u64) -> bool {
         self.micros_per_hour.is_none_or(|left| micros_per_hour <= left)
@@ -77,13 +76,13 @@ impl Left {
 }
 
 impl State {
-    /// Returns what bounds a tenant beyond its number of devices.
+    /// Returns a tenant's limits, other than its device quota.
     #[must_use]
     pub fn limits_of(&self, tenant: &TenantId) -> &[Limit] {
         self.limits.get(tenant).map_or(&[], |limits| limits)
     }
 
-    /// Returns what a tenant's live leases have of what limits bound.
+    /// Returns the usage of a tenant's live leases and active reservations.
     #[must_use]
     pub fn used_by(&self, tenant: &TenantId) -> Used {
         let own = self.live_leases().filter(|lease| lease.requested.tenant == *tenant);
@@ -93,7 +92,7 @@ impl State {
         })
     }
 
-    /// Returns what a tenant's reservations have now of what limits bound, claimed or not.
+    /// Returns the usage of a tenant's active reservations, claimed or not.
     #[must_use]
     pub fn reserved_by(&self, tenant: &TenantId) -> Used {
         let now = self.applied.stamp;
@@ -107,8 +106,8 @@ impl State {
         })
     }
 
-    /// Returns what devices cost for an hour when they are reserved: the price of reserved ones where there is one, else that on
-    /// demand.
+    /// Returns the hourly rate for reserving devices: the reserved price if there is one, otherwise the on-demand
+    /// price.
     ///
     /// # Errors
     /// [`Rejection::PriceUnknown`] when a model has neither.
@@ -128,8 +127,8 @@ impl State {
         models.get(model).copied().unwrap_or(0).into()
     }
 
-    /// Returns what a lease counts for: what it was granted last; until then the least that its request can come to. One that
-    /// claims a reservation counts for nothing beside that.
+    /// Returns a lease's usage: that of its last placement, or its request's minimum if it has none. It is zero for a
+    /// lease that is gated or claims a reservation.
     #[must_use]
     pub fn used(&self, lease: &Lease) -> Used {
         match self.gate(lease) {
@@ -163,7 +162,7 @@ impl State {
         }
     }
 
-    /// Returns what a lease would count for with these allocations.
+    /// Returns the usage that a lease would have with these allocations.
     #[must_use]
     pub fn used_with(&self, lease: &Lease, allocations: &[Allocation]) -> Used {
         Used {
@@ -181,7 +180,7 @@ impl State {
         models
     }
 
-    /// Returns the least that a request costs for one hour: the fewest devices, of the cheapest model that it accepts.
+    /// Returns a request's lowest possible hourly rate: the minimum device count, on the cheapest accepted model.
     #[must_use]
     pub fn least_rate(&self, request: &ResourceRequest, plan: Plan, tariff: u32, milli: u16) -> u64 {
         if request.is_cpu_only() {
@@ -197,12 +196,13 @@ impl State {
         share_of(whole, milli)
     }
 
-    /// Returns what a tenant's limits leave for `lease`, or for a new one, when its leases together have `used`.
+    /// Returns the headroom for `lease`, or for a new lease, given the tenant's total usage `used`.
     #[must_use]
     pub fn left(&self, tenant: &TenantId, used: &Used, lease: Option<&Lease>) -> Left {
         let own = lease.map(|lease| self.used(lease)).unwrap_or_default();
         let mut others = used.clone();
         others.take(&own);
+        // A placed lease keeps its current usage even if the limit has been lowered.
         let had = match lease.is_some_and(|lease| lease.placement.is_some()) {
             true => own,
             false => Used::default(),
@@ -221,7 +221,7 @@ impl State {
                     let free = |most: u64| most.saturating_sub(others.micros_per_hour).max(had.micros_per_hour);
                     left.micros_per_hour = limit.micros_per_hour_max.map(free);
                 }
-                // It bounds each lease by itself, when it is requested.
+                // Checked per lease, when it is requested.
                 Limit::Priority(_) => {}
             }
         }

@@ -1,11 +1,9 @@
-//! The state that a cluster begins with when it is restored from a backup.
+//! Builds the initial state of a cluster that is restored from a backup.
 //!
-//! What people own comes along: tenants, access tokens, prices, answers to requests, leases with their bills and saved
-//! states. What machines said does not: nodes, devices, placements, voters and join tokens belong to a cluster that is
-//! gone, and each machine joins anew. Called by `holdfast cluster restore` only, before the first entry.
+//! Tenants, access tokens, prices, request outcomes and leases with their bills and checkpoints are kept. Nodes,
+//! devices, placements, voters and join tokens are dropped, so every node must join again.
 //!
-//! The rule: the era has risen, so whatever still runs under the old one is fenced by every gate, and a lease that was
-//! live waits for a new placement.
+//! The era is incremented, which fences anything still running in the old cluster. Live leases are requeued.
 
 use std::sync::Arc;
 
@@ -23,9 +21,9 @@ use super::state::{ClusterState, Lease, State};
 const WAITS: &str = "the cluster was restored from a backup";
 
 impl State {
-    /// Returns the state that a new cluster goes on from; its first entry must be `InitCluster` in this state's era.
+    /// Returns the restored cluster's initial state. Its first log entry must be `InitCluster` in the new era.
     ///
-    /// A lease that ran is charged up to the state's last entry; what it ran after that, nobody can prove.
+    /// Running leases are charged up to the backup's last entry, because there is no record of later run time.
     #[must_use]
     pub fn restored(&self) -> Self {
         let mut state = Self {
@@ -52,17 +50,17 @@ impl State {
         for lease in self.leases.values().filter(|lease| !lease.status.is_ended()) {
             state.set_down(lease);
         }
-        // Only now, because the last charges name the models of their GPUs.
+        // Clear the devices only now, because the final charges need their GPU models.
         state.devices = Map::default();
         for reserved in self.reservations.values() {
-            // The scheduler finds devices for it once machines have joined; until then it costs nothing.
+            // The scheduler assigns new devices once nodes have joined. Until then the reservation is free.
             let mut without = Reserved::clone(reserved);
             without.had = reserved.had(self.applied.stamp);
             without.counted = self.applied.stamp;
             without.made.allocations.clear();
             state.reservations.insert(without.made.reservation, Arc::new(without));
         }
-        // Nothing is placed any more; what tenants have had counts on.
+        // Nothing is placed any more, but past fair-share usage still counts.
         let usage: Vec<_> = state
             .usage
             .iter()
@@ -85,7 +83,7 @@ impl State {
         state
     }
 
-    /// Takes a live lease off its machines.
+    /// Drops a live lease's placements and closes its billing interval.
     fn set_down(&mut self, lease: &Lease) {
         let id = lease.id();
         let mut waiting = Lease {
@@ -108,7 +106,7 @@ impl State {
         self.books.change_tab(id, |tab| tab.stopping = None);
         waiting.meter.open = None;
         if let LeaseStatus::Ending(reason) = lease.status {
-            // It only owed proof of its end, which its machines can no longer give.
+            // It was only waiting for its nodes to confirm the stop, which they no longer can.
             waiting.status = LeaseStatus::Ended(reason);
             waiting.reason = None;
             self.bill_end(id, reason, self.applied.stamp);
@@ -141,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ran_until_the_backup_is_on_the_bill() {
+    fn bills_run_time_up_to_backup() {
         let mut lease = active(3_600_000, None);
         meter::open(&mut lease, Timestamp(1_000), Cursor::default());
         let (id, mut state) = (lease.id(), State::default());

@@ -1,8 +1,8 @@
-//! Who has the better right to devices: whether a lease that has them gives them up to one that waits.
+//! Preemption precedence: whether a waiting lease may preempt a placed one.
 //!
-//! Rules and scheduler ask here, so that what is proposed is not refused. Spot gives way to all others; among these a higher
-//! priority takes from a lower one where an operator lets it. The one rule: whoever gives way to a lease stands behind it
-//! in the queue, too, so two leases never take turns.
+//! Any non-spot lease may preempt a spot lease. Among non-spot leases, a higher priority preempts a lower one if an
+//! operator has enabled that. A victim always queues behind its preemptor, so two leases cannot preempt each other in a
+//! loop.
 
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::SPOT_RUN_MS_MIN;
@@ -10,17 +10,17 @@ use holdfast_proto::time::Span;
 
 use super::state::{Lease, State};
 
-/// What a lease that waits bases its right on.
+/// The attributes that determine which leases a lease may preempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Right {
-    /// Its price class.
+    /// The pricing plan.
     pub plan: Plan,
-    /// Its place in the queue; higher first.
+    /// The queue priority; higher goes first.
     pub priority: u8,
 }
 
 impl Lease {
-    /// Returns what the lease bases its right on.
+    /// Returns the lease's preemption precedence.
     #[must_use]
     pub fn right(&self) -> Right {
         let terms = &self.requested.terms;
@@ -32,8 +32,8 @@ impl Lease {
 }
 
 impl State {
-    /// Returns how long a lease keeps its devices, counted from when it was granted them, before it gives them up to one that
-    /// waits with this right; `None` when it never does.
+    /// Returns how long after its placement a lease becomes preemptible by one with precedence `to`, or `None` if it
+    /// never does.
     #[must_use]
     pub fn yields_after(&self, lease: &Lease, to: Right) -> Option<Span> {
         let has = lease.right();
@@ -43,7 +43,7 @@ impl State {
         if has.plan == Plan::Spot {
             return Some(Span(SPOT_RUN_MS_MIN));
         }
-        // What its tenant has reserved is of use to nobody else.
+        // Preempting a lease inside a reservation would free nothing for other tenants.
         let outranked = to.priority > has.priority && self.claim_of(lease.id()).is_none();
         self.preemption.filter(|_| outranked).map(|terms| terms.run)
     }

@@ -13,7 +13,7 @@ pub use self::step::Step;
 use super::State;
 use super::state::Lease;
 
-/// What an instance is doing. Ordered by how little is lost when it is stopped.
+/// An instance's phase, ordered from cheapest to most costly to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Its lease is ending or has ended.
@@ -60,7 +60,7 @@ pub struct InstanceRef<'a> {
 }
 
 impl<'a> InstanceRef<'a> {
-    /// Returns the node of rank 0, which serves the requests, and the start that runs there.
+    /// Returns the node of rank 0, which serves the requests, and the attempt that runs there.
     #[must_use]
     pub fn running(&self) -> Option<(NodeId, Fence)> {
         let lease = self.lease.filter(|lease| lease.stays())?;
@@ -71,14 +71,14 @@ impl<'a> InstanceRef<'a> {
         Some((placement.members.first()?.allocation.node, lease.checkpoint_fence()?))
     }
 
-    /// Returns the report on the start that runs; one about an earlier start says nothing.
+    /// Returns the report on the running attempt. Reports on earlier attempts are ignored.
     #[must_use]
     pub fn health(&self) -> Option<&'a InstanceHealth> {
         let (_, fence) = self.running()?;
         self.instance.health.as_ref().filter(|health| health.fence == fence)
     }
 
-    /// Returns what it is doing.
+    /// Returns the instance's phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         let Some(lease) = self.lease.filter(|lease| lease.end_reason().is_none()) else {
@@ -138,7 +138,7 @@ impl State {
         })
     }
 
-    /// Whether a lease is an instance of a service. Its kind does not tell, because any request can name that.
+    /// Whether a lease is an instance of a service. Its kind is not enough, because any request can set that.
     #[doc(hidden)]
     #[must_use]
     pub fn is_instance(&self, lease: &Lease) -> bool {

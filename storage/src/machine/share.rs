@@ -1,8 +1,7 @@
-//! Shares: who holds which part of a device, and how much of it is left.
+//! Tracks which leases hold each device, exclusively or as a fraction.
 //!
-//! A lease holds all its devices whole, or the same part of each; which, its conditions say, so it is written down once
-//! and not in every placement. Rules, scheduler and executor ask here. The one rule: the parts of one device add up to
-//! the whole at most, and a device that somebody holds whole has no parts.
+//! A lease holds the same fraction of each of its devices, so the fraction is stored once in its conditions rather than
+//! in every placement. A device's fractions add up to at most one, and an exclusively held device has none.
 
 use std::sync::Arc;
 
@@ -14,7 +13,7 @@ use holdfast_proto::limits::DEVICE_MILLI;
 use super::state::{Holder, Index, Lease, Sharer, Slot, State};
 
 impl Sharer {
-    /// Returns the generation of the lease's placement that holds the part.
+    /// Returns the lease and epoch that hold this fraction.
     #[must_use]
     pub fn holder(&self) -> Holder {
         Holder {
@@ -25,7 +24,7 @@ impl Sharer {
 }
 
 impl State {
-    /// Returns what a lease was requested with beyond its resource request.
+    /// Returns the conditions that a lease was requested with.
     #[must_use]
     pub fn conditions_of(&self, lease: LeaseId) -> &[Condition] {
         self.conditions.get(&lease).map_or(&[], |conditions| conditions)
@@ -37,13 +36,13 @@ impl State {
         condition::milli(self.conditions_of(lease))
     }
 
-    /// Returns the leases that hold parts of a device, in order of their ids.
+    /// Returns the leases that hold fractions of a device, in ID order.
     #[must_use]
     pub fn sharers(&self, device: DeviceId) -> &[Sharer] {
         self.index.sharers.get(&device).map_or(&[], |sharers| sharers)
     }
 
-    /// Returns everyone who holds the device or a part of it.
+    /// Returns all holders of a device, exclusive or fractional.
     #[must_use]
     pub fn holders(&self, device: DeviceId) -> Vec<Holder> {
         let whole = self.devices.get(&device).and_then(|slot| slot.holder);
@@ -51,7 +50,7 @@ impl State {
         whole.into_iter().chain(parts).collect()
     }
 
-    /// Returns how much of a device `lease` could hold: what others do not, in thousandths.
+    /// Returns the thousandths of a device that are not held by leases other than `lease`.
     #[must_use]
     pub fn milli_free(&self, slot: &Slot, lease: LeaseId) -> u16 {
         if slot.holder.is_some_and(|holder| holder.lease != lease) {
@@ -64,19 +63,19 @@ impl State {
         others.fold(DEVICE_MILLI, |free, sharer| free.saturating_sub(sharer.milli))
     }
 
-    /// Reports whether anyone holds the device or a part of it.
+    /// Whether any lease holds the device or a fraction of it.
     #[must_use]
     pub fn is_held(&self, slot: &Slot) -> bool {
         slot.holder.is_some() || !self.sharers(slot.device.id).is_empty()
     }
 
-    /// Reports whether the whole device may be granted, as far as it is asked alone.
+    /// Whether the device is healthy and entirely unallocated. Its node's status and reservations are not considered.
     #[must_use]
     pub fn is_free(&self, slot: &Slot) -> bool {
         slot.grade == Grade::Healthy && !self.is_held(slot)
     }
 
-    /// Reports whether this generation of a lease holds the device or a part of it.
+    /// Whether this epoch of a lease holds the device or a fraction of it.
     pub(super) fn holds(&self, device: DeviceId, holder: Holder) -> bool {
         let part = |sharer: &Sharer| sharer.holder() == holder;
         let whole = self
@@ -86,7 +85,7 @@ impl State {
         whole || self.sharers(device).iter().any(part)
     }
 
-    /// Notes which generation of `lease` holds the device, or its part of it, from now on.
+    /// Sets which epoch of `lease` holds the device or its fraction. `None` releases it.
     pub(super) fn set_holder(&mut self, device: DeviceId, lease: LeaseId, holder: Option<Holder>) {
         let milli = self.milli_of(lease);
         if milli < DEVICE_MILLI {
@@ -98,7 +97,7 @@ impl State {
 }
 
 impl Index {
-    /// Enters what a lease holds, if it holds parts of devices: a later generation takes over from an earlier one.
+    /// Indexes a fractional lease's devices. A later epoch overrides an earlier one.
     pub(super) fn share(&mut self, milli: u16, lease: &Lease) {
         if milli == DEVICE_MILLI {
             return;

@@ -1,8 +1,7 @@
-//! What the cluster knows: the fold of all its events, as values that clone cheaply.
+//! The replicated cluster state: the fold of all events, in types that are cheap to clone.
 //!
-//! Everyone on a replica reads these types; only [`super::evolve`] writes them. Whatever is here follows from the
-//! public event stream alone, but for [`State::applied`], which says how far this replica has read the log and is no
-//! part of the state hash.
+//! Only [`super::evolve`] applies events to it. Everything is derived from the public event stream, except
+//! [`State::applied`], which is this replica's log position and is not hashed.
 
 mod lease;
 
@@ -37,16 +36,17 @@ use super::calendar::Reserved;
 use super::map::Map;
 pub use super::subscribed::{Hooked, Refused, Subscribed};
 
-/// Newest saved states of a lease that are remembered: enough that one of them has a store that can be reached.
+/// Number of recent checkpoints kept per lease, so that one is likely to be on a reachable node.
 pub const CHECKPOINTS_KEPT: usize = 8;
 
-/// Most ended leases that stay in the live state, and most ended tasks beside them; older ones are read from the index.
+/// Maximum number of ended leases in the state. Ended tasks have a separate limit of the same size. Older ones are read
+/// from the history index.
 pub const ENDED_LEASES_MAX: usize = 1000;
 
 /// How long an ended lease stays in the live state, 24 h.
 pub const ENDED_LEASE_MS: u64 = 24 * 3_600_000;
 
-/// How far a replica has read the log. Not part of what is hashed: entries that change nothing move it too.
+/// A replica's applied log position. It is not hashed, because entries without events also advance it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Position {
     /// Log index of the last applied entry.
@@ -55,42 +55,42 @@ pub struct Position {
     pub stamp: Timestamp,
 }
 
-/// The state.
+/// The replicated state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
-    /// How far this replica has read the log.
+    /// The last log entry that this replica applied.
     pub applied: Position,
-    /// What the cluster is.
+    /// Cluster-wide metadata.
     pub cluster: ClusterState,
     /// Nodes, including those removed in the last three months.
     pub nodes: Map<NodeId, Arc<Node>>,
-    /// Every device that a present node has reported, and who holds it.
+    /// The devices of all current nodes, with their holders.
     pub devices: Map<DeviceId, Arc<Slot>>,
-    /// Leases: all that live, and the newest that have ended.
+    /// All live leases, and recently ended ones.
     pub leases: Map<LeaseId, Arc<Lease>>,
-    /// What leases were requested with beyond their resource requests; most have nothing.
+    /// The conditions of the leases that have any.
     pub conditions: Map<LeaseId, Arc<Vec<Condition>>>,
-    /// Reservations that are not over.
+    /// Active and future reservations.
     pub reservations: Map<ReservationId, Arc<Reserved>>,
-    /// What reservations were asked for with beyond their resource requests; most have nothing.
+    /// The conditions of the reservations that have any.
     pub reserved_with: Map<ReservationId, Arc<Vec<Condition>>>,
-    /// Why leases that wait had to leave devices that had not failed.
+    /// Why each displaced lease had to leave healthy devices, until it is placed again.
     pub displaced: Map<LeaseId, Cause>,
-    /// Sizes that were asked for elastic leases since their requests.
+    /// Target sizes of elastic leases that have been resized.
     pub sizes: Map<LeaseId, Size>,
-    /// What operators say of nodes beyond their zones and devices; most have nothing.
+    /// Operator-defined node labels.
     pub labels: Map<NodeId, Arc<Vec<Label>>>,
-    /// On which terms leases give their devices up to those of a higher priority; `None` while they never do.
+    /// The priority preemption policy; `None` if disabled.
     pub preemption: Option<Preemption>,
-    /// Nodes that are emptied or are empty, until they take work again.
+    /// Nodes that are draining or drained, until they are uncordoned.
     pub drains: Map<NodeId, Drain>,
-    /// Ended leases in the order of their ends, by the position of the end.
+    /// Ended leases, by the position of their end event.
     pub ended: Map<Cursor, LeaseId>,
     /// Tenants.
     pub tenants: Map<TenantId, Tenant>,
-    /// What bounds tenants beyond their number of devices; most have nothing.
+    /// Tenants' limits on models, spend and priority, where set.
     pub limits: Map<TenantId, Arc<Vec<Limit>>>,
-    /// What tenants have and have had; from level 2 on.
+    /// Tenants' fair-share usage, tracked from cluster version 2 on.
     pub usage: Map<TenantId, Usage>,
     /// Access tokens.
     pub access_tokens: Map<TokenId, Arc<Access>>,
@@ -98,100 +98,100 @@ pub struct State {
     pub join_tokens: Map<TokenId, Arc<Join>>,
     /// Durable subscriptions, by owner and name.
     pub subscriptions: Map<SubscriptionKey, Arc<Subscribed>>,
-    /// Receivers of those subscriptions that the cluster delivers itself.
+    /// Webhooks, by the subscription that they deliver.
     pub webhooks: Map<SubscriptionKey, Arc<Hooked>>,
-    /// Tariffs by version: the present one, and those that live leases were requested under.
+    /// Tariffs by version: the current one, and those that leases refer to.
     pub tariffs: Map<u32, Arc<Tariff>>,
-    /// Answers to the requests of the last 24 hours, oldest first.
+    /// Outcomes of the last 24 hours' requests, oldest first, for deduplicating retries.
     pub requests: Map<RequestName, Answer>,
     /// Optional fields of all entities.
     pub fields: Map<Entity, Arc<Fields>>,
     /// Services, by tenant and name.
     pub services: Map<ServiceName, Arc<Service>>,
-    /// The ledger and what is metered for it.
+    /// Billing state: the ledger and its meters.
     pub books: Books,
-    /// What is found by other ways than its id. It follows from the maps above, so it is neither written nor hashed.
+    /// Secondary indexes. They are derived from the maps above, so they are neither stored nor hashed.
     pub index: Index,
 }
 
 /// Indexes over the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Index {
-    /// Leases with a part on a node whose end is not proven.
+    /// Leases with an unreleased allocation, by node.
     pub on_node: Map<(NodeId, LeaseId), ()>,
     /// Leases that wait for a placement, by their class in the queue, then oldest first.
     pub waiting: Map<(u16, LeaseId), ()>,
     /// The same by class, then tenant, then oldest first.
     pub queues: Map<(u16, TenantId, LeaseId), ()>,
-    /// Leases that hold a part of a device, by the device.
+    /// Fractional leases, by device.
     pub sharers: Map<DeviceId, Arc<Vec<Sharer>>>,
-    /// Reservations that have devices of a node.
+    /// Reservations, by the nodes of their devices.
     pub reserved_on: Map<(NodeId, ReservationId), ()>,
-    /// How many present nodes offer the same: what could ever fit is computed from few shapes, not from many devices.
+    /// The number of nodes with each shape, so that feasibility checks scan a few shapes instead of every device.
     pub shapes: Map<Shape, u32>,
 }
 
-/// The size that was asked for an elastic lease.
+/// The target size of a resized elastic lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Size {
-    /// Most devices.
+    /// Maximum device count.
     pub devices: u32,
-    /// When that was asked.
+    /// When the resize was requested.
     pub asked: Timestamp,
 }
 
-/// A lease that holds a part of a device.
+/// A lease that holds a fraction of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sharer {
     /// The lease.
     pub lease: LeaseId,
-    /// The generation of its placement.
+    /// The placement epoch.
     pub epoch: Epoch,
-    /// Its part, in thousandths.
+    /// The fraction, in thousandths.
     pub milli: u16,
 }
 
-/// What a node offers when it is empty.
+/// A node's total capacity and scheduling attributes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
-    /// Its zone.
+    /// The node's zone.
     pub zone: ZoneId,
-    /// CPU for tenants, in thousandths of a core.
+    /// Allocatable CPU, in millicores.
     pub cpu_milli: u32,
-    /// Memory for tenants, in MiB.
+    /// Allocatable memory, in MiB.
     pub memory_mib: u32,
-    /// Devices that are not out, by model.
+    /// The number of usable devices of each model.
     pub devices: Vec<(ModelName, u32)>,
-    /// Models among them that are no GPUs.
+    /// The models in `devices` that are not GPUs.
     pub others: Vec<ModelName>,
-    /// Its labels.
+    /// The node's labels.
     pub labels: Arc<Vec<Label>>,
 }
 
-/// What the cluster is, in one small value.
+/// Cluster-wide metadata.
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct ClusterState {
     /// Random identity; `None` before the first entry.
     pub id: Option<ClusterId>,
-    /// Rises at every restore.
+    /// Incremented by every restore from a backup.
     pub era: Era,
-    /// The rules in force.
+    /// The cluster version.
     pub level: u32,
-    /// Who votes, ordered.
+    /// The Raft voters, sorted.
     pub voters: Vec<NodeId>,
-    /// Time is never before this: set by an operator after clocks were wrong.
+    /// Lower bound on cluster time, set by an operator after a clock error.
     pub time_floor: Timestamp,
     /// Position of the last event.
     pub cursor: Cursor,
-    /// Version of the prices in force; 0 before there are any.
+    /// The current tariff version; 0 before the first.
     pub tariff: u32,
-    /// Requests dated up to here are too old, because their answers were forgotten early.
+    /// Requests dated at or before this are rejected as too old, because their outcomes were evicted early.
     pub requests_floor_ms: u64,
     /// The last state hash that was recorded.
     pub hashed: Option<StateHash>,
 }
 
-/// A state hash that went through the log.
+/// A state hash recorded in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct StateHash {
     /// The position hashed.
@@ -203,142 +203,142 @@ pub struct StateHash {
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Node {
-    /// Who it is and where it is reached now.
+    /// Identity and current address.
     pub spec: NodeSpec,
-    /// Whether it is heard.
+    /// Membership and liveness status.
     pub status: NodeStatus,
     /// When the status began.
     pub since: Timestamp,
     /// When it joined.
     pub joined: Timestamp,
-    /// Its present daemon start.
+    /// Identifies the current run of its daemon.
     pub incarnation: Option<Incarnation>,
-    /// The boot that start belongs to.
+    /// The host boot in which that incarnation started.
     pub boot: Option<BootProof>,
     /// Generation of its node lease.
     pub generation: Generation,
-    /// What it can hold, as last reported.
+    /// Its last reported resources.
     pub inventory: Option<Inventory>,
-    /// The start that reported the inventory; an older start's is not believed for new work.
+    /// The incarnation that reported the inventory. An inventory from an earlier one is not used for scheduling.
     pub inventory_by: Option<Incarnation>,
-    /// Every device that it has reported and that is not in another node now, ordered.
+    /// The devices that it has reported and that have not moved to another node, sorted.
     pub devices: Vec<DeviceId>,
-    /// Why it takes no new work, when somebody said so.
+    /// The reason for its cordon, if it is cordoned.
     pub cordoned: Option<String>,
-    /// Its silence does not count before this.
+    /// End of its announced downtime. It is not marked unreachable before this.
     pub quiet_until: Option<Timestamp>,
-    /// Launches that failed in a row.
+    /// Number of consecutive launch failures.
     pub launch_failures: u32,
-    /// How far its wall clock was off when that was last noticed, in milliseconds.
+    /// The last reported skew of its wall clock, in milliseconds.
     pub clock_offset_ms: Option<i64>,
 }
 
 impl Node {
-    /// Reports whether the present start has told what it can hold.
+    /// Whether the current incarnation has reported its inventory.
     #[must_use]
     pub fn inventory_known(&self) -> bool {
         self.inventory.is_some() && self.inventory_by == self.incarnation
     }
 
-    /// Reports whether the node may be given new work.
+    /// Whether new workloads may be placed on the node.
     #[must_use]
     pub fn takes_work(&self) -> bool {
         self.status == NodeStatus::Ready && self.cordoned.is_none() && self.inventory_known()
     }
 }
 
-/// The emptying of a node.
+/// The progress of a node drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Drain {
     /// When it began.
     pub since: Timestamp,
-    /// Until when leases may go on there.
+    /// The deadline for leases to leave the node.
     pub until: Timestamp,
-    /// When nothing was left.
+    /// When the drain completed.
     pub drained: Option<Timestamp>,
 }
 
-/// A device and who holds it.
+/// A device with its health and its holder.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Slot {
-    /// The node that it is in.
+    /// The node that hosts it.
     pub node: NodeId,
-    /// What it is.
+    /// The device as its node reported it.
     pub device: Device,
-    /// How far it can be trusted.
+    /// Its health grade.
     pub grade: Grade,
-    /// The driver's fault code behind the grade.
+    /// The driver's Xid error code that caused the grade.
     pub xid: Option<u32>,
-    /// What was seen, for a person; empty for a device that was always healthy.
+    /// Human-readable reason for the grade; empty if the device has always been healthy.
     pub reason: String,
     /// When the grade began.
     pub since: Timestamp,
-    /// The allocation that holds it whole; parts of it are in [`Index::sharers`].
+    /// The exclusive holder. Fractional holders are in [`Index::sharers`].
     pub holder: Option<Holder>,
 }
 
-/// The generation of a lease's placement that holds a device.
+/// The lease and placement epoch that hold a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Holder {
     /// The lease.
     pub lease: LeaseId,
-    /// The generation.
+    /// The placement epoch.
     pub epoch: Epoch,
 }
 
 /// A lease.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Lease {
-    /// What was requested.
+    /// The original request.
     #[rkyv(with = Unshare)]
     pub requested: Arc<LeaseRequested>,
     /// When it was requested.
     pub requested_at: Timestamp,
-    /// Where it is.
+    /// Lifecycle status.
     pub status: LeaseStatus,
     /// When the status began.
     pub since: Timestamp,
-    /// Generation of the last placement; 0 before the first.
+    /// Epoch of the last placement; 0 before the first.
     pub epoch: Epoch,
     /// The last placement.
     pub placement: Option<Placement>,
-    /// Earlier placements with members whose end is not proven.
+    /// Earlier placements with ranks that are not confirmed stopped.
     pub earlier: Vec<Placement>,
     /// Devices that count against the tenant's quota.
     pub devices: u32,
-    /// Length, counted from the first activation.
+    /// Duration, counted from the first activation.
     pub duration: Span,
-    /// When it ends by its terms; set at the first activation.
+    /// Expiry time; set at the first activation.
     pub expires: Option<Timestamp>,
-    /// Log index of the last change of its length: the request's, or the last renewal's.
+    /// Log index of the last renewal, or of the request if there was none.
     pub renewal: u64,
-    /// Attempts that ended before all members ran, since it last ran.
+    /// Consecutive attempts that ended before all ranks were running.
     pub failed_attempts: u32,
     /// Nodes to avoid: they failed to launch it, or it migrated from them, since it last ran.
     pub failed_on: Vec<NodeId>,
-    /// Newest saved states, newest last.
+    /// Recent checkpoints, newest last.
     pub checkpoints: Vec<Checkpoint>,
-    /// Why it waits, for a person.
+    /// Human-readable reason why it is waiting.
     pub reason: Option<String>,
-    /// What it costs.
+    /// Its charges.
     pub meter: Meter,
-    /// Exit code for the tenant, of the present attempt.
+    /// The current attempt's exit code, as shown to the tenant.
     pub exit_code: Option<i32>,
 }
 
-/// What a lease has cost, and the stretch that is running.
+/// A lease's charges and its open billing interval.
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Meter {
-    /// The stretch that is not charged yet.
+    /// The interval that has not been charged yet.
     pub open: Option<Stretch>,
-    /// Lines so far.
+    /// Charge lines so far.
     pub lines: Vec<ChargeLine>,
     /// Sum of the lines.
     pub charged_micros: u64,
 }
 
 impl Meter {
-    /// Adds a line, which closes the stretch that it is for. Reported time stands beside the stretches.
+    /// Adds a line and closes the open interval, unless the line is for run time that a node reported afterwards.
     pub(super) fn charge(&mut self, line: &ChargeLine) {
         self.charged_micros = self.charged_micros.saturating_add(line.amount_micros);
         self.lines.push(line.clone());
@@ -352,52 +352,53 @@ impl Meter {
     }
 }
 
-/// Time in which a lease runs without a break.
+/// A period of run time that is billed as one charge line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Stretch {
-    /// The placement that runs.
+    /// The placement epoch.
     pub epoch: Epoch,
-    /// First moment charged.
+    /// Start of the interval.
     pub from: Timestamp,
-    /// Time in it that is not charged: frozen, or not proven to have run.
+    /// Time that is not charged, because the workload was frozen or is not known to have run.
     pub unpaid: Span,
-    /// Since when a member is not heard; nothing is charged from then on.
+    /// When a rank became unreachable. Nothing is charged from then on.
     pub suspended: Option<Timestamp>,
-    /// How long the work was frozen in the present silence, as its returning node said.
+    /// How long the workload was frozen during this suspension, as reported by its returning node.
     pub frozen: Option<Span>,
-    /// Rate of all devices together, micro-units for one hour.
+    /// Hourly rate for all devices, in micro-units.
     pub micros_per_hour: u64,
     /// Position of the event that opened it.
     pub opened_at: Cursor,
 }
 
-/// All allocations of one generation of a lease.
+/// The allocations of one epoch of a lease.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Placement {
-    /// The generation.
+    /// Incremented for each placement of the lease.
     pub epoch: Epoch,
-    /// Fences everything it does.
+    /// The fencing token for all its actions.
     pub token: FencingToken,
     /// When it was granted.
     pub granted: Timestamp,
-    /// Rate of all devices together, micro-units for one hour.
+    /// Hourly rate for all devices, in micro-units.
     pub micros_per_hour: u64,
-    /// The saved state that it resumes from.
+    /// The checkpoint that it resumes from.
     pub restore: Option<Checkpoint>,
-    /// Members, ordered by rank.
+    /// Its ranks in order, one per node.
     pub members: Vec<Member>,
-    /// The last attempt, accepted or failed while it was prepared; 0 before the first.
+    /// The last attempt that was accepted or failed during preparation; 0 before the first.
     pub attempt: Attempt,
-    /// All members have run in this attempt.
+    /// Whether all ranks have started in this attempt.
     pub activated: bool,
-    /// The attempt is over: its members must end, and may not go on.
+    /// Whether the attempt has ended. Its ranks must then stop and cannot resume.
     pub over: bool,
-    /// It will not start again: a device or a launch failed, so the lease moves.
+    /// Whether the placement is abandoned, such as after a failed device or launch, or a preemption. It never starts
+    /// again.
     pub given_up: bool,
 }
 
 impl Placement {
-    /// Returns the member on `node`.
+    /// Returns the rank on `node`.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.allocation.node == node)
@@ -417,59 +418,59 @@ impl Placement {
     }
 }
 
-/// One member of a placement.
+/// One rank of a placement: its allocation and run state on one node.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Member {
-    /// What it was granted.
+    /// The allocated resources.
     pub allocation: Allocation,
-    /// The daemon start that has prepared the next attempt; spent by the start.
+    /// The node incarnation that has prepared the next attempt. Cleared when the attempt is accepted.
     pub prepared: Option<Incarnation>,
-    /// What it does in the present attempt.
+    /// Run state in the current attempt.
     pub run: Run,
-    /// The generation of its node that was lost under it, until the node returns.
+    /// The generation in which its node was lost. Cleared when the node returns.
     pub lost: Option<Generation>,
-    /// Its end is proven and its devices are free.
+    /// Whether it is confirmed stopped and its devices are freed.
     pub released: bool,
 }
 
 impl Member {
-    /// Reports whether a process of it may exist that is allowed to run.
+    /// Whether the rank is allowed to run, and so may have a live process.
     #[must_use]
     pub fn may_run(&self) -> bool {
         !self.released && self.lost.is_none() && matches!(self.run, Run::Accepted(_) | Run::Started(_))
     }
 }
 
-/// What a member does.
+/// A rank's run state.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Run {
-    /// Nothing was ever started here.
+    /// Never started.
     Idle,
-    /// This daemon start, and no other, may spawn it.
+    /// Only this node incarnation may spawn it.
     Accepted(Incarnation),
-    /// It runs, spawned by this daemon start.
+    /// Running, spawned by this node incarnation.
     Started(Incarnation),
-    /// It has ended, with proof.
+    /// Its node has confirmed the exit.
     Exited(Exit),
 }
 
 /// A tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Tenant {
-    /// What it may hold at once.
+    /// Its device quota.
     pub quota: Quota,
-    /// Devices of all its live leases, waiting ones too.
+    /// Quota usage: the devices of all its live leases, including queued ones.
     pub held: u32,
 }
 
-/// What a tenant has of the cluster and has had lately.
+/// A tenant's or user's recent usage, for fair-share queueing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Usage {
-    /// Devices of its placements, until their leases have ended.
+    /// Devices in the placements of its live leases.
     pub devices: u32,
-    /// Device milliseconds that it had had at `at`, faded.
+    /// Decayed usage as of `at`, in device-milliseconds.
     pub had: u64,
-    /// When that was counted.
+    /// Time of the last update.
     pub at: Timestamp,
 }
 
@@ -478,9 +479,9 @@ pub struct Usage {
 pub struct Access {
     /// The token.
     pub token: AccessToken,
-    /// When it was made.
+    /// Creation time.
     pub created: Timestamp,
-    /// It works no more.
+    /// Whether it has been revoked.
     pub revoked: bool,
 }
 
@@ -489,25 +490,25 @@ pub struct Access {
 pub struct Join {
     /// The token.
     pub token: JoinToken,
-    /// When it was made.
+    /// Creation time.
     pub created: Timestamp,
-    /// The node that it admitted.
+    /// The last node that joined with it.
     pub used_by: Option<NodeId>,
-    /// It works no more.
+    /// Whether it has been revoked.
     pub revoked: bool,
 }
 
-/// A request of a principal, ordered by the client's time.
+/// A request's deduplication key. Keys sort by client time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct RequestName {
-    /// The request.
+    /// The request ID.
     pub id: RequestId,
-    /// The bearer's token or the node, as a number.
+    /// The caller's token ID or node ID.
     pub principal: u64,
 }
 
 impl RequestName {
-    /// Names the request `id` of `principal`.
+    /// Builds the key for request `id` from `principal`.
     #[must_use]
     pub fn of(principal: &Principal, id: RequestId) -> Self {
         let RequestKey { principal, id } = RequestKey::new(principal, id);
@@ -515,19 +516,19 @@ impl RequestName {
     }
 }
 
-/// How a request was answered.
+/// The recorded outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Answer {
-    /// Log index of the entry that decided it. A lease that it requested has this index as its id.
+    /// Log index of the entry that decided it. This is also the ID of any lease that it created.
     pub index: u64,
-    /// Number of events that it was decided into.
+    /// Number of events that it produced.
     pub events: u32,
-    /// Why it was refused; `None` when it was applied.
+    /// Why it was rejected; `None` if it was applied.
     pub refused: Option<Box<Rejection>>,
 }
 
-/// The class of a lease in the queue, first ones first: spot after all others; then by priority; within one, work that has
-/// lost its place goes before whoever waits for their first.
+/// Returns a lease's queue class; lower classes go first. Spot leases come last, higher priorities precede lower ones,
+/// and within a priority, requeued leases precede new ones.
 #[must_use]
 pub fn queue_class(plan: Plan, priority: u8, lost_its_place: bool) -> u16 {
     let spot = u16::from(plan == Plan::Spot) * 512;

@@ -21,7 +21,7 @@ use super::{array, checkpoint, fields, job, owner, settle, shape};
 /// The memory that a tenant's gates and arrays may take before new ones are rejected: about 13 arrays of the largest size.
 const TENANT_BYTES_MAX: u64 = 128 << 20;
 
-/// Checks what gates a new lease.
+/// Validates a new lease's dependencies, inputs and other reasons to wait.
 pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     array::check(draft, create, fields)?;
     if !fields.is_gated() {
@@ -173,7 +173,7 @@ fn advance(draft: &mut Draft, lease: &Lease) {
     }
 }
 
-/// Fixes the checkpoint and the snapshots that a lease reads, now that its dependencies have written them.
+/// Pins the checkpoint and the snapshots that a lease reads, now that its dependencies have written them.
 fn bind(draft: &mut Draft, lease: &Lease) -> Result<(), GateFailure> {
     if let Some(source) = draft.state().lease_fields(lease.id()).late_resume() {
         checkpoint::inherit(draft, lease.id(), source).ok_or(GateFailure::NoCheckpoint(source))?;

@@ -1,4 +1,4 @@
-//! Decides rolling maintenance. All of a run is in the state, so a new leader continues it.
+//! Decides rolling maintenance. A run's progress is replicated, so a new leader continues it.
 
 use std::collections::BTreeSet;
 

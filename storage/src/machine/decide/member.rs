@@ -15,7 +15,7 @@ use super::super::State;
 use super::super::draft::Draft;
 use super::{account, fields, mail, shape, token};
 
-/// Most users before the first payment of a tenant that signed up.
+/// Maximum number of users of a self-service tenant before its first payment.
 const TRIAL_MEMBERS_MAX: usize = 20;
 
 /// Returns a user's membership. A person who last signed in below this cluster version has only tokens.
@@ -58,7 +58,7 @@ pub(super) fn enter(
     let (state, tenant) = (draft.state(), tenant.ok_or(CustomerProblem::MemberUnknown)?);
     let (known, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
     let mut member = known.cloned().unwrap_or_default();
-    // After a change of provider, the name is all that is left to go by.
+    // After a change of identity provider, only the name can be matched.
     let is_other = member
         .subject
         .as_ref()

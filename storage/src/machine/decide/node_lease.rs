@@ -30,7 +30,7 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
         NodeLeaseAction::Reconnect(node, incarnation, until) | NodeLeaseAction::EndQuiet(node, incarnation, until) => {
             let known = draft.node(node)?;
             is_present(&known, incarnation)?;
-            // A delayed command must not end a later quiet time.
+            // A delayed command must not end a later announced downtime.
             if draft.state().quiet_of(node) != Some(until) {
                 return Ok(());
             }
@@ -45,7 +45,7 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
     Ok(())
 }
 
-/// Keeps the quiet time of a node that is back in force for leaders, until the node has shortened its workloads' deadlines.
+/// Keeps leaders honouring a returned node's announced downtime until the node has shortened its workloads' deadlines.
 pub(super) fn carry_quiet(draft: &mut Draft, before: &Node) {
     if draft.level() >= RESILIENCE {
         let node = Entity::Node(before.spec.node);

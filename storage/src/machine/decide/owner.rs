@@ -100,7 +100,7 @@ struct Member<'a> {
 }
 
 impl Member<'_> {
-    /// Whatever is not listed is for administrators.
+    /// Commands that are not listed are for administrators only.
     fn may_issue(&self, command: &Command, fields: &Fields, owner: Option<&str>) -> Result<(), Rejection> {
         match command {
             Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
@@ -309,7 +309,8 @@ pub(super) fn record(draft: &mut Draft, entity: Entity) {
     fields::change(draft, entity, |fields| fields.owner = owner);
 }
 
-/// Records the owner of what an accepted command has created. A lease's rule does so itself, because services use it too.
+/// Records the owner of the resource that an accepted command created. The lease handler does this itself, because
+/// services also call it.
 pub(super) fn store(draft: &mut Draft, who: &Principal, command: &Command) {
     let entity = match command {
         _ if draft.level() < SELF_SERVICE => return,

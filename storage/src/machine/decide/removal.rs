@@ -16,7 +16,7 @@ use super::{fields, shape};
 /// If the removal does not follow within this time, the node may vote again.
 const LEAVING_FOR: Span = Span(60_000);
 
-/// Cordons a node that could be removed but for its vote, and marks it for the leader to take that vote away.
+/// Cordons a voter that is otherwise removable, and marks it for the leader to demote.
 pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
     shape::level(draft.level(), RESILIENCE, "removing a voter")?;
     let known = draft.node(node)?;

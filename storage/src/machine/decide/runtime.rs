@@ -66,7 +66,7 @@ impl Unsettled {
         self
     }
 
-    /// Takes a rank's exit.
+    /// Applies a rank's exit report.
     pub(super) fn exits(mut self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
         if attempt < self.tab.attempt {
             return;
@@ -132,7 +132,7 @@ impl Unsettled {
         Some(self.tab.stopped?.since(since))
     }
 
-    /// Whether its node stopped it, without an order, because its cap or its tenant's funds ran out.
+    /// Whether its node stopped it autonomously, because its cap or its tenant's funds ran out.
     fn is_spent(&self, draft: &Draft) -> bool {
         let (state, at) = (draft.state(), draft.at());
         let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {

@@ -127,7 +127,7 @@ fn create(
         ..ServiceStatus::default()
     };
     set_status(draft, name, status, "rolling out revision 1".to_owned());
-    // Also a service that may scale to zero starts once, so that a mistake shows at once.
+    // Even a service that may scale to zero starts once, so that a misconfiguration shows immediately.
     scale(draft, name, 1, "created");
     Ok(())
 }
@@ -284,7 +284,7 @@ impl Subject<'_> {
         Ok(())
     }
 
-    /// Makes a revision the wanted one, and forgets what held the service back.
+    /// Makes a revision the rollout target, and clears the service's failure state.
     fn roll_out(&self, draft: &mut Draft, revision: u32) {
         let before = &self.service.status;
         let mut status = ServiceStatus {
@@ -336,7 +336,7 @@ impl Subject<'_> {
         })));
     }
 
-    /// A report about a start that is over changes nothing.
+    /// Ignore reports about an earlier attempt.
     fn report(
         &self,
         draft: &mut Draft,

@@ -16,13 +16,14 @@ use super::{account, fields, shape, ssh};
 
 /// The longest email address.
 const PERSON_BYTES_MAX: usize = 254;
-/// Most valid tokens that one tenant's own tokens have created.
+/// Maximum number of valid tokens that a tenant can create with its own tokens.
 const OWN_TOKENS_MAX: usize = 1_000;
-/// The same including ended ones that are still remembered: a job that creates one every ten minutes stays below it.
+/// The limit including expired and revoked tokens that are still stored. A job that creates one every ten minutes stays
+/// below it.
 const OWN_TOKENS_KEPT_MAX: usize = 20_000;
-/// The same before the first payment of a tenant that signed up, because every sign-in looks at all tokens.
+/// The limit for a self-service tenant before its first payment, because every sign-in scans all tokens.
 const TRIAL_TOKENS_MAX: usize = 50;
-/// Most remembered sessions of one person, so that a script cannot grow the state by signing in.
+/// Maximum number of stored sessions per person, so that a script cannot grow the state by signing in.
 const SESSIONS_KEPT_MAX: usize = 2_000;
 
 fn is_new(draft: &Draft, token: TokenId) -> Result<(), Rejection> {

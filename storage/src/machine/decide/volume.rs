@@ -24,7 +24,7 @@ use super::super::draft::Draft;
 use super::super::volume::{VolumeRef, history};
 use super::{checkpoint, fields, shape};
 
-/// A volume that a rule is changing.
+/// A pending change to a volume.
 struct Change {
     name: VolumeName,
     record: Volume,

@@ -100,7 +100,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Opens the books with what the state still knows: live and recently ended leases, and reservations.
+/// Initializes the billing state from live and recently ended leases, and reservations.
 fn open(state: &mut State, record: &EventRecord) {
     let month = Month::of(record.at);
     state.books.head = Some(Head {

@@ -45,7 +45,7 @@ pub(super) fn excuse_restart(state: &mut State, record: &EventRecord) {
     let (Some(node), at) = (returned, record.at) else {
         return;
     };
-    // Nodes without workloads take no quiet time, so they have lost only the time without a quorum.
+    // Nodes without workloads announce no downtime, so they have lost only the time without a quorum.
     if state.is_stopping(node) && state.is_quorum_stopping() {
         change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
     }
@@ -90,7 +90,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::ReservationMoved { reservation, .. } => count(state, *reservation, at),
         Event::SilenceEnded { since } => {
             change_all(state, |coverage| coverage.skip(*since, at));
-            // A long node lease outlasts the shorter silences.
+            // A long node lease outlasts a short loss of quorum.
             if state.cluster.level >= RESILIENCE && at.since(*since).0 <= state.lease_timing().ttl_ms() {
                 change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
             }

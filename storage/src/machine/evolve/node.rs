@@ -1,4 +1,4 @@
-//! Folds what happens to nodes and their devices.
+//! Folds node and device events.
 
 use std::sync::Arc;
 
@@ -62,7 +62,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Keeps only that a removed node took backups, so that the cluster status can warn if no other does.
+/// Clears a removed node's fields, except whether it took backups, so that the cluster status can warn if no other node
+/// does.
 fn clear_fields(state: &mut State, node: NodeId) {
     let took_backups = state.host_of(node).is_some_and(|host| host.takes_backups);
     state.fields.remove(&Entity::Node(node));
@@ -80,7 +81,7 @@ fn enter(state: &mut State, node: NodeId, status: NodeStatus, at: Timestamp) {
     });
 }
 
-/// What could ever fit is told from the nodes' shapes, which their labels are part of.
+/// Labels are part of a node's shape, so the shape index changes too.
 fn labelled(state: &mut State, node: NodeId, labels: &[Label]) {
     state.drop_shape(node);
     match labels.is_empty() {
@@ -181,7 +182,7 @@ fn put_device(state: &mut State, node: NodeId, device: &Device, at: Timestamp) {
     state.devices.insert(device.id, Arc::new(slot));
 }
 
-/// Marks every member on the node: its work is stopped or frozen, and may not go on unless the node takes it back.
+/// Marks the node and its ranks as lost. They are stopped or frozen, and may resume only if the node returns.
 fn lost(state: &mut State, node: NodeId, generation: Generation, at: Timestamp) {
     enter(state, node, NodeStatus::Lost, at);
     for lease in state.leases_on(node) {
@@ -206,7 +207,7 @@ fn returned(state: &mut State, node: NodeId, generation: Generation, work: &[Nod
     });
     for lease in state.leases_on(node) {
         state.change_lease(lease, |lease| {
-            // Only the present placement is taken back; an earlier one was ended by the loss.
+            // Only the current placement resumes. The loss ended any earlier one.
             for member in lease.placement.iter_mut().flat_map(|placement| &mut placement.members) {
                 if member.allocation.node == node {
                     member.lost = None;
@@ -223,7 +224,7 @@ fn returned(state: &mut State, node: NodeId, generation: Generation, work: &[Nod
     }
 }
 
-/// Takes a node out with its devices. Work that a lost node held cannot come back, so its placements are given up.
+/// Removes a node and its devices. Placements on it can never resume, so they are abandoned.
 fn removed(state: &mut State, node: NodeId, at: Timestamp) {
     state.drop_shape(node);
     enter(state, node, NodeStatus::Removed, at);

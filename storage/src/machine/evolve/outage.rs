@@ -1,7 +1,7 @@
 //! Folds the start and end of a lease's outages.
 //!
-//! An outage starts when the platform fails a lease that has run, and ends when the lease runs again or is told to end.
-//! Preemption, resizing, a migration on request and the workload's own failures are not outages.
+//! An outage starts when the platform fails a lease that has run, and ends when the lease runs again or starts to end.
+//! Preemption, resizing, a requested migration and the workload's own failures are not outages.
 
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
@@ -22,7 +22,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
         Event::NodeUnreachable { node, .. } => {
             for id in state.leases_on(*node) {
                 if state.leases.get(&id).is_some_and(|lease| lease.awaits(*node)) {
-                    // It has been silent for at least this long; `last_heard` follows if the leader knows better.
+                    // The node has been unreachable for at least this long. A `last_heard` event follows if the leader
+                    // knows the exact time.
                     let fault = Timestamp(at.0.saturating_sub(NODE_SILENCE_MS));
                     let fault = fault.min(quiet_end(state, *node).unwrap_or(fault));
                     state.begin_outage(id, fault, OutageCause::Unreachable(*node));
@@ -98,7 +99,7 @@ fn quiet_end(state: &State, node: NodeId) -> Option<Timestamp> {
     until.filter(|_| state.cluster.level >= RESILIENCE)
 }
 
-/// Workloads froze if an announced restart outlasted its quiet time. After a reboot, their exits start the outage instead.
+/// Workloads froze if a restart outlasted its announced downtime. After a reboot, their exits start the outage instead.
 fn overdue(state: &mut State, event: &Event, at: Timestamp, month_end: Timestamp) {
     let last_boot = |node: &NodeId| Some(state.nodes.get(node)?.boot?.boot);
     let node = match event {
@@ -128,7 +129,7 @@ fn silence(state: &mut State, since: Timestamp, at: Timestamp, month_end: Timest
         .placed_leases()
         .map(|lease| (lease.id(), lease.meter.runs()))
         .collect();
-    // A long node lease outlasts the shorter silences.
+    // A long node lease outlasts a short loss of quorum.
     let froze = at.since(since).0 > state.lease_timing().ttl_ms();
     if !froze {
         let (entity, mut fields) = (Entity::Cluster, Fields::default());

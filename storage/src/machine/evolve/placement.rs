@@ -1,4 +1,4 @@
-//! Folds what happens to placements: grants, starts and ends of members, and who holds which device.
+//! Folds placement events: commits, rank starts and exits, and device ownership.
 
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Attempt, DeviceId, Epoch, FencingToken, LeaseId, NodeId};
@@ -44,7 +44,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                     member.run = Run::Started(incarnation);
                 }
             });
-            // A change copies the node with all that it has told: most launches follow no failure.
+            // Updating a node copies its whole inventory, so skip it in the common case.
             if state.nodes.get(node).is_some_and(|node| node.launch_failures > 0) {
                 state.change_node(*node, |node| node.launch_failures = 0);
             }
@@ -104,7 +104,7 @@ fn granted(
     }
 }
 
-/// Puts a placement in force. One that it replaces is kept until the ends of its members are proven.
+/// Makes a placement current. The previous one is kept until all its ranks are confirmed stopped.
 fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
     let Some(known) = state.leases.get(&lease) else { return };
     let (tenant, before, now) = (known.requested.tenant.clone(), known.devices, placement.devices());
@@ -122,7 +122,7 @@ fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
     }
     state.change_lease(lease, |lease| {
         lease.devices = now;
-        // States saved after the one that it resumes from are of a past that is given up; their steps come again.
+        // Drop checkpoints newer than the restore point: the workload will repeat those steps.
         let step = placement.restore.as_ref().map(|restore| restore.step);
         lease.checkpoints.retain(|saved| Some(saved.step) <= step);
         lease.epoch = epoch;
@@ -135,7 +135,7 @@ fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
     });
 }
 
-/// It is not the lease's fault that it has to go: however often that happens, it uses up no attempts.
+/// Abandons a placement. The lease is not at fault, so this never uses up its attempts.
 fn sent_away(state: &mut State, lease: LeaseId, epoch: Epoch) {
     state.change_lease(lease, |lease| {
         lease.failed_attempts = 0;
@@ -159,7 +159,7 @@ fn accept(placement: &mut Placement, attempt: Attempt) {
 fn exited(state: &mut State, lease: LeaseId, epoch: Epoch, attempt: Attempt, node: NodeId, exit: &Exit) {
     let failed_launch = matches!(exit, Exit::LaunchFailed(_));
     state.change_lease(lease, |lease| {
-        // The first member that failed speaks for all.
+        // The first rank to fail determines the lease's exit code.
         let speaks = lease.epoch == epoch && lease.exit_code.is_none_or(|earlier| earlier == 0);
         lease.exit_code = exit_code(exit).filter(|_| speaks).or(lease.exit_code);
         if failed_launch && !lease.failed_on.contains(&node) {
@@ -169,7 +169,7 @@ fn exited(state: &mut State, lease: LeaseId, epoch: Epoch, attempt: Attempt, nod
             return;
         };
         if attempt > placement.attempt {
-            // It failed while it was prepared: the attempt is used up, so that the next one has a number of its own.
+            // The rank failed during preparation. Consume the attempt number, so that it is not reused.
             placement.attempt = attempt;
             placement.activated = false;
             for member in &mut placement.members {
@@ -191,7 +191,7 @@ fn exited(state: &mut State, lease: LeaseId, epoch: Epoch, attempt: Attempt, nod
     }
 }
 
-/// Returns what the tenant's shell would show for a process that ended by itself.
+/// Returns the exit code as a shell would report it, or `None` if the process did not exit by itself.
 fn exit_code(exit: &Exit) -> Option<i32> {
     match exit {
         Exit::Code(code) => Some(*code),
@@ -217,8 +217,8 @@ fn attempt_ended(lease: &mut Lease, record: &EventRecord) {
     }
 }
 
-/// Frees what one member held. A device that a later placement of the lease has taken over stays with that one, and
-/// one that it had taken over goes back to the earlier placement, whose member may still run on it.
+/// Frees one rank's devices. A device that a later placement has taken over stays with that placement. A device taken
+/// over from an earlier placement returns to it, because its rank may still be running.
 fn released(state: &mut State, lease: LeaseId, epoch: Epoch, node: NodeId) {
     let mut freed = Vec::new();
     state.change_lease(lease, |lease| {
@@ -263,7 +263,7 @@ fn change_member(state: &mut State, lease: LeaseId, epoch: Epoch, node: NodeId, 
 }
 
 impl Lease {
-    /// Returns the last placement with a member that holds the device.
+    /// Returns the latest epoch in which a rank still holds the device.
     pub(super) fn holder_of(&self, device: DeviceId) -> Option<Holder> {
         let holds = |member: &Member| !member.released && member.allocation.devices.contains(&device);
         let placements = self

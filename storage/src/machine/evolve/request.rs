@@ -1,4 +1,5 @@
-//! Remembers the outcomes of requests, so that a retry takes effect once. When the memory is full, its largest users are evicted.
+//! The request deduplication table, which makes retries idempotent. When it is full, its heaviest users lose their
+//! oldest entries.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +14,14 @@ use holdfast_proto::version;
 use super::super::state::{Answer, RequestName, State};
 
 impl State {
-    /// Remembers the answer to a client's request, and forgets what is older than a day.
+    /// Records a request's outcome, and evicts entries older than a day.
     pub(super) fn remember(&mut self, record: &EventRecord) {
         let Some(key) = record.request else { return };
         let name = RequestName {
             id: key.id,
             principal: key.principal,
         };
-        // The first event of an entry begins its answer.
+        // The entry's first event creates the outcome. Later ones only add to its count.
         if record.cursor.sub > 0
             && let Some(answer) = self.requests.get_mut(&name)
         {
@@ -48,19 +49,20 @@ impl State {
                 break;
             }
             if full {
-                // What is forgotten early must count as too old, or a late copy of it would be executed again.
+                // A request evicted early must be rejected as too old, or a late duplicate would be executed again.
                 let floor = &mut self.cluster.requests_floor_ms;
                 *floor = (*floor).max(oldest.id.client_ms);
             }
             self.requests.remove(&oldest);
         }
         if self.requests.len() > most {
-            // A tenth at once, because it takes a pass over all of them.
+            // Evict 10 % at a time, because each eviction scans the whole table.
             self.forget_fairly(most - most / 10);
         }
     }
 
-    /// Cuts the memory to `most` requests by max-min fairness: each owner keeps its newest ones, up to the same number for all.
+    /// Shrinks the table to the given size by max-min fairness: each owner keeps its newest requests, up to a common
+    /// limit.
     fn forget_fairly(&mut self, most: usize) {
         let mut by_principal: BTreeMap<u64, Vec<RequestName>> = BTreeMap::new();
         for name in self.requests.keys() {
@@ -91,7 +93,7 @@ impl State {
         }
     }
 
-    /// Returns whose share of the memory a principal uses: its tenant's, its node's, or the operators'.
+    /// Returns whose share of the table a principal uses: its tenant's, its node's or the operators'.
     fn requester_of(&self, principal: u64) -> Option<Entity> {
         let Some(access) = self.access_tokens.get(&TokenId(principal)) else {
             return self
@@ -107,7 +109,7 @@ impl State {
         Some(tenant.map_or(Entity::Cluster, Entity::Tenant))
     }
 
-    /// Returns the time up to which a principal's requests were forgotten early.
+    /// Returns the client time up to which a principal's requests were evicted early.
     pub(in super::super) fn requests_floor_ms(&self, principal: u64) -> u64 {
         let own = self
             .requester_of(principal)
@@ -127,7 +129,7 @@ mod tests {
     use crate::machine::state::{Access, Tenant};
 
     #[test]
-    fn a_flood_of_requests_from_the_future_is_forgotten_at_its_own_tenants_cost() {
+    fn request_flood_evicts_only_its_own_tenant() {
         let mut state = State::default();
         state.cluster.level = version::TENANCY;
         for (token, tenant) in [(1, Some("red")), (2, Some("red")), (3, Some("blue")), (4, None)] {

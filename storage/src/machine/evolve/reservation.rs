@@ -1,4 +1,4 @@
-//! Folds what happens to reservations: made, moved to other devices, over.
+//! Folds reservation events.
 
 use std::sync::Arc;
 

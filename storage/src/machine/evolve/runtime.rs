@@ -1,4 +1,4 @@
-//! Folds attempts' starts, stops, gaps and reports. It runs after the other folds, so it sees a lease as the event left it.
+//! Folds attempts' starts, stops, gaps and reports. It runs after the lease is updated, so it sees the event's effect.
 
 use std::sync::Arc;
 
@@ -302,7 +302,8 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
     remove_if(state, key, |tab| report.time.is_none() || tab.is_over());
 }
 
-/// The log no longer waits for a rank on a lost node. Only one that runs while isolated has more time to report.
+/// Stops waiting for a rank on a lost node. Only a rank that keeps running while partitioned has further run time to
+/// report.
 fn abandoned(state: &mut State, key: Key, node: NodeId) {
     if state.books.attempts.get(&key).is_some_and(|tab| tab.awaits(node)) {
         change(state, key, AttemptTab::ask);
@@ -311,7 +312,7 @@ fn abandoned(state: &mut State, key: Key, node: NodeId) {
     }
 }
 
-/// Notes a checkpoint that holds the work up to `taken`.
+/// Records a checkpoint that covers progress up to `taken`.
 fn saved(state: &mut State, id: LeaseId, taken: Timestamp, at: Timestamp) {
     if let Some(lease) = state.leases.get(&id).cloned() {
         change(state, (id, lease.epoch), |tab| {

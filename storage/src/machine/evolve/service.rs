@@ -1,4 +1,4 @@
-//! Folds what happens to services.
+//! Folds service events.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Folds what happens to durable subscriptions: made, acknowledged, removed.
+//! Folds events of durable subscriptions.
 
 use std::sync::Arc;
 

@@ -46,7 +46,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Starts, ends or reprices a meter. The rule that sets a tariff has posted what was due on other terms.
+/// Starts, ends or reprices a meter. The tariff handler has already posted the charges due at the old price.
 fn follow_tariff(state: &mut State, id: LeaseId, at: Timestamp) {
     let Some(volume) = state.volume_by_id(id) else { return };
     let (tariff, is_billed) = (state.cluster.tariff, state.billed_bytes(volume) > 0);

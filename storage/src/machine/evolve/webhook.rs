@@ -1,4 +1,4 @@
-//! Folds what happens to webhooks: made, what their receivers did not take, tried again.
+//! Folds webhook events: creation, secret rotation, delivery failures and retries.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// What an event says that was not taken.
+/// Returns the delivery failure that an event reports, if any.
 fn refused(record: &EventRecord) -> Option<Refused> {
     match &record.event {
         Event::DeliveryFailed {
@@ -68,7 +68,7 @@ fn refused(record: &EventRecord) -> Option<Refused> {
 }
 
 impl Hooked {
-    /// Forgets what was said of one event.
+    /// Clears the failure or dead letter recorded for an event.
     fn settle(&mut self, event: Cursor) {
         self.letters.retain(|letter| letter.event != event);
         self.failing = self.failing.take().filter(|failing| failing.event != event);
@@ -82,14 +82,14 @@ impl Hooked {
 }
 
 impl State {
-    /// Changes a webhook, if it is there.
+    /// Updates a webhook, if it exists.
     fn change_webhook(&mut self, key: &SubscriptionKey, change: impl FnOnce(&mut Hooked)) {
         if let Some(hook) = self.webhooks.get_mut(key) {
             change(Arc::make_mut(hook));
         }
     }
 
-    /// Notes that a webhook's position has moved: an event behind it fails no more.
+    /// Clears a webhook's current failure once that event is acknowledged.
     pub(super) fn pass_webhook(&mut self, key: &SubscriptionKey, through: Cursor) {
         let passed = |hook: &Arc<Hooked>| hook.failing.as_ref().is_some_and(|failing| failing.event <= through);
         if self.webhooks.get(key).is_some_and(passed) {

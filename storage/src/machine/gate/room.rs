@@ -1,4 +1,4 @@
-//! What a tenant's quota and limits leave for its gated leases.
+//! The headroom that a tenant's quota and limits leave for its gated leases.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::machine::State;
 use crate::machine::quota::Used;
 use crate::machine::state::Lease;
 
-/// What a tenant's leases take, counted once for all its gates.
+/// The usage of a tenant's leases, computed once for all its gates.
 #[derive(Debug)]
 pub struct Room<'a> {
     state: &'a State,

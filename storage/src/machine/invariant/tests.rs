@@ -1,4 +1,4 @@
-//! Each check is tried on a state that was broken by hand: one that finds nothing would prove nothing.
+//! Runs the checks on deliberately corrupted states, to show that they can fail.
 
 use std::sync::Arc;
 
@@ -109,7 +109,7 @@ fn starting(index: u64) -> Lease {
     lease
 }
 
-/// Makes a lease whose one member runs.
+/// Builds an active lease with one rank.
 pub(in super::super) fn active(micros_per_hour: u64, cap_micros: Option<u64>) -> Lease {
     let mut lease = starting(1);
     let mut requested = (*lease.requested).clone();
@@ -136,24 +136,24 @@ fn broken(leases: impl IntoIterator<Item = Lease>) -> Vec<u8> {
 }
 
 #[test]
-fn a_sound_state_breaks_nothing() {
+fn valid_state_has_no_violations() {
     assert_eq!(broken([lease(1), starting(2)]), [0; 0]);
 }
 
 #[test]
-fn a_device_in_two_leases_is_found() {
+fn detects_device_in_two_leases() {
     assert_eq!(broken([starting(1), starting(2)]), [1]);
 }
 
 #[test]
-fn two_epochs_that_may_run_are_found() {
+fn detects_two_running_epochs() {
     let mut lease = starting(1);
     lease.earlier.push(placement(0, Run::Started(Incarnation(1))));
     assert_eq!(broken([lease]), [2]);
 }
 
 #[test]
-fn half_a_gang_is_found() {
+fn detects_partial_gang() {
     let mut lease = starting(1);
     let mut requested = (*lease.requested).clone();
     (requested.request.devices_min, requested.request.devices_max) = (2, 2);
@@ -162,14 +162,14 @@ fn half_a_gang_is_found() {
 }
 
 #[test]
-fn an_index_that_is_out_of_step_is_found() {
+fn detects_stale_index() {
     let mut state = State::default();
     state.index.waiting.insert((0, LeaseId::from_index(9)), ());
     assert_eq!(check(&state)[0].invariant, 5);
 }
 
 #[test]
-fn a_line_that_does_not_follow_and_a_sum_that_is_off_are_found() {
+fn detects_wrong_line_amount_and_total() {
     let mut lease = lease(1);
     let mut line = ChargeLine {
         lease: lease.id(),
@@ -194,7 +194,7 @@ fn a_line_that_does_not_follow_and_a_sum_that_is_off_are_found() {
 }
 
 #[test]
-fn a_cap_that_is_overrun_and_a_bill_after_the_end_are_found() {
+fn detects_exceeded_cap_and_billing_after_end() {
     let mut lease = lease(1);
     lease.meter.lines = vec![ChargeLine {
         lease: lease.id(),
@@ -225,14 +225,14 @@ fn a_cap_that_is_overrun_and_a_bill_after_the_end_are_found() {
 }
 
 #[test]
-fn an_end_that_is_not_proven_is_found() {
+fn detects_ended_lease_with_running_rank() {
     let mut lease = starting(1);
     lease.status = LeaseStatus::Ended(EndReason::Released);
     assert_eq!(broken([lease]), [9]);
 }
 
 #[test]
-fn a_loss_that_nobody_declared_is_found() {
+fn detects_lost_rank_without_lost_node() {
     let mut lease = starting(1);
     lease.status = LeaseStatus::Migrating;
     if let Some(placement) = &mut lease.placement {

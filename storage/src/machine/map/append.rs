@@ -1,12 +1,11 @@
-//! Many entries at once, behind those that are there: how a state is read back from a snapshot.
+//! Bulk loading of sorted entries, for reading snapshots.
 
 use std::sync::{Arc, OnceLock};
 
 use super::{FANOUT_MAX, Kind, Map, Tree, split};
 
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
-    /// Puts entries in. Those that follow each other and everything that is there are taken as whole leaves: what is read back from a
-    /// snapshot comes so.
+    /// Inserts entries. If they are sorted and all follow the last key, they are appended as whole leaves.
     pub fn append(&mut self, entries: Vec<(K, V)>) {
         let ascends = entries.is_sorted_by(|(one, _), (next, _)| one < next);
         let follows = entries
@@ -25,7 +24,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         }
     }
 
-    /// Puts a leaf behind all others.
+    /// Appends a leaf at the right edge of the tree.
     fn push_leaf(&mut self, leaf: Tree<K, V>) {
         let Some(root) = self.root.as_mut() else {
             self.root = Some(Arc::new(leaf));
@@ -42,7 +41,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> Tree<K, V> {
-    /// Puts a leaf behind all others of a branch; returns the right half when the branch was split.
+    /// Appends a leaf to this subtree. Returns the new right sibling if the branch was split.
     fn push_leaf(&mut self, leaf: Self) -> Option<Self> {
         self.sum = OnceLock::new();
         let Kind::Branch(children) = &mut self.kind else {
@@ -64,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_that_are_appended_are_as_if_they_were_put_in_one_by_one() {
+    fn append_matches_individual_inserts() {
         for parts in [&[5, 700, 32, 1, 3000][..], &[1, 0, 33, 4096]] {
             let (mut appended, mut one_by_one, mut next) = (Map::new(), Map::new(), 0);
             for part in parts {
@@ -79,7 +78,7 @@ mod tests {
                 appended.append(entries);
                 next += part;
             }
-            // Between what is there, and in no order.
+            // Unsorted keys between existing ones take the slow path.
             let late = [(7, 1), (3, 2), (7, 3)];
             appended.append(late.to_vec());
             for (key, value) in late {

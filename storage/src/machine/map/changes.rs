@@ -1,21 +1,19 @@
-//! What differs between two maps of which one came from the other: readers fold it in instead of looking at everything.
-//!
-//! The scheduler keeps its picture of the cluster so. The one rule: what both maps still share is not visited.
+//! Diffs two versions of a map, so that readers can update derived views incrementally.
 
 use std::sync::Arc;
 
 use super::{Kind, Map, Tree};
 
 impl<K: Ord, V: PartialEq> Map<K, V> {
-    /// Returns the keys that only one of two maps has, or that have another value in each, in order.
+    /// Returns the keys that were added, removed or modified, in order.
     ///
-    /// When one map is a clone of the other with changes, this costs what was changed: what both still share is not visited.
+    /// Shared subtrees are skipped, so for a modified clone the cost is proportional to the changes.
     #[must_use]
     pub fn changes<'a>(&'a self, before: &'a Self) -> Vec<&'a K> {
         let (mut own, mut other, mut changed) = (Walk::new(self), Walk::new(before), Vec::new());
         loop {
             let (here, there) = (own.next(), other.next());
-            // The higher part is entered first, so that both walks come to what they share at the same time.
+            // Descend into the taller subtree first, so that both walks reach a shared subtree together.
             match (here.height(), there.height()) {
                 (0, 0) => match (here, there) {
                     (Next::Entry(key, value), Next::Entry(old, before)) if key == old => {
@@ -54,18 +52,18 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
     }
 }
 
-/// A walk over a map's entries in order that can pass over whole parts.
+/// An in-order traversal that can skip subtrees.
 struct Walk<'a, K, V> {
-    /// Levels of the tree.
+    /// Number of levels in the tree.
     height: usize,
     root: Option<&'a Arc<Tree<K, V>>>,
-    /// Nodes from the root down, each with the place of its next entry or child.
+    /// The path from the root, with the index of each node's next entry or child.
     path: Vec<(&'a Tree<K, V>, usize)>,
 }
 
-/// What comes next in a [`Walk`].
+/// The next item of a [`Walk`].
 enum Next<'a, K, V> {
-    /// A part of so many levels.
+    /// A subtree with its height.
     Part(usize, &'a Arc<Tree<K, V>>),
     Entry(&'a K, &'a V),
     End,
@@ -121,7 +119,7 @@ impl<'a, K, V> Walk<'a, K, V> {
         Next::End
     }
 
-    /// Passes over what comes next.
+    /// Skips the next entry or subtree.
     fn pass(&mut self) {
         if self.root.take().is_none()
             && let Some((_, at)) = self.path.last_mut()
@@ -130,7 +128,7 @@ impl<'a, K, V> Walk<'a, K, V> {
         }
     }
 
-    /// Goes on inside the part that comes next.
+    /// Descends into the next subtree.
     fn enter(&mut self) {
         if let Next::Part(_, part) = self.next() {
             self.pass();
@@ -148,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_changes_between_two_maps_are_those_of_their_entries() {
+    fn changes_match_naive_diff() {
         for mut seed in 0..200 {
             let keys = [4, 100, 3000][usize::try_from(seed % 3).unwrap()];
             let mut now: Map<u64, u64> = (0..keys).filter(|key| key % 3 != 1).map(|key| (key, 0)).collect();
@@ -169,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_cost_what_was_changed() {
+    fn changes_skip_shared_subtrees() {
         let looked = Cell::new(0);
         /// Counts how often it is compared.
         #[derive(Clone)]
@@ -184,7 +182,7 @@ mod tests {
         let before = map.clone();
         map.insert(50_000, Counted(&looked));
         map.insert(100_000, Counted(&looked));
-        // Their two leaves and the new one; every comparison says that something differs.
+        // At most the two modified leaves and a new one are visited. Every comparison reports a difference.
         let most = 3 * FANOUT_MAX;
         assert!(map.changes(&before).len() <= most && looked.get() as usize <= most);
     }

@@ -1,4 +1,4 @@
-//! An instance's claim on GPUs: how long it keeps them, how it gives them up, and who inherits them.
+//! An instance's claim on GPUs: how long it keeps them, how it releases them, and which instance inherits them.
 
 use holdfast_proto::condition;
 use holdfast_proto::fields::Entity;

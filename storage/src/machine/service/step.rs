@@ -1,7 +1,7 @@
 //! Reconciliation: the one step that brings a service closer to its desired state.
 //!
-//! The leader proposes `Reconcile` while a step is due, and the rule computes the step again from the state that it meets. So a
-//! stale or repeated proposal can neither launch an instance too many nor stop one too many.
+//! The leader proposes `Reconcile` while a step is due, and the state machine recomputes the step when it applies the
+//! entry. So a stale or repeated proposal never launches or stops an extra instance.
 
 use std::cmp::Reverse;
 
@@ -18,7 +18,7 @@ use super::super::State;
 use super::place::EVICTION_DRAIN;
 use super::{InstanceRef, Phase};
 
-/// Failures after which a revision is given up, during its rollout or its probation.
+/// Failures after which a revision is abandoned, during its rollout or its probation.
 const FAILURES_MAX: u32 = 3;
 /// How long a new instance must be healthy before it replaces an old one.
 const SETTLE: Span = Span::seconds(3);
@@ -28,7 +28,7 @@ const RECOVERY: Span = Span::seconds(30);
 const UNHEALTHY_MAX: Span = Span::seconds(60);
 /// How long a rolling update waits for free GPUs before it takes those of an old instance.
 const ROOM_WAIT: Span = Span::seconds(30);
-/// A service stops this long before its cap would be reached, because the leader only looks every so often.
+/// A service stops this long before it would reach its cap, because the leader only checks periodically.
 const CAP_MARGIN: Span = Span::seconds(2);
 
 /// A change to a service.
@@ -44,7 +44,7 @@ pub enum Step {
     Release(LeaseId),
     /// Renew an instance's lease.
     Renew(LeaseId),
-    /// Launch an instance beside so many.
+    /// Launch an instance in addition to this many existing ones.
     Launch(usize),
     /// The rollout or the probation is complete.
     Promote,
@@ -247,7 +247,7 @@ impl Fleet<'_> {
                     .is_some_and(|lease| self.now.since(lease.since) >= ROOM_WAIT)
         };
         let is_stuck = self.service.status.blocked || self.current.iter().any(waits);
-        // The last instance keeps serving, unless its revision was given up and the fallback waits for such GPUs.
+        // The last instance keeps serving, unless its revision was abandoned and the fallback waits for such GPUs.
         let inherits =
             |member: &InstanceRef<'_>| waits(member) && self.state.lease_fields(member.id).replaces.is_some();
         let has_failed = self.current.iter().any(inherits)

@@ -153,7 +153,7 @@ pub(super) fn template(
     timeout("start timeout", template.health.start_timeout_ms)?;
     let is_cpu_only = create.request.is_cpu_only() && draft.level() >= holdfast_proto::version::WORKSPACES;
     require(!is_cpu_only, "devices", "0", "at least 1 for a service")?;
-    // The lease's own rules judge it, on a copy of the state.
+    // Dry-run the lease request on a copy of the state.
     let mut state = draft.state().clone();
     let mut trial = Draft::new(&mut state, draft.index(), draft.at(), None, Vec::new());
     trial.owner.clone_from(&draft.owner);
@@ -174,7 +174,7 @@ pub(super) fn template(
 
 /// Decides the request for an instance's lease.
 pub(super) fn request(draft: &mut Draft, project: Option<&ProjectId>, command: &Command) -> Result<(), Rejection> {
-    // A template's fields bypass the table of origins, which reserves this one for operators.
+    // A template's fields bypass command authorization, which reserves this one for operators.
     if command.split().1.unbilled.is_some() {
         let field = "unbilled".to_owned();
         return Err(Rejection::FieldUnexpected { field });

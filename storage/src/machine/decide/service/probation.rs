@@ -30,7 +30,7 @@ pub(super) fn begin(service: &Service, status: &mut ServiceStatus) {
     status.served.push(status.revision);
 }
 
-/// Leaves the serving revision for its fallback.
+/// Rolls back from the serving revision to its fallback.
 pub(super) fn fail(service: &Service, status: &mut ServiceStatus, now: Timestamp) {
     if let Some(fallback) = service.fallback() {
         status.served.retain(|number| *number <= fallback);

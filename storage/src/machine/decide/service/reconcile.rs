@@ -168,7 +168,7 @@ impl Subject<'_> {
             .is_some_and(|revision| revision.number == instance.revision);
         match failure {
             Some(failure) if is_current => self.back_off(draft, format!("{id} {failure}"), setback),
-            // Its quota has come free.
+            // Its quota has been freed.
             _ if self.service.status.blocked => {
                 let status = ServiceStatus {
                     retry_at: draft.at(),

@@ -151,7 +151,7 @@ fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, fiel
     }
 }
 
-/// Fixes the snapshots that a new lease or revision reads. An instance keeps those of its revision.
+/// Pins the snapshots that a new lease or revision reads. An instance keeps those of its revision.
 pub(in crate::machine::decide) fn resolve(state: &State, tenant: &TenantId, mounts: &mut [Mount]) {
     for mount in mounts {
         let read = state.volume(&mount.of(tenant)).ok().filter(|_| !mount.writable);

@@ -76,7 +76,7 @@ impl Change {
             .take_if(|rollback| id < draft.index() || rollback.at < draft.at());
     }
 
-    /// Has the current snapshot kept as long as that of a stop.
+    /// Retains the current snapshot for as long as one taken at a stop.
     fn mark_final(&mut self) {
         let head = self
             .files
