@@ -1,7 +1,6 @@
-//! A run written down: all that it depends on besides the program, so that it can be run again and shrunk.
+//! Case files: all inputs of a simulation run, saved for replay and shrinking.
 //!
-//! `run --keep`, `sweep --keep` and `shrink` write cases, `replay` and `shrink` read them. The one rule: a case says
-//! which format it has and which trace it made, so that nobody mistakes another run for the same one.
+//! A case records its format version and trace hash, so a replay that diverges from the original run is detected.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,107 +12,105 @@ use crate::mutant::Mutant;
 use crate::report::Report;
 use crate::world::{self, Options};
 
-/// The format that this program writes, and the only one that it reads.
+/// The only supported case file format.
 pub const FORMAT: u32 = 1;
 
-/// Most replicas of a case.
 const REPLICAS_MAX: u8 = 9;
-/// Most clients of a case.
 const CLIENTS_MAX: u64 = 64;
 
-/// Whether so many replicas are those of a cluster: fewer survive nothing, and an even number is never what one has.
+/// Returns whether `replicas` is a supported cluster size: 3, 5, 7 or 9. Fewer than three tolerate no failure.
 #[must_use]
 pub fn are_voters(replicas: u8) -> bool {
     (3..=REPLICAS_MAX).contains(&replicas) && !replicas.is_multiple_of(2)
 }
 
-/// One run, written down.
+/// The inputs and result of one run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Case {
     /// Format of this file: [`FORMAT`].
     pub format: u32,
-    /// Version of the program that made it.
+    /// Version of the program that wrote the file.
     pub program: String,
-    /// The seed: order of tasks, delays, draws of the clients.
+    /// Determines task order, delays and client requests.
     pub seed: u64,
-    /// Clients that send requests.
+    /// Number of clients.
     pub clients: u64,
-    /// Bug that was planted.
+    /// The injected bug, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mutant: Option<Mutant>,
-    /// Whether a run that lacks a lossy crash or a change of the leader gets one after the plan.
+    /// Whether to force a lossy crash or a leader change after the plan, if the run has had none.
     pub make_up: bool,
-    /// The checker that fired first; none when none did.
+    /// The first checker that reported a violation, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checker: Option<String>,
-    /// The trace that it made, in sixteen hex digits.
+    /// Trace hash, as 16 hex digits.
     pub trace: String,
-    /// What befell the cluster.
+    /// The faults to inject.
     pub plan: Plan,
 }
 
-/// A case that cannot be had, or not be kept.
+/// Failure to read or write a case file.
 #[derive(Debug, thiserror::Error)]
 pub enum CaseError {
     /// The file cannot be read or written.
     #[error("{verb} the case {}", path.display())]
     File {
-        /// Read or write.
+        /// `read` or `write`.
         verb: &'static str,
-        /// Which file.
+        /// The case file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// Something else than a case.
-    #[error("{} is no case: `holdfast-chaos run --keep FILE` writes one", path.display())]
+    /// The file does not parse as a case.
+    #[error("{} is not a case file; create one with `holdfast-chaos run --keep FILE`", path.display())]
     Text {
-        /// Which file.
+        /// The case file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// Written by a program of another kind.
+    /// The format version is unsupported.
     #[error(
         "{} has format {format} and was written by version {program}; this is version {}, which reads format {FORMAT}",
         path.display(),
         env!("CARGO_PKG_VERSION")
     )]
     Format {
-        /// Which file.
+        /// The case file.
         path: PathBuf,
         /// Its format.
         format: u32,
         /// The version that wrote it.
         program: String,
     },
-    /// Its plan names what is not there.
-    #[error("the plan of {} fits no cluster", path.display())]
+    /// The fault plan is invalid.
+    #[error("invalid fault plan in {}", path.display())]
     Plan {
-        /// Which file.
+        /// The case file.
         path: PathBuf,
-        /// Why not.
+        /// The validation error.
         #[source]
         source: PlanError,
     },
-    /// More than the simulator is built for, or nothing at all.
+    /// The number of replicas or clients is unsupported.
     #[error(
         "{} is for {replicas} replicas and {clients} clients: a run has 3, 5, 7 or 9 replicas and at most {CLIENTS_MAX} clients",
         path.display()
     )]
     Size {
-        /// Which file.
+        /// The case file.
         path: PathBuf,
-        /// Its replicas.
+        /// Number of replicas.
         replicas: u8,
-        /// Its clients.
+        /// Number of clients.
         clients: u64,
     },
 }
 
-/// The part of every format that tells which one it is.
+/// Fields common to all format versions.
 #[derive(Deserialize)]
 struct Head {
     format: u32,
@@ -121,7 +118,7 @@ struct Head {
 }
 
 impl Case {
-    /// Writes down what was run, with what it came to.
+    /// Builds a case from a finished run.
     pub fn of(report: &Report, options: &Options) -> Self {
         Self {
             format: FORMAT,
@@ -136,7 +133,7 @@ impl Case {
         }
     }
 
-    /// How it is run.
+    /// Returns the options that reproduce the run.
     pub fn options(&self, complete_trace: bool) -> Options {
         Options {
             replicas: self.plan.replicas,
@@ -149,12 +146,12 @@ impl Case {
         }
     }
 
-    /// Runs it.
+    /// Runs the case.
     pub fn run(&self, complete_trace: bool) -> Report {
         world::run(self.seed, &self.options(complete_trace))
     }
 
-    /// Runs it as it stands now, and writes down what that comes to.
+    /// Reruns the case and returns a copy with the new result.
     pub fn again(&self) -> Self {
         Self::of(&self.run(false), &self.options(false))
     }
@@ -162,7 +159,7 @@ impl Case {
     /// Reads a case.
     ///
     /// # Errors
-    /// No file, no case, one of another format, or one that no cluster fits.
+    /// The file is unreadable or malformed, or its format version, size or plan is invalid.
     pub fn read(path: &Path) -> Result<Self, CaseError> {
         let no_text = |source| CaseError::Text {
             path: path.to_owned(),
@@ -197,7 +194,7 @@ impl Case {
         Ok(case)
     }
 
-    /// Writes the case: under another name first, so that an interrupted run leaves no half of one.
+    /// Writes the case to a temporary file and renames it, so an interrupted write leaves no partial case.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -244,36 +241,46 @@ mod tests {
     }
 
     #[test]
-    fn case_comes_back_as_it_was_written() {
+    fn case_round_trips() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("case.json");
         case().write(&path).unwrap();
         assert_eq!(Case::read(&path).unwrap(), case());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a half is left");
+        assert_eq!(
+            std::fs::read_dir(folder.path()).unwrap().count(),
+            1,
+            "temporary file was left behind"
+        );
     }
 
     #[test]
-    fn case_of_another_format_is_named_before_its_fields_are_looked_at() {
+    fn format_is_checked_before_other_fields() {
         let text = r#"{"format":9,"program":"4.2.0","what":"nobody knows"}"#;
-        let said = said(text);
-        assert!(said.contains("has format 9 and was written by version 4.2.0"), "{said}");
-        assert!(said.contains("reads format 1"), "{said}");
+        let error = said(text);
+        assert!(
+            error.contains("has format 9 and was written by version 4.2.0"),
+            "{error}"
+        );
+        assert!(error.contains("reads format 1"), "{error}");
     }
 
     #[test]
-    fn what_is_no_case_says_how_to_make_one() {
+    fn parse_error_explains_how_to_create_a_case() {
         assert!(said("{}").contains("holdfast-chaos run --keep FILE"));
-        assert!(said("seed 7").contains("is no case"));
+        assert!(said("seed 7").contains("is not a case file"));
     }
 
     #[test]
-    fn case_of_no_size_that_a_run_has_is_refused() {
+    fn unsupported_size_is_rejected() {
         for (replicas, clients) in [(0, 4), (4, 4), (11, 4), (3, 65)] {
             let mut case = case();
             case.plan.replicas = replicas;
             case.clients = clients;
-            let said = said(&serde_json::to_string(&case).unwrap());
-            assert!(said.contains("3, 5, 7 or 9 replicas and at most 64 clients"), "{said}");
+            let error = said(&serde_json::to_string(&case).unwrap());
+            assert!(
+                error.contains("3, 5, 7 or 9 replicas and at most 64 clients"),
+                "{error}"
+            );
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Checkers: what must always hold, judged from what the cluster was seen to do.
+//! Invariant checkers.
 //!
-//! A world reports observations as they happen; each checker, one file each, keeps what it needs and says when its
-//! invariant broke. Checkers never look into a replica: what a faulty machine believes of itself proves nothing.
-//! The one rule: a checker is itself tested with a bad history made by hand, for one that never fires proves nothing.
+//! The simulation feeds each [`Observation`] to every checker as it happens. Checkers keep their own models and never
+//! inspect a replica, whose state may be wrong. Test each checker against an invalid history to show that it can fail.
 
 pub mod acknowledged;
 pub mod agreement;
@@ -38,27 +37,27 @@ use holdfast_storage::machine::Applied;
 
 use self::registers::{Ended, Register};
 
-/// Which run of which replica observed something: a replica that restarts begins a new life.
+/// One process of a replica. Every restart creates a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seen {
     /// The replica.
     pub replica: NodeId,
-    /// 0 for its first start.
+    /// Number of restarts before this process.
     pub life: u32,
 }
 
 impl fmt::Display for Seen {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{} in life {}", self.replica, self.life)
+        write!(out, "{} (restart {})", self.replica, self.life)
     }
 }
 
-/// Place of an entry in the log: who made it, and where. A term may have several leaders, one after the other.
+/// A Raft log ID. It includes the leader because openraft allows successive leaders within one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
-    /// Term of the leader that made the entry.
+    /// Term in which the entry was created.
     pub term: u64,
-    /// That leader.
+    /// The leader that created it.
     pub leader: NodeId,
     /// Log index.
     pub index: u64,
@@ -70,30 +69,30 @@ impl fmt::Display for Place {
     }
 }
 
-/// What a client knows of its request in the end.
+/// The final outcome of a request, as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Knowledge {
-    /// It was told that the command took effect at this index.
+    /// Acknowledged at this log index.
     Acknowledged(u64),
-    /// It was told that the command was refused for good.
+    /// Definitively rejected.
     Refused,
-    /// It was told neither.
+    /// The command may or may not have taken effect.
     Unknown,
 }
 
-/// What an entry came to, as its events tell.
+/// The result of applying a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// It changed something.
+    /// The command changed the state.
     Effect,
-    /// It was refused, and that is remembered.
+    /// The command was rejected, and the rejection was recorded.
     Refused,
-    /// It said what was so already, it repeated an earlier request, or it carries no command.
+    /// The entry was a no-op, a duplicate request, or not a command.
     Nothing,
 }
 
 impl Decision {
-    /// What the events of one entry tell of its command.
+    /// Classifies an entry by its events.
     #[must_use]
     pub fn of(events: &[EventRecord]) -> Self {
         let mut answers = events.iter().filter(|record| Applied::is_answer(&record.event));
@@ -105,45 +104,45 @@ impl Decision {
     }
 }
 
-/// Something that happened.
+/// An input to the checkers.
 #[derive(Debug, Clone)]
 pub enum Observation {
-    /// A replica took an entry into its log: made it, or received it.
+    /// A leader or follower appended an entry to its log.
     Appended {
-        /// Who.
+        /// The replica.
         by: Seen,
-        /// Where.
+        /// The entry's log ID.
         place: Place,
         /// Digest of the entry.
         content: u64,
     },
     /// A replica applied an entry.
     Applied {
-        /// Who.
+        /// The replica.
         by: Seen,
-        /// Where.
+        /// The entry's log ID.
         place: Place,
         /// Digest of the entry.
         content: u64,
-        /// Digest of the state after it, where it was taken: not inside a batch.
+        /// Digest of the resulting state. `None` in the middle of a batch.
         state: Option<u64>,
     },
-    /// The entry at an index is decided; reported once for each index, in order.
+    /// An entry was committed. Reported once per index, in order.
     Decided {
         /// The index.
         index: u64,
-        /// The request that it answers, if a client made one.
+        /// The client request, if any.
         request: Option<RequestKey>,
-        /// What it came to.
+        /// The result of applying the entry.
         decision: Decision,
-        /// The events that it was decided into.
+        /// The events that it emitted.
         events: Arc<[EventRecord]>,
     },
-    /// A client is done with a request.
+    /// A client completed or abandoned a request.
     Answered {
         /// The request.
         request: RequestKey,
-        /// What the client knows of it.
+        /// The outcome that the client saw.
         knowledge: Knowledge,
     },
     /// A subscriber received an event.
@@ -157,52 +156,52 @@ pub enum Observation {
         /// Digest of the event.
         content: u64,
     },
-    /// A subscriber was told that the events up to a position are gone from every replica.
+    /// A subscriber skipped events that no replica has any more.
     Skipped {
         /// The subscriber.
         subscriber: u64,
-        /// The last position that is gone.
+        /// The last missing position.
         through: Cursor,
     },
-    /// The processes of a run begin to execute, or stand still: at its start and end, and when it is frozen or thawed.
+    /// An attempt's processes started or stopped executing: at launch, exit, freeze or thaw.
     Executes {
-        /// On which node.
+        /// The node.
         node: NodeId,
-        /// Which start of which placement.
+        /// The attempt.
         run: RunKey,
         /// Whether they execute from now on.
         executes: bool,
-        /// By the lease's terms it may go on without its node lease, and so exist twice.
+        /// The lease's isolation policy is `keep`: it runs on after its node lease expires, so duplicates are allowed.
         keeps: bool,
-        /// When, in true milliseconds of UTC.
+        /// True UTC time.
         at_ms: u64,
     },
-    /// A leader renews the lease of another node.
+    /// The leader renewed another node's node lease.
     Renewed {
-        /// The node that asked.
+        /// The requesting node.
         node: NodeId,
-        /// The generation that it may go on with.
+        /// The renewed generation.
         generation: Generation,
-        /// The highest index that was decided when the question came in.
+        /// The commit index when the request arrived.
         decided: u64,
     },
-    /// A virtual machine is paused with its clocks. From now on what runs there may exist twice, as with `keeps`.
+    /// A VM was suspended along with its clocks. From now on its workloads may have duplicates, as with `keeps`.
     Suspended {
         /// Its node.
         node: NodeId,
     },
-    /// The gate of a store took what a run saved.
+    /// A store's fencing gate accepted a write.
     Took {
-        /// Which start of which placement.
+        /// The attempt that wrote.
         run: RunKey,
     },
-    /// A run begins to execute, and looks for the state that it goes on from.
+    /// A rank started and looked for a checkpoint to resume from.
     Began {
-        /// Which start of which placement.
+        /// The attempt.
         run: RunKey,
-        /// Its place in the gang.
+        /// The rank.
         rank: u32,
-        /// The step that it found, and the digest of its manifest.
+        /// Step and manifest digest of the checkpoint, if it found one.
         found: Option<(u64, Digest)>,
     },
     /// A starting rank has read every shard of the step that it was given.
@@ -214,7 +213,7 @@ pub enum Observation {
         /// Ranks whose shards are absent or wrong.
         missing: Vec<u32>,
     },
-    /// What a store's disk has of a saved state that the log says it holds.
+    /// A store's disk was inspected for a checkpoint that the log lists it as holding.
     Shelved {
         /// The store's node.
         node: NodeId,
@@ -222,34 +221,34 @@ pub enum Observation {
         lease: LeaseId,
         /// The step.
         step: u64,
-        /// All of it is there, durable, and matches its manifest.
+        /// The checkpoint is complete, durable and matches its manifest.
         is_whole: bool,
     },
-    /// A node's disk was lost, or put back to what it was earlier.
+    /// A node's disk was lost or rolled back.
     DiskLost {
         /// The node.
         node: NodeId,
     },
-    /// The run is over, everything is healed, and all leases have been given back.
+    /// The run is over: all faults are healed and all leases released.
     GivenBack,
-    /// A client, or a node on its own account, asks to read or write a register.
+    /// A client or node invoked a register read or write.
     Called {
-        /// The call, by a number of its own.
+        /// Unique call ID.
         call: u64,
-        /// When, in true time.
+        /// True time of the invocation.
         at_ns: u64,
         /// The register.
         register: Register,
-        /// What is to be written, if it is no read.
+        /// The value to write, or `None` for a read.
         write: Option<u64>,
     },
-    /// The answer to a call came.
+    /// A register call returned.
     Returned {
-        /// The call.
+        /// The call ID.
         call: u64,
-        /// When, in true time.
+        /// True time of the response.
         at_ns: u64,
-        /// What the answer was.
+        /// The outcome.
         ended: Ended,
     },
 }
@@ -260,19 +259,19 @@ pub enum Observation {
 pub struct Violation {
     /// The checker that fired.
     pub checker: &'static str,
-    /// What it saw.
+    /// Description of the violation.
     pub text: String,
 }
 
-/// One invariant.
+/// Checks one invariant.
 pub trait Checker {
     /// Names the checker in reports.
     fn name(&self) -> &'static str;
 
-    /// Takes an observation.
+    /// Checks an observation.
     ///
     /// # Errors
-    /// What was seen, when it breaks the invariant.
+    /// A description of the violation.
     fn observe(&mut self, observation: &Observation) -> Result<(), String>;
 
     /// A node has used a volume's files.
@@ -287,26 +286,26 @@ pub trait Checker {
         Ok(())
     }
 
-    /// The run is over and the cluster has healed: everything that is still owed is missing.
+    /// Runs final checks, such as liveness, after the cluster has healed.
     ///
     /// # Errors
-    /// What is missing.
+    /// A description of the violation.
     fn finish(&mut self) -> Result<(), String> {
         Ok(())
     }
 
-    /// When it broke what [`Self::finish`] told of, if that was before the end.
+    /// Returns the time of the violation reported by [`Self::finish`], if it preceded the end of the run.
     fn broke_ns(&self) -> Option<u64> {
         None
     }
 
-    /// What could not be decided, once the run is over.
+    /// Returns the inconclusive checks. Valid after [`Self::finish`].
     fn undecided(&self) -> &[String] {
         &[]
     }
 }
 
-/// All checkers over one run.
+/// The checkers of one run and the violations that they found.
 pub struct Checkers {
     checkers: Vec<Box<dyn Checker + Send>>,
     violations: Vec<Violation>,
@@ -340,7 +339,7 @@ impl Default for Checkers {
 }
 
 impl Checkers {
-    /// These, and no others.
+    /// Creates a set with only the given checkers.
     pub fn of(checkers: Vec<Box<dyn Checker + Send>>) -> Self {
         Self {
             checkers,
@@ -349,7 +348,7 @@ impl Checkers {
         }
     }
 
-    /// Takes an observation.
+    /// Passes an observation to every checker.
     pub fn observe(&mut self, observation: &Observation) {
         self.check(|checker| checker.observe(observation));
     }
@@ -366,12 +365,12 @@ impl Checkers {
         }
     }
 
-    /// Notes a violation that the world itself saw: a panic, a replica that does not start.
+    /// Records a violation found outside the checkers, such as a panic or a replica that fails to start.
     pub fn violate(&mut self, checker: &'static str, text: String) {
         self.violations.push(Violation { checker, text });
     }
 
-    /// Ends the run; gives the time at which something broke that is only seen now.
+    /// Runs the final checks. Returns the time of the earliest violation that they find, if known.
     pub fn finish(&mut self) -> Option<u64> {
         let mut broke_ns = None;
         for checker in &mut self.checkers {
@@ -386,7 +385,7 @@ impl Checkers {
         broke_ns
     }
 
-    /// What no checker could decide, each with the checker's name.
+    /// Returns the inconclusive checks, each prefixed with its checker's name.
     pub fn undecided(&self) -> Vec<String> {
         let of = |checker: &dyn Checker| {
             let name = checker.name();
@@ -396,12 +395,12 @@ impl Checkers {
         self.checkers.iter().flat_map(|checker| of(&**checker)).collect()
     }
 
-    /// What broke, in order.
+    /// Returns the violations in order of detection.
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }
 
-    /// How many observations were judged.
+    /// Returns the number of observations checked.
     pub fn observations(&self) -> u64 {
         self.observations
     }
@@ -412,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn violation_names_its_checker_and_ends_nothing() {
+    fn violation_names_its_checker_and_checking_continues() {
         let mut checkers = Checkers::default();
         let by = Seen {
             replica: NodeId(1),

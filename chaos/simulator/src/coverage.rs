@@ -1,7 +1,7 @@
-//! Coverage: which kinds of faults have struck while the cluster was in which situation.
+//! Fault coverage: counts each kind of fault by the cluster's situation at injection time.
 //!
-//! A sweep adds up what its runs met, and names the pairs that none of them did: there it is blind. The one rule: a
-//! situation is read from a replica's state when the fault strikes, and never brought about for the count.
+//! A sweep sums the counts of its runs and reports the pairs that were never tested. Situations are only sampled from a
+//! replica's state, never forced to improve coverage.
 
 use std::collections::BTreeMap;
 
@@ -11,38 +11,38 @@ use crate::fault::FaultKind;
 #[doc(hidden)]
 pub use crate::world::situations::situations;
 
-/// What a cluster may be in the middle of.
+/// A condition of the cluster when a fault is injected. Several may hold at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Situation {
-    /// Nobody leads.
+    /// There is no leader.
     NoLeader,
     /// A machine is down.
     Down,
     /// Leases wait for devices.
     Queue,
-    /// A lease has devices, and nothing runs yet.
+    /// A lease is placed but has not started.
     Placed,
     /// An attempt is starting.
     Starting,
-    /// Work runs.
+    /// A workload is running.
     Active,
-    /// Work stands because a node is not heard.
+    /// A workload is frozen because a node is unreachable.
     Frozen,
-    /// A lease moves.
+    /// A lease is migrating.
     Migrating,
-    /// A lease owes proof of its end.
+    /// A lease is waiting for confirmation that its workload has stopped.
     Ending,
-    /// A node is not heard.
+    /// A node is unreachable.
     Unreachable,
     /// A node is lost.
     Lost,
-    /// A node is drained.
+    /// A node is draining.
     Draining,
 }
 
 impl Situation {
-    /// All of them.
+    /// All situations.
     pub const ALL: [Self; 12] = [
         Self::NoLeader,
         Self::Down,
@@ -59,16 +59,16 @@ impl Situation {
     ];
 }
 
-/// How often each kind of fault met each situation.
+/// Injection counts by fault kind and situation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct Coverage(BTreeMap<FaultKind, BTreeMap<Situation, u64>>);
 
 impl Coverage {
-    /// How many pairs there are.
+    /// Number of possible (fault kind, situation) pairs.
     pub const PAIRS: usize = FaultKind::ALL.len() * Situation::ALL.len();
 
-    /// A fault strikes.
+    /// Records an injected fault.
     pub fn note(&mut self, fault: FaultKind, situations: &[Situation]) {
         let met = self.0.entry(fault).or_default();
         situations
@@ -76,7 +76,7 @@ impl Coverage {
             .for_each(|situation| *met.entry(*situation).or_default() += 1);
     }
 
-    /// Adds what another run met.
+    /// Adds another run's counts.
     pub fn add(&mut self, other: &Self) {
         for (fault, situations) in &other.0 {
             let met = self.0.entry(*fault).or_default();
@@ -86,7 +86,7 @@ impl Coverage {
         }
     }
 
-    /// What each kind of fault met, one line each: `Kill: Queue 1, Active 3`.
+    /// Formats one line per fault kind, e.g. `Kill: Queue 1, Active 3`.
     pub fn lines(&self) -> Vec<String> {
         let line = |(fault, situations): (&FaultKind, &BTreeMap<Situation, u64>)| {
             let met = situations
@@ -97,7 +97,7 @@ impl Coverage {
         self.0.iter().map(line).collect()
     }
 
-    /// Pairs that no run met.
+    /// Returns the pairs that were never covered.
     pub fn missing(&self) -> Vec<(FaultKind, Situation)> {
         let met = |fault: &FaultKind, situation: &Situation| {
             let times = self.0.get(fault).and_then(|met| met.get(situation));
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_that_no_run_met_are_named() {
+    fn uncovered_pairs_are_reported() {
         let (mut one, mut other) = (Coverage::default(), Coverage::default());
         assert_eq!(one.missing().len(), Coverage::PAIRS);
         one.note(FaultKind::Kill, &[Situation::Active, Situation::Queue]);

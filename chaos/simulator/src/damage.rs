@@ -1,8 +1,7 @@
-//! Disks that go wrong behind their replica's back: rolled back, damaged, slow, failing, full.
+//! Disk fault scenarios: rollback, corruption, stalls, I/O errors and a full disk.
 //!
-//! Each scenario is one cluster under load, one kind of damage to one machine, and what must come of it. Beside what
-//! every world's checkers demand, each has a claim of its own. The one rule: the damage is done to the disk below the
-//! product's own file seam, and the product is not told.
+//! Each scenario damages one disk in a cluster under load and asserts the expected reaction, in addition to the usual
+//! checkers. Faults are injected below the `Disk` trait, so the replica has to detect them itself.
 
 use std::time::Duration;
 
@@ -15,47 +14,45 @@ use crate::world::cluster::Cluster;
 use crate::world::judge::Judge;
 use crate::world::{found, people};
 
-/// What goes wrong.
+/// A disk fault scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Damage {
     /// The newest snapshot reads as zeros when the replica starts.
     Snapshot,
-    /// A follower's disk is put back to an earlier image, and the leader that knew best dies in the same moment.
+    /// A follower's disk is rolled back while the leader crashes.
     RolledBack,
-    /// A follower's Raft log alone is put back, and everything else is as it was.
+    /// Only a follower's Raft log is rolled back.
     LogRolledBack,
-    /// A write to a follower's log lands elsewhere, and is told as done.
+    /// A write to a follower's log goes to the wrong offset but reports success.
     Misdirected,
-    /// Syncs of the leader take up to four seconds, for half a minute.
+    /// The leader's fsyncs take up to 4 s, for 30 s.
     Stalled,
-    /// The leader's disk fails its syncs.
+    /// The leader's fsyncs fail.
     Failing,
-    /// The leader's disk is full, and has room again later.
+    /// The leader's disk is temporarily full.
     Full,
 }
 
-/// What came of it.
+/// The result of a scenario.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// What broke.
+    /// Invariant violations.
     pub violations: Vec<Violation>,
-    /// Changes of the leader after the damage.
+    /// Leader changes after the fault.
     pub elections: u64,
     /// Commands that were committed.
     pub commands: u64,
-    /// Longest time after the damage in which no command was committed.
+    /// Longest gap between commits after the fault.
     pub silence_ms: u64,
 }
 
-/// How long the cluster runs before and after.
+/// How long the cluster runs before and after the fault.
 const RUN: Duration = Duration::from_secs(5);
-/// Longest wait for what must come.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often it is looked for.
 const LOOK: Duration = Duration::from_millis(20);
-/// A machine that is down until it is started again.
+/// Long enough to keep a node down until it is explicitly restarted.
 const DOWN_MS: u64 = 3_600_000;
-/// Entries after a snapshot: some, but too few for the next one to have begun.
+/// Entries applied since the last snapshot: some, but too few to trigger the next.
 const AHEAD: std::ops::Range<u64> = 5..20;
 
 /// Runs one scenario under one seed.
@@ -97,7 +94,7 @@ async fn live(damage: Damage) -> Outcome {
     let elections = cluster.judge.counts().leader_changes - leaders;
     cluster.close();
     for client in clients {
-        // A client has no reason to die; its panic is noted by the runtime.
+        // The runtime records client panics, which are reported below.
         let _ = client.await;
     }
     cluster.quieten();
@@ -123,20 +120,20 @@ async fn live(damage: Damage) -> Outcome {
     }
 }
 
-/// Waits for something that must come.
+/// Polls until a condition holds. Records a violation on timeout.
 async fn wait(cluster: &Cluster, what: &'static str, mut come: impl FnMut() -> bool) {
     let give_up_ns = runtime::true_now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap_or(u64::MAX);
     while !come() {
         if runtime::true_now_ns() > give_up_ns {
             return cluster
                 .judge
-                .violate("damage", format!("in vain was waited until {what}"));
+                .violate("damage", format!("timed out waiting until {what}"));
         }
         runtime::sleep(LOOK).await;
     }
 }
 
-/// Measures the longest time between two commits, until the doors close.
+/// Returns the longest gap between commits, in ms, until the cluster is closed to clients.
 async fn longest_silence(cluster: Cluster) -> u64 {
     let (mut decided, mut since_ns, mut longest_ns) = (cluster.judge.decided(), runtime::true_now_ns(), 0);
     while !cluster.is_closed() {
@@ -151,7 +148,7 @@ async fn longest_silence(cluster: Cluster) -> u64 {
 }
 
 async fn leader(cluster: &Cluster) -> usize {
-    wait(cluster, "somebody leads", || cluster.leader().is_some()).await;
+    wait(cluster, "a leader was elected", || cluster.leader().is_some()).await;
     cluster.leader().unwrap_or(0)
 }
 
@@ -159,7 +156,7 @@ async fn snapshot(cluster: &Cluster) {
     let place = (leader(cluster).await + 1) % cluster.machines.len();
     let machine = &cluster.machines[place];
     let reached = cluster.judge.decided();
-    // Long enough for two snapshots, and for what lies before the older one to be let go.
+    // Long enough to take two snapshots and compact the log up to the older one.
     wait(cluster, "three more snapshots could be taken", || {
         cluster.judge.decided() > reached + 700
     })
@@ -171,7 +168,7 @@ async fn snapshot(cluster: &Cluster) {
             .violate("damage", "there was no snapshot to fall back to".to_owned());
     }
     cluster.start(place);
-    wait(cluster, "the replica started from the snapshot before", || {
+    wait(cluster, "the replica started from the previous snapshot", || {
         machine.live().is_some()
     })
     .await;
@@ -184,12 +181,12 @@ async fn rolled_back(cluster: &Cluster) {
     let image = machine.disk.image();
     runtime::sleep(RUN).await;
     cluster.judge.expect_forgetting(machine.id);
-    // The leader knew what the follower had acknowledged; now the third replica must.
+    // Crash the leader too, so that only the third replica can detect the rollback.
     cluster.crash(leader, false, 3_000);
     cluster.crash(place, true, DOWN_MS);
     machine.disk.put_back(&image);
     cluster.start(place);
-    wait(cluster, "the disk that was rolled back was found out", || {
+    wait(cluster, "the disk rollback was detected", || {
         cluster.judge.found_out(machine.id)
     })
     .await;
@@ -201,7 +198,7 @@ async fn log_rolled_back(cluster: &Cluster) {
     let machine = &cluster.machines[place];
     let image = machine.disk.image();
     runtime::sleep(RUN).await;
-    // A snapshot that was taken a moment ago would make up for the whole log.
+    // An up-to-date snapshot would make the lost log entries unnecessary.
     wait(cluster, "the log was ahead of the snapshot", || {
         machine.live().is_some_and(|live| {
             let metrics = live.replica.raft().metrics().borrow_watched().clone();
@@ -217,7 +214,7 @@ async fn log_rolled_back(cluster: &Cluster) {
         .disk
         .put_back(&image.with(&now, |path| !path.starts_with("/raft")));
     cluster.start(place);
-    wait(cluster, "the log that was rolled back was found out", || {
+    wait(cluster, "the log rollback was detected", || {
         cluster.judge.found_out(machine.id)
     })
     .await;
@@ -229,8 +226,8 @@ async fn misdirected(cluster: &Cluster) {
     let machine = &cluster.machines[place];
     cluster.judge.expect_forgetting(machine.id);
     machine.disk.misdirect_next_write();
-    wait(cluster, "a write went elsewhere", || !machine.disk.will_misdirect()).await;
-    // A few more writes, and no snapshot that would do without what is missing.
+    wait(cluster, "a write was misdirected", || !machine.disk.will_misdirect()).await;
+    // Allow a few more writes, but not a snapshot that would cover the hole.
     runtime::sleep(LOOK).await;
     cluster.crash(place, true, DOWN_MS);
     cluster.start(place);
@@ -248,22 +245,22 @@ async fn stalled(cluster: &Cluster) {
     disk.set_sync_us_max(None);
 }
 
-/// The leader's disk fails: its replica stops, another leads, and it starts again once the disk is sound.
+/// Fails the leader's disk. Its replica must stop, be replaced as leader, and restart once the disk is repaired.
 async fn broken(cluster: &Cluster, faults: impl Fn(u64) -> Faults) {
     let place = leader(cluster).await;
     let machine = &cluster.machines[place];
     machine.disk.set_faults(faults(machine.disk.used()));
     let has_stopped = || machine.live().is_none_or(|live| live.has_stopped());
     wait(cluster, "the replica on the broken disk stopped", has_stopped).await;
-    // The process ends when its replica has stopped; see `boot`.
+    // In production, the process exits when its replica stops.
     cluster.crash(place, false, DOWN_MS);
-    wait(cluster, "another replica led", || cluster.leader().is_some()).await;
+    wait(cluster, "another replica became leader", || cluster.leader().is_some()).await;
     machine.disk.set_faults(Faults::default());
     cluster.start(place);
     wait(cluster, "the replica started again", || machine.live().is_some()).await;
 }
 
-/// Demands that all replicas that may run stand at one index.
+/// Waits until every replica has applied the commit index, except those with detected data loss.
 async fn converge(cluster: &Cluster) {
     wait(cluster, "the replicas converged", || {
         let decided = cluster.judge.decided();

@@ -1,8 +1,7 @@
-//! The simulated disk of one host: storage's memory disk, with every write and sync in the trace.
+//! A host's simulated disk: a [`MemoryDisk`] that records every write and fsync in the trace.
 //!
-//! Adds what a world needs around it: an alarm when the power went in the middle of a call, counters, and a switch by
-//! which syncs lie, to prove that the checkers notice. The one rule: nothing here decides what survives a crash; that
-//! is the memory disk's, from its own seed.
+//! Adds fault injection, counters, and a notification when power fails during a call. The memory disk alone decides
+//! which unsynced writes survive a crash, using its own seed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,22 +30,22 @@ struct Shared {
     host: Host,
     syncs_lie: AtomicBool,
     syncs_late: AtomicBool,
-    /// Below this folder alone syncs lie.
+    /// Fsync is a no-op under this directory.
     lies_below: OnceLock<PathBuf>,
-    /// Armed while the power is to go off in the middle of some call.
+    /// A power loss is scheduled for an upcoming call.
     armed: AtomicBool,
-    /// It goes in a sync, once as many calls have passed.
+    /// The power loss waits for the first fsync after `calls_left` writes.
     at_sync: AtomicBool,
     calls_left: AtomicU64,
-    /// The power has gone in a call, and everybody still has to learn of it.
+    /// Power failed during a call and has not been restored.
     off: AtomicBool,
-    /// Calls fail.
+    /// I/O errors are being injected.
     fails: AtomicBool,
-    /// Calls failed since the process started.
+    /// I/O errors were enabled at some point since the process started.
     failed: AtomicBool,
-    /// A snapshot was damaged behind its replica's back.
+    /// A snapshot was silently corrupted.
     rotted: AtomicBool,
-    /// The next write to the log lands elsewhere.
+    /// The next Raft log write goes to the wrong offset.
     strays: AtomicBool,
     power_lost: UnboundedSender<Host>,
     writes: AtomicU64,
@@ -54,18 +53,18 @@ struct Shared {
     sync_us_max: AtomicU64,
     /// Writes to each file since its last sync.
     unsynced: Mutex<BTreeMap<PathBuf, u64>>,
-    /// Writes that were dropped by a sync in which the power went.
+    /// Writes dropped by a failed fsync.
     dropped: AtomicU64,
 }
 
-/// How far from its place a misdirected write lands.
+/// Bytes by which a misdirected write is displaced.
 const STRAYS_BY: u64 = 64 << 10;
 
-/// Least and most that a sync takes on a healthy disk.
+/// Minimum and maximum fsync latency of a healthy disk.
 const SYNC_US: (u64, u64) = (100, 600);
 
 impl SimulatedDisk {
-    /// An empty disk; `power_lost` hears of the call that the power went in.
+    /// Creates an empty disk. `power_lost` is notified when power fails during a call.
     pub fn new(host: Host, power_lost: UnboundedSender<Host>) -> Self {
         let seed = runtime::stream("disk", &[host.0]).next();
         let shared = Shared {
@@ -94,22 +93,22 @@ impl SimulatedDisk {
         }
     }
 
-    /// Makes every sync claim to be done and do nothing: the planted bug "acknowledged before it was durable".
+    /// Injects a bug: every fsync succeeds without doing anything.
     pub fn let_syncs_lie(&self) {
         self.shared.syncs_lie.store(true, SeqCst);
     }
 
-    /// The same for what lies below one folder.
+    /// Like [`Self::let_syncs_lie`], but only under one directory.
     pub fn let_syncs_lie_below(&self, folder: &Path) {
         self.shared.lies_below.get_or_init(|| folder.to_owned());
     }
 
-    /// A disk with what a loss of power would surely leave below a folder.
+    /// Returns a copy of the data under a directory that is guaranteed to survive a power loss.
     pub fn durable_below(&self, folder: &Path) -> MemoryDisk {
         self.memory.durable_below(folder)
     }
 
-    /// Lets the power go after this many more changing calls, or in the first sync after them.
+    /// Schedules a power loss after `calls` more mutating calls or, with `at_sync`, during the first fsync after them.
     pub fn arm_power_loss(&self, calls: u64, at_sync: bool) {
         self.shared.armed.store(true, SeqCst);
         self.shared.at_sync.store(at_sync, SeqCst);
@@ -121,30 +120,29 @@ impl SimulatedDisk {
         self.shared.calls_left.store(calls, SeqCst);
     }
 
-    /// Makes syncs claim to be done before they are: the writes that they cover become durable only when the next ones
-    /// come. The planted bug "acknowledged before fsync", which no reader of the file can see.
+    /// Injects a bug: fsync returns at once, but takes effect only at the file's next write. Reads cannot detect this.
     pub fn let_syncs_be_late(&self) {
         self.shared.syncs_late.store(true, SeqCst);
     }
 
-    /// Takes an armed loss of power back, if it has not struck yet.
+    /// Cancels a scheduled power loss that has not happened yet.
     pub fn disarm(&self) {
         if self.shared.armed.swap(false, SeqCst) {
             self.memory.set_faults(Faults::default());
         }
     }
 
-    /// Reports whether the power has gone in a call and is not back yet.
+    /// Returns whether power failed during a call and has not been restored.
     pub fn is_off(&self) -> bool {
         self.shared.off.load(SeqCst)
     }
 
-    /// A process starts on it.
+    /// Resets [`Self::has_failed`] for a new process.
     pub fn begin_life(&self) {
         self.shared.failed.store(self.shared.fails.load(SeqCst), SeqCst);
     }
 
-    /// Reports whether calls were made to fail since the process started: it may stop over that.
+    /// Returns whether I/O errors were enabled since the process started, in which case it is allowed to stop.
     pub fn has_failed(&self) -> bool {
         self.shared.failed.load(SeqCst)
     }
@@ -160,28 +158,28 @@ impl SimulatedDisk {
         lost
     }
 
-    /// Copies what is durable now.
+    /// Returns a copy of the durable contents.
     pub fn image(&self) -> Image {
         self.memory.image()
     }
 
-    /// Puts an image back, while nobody runs on this disk.
+    /// Restores an image. The host must be down.
     pub fn put_back(&self, image: &Image) {
         self.memory.put_back(image);
         runtime::note(self.shared.host, Kind::Lose, [0, self.memory.trace(), 1]);
     }
 
-    /// Forgets everything, while nobody runs on this disk.
+    /// Erases the disk. The host must be down.
     pub fn wipe(&self) {
         self.put_back(&MemoryDisk::new(0).image());
     }
 
-    /// Bytes that its files take.
+    /// Returns the bytes in use.
     pub fn used(&self) -> u64 {
         self.memory.used()
     }
 
-    /// Makes calls fail from now on; a restart of the machine changes nothing about it.
+    /// Injects I/O errors from now on. They persist across restarts.
     pub fn set_faults(&self, faults: Faults) {
         let fails = faults != Faults::default();
         self.shared.fails.store(fails, SeqCst);
@@ -196,7 +194,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Zeroes the newest snapshot behind its replica's back, if there is another one to fall back to; says whether.
+    /// Silently zeroes the newest snapshot if there is an older one to fall back to. Returns whether it did.
     pub fn damage_newest_snapshot(&self) -> bool {
         let folder = Path::new("/snapshots");
         let mut names = self.memory.list(folder).unwrap_or_default();
@@ -207,34 +205,34 @@ impl SimulatedDisk {
         true
     }
 
-    /// Lets the next write to the log land a little further on, and be told as done.
+    /// Makes the next Raft log write go to the wrong offset and report success.
     pub fn misdirect_next_write(&self) {
         self.shared.strays.store(true, SeqCst);
     }
 
-    /// Reports whether that write is still to come.
+    /// Returns whether a misdirected write is still pending.
     pub fn will_misdirect(&self) -> bool {
         self.shared.strays.load(SeqCst)
     }
 
-    /// Reports whether a snapshot was damaged here, and nobody has got over it yet.
+    /// Returns whether a snapshot was corrupted and the replica has not yet recovered.
     pub fn has_rotted(&self) -> bool {
         self.shared.rotted.load(SeqCst)
     }
 
-    /// Its replica has started all the same; says whether a snapshot had been damaged.
+    /// Records that the replica has started. Returns whether it had a corrupt snapshot.
     pub fn got_over_it(&self) -> bool {
         self.shared.rotted.swap(false, SeqCst)
     }
 
-    /// Makes syncs take up to this long from now on; a healthy disk's time when none is given.
+    /// Sets the maximum fsync latency. `None` restores the default.
     pub fn set_sync_us_max(&self, sync_us_max: Option<u64>) {
         self.shared
             .sync_us_max
             .store(sync_us_max.unwrap_or(SYNC_US.1).max(SYNC_US.0), SeqCst);
     }
 
-    /// How long the next sync takes. What was written before it and is not synced by then is lost with the power.
+    /// Samples the latency of the next fsync, during which a power loss can still drop its writes.
     pub fn sync_time(&self, draws: &mut Stream) -> Duration {
         Duration::from_micros(draws.between(SYNC_US.0, self.shared.sync_us_max.load(SeqCst)))
     }
@@ -254,7 +252,7 @@ impl Shared {
         self.syncs_lie.load(SeqCst) || self.lies_below.get().is_some_and(|folder| path.starts_with(folder))
     }
 
-    /// Notes a call, and raises the alarm when it failed because the power has gone.
+    /// Traces a call, and notifies `power_lost` if it failed because of a scheduled power loss.
     fn noted<T>(&self, kind: Kind, path: &Path, second: u64, third: u64, result: io::Result<T>) -> io::Result<T> {
         runtime::note(
             self.host,
@@ -263,7 +261,7 @@ impl Shared {
         );
         if result.is_err() && self.armed.swap(false, SeqCst) {
             self.off.store(true, SeqCst);
-            // A world that has ended hears nothing.
+            // The receiver is gone once the simulation has ended.
             let _ = self.power_lost.send(self.host);
         }
         result
@@ -335,7 +333,7 @@ impl Disk for SimulatedDisk {
 struct SimulatedFile {
     shared: Arc<Shared>,
     memory: MemoryDisk,
-    /// The last sync was claimed to be done, and was not.
+    /// The last fsync reported success but was deferred.
     owes_sync: AtomicBool,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
@@ -429,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn synced_bytes_survive_the_loss_of_power() {
+    fn synced_bytes_survive_power_loss() {
         in_simulation(|disk, _| {
             synced_file(&disk);
             assert_eq!(disk.lose_power(), 0);
@@ -439,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn lying_sync_loses_what_it_claimed() {
+    fn skipped_fsync_loses_writes() {
         in_simulation(|disk, _| {
             let file = synced_file(&disk);
             disk.let_syncs_lie();
@@ -452,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn late_sync_loses_only_the_last_writes_that_it_claimed() {
+    fn deferred_fsync_loses_only_the_last_writes() {
         in_simulation(|disk, _| {
             let file = synced_file(&disk);
             disk.let_syncs_be_late();
@@ -466,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn power_that_waits_for_a_sync_surely_takes_something_with_it() {
+    fn power_loss_during_fsync_always_loses_a_write() {
         in_simulation(|disk, mut alarm| {
             let file = synced_file(&disk);
             disk.arm_power_loss(1, true);
@@ -479,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn power_that_goes_in_a_call_raises_the_alarm_once() {
+    fn power_loss_during_a_call_notifies_once() {
         in_simulation(|disk, mut alarm| {
             let file = synced_file(&disk);
             disk.arm_power_loss(1, false);
@@ -489,8 +487,8 @@ mod tests {
             assert!(file.sync_data().is_err());
             assert_eq!(alarm.try_recv(), Ok(Host(1)));
             assert!(alarm.try_recv().is_err());
-            assert_eq!(disk.lose_power(), 1, "the write that the sync was for");
-            assert!(file.sync_data().is_err(), "a handle of the time before is dead");
+            assert_eq!(disk.lose_power(), 1, "the unsynced write is lost");
+            assert!(file.sync_data().is_err(), "handles opened before the crash are invalid");
             assert_eq!(content(&disk).len(), 5);
         });
     }

@@ -1,7 +1,7 @@
-//! Faults as data: a plan says what befalls whom and when, and a seed makes a plan.
+//! Fault plans: which faults to inject, where and when.
 //!
-//! A plan can be written to a file, replayed, and shrunk; `swarm` draws one from a seed. The one rule: a plan says
-//! everything, so that what befalls a cluster is the same whoever made the plan.
+//! A plan is self-contained data, so it can be saved, replayed and shrunk, and behaves the same however it was created.
+//! [`Plan::swarm`] generates one from a seed.
 
 mod swarm;
 
@@ -9,25 +9,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::net::Weather;
 
-/// Who is meant. Leaders are found when the fault strikes, for nobody knows them before.
+/// The replica that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Target {
-    /// The replica that leads when the fault strikes; the first one when none does.
+    /// The leader at injection time, or the first replica if there is none.
     Leader,
-    /// A replica by its place, from 0.
+    /// A replica by zero-based index.
     Replica(u8),
 }
 
-/// Which way a cut goes, seen from its target.
+/// The traffic that a network fault affects, relative to its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Way {
-    /// It neither hears nor is heard.
+    /// Inbound and outbound.
     Both,
-    /// It hears nobody, and is heard.
+    /// Inbound only.
     Inward,
-    /// It hears, and nobody hears it.
+    /// Outbound only.
     Outward,
 }
 
@@ -35,178 +35,177 @@ pub enum Way {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskError {
-    /// Syncs fail, and drop what they were for.
+    /// Fsync fails and drops the unsynced writes.
     Sync,
-    /// There is no room for anything more.
+    /// The disk is full.
     Full,
 }
 
-/// What goes wrong with a card.
+/// How a GPU fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CardError {
-    /// It is as hot as it may get.
+    /// It reaches its temperature limit.
     Hot,
-    /// Calls to its driver do not come back.
+    /// Driver calls hang.
     Hung,
     /// It falls off the bus.
     Lost,
-    /// Its memory has errors that cannot be corrected.
+    /// It has uncorrectable memory errors.
     Memory,
 }
 
-/// What goes wrong.
+/// An injectable fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum Fault {
-    /// The process dies at once, and starts again; its disk keeps what was written.
+    /// The process is killed and later restarted. Unsynced writes survive.
     Kill {
-        /// Whose.
+        /// The affected replica.
         target: Target,
         /// How long it stays down.
         down_ms: u64,
     },
-    /// The process is stopped as for an upgrade: the log hears of its silence first.
+    /// The process restarts gracefully, as for an upgrade, announcing the restart in the log first.
     Restart {
-        /// Whose.
+        /// The affected replica.
         target: Target,
         /// How long it stays down.
         down_ms: u64,
     },
-    /// The machine loses its power at once: unsynced writes survive by chance.
+    /// The host loses power. Unsynced writes survive at random.
     PowerLoss {
-        /// Whose.
+        /// The affected replica.
         target: Target,
         /// How long it stays down.
         down_ms: u64,
     },
-    /// The power goes between two disk calls of this many from now, which no timer could hit.
+    /// The host loses power after a number of disk calls, which reaches crash points that a timer cannot.
     PowerLossInWrite {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// Changing disk calls that still succeed.
+        /// Number of mutating disk calls that still succeed.
         calls: u64,
-        /// Wait after them for a sync, so that what it was to cover is surely lost.
+        /// Then wait for an fsync and fail during it, which guarantees that writes are lost.
         at_sync: bool,
         /// How long it stays down.
         down_ms: u64,
     },
-    /// The process stands still, its clock goes on.
+    /// The process is paused while its clock keeps running.
     Pause {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// The boot clock runs at another rate.
+    /// The boot clock drifts.
     ClockRate {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// Parts per million of true time.
+        /// Clock rate in parts per million of true time.
         rate_ppm: u64,
     },
     /// The wall clock jumps.
     ClockStep {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// By how much.
+        /// Size of the jump. Negative is backwards.
         by_ms: i64,
     },
-    /// A replica is cut off from all others.
+    /// A replica is partitioned from all others.
     Isolate {
-        /// Which.
+        /// The affected replica.
         target: Target,
-        /// Which way.
+        /// The direction to block.
         way: Way,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
     /// One direction of one link is cut.
     CutLink {
-        /// Place of the sender.
+        /// Index of the sender.
         from: u8,
-        /// Place of the receiver.
+        /// Index of the receiver.
         to: u8,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// A part of the cluster is cut off from the rest; those in it hear each other.
+    /// The cluster is partitioned into two groups.
     Split {
-        /// One of them.
+        /// The first replica of one group.
         target: Target,
-        /// How many they are: the target and those whose places follow its own.
+        /// Size of that group, which consists of consecutive replicas.
         size: u8,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// What is sent to a replica, or by it, waits and arrives when the clog is gone; nothing is lost.
+    /// A replica's traffic is held back, and delivered without loss when the fault ends.
     Clog {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// Which way.
+        /// The direction to delay.
         way: Way,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// All links get worse.
+    /// All links are degraded.
     Storm {
-        /// How they behave.
+        /// Latency, loss and duplication during the fault.
         weather: Weather,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// Syncs take long.
+    /// Fsync is slow.
     SlowDisk {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// Longest time that a sync takes.
+        /// Maximum fsync latency.
         sync_us_max: u64,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// The disk fails. A process whose replica stops over it ends, and is started again until it stays.
+    /// The disk returns errors. If that stops the replica, its process exits and is restarted until it stays up.
     BrokenDisk {
-        /// Whose.
+        /// The affected replica.
         target: Target,
-        /// In which way.
+        /// The failure mode.
         error: DiskError,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// The machine loses its power, and its newest snapshot reads as zeros when it is back. Does nothing to the snapshot
-    /// when there is no other, or while another copy of the log is in doubt.
+    /// The host loses power and its newest snapshot is zeroed. The snapshot is left intact if it is the only one, or
+    /// while another replica may have lost data.
     RottenSnapshot {
-        /// Whose.
+        /// The affected replica.
         target: Target,
         /// How long it stays down.
         down_ms: u64,
     },
-    /// The machine burns down, and its operator puts another one in its place. Does nothing while another copy of the log
-    /// is in doubt.
+    /// The host is destroyed, and the operator replaces it. Skipped while another replica may have lost data.
     Burn {
-        /// Which.
+        /// The affected replica.
         target: Target,
     },
-    /// A virtual machine is paused together with its clocks: beyond what clocks are allowed to do, so that for its work
-    /// only the gates hold.
+    /// A VM is suspended along with its clocks. This exceeds the clock drift bound, so only fencing protects its
+    /// workloads.
     Suspend {
-        /// Which.
+        /// The affected replica.
         target: Target,
-        /// How long.
+        /// Duration of the fault.
         span_ms: u64,
     },
-    /// A card goes wrong, until everything heals.
+    /// A GPU fails until the cluster is healed.
     Card {
-        /// Place of its machine.
+        /// Index of its host.
         place: u8,
         /// Its slot, from 0.
         slot: u8,
-        /// In which way.
+        /// The failure mode.
         error: CardError,
     },
 }
 
-/// Kinds of faults, to enable and to count.
+/// Fault categories, for swarm testing and coverage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
@@ -261,7 +260,7 @@ impl FaultKind {
 }
 
 impl Fault {
-    /// The kind that it counts as.
+    /// Returns the fault's category.
     pub fn kind(&self) -> FaultKind {
         match self {
             Self::Kill { .. } => FaultKind::Kill,
@@ -281,7 +280,7 @@ impl Fault {
         }
     }
 
-    /// The replicas that it names by place.
+    /// Returns the replica indexes that the fault refers to.
     fn places(&self) -> Vec<u8> {
         match self {
             Self::Kill { target, .. }
@@ -314,46 +313,46 @@ impl Fault {
 pub struct Step {
     /// Milliseconds after the cluster has started to serve.
     pub at_ms: u64,
-    /// What happens.
+    /// The fault to inject.
     #[serde(flatten)]
     pub fault: Fault,
 }
 
-/// What befalls a cluster, in order of time.
+/// A schedule of faults, in time order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// How many replicas it is for.
+    /// Number of replicas.
     pub replicas: u8,
-    /// How long faults go on before everything heals.
+    /// Duration of the fault phase, after which the cluster is healed.
     pub span_ms: u64,
     /// The faults.
     pub steps: Vec<Step>,
 }
 
-/// A plan that fits no cluster.
+/// An invalid fault plan.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// It names a replica that is not there.
-    #[error("step {step} names replica {place}, and the cluster has {replicas}, counted from 0")]
+    /// A step targets a replica that does not exist.
+    #[error("step {step} targets replica {place}, but the cluster has {replicas} replicas, numbered from 0")]
     NoSuchReplica {
         /// The step, counted from 0.
         step: usize,
-        /// The place that it names.
+        /// The replica index.
         place: u8,
-        /// How many there are.
+        /// Number of replicas.
         replicas: u8,
     },
-    /// It comes when everything has healed.
-    #[error("step {step} comes after {at_ms} ms, and the plan is over after {span_ms}")]
+    /// A step is scheduled after the end of the plan.
+    #[error("step {step} is at {at_ms} ms, but the plan ends at {span_ms} ms")]
     Late {
         /// The step, counted from 0.
         step: usize,
-        /// When it comes.
+        /// The step's time.
         at_ms: u64,
         /// How long the plan lasts.
         span_ms: u64,
     },
-    /// A clock that stands still or runs backwards.
+    /// A step sets a clock rate of zero.
     #[error("step {step} sets a clock's rate to zero")]
     NoRate {
         /// The step, counted from 0.
@@ -371,16 +370,16 @@ impl Plan {
         }
     }
 
-    /// Machines that its operator needs beside those of the cluster: one for each that burns down or may have to join anew.
+    /// Returns the number of spare hosts needed: one per fault that may require replacing a node.
     pub fn spares(&self) -> u8 {
         let lost = |step: &&Step| matches!(step.fault.kind(), FaultKind::Burn | FaultKind::Rot);
         u8::try_from(self.steps.iter().filter(lost).count()).unwrap_or(u8::MAX)
     }
 
-    /// Checks that the plan fits its cluster.
+    /// Validates the plan.
     ///
     /// # Errors
-    /// The first step that does not.
+    /// The first invalid step.
     pub fn check(&self) -> Result<(), PlanError> {
         for (step, at) in self.steps.iter().enumerate() {
             if let Some(place) = at.fault.places().into_iter().find(|place| *place >= self.replicas) {
@@ -417,13 +416,13 @@ mod tests {
     }
 
     #[test]
-    fn seed_makes_one_plan_and_another_seed_another() {
+    fn plan_is_determined_by_its_seed() {
         assert_eq!(plan(7), plan(7));
         assert_ne!(plan(7), plan(8));
     }
 
     #[test]
-    fn every_plan_fits_its_cluster_and_is_in_order() {
+    fn generated_plans_are_valid_and_sorted() {
         for seed in 0..500 {
             let plan = plan(seed);
             assert_eq!(plan.check(), Ok(()));
@@ -435,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_differ_in_the_kinds_that_they_enable_and_reach_all() {
+    fn seeds_enable_different_fault_kinds_and_cover_all() {
         let kinds: Vec<BTreeSet<FaultKind>> = (0..100)
             .map(|seed| plan(seed).steps.iter().map(|step| step.fault.kind()).collect())
             .collect();
@@ -447,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_link_never_joins_a_replica_with_itself() {
+    fn cut_link_has_distinct_endpoints() {
         let steps = (0..500).flat_map(|seed| plan(seed).steps);
         let cuts: Vec<Fault> = steps
             .map(|step| step.fault)
@@ -461,14 +460,17 @@ mod tests {
     }
 
     #[test]
-    fn plan_survives_its_text_form() {
+    fn plan_round_trips_through_json() {
         let plan = plan(7);
         let text = serde_json::to_string(&plan).expect("plain data serialises");
-        assert_eq!(serde_json::from_str::<Plan>(&text).expect("its own text reads"), plan);
+        assert_eq!(
+            serde_json::from_str::<Plan>(&text).expect("serialized plan parses"),
+            plan
+        );
     }
 
     #[test]
-    fn plan_that_names_an_absent_replica_is_refused_by_name() {
+    fn invalid_steps_are_rejected() {
         let fault = Fault::Kill {
             target: Target::Replica(3),
             down_ms: 1,
@@ -481,17 +483,14 @@ mod tests {
         let error = plan.check().expect_err("there is no such replica");
         assert_eq!(
             error.to_string(),
-            "step 0 names replica 3, and the cluster has 3, counted from 0"
+            "step 0 targets replica 3, but the cluster has 3 replicas, numbered from 0"
         );
         let late = Plan {
             steps: vec![Step { at_ms: 11, fault }],
             ..Plan::calm(4, 10)
         };
-        let error = late.check().expect_err("it would come after the end");
-        assert_eq!(
-            error.to_string(),
-            "step 0 comes after 11 ms, and the plan is over after 10"
-        );
+        let error = late.check().expect_err("the step is after the end of the plan");
+        assert_eq!(error.to_string(), "step 0 is at 11 ms, but the plan ends at 10 ms");
         let fault = Fault::ClockRate {
             target: Target::Leader,
             rate_ppm: 0,

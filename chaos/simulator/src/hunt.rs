@@ -5,18 +5,18 @@ use serde::Serialize;
 use crate::mutant::Mutant;
 use crate::world::{self, Options};
 
-/// What became of one bug.
+/// The result of testing one mutant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Caught {
     /// The bug.
     pub mutant: Mutant,
-    /// How many seeds it took; none when all of them passed it.
+    /// Number of seeds needed to catch it, or `None` if it survived.
     pub seeds: Option<u64>,
     /// The checker that fired first.
     pub checker: Option<String>,
 }
 
-/// Lets a bug go through seeds from 1 on, until one catches it; gives nothing when `stopped` says so before.
+/// Runs seeds `1..=seeds_max` until one catches the mutant. Returns `None` if `stopped` interrupts the search.
 pub fn hunt(mutant: Mutant, seeds_max: u64, stopped: &dyn Fn() -> bool) -> Option<Caught> {
     for seed in 1..=seeds_max {
         if stopped() {
@@ -37,30 +37,30 @@ pub fn hunt(mutant: Mutant, seeds_max: u64, stopped: &dyn Fn() -> bool) -> Optio
     })
 }
 
-/// All bugs together.
+/// The results of all tested mutants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Hunted {
-    /// How many were caught.
+    /// Number of mutants caught.
     pub caught: usize,
-    /// How many were not.
+    /// Number of mutants that survived.
     pub missed: usize,
-    /// The median of the seeds that the caught ones took.
+    /// Median number of seeds needed, over the caught mutants.
     pub median_seeds: Option<u64>,
-    /// Each of them.
+    /// Per-mutant results.
     pub mutants: Vec<Caught>,
 }
 
 impl Mutant {
-    /// How many replicas it takes to do harm.
+    /// Returns the cluster size needed to expose the bug.
     fn replicas(self) -> u8 {
         match self {
-            // Of three, one follower is a quorum with its leader anyway.
+            // With three replicas, the leader and one follower are already a quorum.
             Self::FollowerCountedTwice => 5,
             _ => Options::default().replicas,
         }
     }
 
-    /// The checker that catches it under a seed, if one does.
+    /// Runs one seed and returns the first checker that fires, if any.
     fn caught(self, seed: u64) -> Option<&'static str> {
         let options = Options {
             mutant: Some(self),
@@ -73,7 +73,7 @@ impl Mutant {
 }
 
 impl Hunted {
-    /// Adds them up.
+    /// Summarizes per-mutant results.
     pub fn of(mutants: Vec<Caught>) -> Self {
         let mut seeds: Vec<u64> = mutants.iter().filter_map(|caught| caught.seeds).collect();
         seeds.sort_unstable();

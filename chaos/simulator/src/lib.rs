@@ -1,10 +1,11 @@
-//! The simulator: the production replica under a seed, with every fault that the seed asks for.
+//! Deterministic simulation of production replicas under injected faults.
 //!
-//! A run is a pure function of its seed: the [`runtime`] draws the order of tasks and owns time, and every message, timer and disk
-//! write goes into one [`trace`] hash. Product code knows nothing of this crate; it takes its runtime, transport, disk, clock and
-//! randomness through seams.
+//! A run is a pure function of its seed. The [`runtime`] controls task order and time, and every message, timer and
+//! disk write feeds one [`trace`] hash. Production code does not depend on this crate: its runtime, transport, disk,
+//! clock and randomness are injected.
 //!
-//! `holdfast-chaos` is its program, and re-exports these modules. They are a crate of their own because debug builds optimise them.
+//! `holdfast-chaos` provides the CLI and re-exports these modules. They are a separate crate so that debug builds can
+//! optimize them.
 
 pub mod case;
 pub mod check;

@@ -1,7 +1,7 @@
-//! Planted bugs: each breaks one promise of a replica, to prove that the checkers notice.
+//! Mutation testing: each mutant is an injected bug that breaks one guarantee, to show that the checkers catch it.
 //!
-//! They sit between the product's parts and the seams below them, so that no build of the product contains one. The one
-//! rule: a bug that goes through many seeds unseen is a hole in the checkers or in the faults, not bad luck.
+//! Mutants wrap the interfaces between production components, so production builds contain none. A mutant that survives
+//! many seeds indicates a gap in the checkers or the fault plans.
 
 use holdfast_consensus::nodelease::Rules;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use crate::fault::{Fault, Plan, Step, Target, Way};
 pub use crate::hunt::{Caught, Hunted, hunt};
 use crate::net::Weather;
 
-/// Bugs that can be planted.
+/// An injectable bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mutant {
@@ -91,7 +91,7 @@ pub enum Mutant {
     ChargeLost,
     /// A charge is rounded up.
     ChargeRoundedUp,
-    /// A gang is placed without its last member.
+    /// A gang is placed without its last rank.
     GangTorn,
     /// A tenant gets more than its quota.
     QuotaIgnored,
@@ -143,26 +143,26 @@ pub enum Mutant {
     DependencyIgnored,
 }
 
-/// How long the last node is away in the traps for billing bugs.
+/// Duration of the outage in the targeted plans for billing bugs.
 pub(crate) const OUTAGE_MS: u64 = 7_000;
 
 impl Mutant {
-    /// Whether it shows only in a world with a commitment and a prepaid tenant.
+    /// Returns whether exposing the bug requires a commitment and a prepaid tenant.
     pub(crate) fn needs_renters(self) -> bool {
         (Self::StartingIsFree..=Self::WrongClockTrusted).contains(&self)
     }
 
-    /// Whether it shows only in a world with workspaces and volumes.
+    /// Returns whether exposing the bug requires workspaces and volumes.
     pub(crate) fn needs_volumes(self) -> bool {
         matches!(self, Self::FinalSnapshotSkipped | Self::StaleWorkingCopy)
     }
 
-    /// Whether it shows only in a world with arrays and dependencies.
+    /// Returns whether exposing the bug requires arrays and dependencies.
     pub(crate) fn needs_sweeps(self) -> bool {
         (Self::TaskRepeated..=Self::DependencyIgnored).contains(&self)
     }
 
-    /// The rules of the node lease, without the one that a bug breaks.
+    /// Returns the node lease safety rules, with those that the mutant breaks disabled.
     pub fn rules(mutant: Option<Self>) -> Rules {
         let mut rules = Rules::ALL;
         match mutant {
@@ -171,14 +171,14 @@ impl Mutant {
             Some(Self::RenewalAfterGivingUp) => rules.refuse_after_unreachable = false,
             Some(Self::LossWithoutWait) => rules.lost_wait = false,
             Some(Self::DeadlineFromReceipt) => rules.deadline_from_asking = false,
-            // Either rule alone keeps a replica that lags from doing harm.
+            // Disable both: either one alone makes a lagging replica safe.
             Some(Self::StepWithoutBarrier) => (rules.step_barrier, rules.step_generation) = (false, false),
             _ => {}
         }
         rules
     }
 
-    /// The situation in which it does harm, when seeds hardly ever make one: their own plans are not used then.
+    /// Returns a plan that exposes the bug, if random plans rarely do. It replaces the seed's plan.
     pub fn trap(self) -> Option<Plan> {
         let (target, down_ms) = (Target::Replica(2), OUTAGE_MS);
         let only = |fault| Plan {
@@ -226,8 +226,8 @@ fn boots_with_fast_clocks() -> Plan {
     }
 }
 
-/// The first node leads, and hears the second one alone. That one's disk is slow; it no longer hears its leader, stands
-/// for election with the vote of the third, and loses its power while what it told its leader is on the way.
+/// The leader can reach only one follower, whose disk is slow. That follower then loses the leader, campaigns with the
+/// third node's vote, and loses power while its messages to the leader are in flight.
 fn stands_before_its_entries_are_durable() -> Plan {
     let (leader, follower, third) = (0, 1, 2);
     let target = Target::Replica(follower);
@@ -276,7 +276,7 @@ fn stands_before_its_entries_are_durable() -> Plan {
     }
 }
 
-/// An answer to the last node is held up just before nobody hears that node any more.
+/// A renewal response to the last node is delayed just before that node's outbound traffic is blocked.
 fn answered_late_and_then_silent() -> Plan {
     let target = Target::Replica(2);
     let clog = Fault::Clog {
@@ -296,8 +296,9 @@ fn answered_late_and_then_silent() -> Plan {
     }
 }
 
-/// The last node is given up while nobody hears it. The second one has that in its log and never hears that it is decided: its leader's
-/// words are lost, and then the leader dies. It leads next, on a slow disk, and the last node is back and asks it.
+/// The last node is partitioned and declared unreachable. The second node appends that entry but never learns that it
+/// committed, because the leader is partitioned from it and then crashes. It becomes leader with a slow disk, just as
+/// the last node returns and requests a renewal.
 fn leads_before_it_has_caught_up() -> Plan {
     let (leader, next, away) = (0, 1, 2);
     let far = Weather {
@@ -321,7 +322,8 @@ fn leads_before_it_has_caught_up() -> Plan {
                 span_ms: 4_000,
             },
         ),
-        // The last node is given up within 20 ms of this. The cut outlasts the election, or a retransmission would deliver the commit.
+        // The last node is declared unreachable within 20 ms of this. The partition must outlast the election, or a
+        // retransmission would deliver the commit.
         (
             2_850,
             Fault::CutLink {
@@ -352,7 +354,7 @@ fn leads_before_it_has_caught_up() -> Plan {
     }
 }
 
-/// The last node loses its power, and what ran there has to go on elsewhere.
+/// The last node loses power, so its workloads must resume elsewhere from their checkpoints.
 fn goes_dark_with_work_that_has_saved() -> Plan {
     let fault = Fault::PowerLoss {
         target: Target::Replica(2),
@@ -369,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bugs_that_were_not_caught_are_missed_and_not_in_the_median() {
+    fn surviving_mutants_are_excluded_from_the_median() {
         let caught = |seeds| Caught {
             mutant: Mutant::LateSync,
             seeds,

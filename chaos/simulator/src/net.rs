@@ -1,10 +1,11 @@
-//! The simulated network: every node's transport, with delay, loss, duplication, reordering, one-way cuts and splits.
+//! A simulated network with latency, loss, duplication, reordering and asymmetric partitions.
 //!
-//! It implements the production [`Transport`] seam, so what runs on it is the product's own network code. A lost
-//! request is one that is never answered, and in the end the connection is given up; frames of one channel arrive in
-//! order, late when a packet was lost, and the channel breaks when a cut outlasts its idle timeout.
-//! The one rule: each direction of each link draws from a stream of its own, so that one fault more or less changes
-//! only what it touches.
+//! It implements [`Transport`], so production networking code runs on top of it. A lost request or response ends in an
+//! idle timeout. Channel frames arrive in order, delayed by retransmissions, and a channel breaks if a partition
+//! outlasts its idle timeout.
+//!
+//! Each direction of each link has its own random stream, so adding or removing a fault does not perturb unrelated
+//! links.
 
 mod channel;
 
@@ -22,31 +23,31 @@ use crate::random::Stream;
 use crate::runtime::{self, Host};
 use crate::trace::{Kind, digest};
 
-/// Least and most silence after which a connection is given up; QUIC's idle timeout, drawn for each.
+/// Range from which each connection's QUIC idle timeout is sampled.
 const GIVE_UP_MS: (u64, u64) = (1_000, 3_000);
 
-/// Most that a packet which was lost delays the frames behind it.
+/// Range of the retransmission delay of a lost frame, which also blocks the frames behind it.
 const RETRANSMIT_MS: (u64, u64) = (20, 300);
 
-/// How the links behave.
+/// Latency, loss and duplication of all links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Weather {
-    /// Least one-way delay.
+    /// Minimum one-way latency.
     pub delay_min_us: u64,
-    /// Most one-way delay of a packet without bad luck.
+    /// Maximum one-way latency, excluding the tail.
     pub delay_max_us: u64,
-    /// Packets of 1,000 that have bad luck.
+    /// Packets per 1,000 that get extra tail latency.
     pub tail_permille: u64,
-    /// Most further delay of those.
+    /// Maximum extra tail latency.
     pub tail_us: u64,
-    /// Packets of 1,000 that are lost.
+    /// Packets per 1,000 that are lost.
     pub loss_permille: u64,
-    /// Requests of 1,000 that arrive twice.
+    /// Requests per 1,000 that are delivered twice.
     pub duplicate_permille: u64,
 }
 
 impl Weather {
-    /// One metro on a good day.
+    /// A healthy metro-area network.
     pub const FAIR: Self = Self {
         delay_min_us: 100,
         delay_max_us: 900,
@@ -57,16 +58,16 @@ impl Weather {
     };
 }
 
-/// What became of the packets so far.
+/// Packet counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Traffic {
-    /// Requests, answers and frames that were sent.
+    /// Requests, responses and frames sent.
     pub sent: u64,
-    /// Those that arrived.
+    /// Packets delivered.
     pub delivered: u64,
-    /// Those lost by bad luck.
+    /// Packets dropped at random.
     pub lost: u64,
-    /// Those that a cut swallowed.
+    /// Packets dropped by a partition.
     pub cut: u64,
     /// Requests that arrived a second time.
     pub duplicated: u64,
@@ -75,27 +76,27 @@ pub struct Traffic {
 struct Wires {
     weather: Weather,
     cuts: BTreeSet<(Host, Host)>,
-    /// Until when what is sent over a link waits, in true time.
+    /// The true time, in ns, until which each link holds back packets.
     clogs: BTreeMap<(Host, Host), u64>,
     links: BTreeMap<(Host, Host), Stream>,
     services: BTreeMap<(Host, Class), Arc<dyn Service>>,
     lives: BTreeMap<Host, u64>,
-    /// Replicas answer for others that are cut off: a planted bug.
+    /// Injected bug: reachable replicas respond on behalf of partitioned ones.
     impostors: bool,
     serials: u64,
     traffic: Traffic,
 }
 
-/// The network that all hosts of a world share; clones are the same network.
+/// The network between all simulated hosts. Clones share it.
 #[derive(Clone)]
 pub struct Network {
     wires: Arc<Mutex<Wires>>,
 }
 
-/// A packet under way: when it arrives, if it does.
+/// A packet in flight.
 struct Flight {
     serial: u64,
-    /// One arrival, two when it is duplicated, none when it is lost.
+    /// One delay per delivery: none if the packet is lost, two if it is duplicated.
     delays: Vec<Duration>,
 }
 
@@ -128,12 +129,12 @@ impl Network {
         self.wires.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a host its service of one class.
+    /// Registers a host's service for a traffic class.
     pub fn serve(&self, host: Host, class: Class, service: Arc<dyn Service>) {
         self.wires().services.insert((host, class), service);
     }
 
-    /// A host's process has ended: its services are gone, and so is every connection that it had.
+    /// Drops a host's services and invalidates its connections after its process has exited.
     pub fn forget(&self, host: Host) {
         let dropped = {
             let mut wires = self.wires();
@@ -156,17 +157,18 @@ impl Network {
         }
     }
 
-    /// Changes how all links behave from now on.
+    /// Sets the conditions of all links.
     pub fn set_weather(&self, weather: Weather) {
         self.wires().weather = weather;
     }
 
-    /// Lets whoever is reached answer for replicas that are cut off from the asker, so that one disk counts for several.
+    /// Injects a bug: Raft channels to a partitioned replica go to a reachable one, which then counts twice towards a
+    /// quorum.
     pub fn let_others_answer(&self) {
         self.wires().impostors = true;
     }
 
-    /// Who answers for a replica: itself, but for the planted bug.
+    /// Returns the host that serves a channel to `to`. It differs only under [`Self::let_others_answer`].
     fn answering(&self, from: Host, to: Host, class: Class) -> Host {
         let wires = self.wires();
         if !wires.impostors || class != Class::Raft || !wires.cuts.contains(&(from, to)) {
@@ -181,31 +183,31 @@ impl Network {
         heard.unwrap_or(to)
     }
 
-    /// Stops everything that `from` says to `to`; the other direction is another cut.
+    /// Drops all packets from `from` to `to`. The reverse direction is unaffected.
     pub fn cut(&self, from: Host, to: Host) {
         self.wires().cuts.insert((from, to));
     }
 
-    /// Undoes a cut.
+    /// Undoes [`Self::cut`].
     pub fn mend(&self, from: Host, to: Host) {
         self.wires().cuts.remove(&(from, to));
     }
 
-    /// Holds back everything that `from` says to `to` until a true time.
+    /// Holds back packets from `from` to `to` until the true time `until_ns`.
     pub fn clog(&self, from: Host, to: Host, until_ns: u64) {
         let mut wires = self.wires();
         let until = wires.clogs.entry((from, to)).or_default();
         *until = until_ns.max(*until);
     }
 
-    /// Undoes every cut and every clog. What waits already goes on waiting.
+    /// Undoes every [`Self::cut`] and [`Self::clog`]. Packets already held back keep their delay.
     pub fn mend_all(&self) {
         let mut wires = self.wires();
         wires.cuts.clear();
         wires.clogs.clear();
     }
 
-    /// What became of the packets so far.
+    /// Returns the packet counters.
     pub fn traffic(&self) -> Traffic {
         self.wires().traffic
     }
@@ -233,7 +235,8 @@ impl Network {
         Duration::from_millis(self.draw(from, to, |link| link.between(least, most)))
     }
 
-    /// Sends a packet. All of its draws are made here, whatever befalls it, so that later draws stay where they were.
+    /// Sends a packet. Its random values are sampled even if it is dropped, so that a partition does not shift the
+    /// link's stream.
     fn launch(&self, from: Host, to: Host, bytes: &[u8]) -> Flight {
         let weather = self.wires().weather;
         let (delay_us, lost, twice, again_us) = self.draw(from, to, |link| {
@@ -282,7 +285,7 @@ impl Network {
         Flight { serial, delays }
     }
 
-    /// Reports whether a packet that has flown its time arrives: not when the link was cut meanwhile.
+    /// Records a packet's arrival. Returns false if the link was cut while it was in flight.
     fn lands(&self, from: Host, to: Host, serial: u64, bytes: &[u8]) -> bool {
         if self.is_cut(from, to) {
             self.wires().traffic.cut += 1;
@@ -302,19 +305,19 @@ pub struct SimulatedTransport {
     from: Host,
 }
 
-/// One request on its way to one host.
+/// A request in flight.
 struct Call {
     network: Network,
     from: Host,
     to: Host,
     class: Class,
     request: Bytes,
-    /// The life of the receiver that the connection leads to: a restarted process knows no old connection.
+    /// The receiver's restart count at send time. Connections do not survive a restart.
     life: u64,
 }
 
 impl Call {
-    /// Flies, is answered, and brings the answer back; nothing when either way is lost.
+    /// Delivers the request and returns the response, or `None` if either is lost.
     async fn travel(self, delay: Duration, serial: u64) -> Option<Result<Bytes, NetError>> {
         let (from, to) = (self.from, self.to);
         runtime::sleep(delay).await;
@@ -333,7 +336,7 @@ impl Call {
             }),
             Some(service) => {
                 let answer = runtime::spawn_on(to, service.call(NodeId(from.0), self.request)).await;
-                // A host that dies over a request answers nothing.
+                // A host that crashes while handling a request sends no response.
                 answer.ok()?.map_err(|refusal| NetError::Refused {
                     node,
                     why: refusal.to_string(),
@@ -367,12 +370,12 @@ impl Transport for SimulatedTransport {
                     life,
                 };
                 let (sender, serial) = (sender.take(), flight.serial);
-                // The wire is nobody's: a request goes on when its sender dies.
+                // Spawn outside the sending host, so that an in-flight request outlives a crash of its sender.
                 runtime::spawn_on(Host::WORLD, async move {
                     let answer = call.travel(delay, serial).await;
                     match (sender, answer) {
                         (Some(sender), Some(answer)) => drop(sender.send(answer)),
-                        // Kept until the connection is given up: silence looks the same whichever way was lost.
+                        // Wait for the idle timeout: to the caller, a lost request and a lost response look the same.
                         (Some(sender), None) => {
                             runtime::sleep(give_up).await;
                             drop(sender);

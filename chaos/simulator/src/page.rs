@@ -1,7 +1,7 @@
-//! A run as a page: what broke, what befell whom, and when, for people who look into a failure.
+//! Renders a run as HTML or Markdown for debugging: violations, faults and a timeline.
 //!
-//! Made from a case's report with its complete trace. The one rule: the page needs nothing but itself, neither script nor
-//! network, so that it can be kept and sent.
+//! The report must include the complete trace. The HTML uses no scripts or external resources, so it can be archived
+//! and shared as one file.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,44 +10,43 @@ use crate::report::{Counts, Report, last_told};
 use crate::trace::{Event, Kind, LEASE_PHASES};
 use crate::world::people::{CLIENTS, SUBSCRIBERS};
 
-/// Width of the picture, and of the names left of it, in pixels.
+/// Widths of the timeline and its label column, in pixels.
 const WIDTH: f64 = 1_100.0;
 const NAMES: f64 = 110.0;
-/// Height of a lane, and of the curves, in pixels.
+/// Heights of a lane and of the applied-index chart, in pixels.
 const LANE: f64 = 26.0;
 const CURVES: f64 = 160.0;
-/// Height of a lease's row, in pixels, and how many are shown.
+/// Height of a lease's row, in pixels.
 const ROW: f64 = 8.0;
 const LEASES_MAX: usize = 60;
-/// Points of a curve at most.
+/// Curves are downsampled to about this many points.
 const POINTS_MAX: usize = 300;
 
-/// One stretch of time on a lane, in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stretch {
     from_ns: u64,
     to_ns: u64,
 }
 
-/// What the trace tells of one replica.
+/// One replica's timeline.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Lane {
     down: Vec<Stretch>,
     leads: Vec<Stretch>,
-    /// Index applied, by time.
+    /// `(time, applied index)` pairs.
     applied: Vec<(u64, u64)>,
 }
 
-/// What the trace tells.
+/// The timeline extracted from a trace. Times are in nanoseconds.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Times {
     end_ns: u64,
     replicas: BTreeMap<u64, Lane>,
-    /// Number of the fault in the plan, by time.
+    /// `(time, step number in the plan)` pairs.
     faults: Vec<(u64, u64)>,
-    /// Outcome of a request, by time, for each client.
+    /// `(time, request outcome)` pairs per client.
     requests: BTreeMap<u64, Vec<(u64, u64)>>,
-    /// Phase of each lease, by time.
+    /// `(time, phase)` pairs per lease.
     leases: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 
@@ -62,7 +61,7 @@ impl Times {
         for event in events {
             let (at_ns, host) = (event.at_ns, event.host);
             let replica = (1..CLIENTS).contains(&host);
-            // Only a task that runs shows that the process is back: packets to it are lost all the time.
+            // Only a task poll shows that the process has restarted: packet events also occur while it is down.
             if event.kind == Kind::Poll
                 && let Some(from_ns) = fell.remove(&host)
             {
@@ -100,7 +99,7 @@ impl Times {
         times
     }
 
-    /// A leadership ends.
+    /// Closes the leadership interval of `leader`, given as `(host, start time)`.
     fn led(&mut self, leader: Option<(u64, u64)>, to_ns: u64) {
         if let Some((host, from_ns)) = leader {
             self.replicas
@@ -146,7 +145,7 @@ impl Times {
         let _ = write!(svg, r#"<polyline class="curve c{}" points="{points}"/>"#, number % 5);
     }
 
-    /// One row for each lease, of those that were placed and did most; gives where it ends.
+    /// Draws a row for each of the placed leases with the most phase changes. Returns the bottom y coordinate.
     fn leases(&self, svg: &mut String, top: f64) -> f64 {
         let placed = |phases: &[(u64, u64)]| phases.iter().any(|(_, phase)| *phase > 0);
         let mut rows: Vec<(&u64, &Vec<(u64, u64)>)> = self.leases.iter().filter(|(_, phases)| placed(phases)).collect();
@@ -211,14 +210,14 @@ impl Times {
             for (at_ns, outcome) in requests {
                 let class = match outcome {
                     1 => "done",
-                    2 => "refused",
+                    2 => "rejected",
                     _ => "unknown",
                 };
                 self.tick(&mut svg, class, *at_ns, y, class);
             }
             y += LANE;
         }
-        name(&mut svg, y, "index applied");
+        name(&mut svg, y, "applied index");
         let index_max = self
             .replicas
             .values()
@@ -229,11 +228,11 @@ impl Times {
         }
         y += CURVES + 16.0;
         let height = self.leases(&mut svg, y) + 8.0;
-        format!(r#"<svg viewBox="0 0 {WIDTH} {height:.0}" role="img" aria-label="what happened when">{svg}</svg>"#)
+        format!(r#"<svg viewBox="0 0 {WIDTH} {height:.0}" role="img" aria-label="timeline">{svg}</svg>"#)
     }
 }
 
-/// A fault as its plan writes it.
+/// Formats a fault as it appears in a plan file.
 fn told(fault: &crate::fault::Fault) -> String {
     serde_json::to_string(fault).unwrap_or_else(|error| error.to_string())
 }
@@ -248,21 +247,21 @@ fn escaped(text: &str) -> String {
 fn counted(counts: &Counts) -> [(&'static str, u64); 16] {
     [
         ("commands committed", counts.commands),
-        ("changes of the leader", counts.leader_changes),
+        ("leader changes", counts.leader_changes),
         ("crashes", counts.crashes),
         ("crashes that lost unsynced writes", counts.lossy_crashes),
         ("faults", counts.faults),
-        ("starts of work", counts.starts),
+        ("workload starts", counts.starts),
         ("leases frozen", counts.freezes),
-        ("leases moved", counts.moves),
-        ("states saved", counts.saved),
-        ("starts from a saved state", counts.resumed),
+        ("leases migrated", counts.moves),
+        ("checkpoints committed", counts.saved),
+        ("starts from a checkpoint", counts.resumed),
         ("nodes lost", counts.losses),
         ("requests acknowledged", counts.acknowledged),
-        ("requests refused", counts.refused),
-        ("requests of unknown fate", counts.unknown),
-        ("fresh reads", counts.reads),
-        ("observations judged", counts.observations),
+        ("requests rejected", counts.refused),
+        ("requests with unknown outcome", counts.unknown),
+        ("linearizable reads", counts.reads),
+        ("observations checked", counts.observations),
     ]
 }
 
@@ -270,12 +269,12 @@ const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:1140px;ma
 background:#fff}table{border-collapse:collapse}td,th{padding:.15em .8em .15em 0;text-align:left;vertical-align:top}\
 pre{font-size:12px;overflow:auto;background:#f4f6f8;padding:.8em}svg{width:100%;font-size:12px}svg text{fill:currentColor}\
 .time{opacity:.6}.up{fill:#d7e3f0}.leads{fill:#2f6fb7}.down{fill:#c0392b}.fault{stroke:#8e44ad;stroke-width:3}\
-.waits{fill:#cfd6de}.placed{fill:#e0b050}.runs{fill:#2e8b57}.frozen{fill:#8e44ad}.done{stroke:#2e8b57}.refused{stroke:#b9770e}.unknown{stroke:#c0392b;stroke-width:2}.curve{fill:none;stroke-width:1.5}\
+.waits{fill:#cfd6de}.placed{fill:#e0b050}.runs{fill:#2e8b57}.frozen{fill:#8e44ad}.done{stroke:#2e8b57}.rejected{stroke:#b9770e}.unknown{stroke:#c0392b;stroke-width:2}.curve{fill:none;stroke-width:1.5}\
 .c0{stroke:#2f6fb7}.c1{stroke:#2e8b57}.c2{stroke:#b9770e}.c3{stroke:#8e44ad}.c4{stroke:#16808a}.bad{color:#c0392b}\
 code{overflow-wrap:anywhere}.key span{display:inline-block;margin-right:1.2em}@media(prefers-color-scheme:dark){body{background:#14181d;color:#dde3ea}\
 pre{background:#1d232b}.up{fill:#2b3a4a}}";
 
-/// The run as one page of HTML with everything in it.
+/// Renders the run as a self-contained HTML page.
 pub fn html(report: &Report) -> String {
     let picture = Times::of(report.before_it()).picture(report);
     let mut page = format!(
@@ -289,19 +288,19 @@ pub fn html(report: &Report) -> String {
     }
     let _ = writeln!(
         page,
-        "<p>Again: <code>{}</code></p>\n{picture}",
+        "<p>Replay: <code>{}</code></p>\n{picture}",
         escaped(&report.replay)
     );
     if let Some(event) = report.broke_after {
         let _ = writeln!(
             page,
-            "<p class=\"bad\">The picture ends where the first invariant broke: after event {event}.</p>"
+            "<p class=\"bad\">The timeline ends at the first violation, after event {event}.</p>"
         );
     }
     page.push_str(
-        "<p class=\"key\"><span>blue: leads</span><span>red: down</span><span>violet: a fault strikes</span>\
-         <span>green, brown, red ticks: acknowledged, refused, unknown</span>\
-         <span>leases: grey waits, yellow placed, green runs, violet frozen</span></p>\n<h2>Counted</h2><table>",
+        "<p class=\"key\"><span>blue: leader</span><span>red: down</span><span>violet: fault injected</span>\
+         <span>green, brown, red ticks: acknowledged, rejected, unknown</span>\
+         <span>leases: grey queued, yellow placed, green running, violet frozen</span></p>\n<h2>Counters</h2><table>",
     );
     for (what, count) in counted(&report.counts) {
         let _ = write!(page, "<tr><td>{what}<td>{count}");
@@ -311,7 +310,7 @@ pub fn html(report: &Report) -> String {
         let fault = escaped(&told(&step.fault));
         let _ = write!(page, "<tr><td>{number}<td>{}<td><code>{fault}</code>", step.at_ms);
     }
-    page.push_str("</table>\n<h2>What the cluster was in the middle of when they struck</h2><pre>");
+    page.push_str("</table>\n<h2>Cluster state at fault injection</h2><pre>");
     for line in report.coverage.lines() {
         let _ = writeln!(page, "{line}");
     }
@@ -328,13 +327,17 @@ pub fn html(report: &Report) -> String {
     page
 }
 
-/// The run as Markdown, for a ticket.
+/// Renders the run as Markdown, for a bug report.
 pub fn markdown(report: &Report) -> String {
     let mut text = format!("# Seed {}: {:?}\n\n", report.seed, report.verdict());
     for violation in &report.violations {
         let _ = writeln!(text, "- **{violation}**");
     }
-    let _ = writeln!(text, "\nAgain: `{}`\n\n| what | count |\n| --- | --- |", report.replay);
+    let _ = writeln!(
+        text,
+        "\nReplay: `{}`\n\n| counter | count |\n| --- | --- |",
+        report.replay
+    );
     for (what, count) in counted(&report.counts) {
         let _ = writeln!(text, "| {what} | {count} |");
     }
@@ -342,7 +345,7 @@ pub fn markdown(report: &Report) -> String {
     for (number, step) in report.plan.steps.iter().enumerate() {
         let _ = writeln!(text, "| {number} | {} | `{}` |", step.at_ms, told(&step.fault));
     }
-    text.push_str("\nWhat the cluster was in the middle of when they struck:\n\n");
+    text.push_str("\nCluster state at fault injection:\n\n");
     for line in report.coverage.lines() {
         let _ = writeln!(text, "    {line}");
     }
@@ -374,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn times_tell_who_led_who_was_down_and_what_clients_heard() {
+    fn timeline_shows_leaders_downtime_and_request_outcomes() {
         let times = Times::of(&[
             event(10, 1, Kind::Lead, [1, 0, 0]),
             event(20, 1, Kind::Apply, [7, 0, 0]),
@@ -400,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn page_stands_alone_and_nothing_in_it_is_taken_for_markup() {
+    fn page_is_self_contained_and_escaped() {
         let mut report = report();
         report.violations = vec![Violation {
             checker: "agreement",

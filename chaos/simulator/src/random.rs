@@ -1,9 +1,8 @@
-//! Random streams: every draw of a simulation comes from the one seed through a named stream.
+//! Named random streams, all derived from the simulation's seed.
 //!
-//! The scheduler, each host, each link and each fault own a stream of their own, so that removing one fault from a
-//! plan, or adding one message to one link, leaves every other draw where it was. Without that a failing seed cannot
-//! be shrunk. The one rule: a child depends on its parent's *origin* and on its name, never on how far the parent
-//! has been drawn.
+//! The scheduler and each host, link and fault have their own stream, so removing a fault or adding a message leaves
+//! all other random values unchanged. Shrinking relies on this. A child stream depends only on its name and its
+//! parent's initial state, never on how many values the parent has produced.
 
 use std::convert::Infallible;
 
@@ -19,7 +18,7 @@ pub(crate) const fn mix(word: u64) -> u64 {
     word ^ (word >> 31)
 }
 
-/// One named stream of draws.
+/// A SplitMix64 generator from which child streams can be derived.
 #[derive(Debug, Clone)]
 pub struct Stream {
     origin: u64,
@@ -33,7 +32,7 @@ impl Stream {
         Self { origin, state: origin }
     }
 
-    /// The child stream of this name. Two names give unrelated streams; one name gives the same stream at any time.
+    /// Derives a child stream. The same name always gives the same stream, and different names give unrelated ones.
     pub fn child(&self, name: &str) -> Self {
         let named = name.bytes().fold(
             self.origin,
@@ -45,7 +44,7 @@ impl Stream {
         }
     }
 
-    /// The child stream of a name and numbers: a link, a host, the n-th fault.
+    /// Derives a child stream from a name and numbers, such as a link's endpoints or a fault's index.
     pub fn numbered(&self, name: &str, numbers: &[u64]) -> Self {
         let named = self.child(name).origin;
         let origin = numbers
@@ -68,16 +67,16 @@ impl Stream {
 
     /// A number in `low..=high`.
     pub const fn between(&mut self, low: u64, high: u64) -> u64 {
-        assert!(low <= high, "a range runs from low to high");
+        assert!(low <= high, "low must not exceed high");
         low + self.below(high - low + 1)
     }
 
-    /// True in `parts` of 1,000 draws.
+    /// Returns true with probability `parts` / 1,000.
     pub const fn chance(&mut self, parts: u64) -> bool {
         self.below(1_000) < parts
     }
 
-    /// One element, or none of an empty slice.
+    /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         let at = self.below(of.len() as u64) as usize;
         of.get(at)
@@ -109,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn child_does_not_depend_on_how_far_its_parent_was_drawn() {
+    fn child_is_independent_of_parent_position() {
         let fresh = Stream::seeded(7);
         let mut drawn = Stream::seeded(7);
         drawn.next();
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_numbers_tell_streams_apart() {
+    fn names_and_numbers_give_distinct_streams() {
         let root = Stream::seeded(7);
         let mut firsts = vec![
             root.child("link").next(),

@@ -1,9 +1,9 @@
-//! The node lease at scale: many healthy nodes renew through changes of the leader, and none may notice.
+//! Node lease scale test: leader changes must not disturb a large number of healthy nodes.
 //!
-//! The voters are production replicas, so elections and quorum rounds take what they take; the askers and answerers are
-//! the product's own protocol machines. Only the thread that moves their messages is simulated. Counted is what would
-//! hurt a tenant: a node whose deadline passed (its work is frozen), and a node that was given up (its work may move).
-//! The one rule: every node here is healthy and heard, so whatever is counted is a fault of the control plane.
+//! Voters are production replicas, so elections and quorum rounds take realistic time. Lease clients and servers are
+//! production code too; only the thread that carries their messages is simulated. The test counts expired node leases,
+//! which freeze workloads, and nodes declared unreachable, which may cause failover. Every node is healthy and
+//! connected, so either is a control plane failure.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,46 +29,46 @@ use crate::world::clock::SimulatedEntropy;
 use crate::world::cluster::Cluster;
 use crate::world::judge::Judge;
 
-/// Ids of the asking nodes begin here; voters count from 1.
+/// First ID of the renewing nodes. Voters are numbered from 1.
 const FIRST_NODE: u64 = 10_000;
 
-/// How long one question may wait for its answer, as in production.
+/// Timeout of a renewal request, as in production.
 const CALL_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a killed leader stays down.
 const DOWN_MS: u64 = 1_000;
 
-/// Time between two kills: long enough for a node that lost its leader to have settled, were it not healthy.
+/// Time between leader kills: long enough for a failure to renew to show.
 const BETWEEN: Duration = Duration::from_secs(6);
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Outcome {
     /// Healthy nodes.
     pub nodes: u64,
-    /// Changes of the leader.
+    /// Leader changes.
     pub leader_changes: u64,
-    /// Nodes whose deadline passed.
+    /// Node lease expiries.
     pub frozen: u64,
-    /// Nodes that were given up as unheard.
+    /// Nodes declared unreachable.
     pub unreachable: u64,
-    /// Nodes that were declared lost, so that their leases would have moved.
+    /// Nodes declared lost, whose leases would have failed over.
     pub moved: u64,
-    /// Questions that were put.
+    /// Renewal requests sent.
     pub questions: u64,
-    /// Renewals that came in.
+    /// Renewals received.
     pub renewals: u64,
-    /// Least time that was left on any deadline when it was renewed.
+    /// Minimum time remaining on any node lease at renewal.
     pub margin_ms_min: u64,
     /// Virtual time.
     pub simulated_ms: u64,
-    /// Hash over everything that happened.
+    /// Trace hash.
     pub trace: String,
 }
 
-/// What all parts of the scenario share.
+/// State shared by all tasks of the scenario.
 struct Shared {
-    /// Read far more often than it changes.
+    /// Copy-on-write, because reads far outnumber changes.
     nodes: Mutex<Arc<BTreeMap<NodeId, NodeView>>>,
     outcome: Mutex<Outcome>,
 }
@@ -82,7 +82,7 @@ impl Shared {
         change(&mut held(&self.outcome));
     }
 
-    /// The log accepts what a leader proposes about a node.
+    /// Applies a leader's node status proposal as if it had committed.
     fn accept(&self, verdict: &Verdict) {
         let (generations, status) = match verdict {
             Verdict::Unreachable(generations) => (generations, NodeStatus::Unreachable),
@@ -107,7 +107,7 @@ impl Shared {
     }
 }
 
-/// A voter as the product has it, but for the nodes that it answers: those are the scenario's.
+/// A production voter whose node table is replaced by the scenario's.
 struct Voter {
     inner: NodeSurroundings,
     shared: Arc<Shared>,
@@ -143,7 +143,7 @@ impl Surroundings for Voter {
     }
 }
 
-/// Lets one life of a voter answer.
+/// Starts the lease server on a newly started voter.
 fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
     let machine = &cluster.machines[place];
     let (node, host, (life, _)) = (machine.id, machine.host, machine.life());
@@ -171,7 +171,7 @@ fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
     runtime::spawn_on(host, tell_leaders(Arc::downgrade(&keeper), live.replica.clone()));
 }
 
-/// The replicated state, as far as the node lease reads it.
+/// The part of the replicated state that the lease server reads.
 struct Picture(Arc<BTreeMap<NodeId, NodeView>>);
 
 impl ClusterView for Picture {
@@ -190,7 +190,7 @@ fn incarnation(node: NodeId) -> Incarnation {
     Incarnation(node.0 | (1 << 63))
 }
 
-/// Lets `nodes` healthy nodes renew, and kills the leader `changes` times.
+/// Runs `nodes` healthy nodes and kills the leader `changes` times.
 pub fn run(seed: u64, nodes: u64, changes: u64) -> Outcome {
     let shared = Arc::new(Shared {
         nodes: Mutex::default(),
@@ -226,7 +226,7 @@ async fn live(shared: Arc<Shared>, judge: Judge, nodes: u64, changes: u64) {
             quiet: None,
         };
         Arc::make_mut(&mut *held(&shared.nodes)).insert(node, view);
-        // Clocks within rho, either way.
+        // Within the clock drift bound of ±1 %.
         runtime::set_rate(Host(node.0), draws.between(990_000, 1_010_000));
         let first = Duration::from_millis(draws.below(Timing::METRO.renew_every_ms));
         runtime::spawn_on(Host(node.0), ask(shared.clone(), cluster.clone(), node, first));
@@ -247,7 +247,7 @@ fn boot_ms() -> u64 {
     runtime::local_now().since_boot_ns() / 1_000_000
 }
 
-/// One node's asking side, with the loop of its thread.
+/// Runs one node's lease client, after an initial delay.
 async fn ask(shared: Arc<Shared>, cluster: Cluster, node: NodeId, first: Duration) {
     runtime::sleep(first).await;
     let setup = AskerSetup {
@@ -313,7 +313,7 @@ fn note_margin(shared: &Shared, before: Option<u64>, after: Option<u64>) {
     });
 }
 
-/// Where the replies to a node's questions go, each with who sent it.
+/// Carries `(sender, reply)` pairs to a node's lease client.
 type Replies = mpsc::UnboundedSender<(NodeId, Reply)>;
 
 fn send(shared: &Shared, cluster: &Cluster, node: NodeId, outputs: Vec<client::Output>, replies: &Replies) {
@@ -328,13 +328,13 @@ fn send(shared: &Shared, cluster: &Cluster, node: NodeId, outputs: Vec<client::O
     }
 }
 
-/// Asks one voter, as a node does.
+/// Sends one renewal request to a voter and forwards the reply.
 async fn question(cluster: Cluster, node: NodeId, to: NodeId, renew: Renew, replies: Replies) {
     let transport = cluster.network.transport(Host(node.0));
     let call = transport.call(to, Class::Lease, wire::encode(&Message::Question(renew)));
     let answer = runtime::timeout(CALL_WAIT, call).await.ok().and_then(Result::ok);
     if let Some(Ok(Message::Reply(reply))) = answer.map(|frame| wire::decode(&frame)) {
-        // The node may have ended.
+        // The lease client may have exited.
         let _ = replies.send((to, reply));
     }
 }
@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thousand_healthy_nodes_notice_no_leader_change() {
+    fn leader_changes_do_not_disturb_a_thousand_nodes() {
         let outcome = run(1, 1_000, 5);
         assert!(outcome.leader_changes >= 5, "{outcome:?}");
         assert!(outcome.renewals >= 1_000 * 2 * 30, "{outcome:?}");
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_gives_one_outcome() {
+    fn outcome_is_deterministic() {
         assert_eq!(run(2, 20, 1), run(2, 20, 1));
     }
 }

@@ -1,7 +1,8 @@
-//! Invariant 4: an acknowledged command is never lost, a refused one never takes effect, and none takes effect twice.
+//! Checks that acknowledged commands are never lost, rejected commands never take effect, and no command takes effect
+//! twice.
 //!
-//! Held together from both ends: what clients were told, and what the log decided. A request that a client gave up on
-//! is unknown to it and may have taken effect, once, or never.
+//! Compares the outcomes that clients saw with the committed log. A request with an unknown outcome may take effect at
+//! most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +10,12 @@ use holdfast_proto::event::RequestKey;
 
 use super::{Checker, Decision, Knowledge, Observation};
 
-/// See the module.
+/// The `acknowledged` checker.
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     told: BTreeMap<RequestKey, Knowledge>,
     effects: BTreeMap<RequestKey, u64>,
-    /// Where the log holds a request without refusing it.
+    /// Each request and log index at which it was committed and not rejected.
     entries: BTreeSet<(RequestKey, u64)>,
 }
 
@@ -40,10 +41,10 @@ impl Acknowledged {
                 "{request:?} was acknowledged at index {index}, but took effect at {decided}"
             )),
             (Knowledge::Acknowledged(index), _) if !self.entries.contains(&(*request, index)) => {
-                Err(format!("{request:?} was acknowledged at index {index}, and is lost"))
+                Err(format!("{request:?} was acknowledged at index {index}, but is lost"))
             }
             (Knowledge::Refused, Some(decided)) => {
-                Err(format!("{request:?} was refused, and took effect at index {decided}"))
+                Err(format!("{request:?} was rejected, but took effect at index {decided}"))
             }
             _ => Ok(()),
         }
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_may_end_as_its_client_was_told() {
+    fn outcomes_that_match_the_log_pass() {
         let history = [
             decided(1, 1, Decision::Effect),
             answered(1, Knowledge::Acknowledged(1)),
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_command_may_have_said_what_was_so_already() {
+    fn acknowledged_command_may_be_a_no_op() {
         let history = [
             decided(5, 1, Decision::Nothing),
             answered(1, Knowledge::Acknowledged(5)),
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_command_that_takes_effect_later_is_caught() {
+    fn rejected_command_that_takes_effect_is_caught() {
         assert!(outcome(&[answered(1, Knowledge::Refused), decided(9, 1, Decision::Effect)]).is_err());
     }
 

@@ -1,13 +1,13 @@
-//! Invariant 6: the state is equal on all replicas at each index.
+//! Checks that all replicas have the same state at each log index.
 //!
-//! Compares the digest of the state after every entry, over all replicas and all their lives, so that a state restored
-//! from a snapshot is held against what others computed. Also: one replica's applied index never goes back in one life.
+//! State digests are compared across replicas and restarts, which also covers state restored from a snapshot. Within
+//! one process, the applied index must strictly increase.
 
 use std::collections::BTreeMap;
 
 use super::{Checker, Observation, Seen};
 
-/// See the module.
+/// The `agreement` checker.
 #[derive(Debug, Default)]
 pub struct Agreement {
     states: BTreeMap<u64, (u64, Seen)>,
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_applied_twice_in_one_life_is_caught() {
+    fn entry_applied_twice_by_one_process_is_caught() {
         let mut checker = Agreement::default();
         assert!(checker.observe(&applied(1, 0, 1, 7)).is_ok());
         assert!(checker.observe(&applied(1, 0, 1, 7)).is_err());

@@ -1,7 +1,7 @@
-//! Invariant 2, as the log tells it: of the starts of a lease at most one runs, whatever was moved or lost.
+//! Checks that the log shows at most one running attempt per lease, across migrations and node losses.
 //!
-//! A start runs from `AllocationStarted` until its exit, the end of its allocation or lease, or the loss of its node. All
-//! members of a gang belong to one start.
+//! An attempt runs from `AllocationStarted` until it exits, its allocation or lease ends, or its node is lost. All
+//! ranks of a gang belong to the same attempt.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::{Checker, Observation};
 
 type Start = (Epoch, Attempt);
 
-/// See the module.
+/// The `attempts` checker.
 #[derive(Debug, Default)]
 pub struct Attempts {
     running: BTreeMap<(LeaseId, NodeId), Start>,
@@ -122,13 +122,13 @@ mod tests {
     }
 
     #[test]
-    fn members_of_one_start_run_together_and_the_next_one_after_them() {
+    fn next_attempt_may_start_after_all_ranks_exit() {
         let gang = [started(1, 1, 7), started(1, 1, 8), exited(1, 1, 7), exited(1, 1, 8)];
         assert!(holds([gang.to_vec(), vec![started(1, 2, 7)]].concat()));
     }
 
     #[test]
-    fn start_while_an_earlier_one_runs_is_caught() {
+    fn overlapping_attempts_are_caught() {
         assert!(!holds(vec![started(1, 1, 7), started(2, 1, 8)]));
         assert!(!holds(vec![
             started(1, 1, 7),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn start_of_a_lost_node_runs_no_more() {
+    fn node_loss_ends_its_attempt() {
         let lost = Event::NodeLost {
             node: NodeId(7),
             generation: Generation(1),

@@ -1,7 +1,7 @@
-//! Invariant 7 in the ledger: postings sum to zero, and no time is billed twice or left out.
+//! Checks that ledger postings sum to zero, and that no time is billed twice or left out.
 //!
-//! [`super::ledger`] proves each line of a bill from the events. This reads the stored journal back, segments included, and
-//! compares it with those lines.
+//! [`super::ledger`] verifies each charge against the events. This reads the stored journal back, segments included, and
+//! compares it with those charges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::billing::tally::Tally;
 
-/// Checks the books of a replica.
+/// Audits a replica's ledger.
 pub(crate) fn audit(state: &State) -> Result<(), String> {
     let (books, mut records) = (&state.books, Vec::new());
     let first = books
@@ -57,7 +57,7 @@ pub(crate) fn check_balance(state: &State, tenant: &TenantId, balance_micros: i6
     match balance_micros == expected {
         true => Ok(()),
         false => Err(format!(
-            "the balance of {tenant} is {balance_micros}, and its invoices leave {expected}"
+            "the balance of {tenant} is {balance_micros}, but its invoices imply {expected}"
         )),
     }
 }
@@ -72,7 +72,7 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
     for record in records {
         match (record, record.lease()) {
             (Record::Entry(entry), lease) => {
-                // A node that was cut off can report after the final bill.
+                // A partitioned node can report after the final bill.
                 let lease = lease.filter(|lease| !(entry.is_reported_time() && ended.contains(lease)));
                 for (book, micros) in entry.postings() {
                     *balances.entry(book).or_default() -= micros;

@@ -1,4 +1,5 @@
-//! A commitment is billed while its GPU is available, and cancelling it owes the remaining term. Here a commitment has one GPU.
+//! Checks that a commitment is billed while its GPU is available, and that cancelling it costs the remaining term.
+//! Simulated commitments have one GPU.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +21,9 @@ struct Term {
     claimants: BTreeSet<LeaseId>,
     /// The claimant that is not ending.
     holder: Option<LeaseId>,
-    /// The node that has failed to launch the holder, while that waits.
+    /// The node that has failed to launch the holder, while the holder is queued.
     failed_on: Option<NodeId>,
-    /// How long a lease could start on it, and how long one could have run.
+    /// Bounds on billable time: how long a lease could have started on the GPU, and how long one could have run.
     least_ms: u64,
     most_ms: u64,
 }
@@ -51,7 +52,7 @@ impl Term {
         let (id, had_ms) = (charge.reservation, charge.had.0);
         if !(self.least_ms..=self.most_ms).contains(&had_ms) {
             return Err(format!(
-                "{id} is billed {had_ms} ms, and was available for {} to {}",
+                "{id} is billed {had_ms} ms, but was available for {} to {}",
                 self.least_ms, self.most_ms
             ));
         }
@@ -59,7 +60,7 @@ impl Term {
         let owed = (u128::from(owed_ms) * u128::from(self.made.micros_per_hour) + 1_800_000) / 3_600_000;
         match u128::from(charge.amount_micros) == owed {
             true => Ok(()),
-            false => Err(format!("{id} costs {}, and its term owes {owed}", charge.amount_micros)),
+            false => Err(format!("{id} costs {}; expected {owed}", charge.amount_micros)),
         }
     }
 }

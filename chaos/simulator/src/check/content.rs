@@ -1,14 +1,14 @@
-//! Raft: a log id names one entry for ever, across restarts; and what was applied at an index stays.
+//! Checks Raft's Log Matching and State Machine Safety: a log ID always identifies the same entry, even across
+//! restarts, and only one entry is ever applied at an index.
 //!
-//! openraft checks log ids, not contents. A leader that restarts, resumes its term without a vote and hands out an
-//! index a second time breaks exactly this, with no error raised anywhere; that is why appends are watched here too,
-//! before anything is committed.
+//! openraft compares log IDs, not contents. It would not notice a restarted leader that resumes its term without an
+//! election and reuses an index, so uncommitted appends are checked too.
 
 use std::collections::BTreeMap;
 
 use super::{Checker, Observation, Place, Seen};
 
-/// See the module.
+/// The `one-content` checker.
 #[derive(Debug, Default)]
 pub struct OneContent {
     appended: BTreeMap<Place, (u64, Seen)>,
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_that_resumes_its_term_and_hands_out_an_index_again_is_caught() {
+    fn restarted_leader_that_reuses_an_index_is_caught() {
         let mut checker = OneContent::default();
         assert!(checker.observe(&appended(3, 0, 2, 170, 7)).is_ok());
         assert!(checker.observe(&appended(3, 1, 2, 170, 8)).is_err());

@@ -1,8 +1,11 @@
-//! Invariants 2, 9 and 10: at most one attempt of a lease executes, and only after the log has accepted it; nothing of it
-//! executes once its node is declared lost or its devices are given away; a gate takes nothing of an older attempt.
+//! Checks mutual exclusion and fencing of a lease's attempts:
 //!
-//! Measured where it matters: at the processes, in true time, whatever anybody believes of them. Work that may exist twice
-//! by its own terms (`keep`), or because its machine was paused with its clocks, is held to the gates alone.
+//! - At most one attempt executes, and only after its start is committed.
+//! - It has stopped before its node is declared lost or its devices are freed.
+//! - Fencing gates reject writes from superseded attempts.
+//!
+//! The checker observes the processes themselves, in true time. Duplicates are allowed under the `keep` isolation
+//! policy and on a VM that was suspended with its clocks; fencing still applies to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,19 +15,19 @@ use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
 
 use super::{Checker, Observation};
 
-/// One start of one lease, ordered by age.
+/// Identifies an attempt within a lease. Newer attempts compare greater.
 type Start = (Epoch, Attempt);
 
-/// See the module.
+/// The `one-copy` checker.
 #[derive(Debug, Default)]
 pub struct Copies {
-    /// What executes: each member, and whether it may exist twice.
+    /// The executing ranks, and whether each may have a duplicate.
     executing: BTreeMap<LeaseId, BTreeMap<(Start, NodeId), bool>>,
-    /// The newest start of which anything has executed.
+    /// The newest attempt that has executed.
     newest: BTreeMap<LeaseId, Start>,
     accepted: BTreeMap<LeaseId, Start>,
     lost: BTreeSet<NodeId>,
-    /// Nodes whose clocks stood still: what runs there may exist twice.
+    /// Nodes that were suspended with their clocks, whose workloads may have duplicates.
     suspended: BTreeSet<NodeId>,
 }
 
@@ -39,9 +42,7 @@ impl Copies {
         let newest = self.newest.entry(run.lease).or_insert(start);
         let before = std::mem::replace(newest, start.max(*newest));
         if self.accepted.get(&run.lease).is_none_or(|accepted| *accepted < start) {
-            return Err(format!(
-                "{run} executes on {node}, and the log has not accepted that start"
-            ));
+            return Err(format!("{run} executes on {node} before its start is committed"));
         }
         if keeps {
             return Ok(());
@@ -83,11 +84,11 @@ impl Copies {
         }
         let (epoch, attempt) = newest;
         Err(format!(
-            "a gate took something of {run} after attempt {attempt} of epoch {epoch} had begun"
+            "a fencing gate accepted a write from {run} after attempt {attempt} of epoch {epoch} started"
         ))
     }
 
-    /// Demands that nothing executes that a fact says has stopped.
+    /// Fails if a rank is still executing although `record` implies that it has stopped.
     fn still(&self, record: &EventRecord, stopped: impl Fn(LeaseId, Start, NodeId) -> bool) -> Result<(), String> {
         for (lease, members) in &self.executing {
             let runs = members
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn gang_executes_on_its_nodes_and_moves_once_all_of_it_stands_still() {
+    fn gang_may_migrate_after_all_ranks_stop() {
         let history = [
             accepted(1, 1),
             executes(1, 1, 1, true),
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_may_exist_twice_does_but_a_gate_takes_nothing_of_the_older() {
+    fn keep_policy_allows_duplicates_but_not_stale_writes() {
         let keeps = |on, epoch| Observation::Executes {
             node: NodeId(on),
             run: run(epoch, 1),
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn work_of_a_machine_that_was_paused_with_its_clocks_may_exist_twice_but_for_the_gates() {
+    fn suspended_vm_allows_duplicates_but_not_stale_writes() {
         let suspended = Observation::Suspended { node: NodeId(1) };
         let mut history = vec![
             accepted(1, 1),
@@ -286,20 +287,20 @@ mod tests {
         let third = [accepted(3, 1), executes(3, 3, 1, true)];
         assert!(
             outcome(&[&history[..], &third].concat()).is_err(),
-            "the second copy is on a sound machine"
+            "the second attempt's node was never suspended"
         );
         history.push(Observation::Took { run: run(1, 1) });
         assert!(outcome(&history).is_err());
     }
 
     #[test]
-    fn start_that_the_log_has_not_accepted_is_caught() {
+    fn uncommitted_start_is_caught() {
         assert!(outcome(&[executes(1, 1, 1, true)]).is_err());
         assert!(outcome(&[accepted(1, 1), executes(1, 1, 2, true)]).is_err());
     }
 
     #[test]
-    fn thaw_of_an_attempt_that_was_overtaken_is_caught() {
+    fn thaw_of_a_superseded_attempt_is_caught() {
         let history = [
             accepted(1, 1),
             executes(1, 1, 1, true),
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_is_declared_lost_while_its_work_executes_is_caught() {
+    fn workload_executing_on_a_lost_node_is_caught() {
         let runs = [accepted(1, 1), executes(1, 1, 1, true)];
         assert!(outcome(&[&runs[..], &[lost(1)]].concat()).is_err());
         assert_eq!(outcome(&[&runs[..], &[lost(2)]].concat()), Ok(()));
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn end_that_is_told_before_it_is_so_is_caught() {
+    fn end_logged_while_still_executing_is_caught() {
         let runs = [accepted(1, 1), executes(1, 1, 1, true)];
         let freed = |node| {
             decided(Event::AllocationEnded {

@@ -1,8 +1,8 @@
-//! Invariant 3 and the quota: a lease gets all that it asked for in one entry, or nothing, and no tenant holds more than it
-//! may.
+//! Checks gang scheduling and quotas: a lease is placed all-or-nothing in one log entry, and no tenant exceeds its
+//! quota.
 //!
-//! Replays the events with its own count of what each tenant's live leases stand for: what they ask for while they wait,
-//! what they were granted afterwards. A quota that is lowered takes nothing back.
+//! Quota usage is recomputed from events. A queued lease counts its minimum request, and a placed lease its allocated
+//! devices. Lowering a quota revokes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,22 +22,22 @@ struct Asked {
     devices: u64,
     /// The exact number of nodes, if one was requested.
     nodes: Option<u32>,
-    /// Where it holds CPU without GPUs.
+    /// The node of a placed CPU-only lease.
     cpu_on: Option<NodeId>,
 }
 
-/// See the module.
+/// The `grants` checker.
 #[derive(Debug, Default)]
 pub struct Grants {
     quotas: BTreeMap<TenantId, u64>,
     leases: BTreeMap<LeaseId, Asked>,
     cpu_milli: BTreeMap<NodeId, u32>,
-    /// These count only once they are admitted.
+    /// Leases that count against the quota only once admitted.
     gated: BTreeSet<LeaseId>,
 }
 
 impl Grants {
-    /// What a tenant's leases but one stand for, and what the quota leaves for that one.
+    /// Returns the quota that the tenant's other leases leave for `except`.
     fn left(&self, tenant: &TenantId, except: LeaseId) -> u64 {
         let others = self
             .leases
@@ -69,7 +69,7 @@ impl Grants {
         let left = self.left(&tenant, lease);
         match devices > left {
             true => Err(format!(
-                "{lease} of {tenant} asks for {devices} devices, and its quota leaves {left}"
+                "{lease} of {tenant} requests {devices} devices, but the remaining quota is {left}"
             )),
             false => Ok(()),
         }
@@ -97,7 +97,7 @@ impl Grants {
         };
         if !whole || !together || !asked.nodes.is_none_or(even) {
             return Err(format!(
-                "{lease} asked for {} to {} devices and got {devices} on {} nodes",
+                "{lease} requested {} to {} devices, but got {devices} on {} nodes",
                 request.devices_min,
                 request.devices_max,
                 allocations.len()
@@ -109,20 +109,20 @@ impl Grants {
         }
         match grown {
             true => Err(format!(
-                "{lease} got {devices} devices, and its tenant's quota leaves {left}"
+                "{lease} got {devices} devices, but its tenant's remaining quota is {left}"
             )),
             false => Ok(()),
         }
     }
 
-    /// Such a lease gets what it asked for on one node, and together they leave seven eighths of its CPU to the GPUs.
+    /// A CPU-only lease gets exactly its request, on one node. Together, such leases may use 1/8 of a node's CPU.
     fn placed_without_gpus(&mut self, lease: LeaseId, allocations: &[Allocation]) -> Result<(), String> {
         let (Some(asked), [part]) = (self.leases.get_mut(&lease), allocations) else {
-            return Err(format!("{lease} has no GPUs, and got {} nodes", allocations.len()));
+            return Err(format!("CPU-only {lease} was placed on {} nodes", allocations.len()));
         };
         let size = (asked.request.cpu_milli_per_device, asked.request.memory_mib_per_device);
         if !part.devices.is_empty() || (part.cpu_milli, part.memory_mib) != size {
-            return Err(format!("{lease} asked for {size:?} without GPUs, and got {part:?}"));
+            return Err(format!("CPU-only {lease} requested {size:?}, but got {part:?}"));
         }
         asked.cpu_on = Some(part.node);
         let here = self.leases.values().filter(|asked| asked.cpu_on == Some(part.node));
@@ -173,7 +173,7 @@ impl Checker for Grants {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Decided { events, .. } => {
-                // A lease's fields follow its request.
+                // Look ahead: `FieldsSet` follows `LeaseRequested` within the entry.
                 self.gated
                     .extend(events.iter().filter_map(|record| match &record.event {
                         Event::FieldsSet(set) if set.fields.is_gated() => set.lease(),
@@ -205,7 +205,7 @@ mod tests {
         }
     }
 
-    /// A tenant that may hold ten devices asks for three.
+    /// Returns a checker with a quota of ten devices and a request for three.
     fn grants() -> Grants {
         let mut grants = Grants::default();
         let tenant = setup::name(setup::TENANT);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn gang_is_placed_whole_and_a_part_of_it_is_caught() {
+    fn partial_or_oversized_placement_is_caught() {
         assert_eq!(grants().placed(LEASE, &[allocation(1, 2), allocation(2, 1)]), Ok(()));
         for wrong in [
             vec![allocation(1, 2)],
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn request_beyond_the_quota_is_caught_and_a_lowered_quota_takes_nothing_back() {
+    fn quota_limits_new_requests_but_not_admitted_ones() {
         let mut grants = grants();
         let tenant = setup::name(setup::TENANT);
         let request = |devices| client::lease(devices, 1, 0, false).request;

@@ -1,9 +1,8 @@
-//! Invariants 7 and 8: every line of a bill follows from the events before it, nothing that ran is forgotten, and no cap is
-//! overrun.
+//! Checks that every charge follows from the preceding events, all run time is billed, and no cost cap is exceeded.
 //!
-//! An independent recomputation: it replays the events with its own arithmetic and its own account for each lease, from
-//! the design's sentences and not from the machine's meter. A lease pays from the moment all its members run; silence is
-//! not paid but for the part in which its nodes prove that it ran; a line is rounded half up, once.
+//! Bills are recomputed from the billing rules, independently of the state machine's meter. Billing starts once all
+//! ranks run. Time on an unreachable node is free, except where the node later reports that the workload ran. Each
+//! charge is rounded once, half up.
 
 mod pauses;
 
@@ -26,16 +25,16 @@ use super::{Checker, Observation};
 
 const HOUR_MS: u128 = 3_600_000;
 
-/// Time that runs and is not billed yet, in stamped milliseconds.
+/// An open billing interval, in cluster time.
 #[derive(Debug, Clone, Copy)]
 struct Stretch {
     from_ms: u64,
     unpaid_ms: u64,
-    /// Since when a member is not heard.
+    /// Start of the current billing pause, e.g. when a rank became unreachable.
     silent_ms: Option<u64>,
-    /// How long the work says to have been frozen in the silence.
+    /// How long the workload was frozen during the pause, as reported by its node.
     frozen_ms: Option<u64>,
-    /// Up to this much before its pauses is free too: a node had failed, and nobody had noticed.
+    /// Failure detection delay: up to this much time before the pauses may also be free.
     unnoticed_ms: u64,
 }
 
@@ -49,32 +48,32 @@ struct Account {
     epoch: Epoch,
     rate: u128,
     members: usize,
-    /// All members of the present attempt have run.
+    /// All ranks of the current attempt have started.
     activated: bool,
     stretch: Option<Stretch>,
     paid: u128,
-    /// The time that is paid for, and until when.
+    /// Total billed time.
     paid_ms: u64,
     paid_until_ms: u64,
     grace_ms: u64,
     discount_ppm: u128,
     minimum_ms: u64,
     allocations: Vec<Allocation>,
-    /// The most thousandths of each device that its request said it pays for, if its CPU may count.
+    /// Upper bound on the billed share of each device, in thousandths, if CPU usage can raise that share.
     billed_max: u128,
-    /// It runs or is frozen, and whether all members are heard.
+    /// The lease is running or frozen.
     metered: bool,
     heard: bool,
-    /// Its reservation pays for it.
+    /// The lease claims a reservation, which pays for it.
     claims: bool,
     unbilled: bool,
     tenant: TenantId,
-    /// Up to this much of a line is free, if its tenant's funds have just run out.
+    /// Up to this much of a charge may be waived if the tenant's funds have just run out.
     overdraft_ms: u64,
     ranks: pauses::Ranks,
 }
 
-/// What a line must say: until when, how much of it is paid for, and the amount.
+/// An expected charge: end time (ms), billed duration (ms) and amount (micro-units).
 type Due = (u64, u64, u128);
 
 fn price(ms: u64, rate: u128) -> u128 {
@@ -112,7 +111,7 @@ impl Account {
                     && line.until.0 <= at_ms
                     && paid_ms + 10_000 <= self.grace_ms => {}
             "minimum-time" if self.paid_ms > 0 && self.paid_ms + paid_ms <= self.minimum_ms => {}
-            meter => return Err(format!("{} owes no {paid_ms} ms of {meter}", line.lease)),
+            meter => return Err(format!("{} is wrongly charged for {paid_ms} ms of {meter}", line.lease)),
         }
         self.paid_ms += paid_ms;
         if line.meter.as_str() != "reported-time" {
@@ -120,7 +119,7 @@ impl Account {
         }
         self.paid += u128::from(line.amount_micros);
         match self.cap.filter(|cap| self.paid > *cap) {
-            Some(cap) => Err(format!("{} costs {}, and its cap is {cap}", line.lease, self.paid)),
+            Some(cap) => Err(format!("{} costs {}, but its cap is {cap}", line.lease, self.paid)),
             None => Ok(()),
         }
     }
@@ -146,7 +145,7 @@ impl Account {
             due.is_some_and(|due| near(said.0, due.0) && near(said.1, due.1) && said.2 == price(said.1, self.rate));
         if !agrees || from_ms != Some(line.from.0) || u128::from(line.micros_per_hour) != self.rate {
             return Err(format!(
-                "{} is charged {}, at {} an hour; from the events follows {}, at {}",
+                "{} is charged {} at {} per hour; expected {} at {}",
                 line.lease,
                 told(Some(said), Some(line.from.0)),
                 line.micros_per_hour,
@@ -157,17 +156,17 @@ impl Account {
         Ok(())
     }
 
-    /// The stretch is over, and the line for it has been written if one was due.
+    /// Closes the billing interval. Fails if it has billable time that was not charged.
     fn close(&mut self, lease: LeaseId, at_ms: u64) -> Result<(), String> {
         let due = self.due(at_ms);
         let unnoticed_ms = self.stretch.take().map_or(0, |stretch| stretch.unnoticed_ms) + self.overdraft_ms;
         match due.filter(|(_, paid_ms, _)| *paid_ms > unnoticed_ms) {
-            Some((_, paid_ms, amount)) => Err(format!("{paid_ms} ms of {lease}, worth {amount}, are on no line")),
+            Some((_, paid_ms, amount)) => Err(format!("{paid_ms} ms of {lease}, worth {amount}, were not billed")),
             None => Ok(()),
         }
     }
 
-    /// All members are heard again.
+    /// Resumes billing once all ranks are reachable again.
     fn resume(&mut self, at_ms: u64, booked: bool) {
         let (alone, pauses_until_ms) = (self.members == 1, if booked { self.expires_ms } else { u64::MAX });
         self.heard = true;
@@ -196,37 +195,37 @@ impl Account {
     }
 }
 
-/// See the module.
+/// The `ledger` checker.
 #[derive(Debug, Default)]
 pub struct Ledger {
     prices: BTreeMap<(u32, ModelName, Plan), u128>,
     models: BTreeMap<DeviceId, ModelName>,
-    /// Each node's CPU and devices, and the devices that are out of service.
+    /// Each node's millicores and devices.
     nodes: BTreeMap<NodeId, (u128, BTreeSet<DeviceId>)>,
     out: BTreeSet<DeviceId>,
     accounts: BTreeMap<LeaseId, Account>,
-    /// By the first tariff that each applies to.
+    /// Keyed by the first tariff version that each applies to.
     policies: BTreeMap<u32, Policy>,
     tariff: u32,
-    /// The cluster has a ledger, and a pause counts only up to the end of a lease's time.
+    /// The cluster version has a ledger, so a pause counts only until the lease expires.
     booked: bool,
-    /// Nodes report run times, also of leases that have ended.
+    /// The cluster version has nodes report run times, even for leases that have ended.
     reports: bool,
     ended: BTreeMap<LeaseId, Account>,
     restarting: BTreeSet<NodeId>,
     timing: LeaseTiming,
     credit_limits: BTreeMap<TenantId, bool>,
     spot: BTreeMap<ModelName, u128>,
-    /// The entry that is being replayed changes a price or stops leases for lack of money, as of a moment just past.
+    /// The current entry changes a price or stops leases for lack of funds, effective slightly in the past.
     cuts: bool,
-    /// It reports an exit, which its node dates. The money checker compares that with what ran.
+    /// The current entry reports an exit with the node's timestamp, which the money checker verifies.
     exits: bool,
-    /// Leases that were warned of such a stop. One that had not reached its minimum charge is stopped later.
+    /// Leases notified of a stop for lack of funds. The stop is deferred until the minimum charge is reached.
     warned: BTreeSet<LeaseId>,
 }
 
 impl Ledger {
-    /// What all devices together cost for an hour.
+    /// Returns the lease's hourly rate in micro-units, after its discount.
     fn rate(&self, account: &Account) -> u128 {
         let floats =
             account.plan == Plan::Spot && self.policy(account.tariff).is_some_and(|policy| policy.spot_floating);
@@ -248,7 +247,7 @@ impl Ledger {
         ((exact + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
     }
 
-    /// What an allocation without GPUs costs for an hour, in thousandths of a micro-unit.
+    /// Returns the hourly rate of a CPU-only allocation, in thousandths of a micro-unit.
     fn cpu_rate(&self, account: &Account, part: &Allocation) -> u128 {
         let terms = self.policy(account.tariff).map(|policy| policy.cpu).unwrap_or_default();
         let core = u128::from(terms.core_micros_per_hour.unwrap_or(40_000));
@@ -256,8 +255,8 @@ impl Ledger {
         core * u128::from(part.cpu_milli) + gib * u128::from(part.memory_mib) * 1_000 / 1_024
     }
 
-    /// The thousandths of each device that are paid for: its own, or its CPU's share of the node. Here a node has one model, and
-    /// memory is never the largest share.
+    /// Returns the billed share of each device in thousandths: the larger of the GPU fraction and the CPU share.
+    /// Simulated nodes have one GPU model, and memory is never the dominant resource.
     fn billed(&self, account: &Account, part: &Allocation) -> u128 {
         let Some((cpu_milli, devices)) = self.nodes.get(&part.node) else {
             return account.milli;
@@ -292,7 +291,7 @@ impl Ledger {
         match u128::from(said) == rate {
             true => Ok(()),
             false => Err(format!(
-                "{lease} is repriced to {said} an hour, and its devices cost {rate}"
+                "{lease} is repriced to {said} per hour, but its devices cost {rate}"
             )),
         }
     }
@@ -310,7 +309,7 @@ impl Ledger {
         match u128::from(said) == rate {
             true => Ok(()),
             false => Err(format!(
-                "{lease} is placed at {said} an hour, and its devices cost {rate}"
+                "{lease} is placed at {said} per hour, but its devices cost {rate}"
             )),
         }
     }
@@ -404,7 +403,7 @@ impl Ledger {
         self.accounts.insert(requested.lease, account);
     }
 
-    /// What opens and closes accounts, and what things cost.
+    /// Replays events that open, price, charge or close accounts.
     fn keep_books(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
             Event::TariffSet(tariff) => {
@@ -442,7 +441,8 @@ impl Ledger {
             Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out.insert(edge.device)),
             Event::DeviceGraded { edge, .. } => drop(self.out.remove(&edge.device)),
             Event::InventoryReported { node, inventory, .. } => {
-                // A device that an inventory omits stays the node's: only its grade takes it out of service.
+                // A device missing from an inventory still belongs to the node. Only its health grade takes it out of
+                // service.
                 let (cpu_milli, devices) = self.nodes.entry(*node).or_default();
                 *cpu_milli = inventory.cpu_milli.into();
                 devices.extend(inventory.devices.iter().map(|device| device.id));

@@ -1,51 +1,51 @@
-//! Linearizability: is there an order of all operations, each at one moment between its call and its return, that the
-//! sequential object would have given the same answers in?
+//! Linearizability checker: searches for a sequential order that explains all responses, in which each operation takes
+//! effect between its invocation and its return.
 //!
-//! The search of Wing and Gong with Lowe's memory of what was tried. An operation whose fate its caller does not know
-//! never returned: it may take effect at any moment after its call, or never. The search is exponential in what overlaps,
-//! so it has a budget. The one rule: a history that the budget does not suffice for is undecided, never passed.
+//! Uses the Wing-Gong algorithm with Lowe's memoization. An operation with an unknown outcome never returns: it may
+//! take effect at any time after its invocation, or never. The search is exponential in the number of concurrent
+//! operations, so it is bounded. A history that exceeds the bound is reported as undecided, never as passing.
 
 use std::collections::HashSet;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// A sequential object.
+/// The sequential specification of an object.
 pub trait Model {
-    /// What it remembers.
+    /// The object's state.
     type State: Clone + Eq + Hash + Debug;
-    /// What is done to it, with the answer that was given.
+    /// An operation with its observed response.
     type Operation: Debug;
 
-    /// The state after the operation; none when the object would have answered otherwise.
+    /// Returns the state after the operation, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 
-    /// Reports whether the operation only looks: leaving it out allows whatever was allowed with it.
+    /// Returns whether the operation is read-only: removing it from a valid history leaves a valid history.
     fn only_looks(&self, operation: &Self::Operation) -> bool;
 }
 
 /// One operation of a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timed<O> {
-    /// When it was called.
+    /// Invocation time.
     pub called_ns: u64,
-    /// When its caller had the answer; none when it never came.
+    /// Response time, or `None` if the call never returned.
     pub returned_ns: Option<u64>,
-    /// What it was, with its answer.
+    /// The operation with its response.
     pub operation: O,
 }
 
-/// What the search found.
+/// The result of [`search`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// There is such an order.
+    /// The history is linearizable.
     Order,
-    /// There is none; the text tells how far the best attempt came.
+    /// The history is not linearizable. The text describes where the longest valid prefix ends.
     None(String),
-    /// The budget was used up before either was certain.
+    /// The search limit was reached.
     Undecided,
 }
 
-/// Which operations have their place in the order already: those before `first`, and the marked ones from there on.
+/// The operations linearized so far: all before `first`, plus those set in `marks`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Placed {
     first: usize,
@@ -83,7 +83,7 @@ impl Placed {
     }
 }
 
-/// Searches for an order. `budget` bounds how many configurations are looked at.
+/// Searches depth-first for a linearization, visiting at most `budget` configurations.
 pub fn search<M: Model>(model: &M, initial: M::State, mut history: Vec<Timed<M::Operation>>, budget: usize) -> Found {
     history.sort_by_key(|timed| timed.called_ns);
     let answered = history.iter().filter(|timed| timed.returned_ns.is_some()).count();
@@ -114,20 +114,20 @@ pub fn search<M: Model>(model: &M, initial: M::State, mut history: Vec<Timed<M::
             let at_once = returns && after == state && model.only_looks(&timed.operation);
             let configuration = (placed.with(at), after, done + usize::from(returns));
             if at_once {
-                // Nothing is lost by looking now.
+                // Linearizing a matching read now rules out no valid order, so skip the alternatives.
                 open.truncate(before);
                 open.push(configuration);
                 break;
             }
             open.push(configuration);
         }
-        // What was called first is tried first.
+        // Try the earliest invocation first.
         open[before..].reverse();
     }
     Found::None(best.map(|(_, text)| text).unwrap_or_default())
 }
 
-/// The operations that may come next: called before any that is still to be placed has returned.
+/// Returns the operations that may come next: those invoked before any remaining operation returned.
 fn candidates<O>(history: &[Timed<O>], placed: &Placed) -> Vec<usize> {
     let (mut next, mut first_return) = (Vec::new(), u64::MAX);
     for (at, timed) in history.iter().enumerate().skip(placed.first) {
@@ -142,14 +142,14 @@ fn candidates<O>(history: &[Timed<O>], placed: &Placed) -> Vec<usize> {
     next
 }
 
-/// Operations that a failure names.
+/// Maximum number of operations listed in a failure message.
 const NAMED_MAX: usize = 6;
 
 fn stuck<O: Debug, S: Debug>(history: &[Timed<O>], next: &[usize], state: &S, done: usize) -> String {
     let ms = |ns: u64| format!("{}.{:03}", ns / 1_000_000, ns / 1_000 % 1_000);
     let name = |at: &usize| {
         let timed = &history[*at];
-        let until = timed.returned_ns.map_or("no answer".to_owned(), ms);
+        let until = timed.returned_ns.map_or("no response".to_owned(), ms);
         format!("{:?} from {} ms to {until}", timed.operation, ms(timed.called_ns))
     };
     let named: Vec<String> = next.iter().take(NAMED_MAX).map(name).collect();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_a_read_sees_the_last_write() {
+    fn sequential_read_sees_the_last_write() {
         assert!(is_linearizable(&[
             (1, 2, Write(5)),
             (3, 4, Read(5)),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn two_reads_during_a_write_never_go_back() {
+    fn reads_during_a_write_are_monotonic() {
         assert!(!is_linearizable(&[(1, 9, Write(5)), (2, 3, Read(5)), (4, 5, Read(0))]));
     }
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn write_without_an_answer_may_take_effect_late_or_never() {
+    fn pending_write_may_take_effect_late_or_never() {
         assert!(is_linearizable(&[(1, 0, Write(5)), (2, 3, Read(0)), (50, 60, Read(0))]));
         assert!(is_linearizable(&[(1, 0, Write(5)), (2, 3, Read(0)), (50, 60, Read(5))]));
         assert!(is_linearizable(&[
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn write_without_an_answer_takes_effect_once_and_not_before_its_call() {
+    fn pending_write_takes_effect_once_and_not_before_its_call() {
         assert!(!is_linearizable(&[
             (1, 0, Write(5)),
             (2, 3, Read(5)),
@@ -267,15 +267,15 @@ mod tests {
     }
 
     #[test]
-    fn value_that_nobody_wrote_is_found_and_named() {
+    fn read_of_an_unwritten_value_is_reported() {
         let Found::None(text) = found(&[(1, 2, Write(5)), (3, 4, Read(7))]) else {
-            panic!("a value came out of nothing");
+            panic!("read of an unwritten value was not caught");
         };
         assert!(text.contains("the object is 5") && text.contains("Read(7)"), "{text}");
     }
 
     #[test]
-    fn what_the_budget_does_not_suffice_for_is_undecided() {
+    fn exceeding_the_search_limit_is_undecided() {
         // Twenty writes at once, and a read that none of them explains.
         let mut history: Vec<_> = (1..=20).map(|value| (1, 100, Write(value))).collect();
         history.push((1, 100, Read(99)));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn long_histories_cost_little_where_little_overlaps() {
+    fn long_history_with_little_concurrency_is_cheap() {
         let pair = |n: u64| [(10 * n, 10 * n + 8, Write(n)), (10 * n + 1, 10 * n + 9, Read(n))];
         let history: Vec<_> = (1..3_000).flat_map(pair).collect();
         assert!(is_linearizable(&history));

@@ -1,6 +1,6 @@
-//! A tenant pays for the time that its processes ran, and a prepaid one never more than it has.
+//! Checks that a tenant pays for the time that its processes ran, and that a prepaid tenant is never overdrawn.
 //!
-//! [`super::ledger`] proves lines from events. This compares them with what the modelled machines executed, in true time.
+//! [`super::ledger`] verifies charges against events. This compares them with actual execution, in true time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +18,9 @@ use super::{Checker, Observation};
 /// The tenant whose credit limit is zero throughout.
 pub(crate) const PREPAID: &str = "prepaid";
 
-/// Less than a second gets no line of its own, and a freeze takes a moment to hold.
+/// Tolerance: intervals under a second are not charged separately, and a freeze is not instantaneous.
 const SLACK_MS: u64 = 1_600;
-/// The log takes this long to notice an outage, during which a workload may be billed although it has ended.
+/// Failure detection delay, during which a workload may be billed although it has ended.
 const UNNOTICED_MS: u64 = 5_000;
 
 #[derive(Debug, Default)]
@@ -35,27 +35,27 @@ struct Rank {
 #[derive(Debug, Default)]
 struct Run {
     ranks: BTreeMap<NodeId, Rank>,
-    /// Log time of its acceptance, and of the first report of a start.
+    /// Log times at which the start was accepted and first reported.
     accepted_ms: u64,
     started_ms: Option<u64>,
-    /// Log time of the order to stop, and of the last report.
+    /// Log time of the stop request.
     stopped_ms: Option<u64>,
     heard_ms: u64,
     billed_ms: u64,
-    /// What had been billed with the last line that rests on its nodes' reports.
+    /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
-    /// The platform failed it, so a part of it may be free.
+    /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
     cut_off: bool,
-    /// Its rate is zero, as on reserved GPUs, so its stop gets no line.
+    /// Its rate is zero, as on reserved GPUs, so its grace period produces no charge.
     is_unpriced: bool,
-    /// Those of its nodes that are unreachable now.
+    /// The attempt's currently unreachable nodes.
     unreachable: BTreeSet<NodeId>,
     freezes: u64,
 }
 
 impl Run {
-    /// How long the other ranks executed after one had frozen that was never thawed. They waited for it, as in any freeze.
+    /// Returns how long the other ranks executed after one froze for good. They were blocked on it, as in any freeze.
     fn last_wait_ms(&self) -> u64 {
         let last_ms = self.ranks.values().map(|rank| rank.changed_ms).max().unwrap_or(0);
         let frozen = self.ranks.values().filter(|rank| rank.is_frozen);
@@ -123,7 +123,7 @@ impl Money {
             .is_some_and(|lease| lease.tenant.as_str() == PREPAID)
         {
             self.prepaid_micros -= i128::from(line.amount_micros);
-            // A stop is dated to the millisecond.
+            // Allow for rounding: stop times have millisecond resolution.
             if self.prepaid_micros < -10 {
                 return Err(format!(
                     "{} overdraws a prepaid account by {}",
@@ -260,7 +260,7 @@ impl Money {
             .or(run.stopped_ms)
             .map_or(0, |started_ms| started_ms.saturating_sub(run.accepted_ms))
             .min(UNNOTICED_MS);
-        // Log time can fall behind in an election. A tenant does not pay for an order to stop that arrives late.
+        // Log time can fall behind in an election. A tenant does not pay for a stop request that arrives late.
         let is_cut_off = lease.terms.isolation == Isolation::Keep && run.cut_off;
         let killed_ms = run
             .stopped_ms
@@ -275,7 +275,7 @@ impl Money {
             .min(logged_ms)
             .min(lease.terms.duration.0)
             .saturating_sub(waited_ms + unreported_ms);
-        // Of a stop, 10 s are free, and no more than was billed. The ranks of a failed gang get two seconds.
+        // Up to 10 s of the grace period are free, capped at the billed time. Ranks of a failed gang get 2 s.
         let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
         let free_ms = free_ms.max(lease.terms.grace.0 * u64::from(run.is_unpriced));
         match !run.faulted && !is_bounded && run.billed_ms + free_ms + slack_ms < ran_ms {
@@ -340,7 +340,7 @@ mod tests {
     use super::*;
     use crate::workload::client;
 
-    /// Judges the bill of a gang whose ranks executed for 10 s and 30 s.
+    /// Checks the bill of a gang whose ranks executed for 10 s and 30 s.
     fn accepts(first_froze: bool, billed_ms: u64) -> bool {
         let create = client::lease(2, 0, 0, false);
         let mut lease = LeaseRequested {

@@ -1,9 +1,9 @@
-//! Invariant 1: no device is in two live allocations at any log index; parts of one add up to the whole at most.
+//! Checks that no device is double-booked at any log index, and that the fractions of a shared device sum to at most 1.
 //!
-//! Replays the events alone, with its own small model of who holds what: never the machine's own occupancy. A device is
-//! held from `PlacementCommitted` until its member's `AllocationEnded` or the lease's end; the devices of a lost node
-//! also fall free when a newer epoch of the same lease is placed. That one may take over what its earlier one holds: that
-//! no two of them run is checked in `copies`.
+//! Occupancy is rebuilt from events, independently of the state machine. A device is held from `PlacementCommitted`
+//! until its allocation or lease ends. Devices on a lost node are also freed when the lease is placed again. A new
+//! epoch may reuse devices that the same lease still holds; the `one-copy` checker verifies that the two never run at
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,11 +21,11 @@ struct Holder {
     node: NodeId,
 }
 
-/// See the module.
+/// The `occupancy` checker.
 #[derive(Debug, Default)]
 pub struct Occupancy {
     held: BTreeMap<DeviceId, Vec<Holder>>,
-    /// Leases that hold parts of devices, in thousandths.
+    /// Each lease's GPU fraction, in thousandths.
     shares: BTreeMap<LeaseId, u32>,
     lost: BTreeSet<NodeId>,
     epochs: BTreeMap<LeaseId, Epoch>,
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn device_may_be_granted_again_once_its_member_or_its_lease_has_ended() {
+    fn device_is_free_after_its_allocation_or_lease_ends() {
         let end = Event::LeaseEnded {
             lease: lease(2),
             reason: EndReason::Released,
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn next_epoch_takes_over_what_its_lease_holds_and_other_leases_wait_for_both() {
+    fn device_reused_by_the_next_epoch_is_held_until_both_end() {
         let moved = vec![placed(1, 1, 7, &[1]), placed(1, 2, 7, &[1])];
         assert_eq!(outcome(moved.clone()), Ok(()));
         let half_ended = [moved, vec![ended(1, 1, 7), placed(2, 1, 7, &[1])]].concat();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_device_add_up_to_the_whole_at_most() {
+    fn gpu_fractions_sum_to_at_most_one() {
         let share = |of, milli| Event::LeaseConditioned {
             lease: lease(of),
             conditions: vec![Condition::Share(Box::new(Share { milli }))],
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_node_keeps_its_devices_until_its_lease_is_placed_anew() {
+    fn device_on_a_lost_node_is_held_until_its_lease_is_placed_again() {
         let lost = Event::NodeLost {
             node: NodeId(7),
             generation: Generation(1),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_that_does_not_rise_is_caught() {
+    fn non_increasing_epoch_is_caught() {
         assert!(outcome(vec![placed(1, 2, 7, &[1]), ended(1, 2, 7), placed(1, 2, 7, &[1])]).is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! Invariant 11 and the queue's liveness: every lease that was requested ends, once everything is healed and given back.
+//! Checks liveness: every requested lease eventually ends.
 //!
-//! A world that has healed releases all leases and runs one over every device. Whatever still waits, runs or owes a proof
-//! afterwards was forgotten by somebody.
+//! After healing all faults, the simulation releases every lease and runs a final one on all devices. Any lease that is
+//! still queued, running or ending after that is stuck.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,11 @@ use holdfast_proto::id::LeaseId;
 
 use super::{Checker, Observation};
 
-/// See the module.
+/// The `owed` checker.
 #[derive(Debug, Default)]
 pub struct Owed {
-    /// What was last heard of each lease that has not ended.
+    /// Name of the latest event of each lease that has not ended.
     open: BTreeMap<LeaseId, &'static str>,
-    /// Whether everything was given back.
     given_back: bool,
 }
 
@@ -59,7 +58,7 @@ impl Checker for Owed {
         match self.open.iter().next().filter(|_| self.given_back) {
             None => Ok(()),
             Some((lease, last)) => Err(format!(
-                "{} leases never ended, the first of them {lease}; the last that was heard of it is {last}",
+                "{} leases never ended; the first is {lease}, whose last event is {last}",
                 self.open.len()
             )),
         }
@@ -96,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_that_was_given_back_and_never_ended_is_caught() {
+    fn released_lease_that_never_ends_is_caught() {
         let lease = LeaseId::from_index(7);
         let frozen = Event::LeaseFrozen { lease, node: NodeId(1) };
         let ended = Event::LeaseEnded {
@@ -105,7 +104,11 @@ mod tests {
             exit_code: None,
         };
         assert_eq!(outcome(vec![frozen.clone(), ended], true), Ok(()));
-        assert_eq!(outcome(vec![frozen.clone()], false), Ok(()), "a run that broke off");
+        assert_eq!(
+            outcome(vec![frozen.clone()], false),
+            Ok(()),
+            "an aborted run is not checked"
+        );
         let text = outcome(vec![frozen], true).unwrap_err();
         assert!(text.contains("lease-7") && text.contains("lease-frozen"), "{text}");
     }

@@ -1,29 +1,29 @@
-//! Invariant 5 for many subscribers at once: what each was given is all that was written, once, in one order.
+//! Checks that many subscribers all receive every event exactly once and in the same order.
 //!
-//! Every event carries a number that its writer gave it. A [`Reading`] keeps one subscriber's account, in a bit for each
-//! number, so that a hundred accounts of a million events fit into memory; [`judge`] compares them. A write whose
-//! outcome was unknown may have become two events with one number: that is no repeat, because their positions differ.
-//! What [`super::stream`] does against the log, event by event, is done here without the log.
+//! Unlike [`super::stream`], this needs no access to the log: the writer numbers each event. A [`Reading`] stores one
+//! bit per number, so 100 subscribers with a million events each fit in memory, and [`judge`] compares them. Retrying a
+//! write with an unknown outcome may produce two events with one number. Their cursors differ, so that is not a
+//! duplicate delivery.
 
 use holdfast_proto::id::Cursor;
 
-/// What one subscriber was given.
+/// A summary of the events delivered to one subscriber.
 #[derive(Debug, Clone, Default)]
 pub struct Reading {
     last: Cursor,
     events: u64,
-    /// A bit for each number.
+    /// Bitmap of the numbers received.
     seen: Vec<u64>,
-    /// Depends on every number and position, and on their order.
+    /// Order-sensitive hash of all cursors and numbers.
     order: u64,
     wrong: Vec<String>,
 }
 
-/// Most faults of one subscriber that are told; the rest follows from them.
+/// Maximum ordering violations reported per subscriber. Later ones usually follow from the first.
 const WRONG_MAX: usize = 5;
 
 impl Reading {
-    /// Takes down the next event.
+    /// Records the next event.
     pub fn take(&mut self, at: Cursor, number: u64) {
         if at <= self.last && self.events > 0 && self.wrong.len() < WRONG_MAX {
             self.wrong.push(format!("{at} came after {}", self.last));
@@ -40,7 +40,7 @@ impl Reading {
         self.last = at;
     }
 
-    /// How many events there were.
+    /// Returns the number of events received.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.events
@@ -55,7 +55,7 @@ impl Reading {
     }
 }
 
-/// Judges all accounts, when the numbers below `written` were written. What is returned is wrong.
+/// Returns the violations of all subscribers, given that the numbers `0..written` were written.
 #[must_use]
 pub fn judge(readings: &[Reading], written: u64) -> Vec<String> {
     let mut wrong = Vec::new();
@@ -67,12 +67,12 @@ pub fn judge(readings: &[Reading], written: u64) -> Vec<String> {
                 .map(|what| format!("subscriber {subscriber}: {what}")),
         );
         if let Some(missing) = reading.first_missing(written) {
-            wrong.push(format!("subscriber {subscriber} was never given number {missing}"));
+            wrong.push(format!("subscriber {subscriber} never received number {missing}"));
         }
         let first = &readings[0];
         if (reading.events, reading.order) != (first.events, first.order) {
             wrong.push(format!(
-                "subscriber {subscriber} was given {} events and subscriber 0 {}, or in another order",
+                "subscriber {subscriber} ({} events) differs from subscriber 0 ({} events) in content or order",
                 reading.events, first.events
             ));
         }
@@ -96,12 +96,12 @@ mod tests {
     const SOUND: [(u64, u64); 5] = [(3, 1), (4, 0), (7, 2), (8, 2), (9, 3)];
 
     #[test]
-    fn equal_and_whole_streams_pass_also_with_a_number_that_was_written_twice() {
+    fn identical_complete_streams_pass_despite_a_retried_write() {
         assert!(judge(&[reading(&SOUND), reading(&SOUND)], 4).is_empty());
     }
 
     #[test]
-    fn gaps_repeats_swaps_and_steps_back_are_caught_in_any_one_stream() {
+    fn gaps_duplicates_and_reordering_are_caught_in_any_stream() {
         let bad: [&[(u64, u64)]; 7] = [
             &[(3, 1), (4, 0), (7, 2), (8, 2)],
             &[(3, 1), (7, 2), (8, 2), (9, 3)],
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_was_given_is_missed() {
+    fn event_missed_by_all_subscribers_is_caught() {
         assert!(!judge(&[reading(&SOUND), reading(&SOUND)], 5).is_empty());
     }
 }

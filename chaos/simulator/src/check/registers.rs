@@ -1,9 +1,10 @@
-//! Linearizability of what clients read and write: each device, each node's cordon and the tenant's quota is a register.
+//! Checks that client reads and writes are linearizable. Each device, node cordon and tenant quota is modelled as a
+//! register.
 //!
-//! The histories are the clients' own: when they asked, when they heard, what they were told. A client reads through any
-//! replica and asks for a fresh answer, as the product's reads are by default. A device is written by placements alone,
-//! and may fall free at any time; a lease that holds it again after it was seen free must have been placed there anew.
-//! A node on which launches fail is cordoned by the rules themselves, a write that nobody asked for: its cordon is left out.
+//! Histories are recorded at the clients, which send linearizable reads (the default) to any replica. Only placements
+//! write a device register, but it may become free at any time. Once it has been read as free, only a new placement may
+//! give it a holder. The state machine itself cordons a node after repeated launch failures; no client made that write,
+//! so such a register is skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use super::linearize::{Found, Model, Timed, search};
 use super::{Checker, Observation};
 
-/// Something that clients read and write.
+/// A value that clients read and write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Register {
-    /// Why a node is cordoned.
+    /// A node's cordon reason.
     Cordon(NodeId),
-    /// What a tenant may hold, by its number.
+    /// The quota of the tenant with this number.
     Quota(u8),
-    /// Which lease holds a device.
+    /// The lease that holds a device.
     Device(DeviceId),
 }
 
@@ -36,30 +37,30 @@ impl fmt::Display for Register {
     }
 }
 
-/// How a call ended, as its caller knows. One that has not ended may still take effect.
+/// The outcome of a call, as seen by the caller. A call without one may still take effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     /// The value was written.
     Wrote,
     /// This value was read.
     Read(u64),
-    /// It was refused, or failed to read: nothing came of it and nothing will.
+    /// A rejected write or a failed read, which never takes effect.
     Nothing,
 }
 
-/// What was done to a register. 0 is the value of one that nothing was ever written to, and of a free device.
+/// A register operation. The value 0 means never written, or a free device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Use {
     Write(u64),
     Read(u64),
 }
 
-/// A register that keeps what was written to it, or that may also become 0 by itself.
+/// A read/write register that can optionally reset to 0 at any time.
 struct Kept {
     falls_free: bool,
 }
 
-/// A register's value; whether it was seen to have become 0 since it was written.
+/// The last value written, and whether a reset has been observed since.
 type Value = (u64, bool);
 
 impl Model for Kept {
@@ -87,18 +88,18 @@ struct Call {
     ended: Option<(u64, Ended)>,
 }
 
-/// See the module.
+/// The `linearizable` checker.
 #[derive(Debug)]
 pub struct Registers {
     calls: BTreeMap<u64, Call>,
-    /// Registers that the rules have written by themselves.
+    /// Registers that the state machine wrote without a client request.
     ruled: BTreeSet<Register>,
     undecided: Vec<String>,
     broke_ns: Option<u64>,
     budget: usize,
 }
 
-/// Configurations that the search for an order may look at, for each register.
+/// Maximum configurations to search per register.
 const BUDGET: usize = 100_000;
 
 impl Default for Registers {
@@ -118,7 +119,7 @@ impl Registers {
         }
     }
 
-    /// The history of each register, as it was known at a time.
+    /// Returns each register's history, ignoring responses after `until_ns`.
     fn histories(&self, until_ns: u64) -> BTreeMap<Register, Vec<Timed<Use>>> {
         let ended = |call: &Call| call.ended.filter(|(at_ns, _)| *at_ns <= until_ns);
         let read: BTreeSet<(Register, u64)> = self
@@ -134,7 +135,7 @@ impl Registers {
             let (returned_ns, operation) = match (ended(call), call.write) {
                 (Some((at_ns, Ended::Read(value))), _) => (Some(at_ns), Use::Read(value)),
                 (Some((at_ns, Ended::Wrote)), Some(value)) => (Some(at_ns), Use::Write(value)),
-                // One that nobody saw may as well never have taken effect.
+                // A pending write whose value was never read can be treated as never applied.
                 (None, Some(value)) if read.contains(&(call.register, value)) => (None, Use::Write(value)),
                 _ => continue,
             };
@@ -147,15 +148,16 @@ impl Registers {
         histories
     }
 
-    /// Searches for an order of what was done to a register.
+    /// Searches for a linearization of one register's history.
     fn order(&self, register: Register, history: Vec<Timed<Use>>) -> Found {
         let falls_free = matches!(register, Register::Device(_));
-        // One step for each operation is spent even where nothing overlaps.
+        // Even a sequential history costs one step per operation.
         let budget = self.budget.max(10 * history.len());
         search(&Kept { falls_free }, (0, false), history, budget)
     }
 
-    /// The first answer after which there is no order, with what was found then. What has an order had one before.
+    /// Returns the time and description of the first response that breaks linearizability. Binary search works because
+    /// linearizability is prefix-closed.
     fn first_broken(&self, register: Register) -> Option<(u64, String)> {
         let of_it = self.calls.values().filter(|call| call.register == register);
         let mut answers: Vec<u64> = of_it.filter_map(|call| Some(call.ended?.0)).collect();
@@ -226,7 +228,7 @@ impl Checker for Registers {
                     }
                 }
                 Found::Undecided => self.undecided.push(format!(
-                    "{register}: whether {operations} operations have an order was not found out within the budget"
+                    "{register}: search limit reached for a history of {operations} operations"
                 )),
             }
         }
@@ -253,7 +255,7 @@ mod tests {
 
     const DEVICE: Register = Register::Device(DeviceId([1; 16]));
 
-    /// A call of a register: its begin, its end, what is written, how it ended.
+    /// Start time, end time, register, written value and outcome.
     type Line = (u64, u64, Register, Option<u64>, Option<Ended>);
 
     fn wrote(from: u64, to: u64, register: Register, value: u64) -> Line {
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_broke_is_told_with_its_moment_however_much_came_later() {
+    fn earliest_violation_is_reported_with_its_time() {
         let quota = Register::Quota(0);
         let mut checker = Registers::default();
         let good = (0..40).map(|n| read(10 * n + 10, 10 * n + 15, quota, 900));
@@ -320,13 +322,13 @@ mod tests {
     }
 
     #[test]
-    fn registers_are_judged_apart() {
+    fn registers_are_checked_independently() {
         let (one, two) = (Register::Cordon(NodeId(1)), Register::Cordon(NodeId(2)));
         assert!(passes(&[wrote(1, 2, one, 7), read(3, 4, two, 0), read(3, 4, one, 7)]));
     }
 
     #[test]
-    fn cordon_that_the_rules_have_set_is_nobody_s_write() {
+    fn automatic_cordon_is_skipped() {
         let node = NodeId(1);
         let cordoned = EventRecord {
             cursor: Cursor::default(),
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn device_may_fall_free_and_be_placed_again() {
+    fn device_may_be_freed_and_allocated_again() {
         let again = [
             wrote(1, 2, DEVICE, 7),
             read(3, 4, DEVICE, 7),
@@ -387,13 +389,13 @@ mod tests {
     }
 
     #[test]
-    fn lease_that_was_placed_over_is_never_seen_again() {
+    fn read_of_a_replaced_holder_is_caught() {
         let over = [wrote(1, 2, DEVICE, 7), wrote(3, 4, DEVICE, 8), read(5, 6, DEVICE, 7)];
         assert!(!passes(&over));
     }
 
     #[test]
-    fn refused_write_that_is_seen_is_caught_and_an_unknown_one_may_be() {
+    fn pending_write_may_be_read_but_a_rejected_one_may_not() {
         let seen = read(5, 6, Register::Quota(0), 900);
         let write = |ended| (1, 2, Register::Quota(0), Some(900), ended);
         assert!(!passes(&[write(Some(Ended::Nothing)), seen]));
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_too_long_is_undecided_and_no_violation() {
+    fn exceeding_the_search_limit_is_undecided() {
         let mut lines: Vec<Line> = (1..=20).map(|value| wrote(1, 100, Register::Quota(0), value)).collect();
         lines.push(read(1, 100, Register::Quota(0), 99));
         assert_eq!(judged(&lines, 1_000), (Ok(()), 1));

@@ -1,8 +1,8 @@
-//! Invariant 2 at the leader: a node that was given up is not renewed.
+//! Checks that no leader renews a node lease whose generation was declared unreachable.
 //!
-//! The log says when a generation of a node is given up; from then on its work may move as soon as its last renewal has
-//! run out. A question that comes in later is answered with a refusal, whoever leads: one who does not know of that yet
-//! has no say. The node itself may be saved by what its own replica knows, so no harm need come of such an answer.
+//! Once `NodeUnreachable` commits, the node's workloads may fail over as soon as its last renewal expires. No later
+//! request may be granted, even by a leader that has not applied that entry yet. Renewals are checked directly because
+//! the node's own replica may know of the entry and mask the bug.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use holdfast_proto::id::{Generation, NodeId};
 
 use super::{Checker, Observation};
 
-/// See the module.
+/// The `renewals` checker.
 #[derive(Debug, Default)]
 pub struct Renewals {
-    /// Where each generation was given up.
+    /// Log index at which each generation was declared unreachable.
     given_up: BTreeMap<(NodeId, Generation), u64>,
 }
 
@@ -43,8 +43,8 @@ impl Checker for Renewals {
                     .filter(|index| *index <= decided)
                 {
                     return Err(format!(
-                        "{node} asked when index {decided} was decided, and was renewed in generation {generation}, which was \
-                         given up at index {index}"
+                        "{node} was renewed at commit index {decided} in generation {generation}, which was \
+                         declared unreachable at index {index}"
                     ));
                 }
             }
@@ -63,7 +63,7 @@ mod tests {
     use super::super::Decision;
     use super::*;
 
-    /// Node 3 is given up in generation 2 at index 50, and is renewed thereafter.
+    /// Declares generation 2 of node 3 unreachable at index 50, then checks a renewal.
     fn outcome(generation: u64, decided: u64) -> Result<(), String> {
         let mut checker = Renewals::default();
         let record = EventRecord {
@@ -89,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn renewal_of_what_was_given_up_before_the_question_is_caught() {
+    fn renewal_of_an_unreachable_generation_is_caught() {
         assert!(outcome(2, 50).is_err());
-        assert_eq!(outcome(2, 49), Ok(()), "the question came first");
-        assert_eq!(outcome(3, 50), Ok(()), "it has returned");
+        assert_eq!(outcome(2, 49), Ok(()), "the request arrived first");
+        assert_eq!(outcome(3, 50), Ok(()), "the node returned with a new generation");
     }
 }

@@ -1,8 +1,8 @@
-//! Saved work: what the log calls committed is whole on every store that it names, and work goes on from there.
+//! Checks that committed checkpoints are durable on all their holders, and that workloads resume from them.
 //!
-//! The log says which states of a lease were saved and who holds them; the world looks at the disks of the holders, at what
-//! a loss of power would leave there; and work says which state it found when it began. A later start may go back to the
-//! newest state that was committed when the one before it had ended, never further, and never to one that nobody committed.
+//! Compares the log with the fsynced contents of each holder's disk, and with the checkpoint that each rank finds at
+//! startup. An attempt must resume from a committed checkpoint, at least as new as the latest one committed when the
+//! previous attempt ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,25 +13,26 @@ use holdfast_proto::workload::Checkpoint;
 
 use super::{Checker, Observation};
 
-/// Least holders of a saved state: one of them may be gone with the work.
+/// Minimum replicas of a checkpoint, since one may be lost with the workload's node.
 const HOLDERS_MIN: usize = 2;
 
-/// What the log says of one lease since its last placement.
+/// A lease's checkpoints according to the log.
 #[derive(Debug, Default)]
 struct Past {
     epoch: Epoch,
-    /// What the placement resumes from.
+    /// The checkpoint that the current placement resumes from.
     given: Option<Checkpoint>,
-    /// Saved states that are not given up, oldest first.
+    /// Committed checkpoints that were not rolled back, oldest first.
     saved: Vec<Checkpoint>,
-    /// Of these, how many were there when an attempt of this placement ended last.
+    /// How many of them existed when this placement's last attempt ended.
     proven: usize,
-    /// A single voter that was the only reachable node during this placement. Its last save may have one replica.
+    /// The single voter, if it was ever the only reachable node during this placement. A checkpoint may then have one
+    /// replica.
     alone: Option<NodeId>,
 }
 
 impl Past {
-    /// The oldest state that a member may resume from: its own newest, or what the placement was given.
+    /// Returns the oldest step that a rank may resume from: the newer of its own latest checkpoint and the placement's.
     fn floor(&self, rank: u32) -> Option<u64> {
         let own = self.saved[..self.proven].iter().filter(|saved| saved.rank == rank);
         let own = own.map(|saved| saved.step).max();
@@ -46,18 +47,20 @@ impl Past {
         let step = found.map(|(step, _)| step);
         match (is_committed, self.given.as_ref().map(named)) {
             (false, _) => Err(format!(
-                "begins with step {step:?}, which was never committed, or was given up"
+                "resumes from step {step:?}, which was never committed or was rolled back"
             )),
             (_, given) if attempt <= Attempt(1) && found != given => Err(format!(
-                "begins with step {step:?}, and its placement resumes from {given:?}"
+                "resumes from step {step:?}, but its placement specifies {given:?}"
             )),
-            _ if step < floor => Err(format!("begins with step {step:?}, and {floor:?} was committed before")),
+            _ if step < floor => Err(format!(
+                "resumes from step {step:?}, but {floor:?} was already committed"
+            )),
             _ => Ok(()),
         }
     }
 }
 
-/// See the module.
+/// The `saved-states` checker.
 #[derive(Debug, Default)]
 pub struct Saved {
     leases: BTreeMap<LeaseId, Past>,
@@ -91,7 +94,7 @@ impl Saved {
                 {
                     let (step, holders) = (checkpoint.step, &checkpoint.holders);
                     return Err(format!(
-                        "step {step} of {lease} is committed with {holders:?} alone to hold it"
+                        "step {step} of {lease} is committed with too few replicas: {holders:?}"
                     ));
                 }
             }
@@ -111,7 +114,7 @@ impl Saved {
     }
 
     fn began(&self, run: RunKey, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
-        // Work that begins after a later placement is what the checker of copies looks for.
+        // The `one-copy` checker covers attempts of a superseded placement.
         match self.leases.get(&run.lease).filter(|past| past.epoch == run.epoch) {
             Some(past) => past
                 .judge(run.attempt, rank, found)
@@ -129,7 +132,7 @@ impl Checker for Saved {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Decided { events, .. } => {
-                // All are folded, whatever is wrong with one.
+                // Replay every event, even after a violation.
                 let judged: Vec<_> = events.iter().map(|record| self.replay(record)).collect();
                 judged.into_iter().collect()
             }
@@ -138,7 +141,7 @@ impl Checker for Saved {
                 lease,
                 step,
                 is_whole: false,
-            } if !self.lost.contains(node) => Err(format!("{node} is to hold step {step} of {lease}, and does not")),
+            } if !self.lost.contains(node) => Err(format!("{node} lacks its replica of step {step} of {lease}")),
             Observation::DiskLost { node } => {
                 self.lost.insert(*node);
                 Ok(())

@@ -1,4 +1,4 @@
-//! A restored step is whole, and all ranks of an attempt resume from the same one.
+//! Checks that a restored checkpoint has all its shards, and that all ranks of an attempt resume from the same step.
 
 use std::collections::{BTreeMap, BTreeSet};
 

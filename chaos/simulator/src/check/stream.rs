@@ -1,8 +1,7 @@
-//! Invariant 5: every subscriber sees the events in log order, without gap or repeat, the same ones from any replica.
+//! Checks that every subscriber receives the committed events in log order, without gaps or duplicates.
 //!
-//! The reference is what the log was decided into. A subscriber's position only moves forward, over restarts and changes of the
-//! replica that serves it, and each event that it receives is the next one. No world lets events go by retention, so there is
-//! always a replica that has them, or will have them.
+//! This must hold across restarts and when a subscriber switches replicas. Retention never deletes events in a
+//! simulation, so some replica can always serve them eventually.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +10,10 @@ use holdfast_proto::id::Cursor;
 use super::{Checker, Observation};
 use crate::trace::digest;
 
-/// See the module.
+/// The `streams` checker.
 #[derive(Debug, Default)]
 pub struct Streams {
-    /// Digest of every event that was decided.
+    /// Digest of every committed event.
     decided: BTreeMap<Cursor, u64>,
     at: BTreeMap<u64, Cursor>,
 }
@@ -32,13 +31,13 @@ impl Streams {
         match decided {
             Some((next, expected)) if *next == cursor && *expected == content => Ok(()),
             Some((next, _)) if *next == cursor => Err(format!(
-                "subscriber {subscriber} received another event at {cursor} than was decided"
+                "subscriber {subscriber} received an event at {cursor} that differs from the committed one"
             )),
             Some((next, _)) => Err(format!(
                 "subscriber {subscriber} received {cursor}; the next event was {next}"
             )),
             None => Err(format!(
-                "subscriber {subscriber} received {cursor}, which nobody decided"
+                "subscriber {subscriber} received {cursor}, which was never committed"
             )),
         }
     }
@@ -79,7 +78,7 @@ impl Checker for Streams {
         match self.at.iter().find(|(_, at)| *at < last) {
             None => Ok(()),
             Some((subscriber, at)) => Err(format!(
-                "subscriber {subscriber} has healed, and is still at {at} of {last}"
+                "subscriber {subscriber} is still at {at} of {last} after the cluster healed"
             )),
         }
     }
@@ -104,7 +103,7 @@ mod tests {
         }
     }
 
-    /// The log decides (1, 0), (1, 1), (3, 0) and (4, 0); a subscriber receives what is given.
+    /// Commits events at (1, 0), (1, 1), (3, 0) and (4, 0), then delivers `received` to a subscriber.
     fn outcome(received: &[EventRecord]) -> Result<(), String> {
         let mut checker = Streams::default();
         for events in [
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_stream_in_order_passes_over_indices_without_events() {
+    fn complete_stream_may_skip_indexes_without_events() {
         assert_eq!(
             outcome(&[record(1, 0, 1), record(1, 1, 2), record(3, 0, 3), record(4, 0, 4)]),
             Ok(())
@@ -159,22 +158,22 @@ mod tests {
     }
 
     #[test]
-    fn repeat_is_caught() {
+    fn duplicate_is_caught() {
         assert!(outcome(&[record(1, 0, 1), record(1, 0, 1)]).is_err());
     }
 
     #[test]
-    fn step_back_is_caught() {
+    fn cursor_regression_is_caught() {
         assert!(outcome(&[record(1, 0, 1), record(1, 1, 2), record(1, 0, 1)]).is_err());
     }
 
     #[test]
-    fn other_content_at_the_same_place_is_caught() {
+    fn wrong_content_is_caught() {
         assert!(outcome(&[record(1, 0, 9)]).is_err());
     }
 
     #[test]
-    fn event_that_nobody_decided_is_caught() {
+    fn uncommitted_event_is_caught() {
         let all = [
             record(1, 0, 1),
             record(1, 1, 2),

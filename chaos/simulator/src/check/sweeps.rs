@@ -1,4 +1,5 @@
-//! An array runs each task once within its limit and cap, and costs what its tasks cost. A dependent lease waits its turn.
+//! Checks that a job array runs each task once, within its concurrency limit and cost cap, and costs the sum of its
+//! tasks. Also checks that leases wait for their dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,7 @@ struct Lease {
     is_gated: bool,
     /// Its dependencies, and whether each must succeed.
     awaited: Vec<(LeaseId, bool)>,
-    /// The run of which it is a task.
+    /// The array run that this task belongs to.
     run: Option<LeaseId>,
     has_executed: bool,
     is_repriced: bool,
@@ -55,7 +56,7 @@ pub(crate) struct Sweeps {
     runs: BTreeMap<LeaseId, Run>,
     /// The processes of tasks that execute now.
     executing: BTreeSet<(NodeId, RunKey)>,
-    /// Paused machines, whose processes can outlive their leases.
+    /// Suspended VMs, whose processes can outlive their leases.
     suspended: BTreeSet<NodeId>,
 }
 
@@ -64,7 +65,7 @@ impl Sweeps {
         self.leases.entry(id).or_default()
     }
 
-    /// Returns the latest run of an array. Any other lease stands for itself.
+    /// Returns the latest run of an array. Any other lease ID is returned unchanged.
     fn latest(&self, id: LeaseId) -> LeaseId {
         let array = self.runs.get(&id).map(|run| run.array);
         let latest = self.runs.iter().rfind(|(_, run)| Some(run.array) == array);
@@ -112,15 +113,15 @@ impl Sweeps {
             let is_met = end.is_some_and(|reason| !must_succeed || reason == EndReason::Completed);
             require!(
                 is_met,
-                "{id} passes its gate, and the end of its dependency {other} is {end:?}"
+                "{id} is admitted, but the outcome of its dependency {other} is {end:?}"
             );
         }
         Ok(())
     }
 
     fn add_task(&mut self, id: LeaseId, index: u32, lease: Option<LeaseId>) -> Result<(), String> {
-        require!(self.leases[&id].end.is_none(), "{id} has ended, and gets task {index}");
-        let run = self.runs.get_mut(&id).ok_or_else(|| format!("{id} is no array"))?;
+        require!(self.leases[&id].end.is_none(), "{id} has ended, but gets task {index}");
+        let run = self.runs.get_mut(&id).ok_or_else(|| format!("{id} is not an array"))?;
         require!(run.spec.contains(index), "{id} has no task {index}");
         require!(run.tasks.insert(index, lease).is_none(), "{id} has task {index} twice");
         let run = &self.runs[&id];
@@ -157,13 +158,13 @@ impl Sweeps {
 
     fn charge(&mut self, id: LeaseId, micros: u64) -> Result<(), String> {
         let lease = self.lease(id);
-        require!(!lease.is_gated, "{id} is charged at its gate");
+        require!(!lease.is_gated, "{id} is charged before admission");
         lease.charged_micros += micros;
         let Some(id) = lease.run else { return Ok(()) };
         let run = self.lease(id);
         run.charged_micros += micros;
         let (cost, cap) = (run.charged_micros, run.cap_micros.unwrap_or(u64::MAX));
-        require!(cost <= cap, "the tasks of {id} cost {cost}, and its cap is {cap}");
+        require!(cost <= cap, "the tasks of {id} cost {cost}, but its cap is {cap}");
         Ok(())
     }
 
@@ -194,7 +195,7 @@ impl Sweeps {
         };
         require!(
             is_right,
-            "{id} ends as {reason:?}, and tasks {left:?} have not succeeded"
+            "{id} ends as {reason:?}, but tasks {left:?} have not succeeded"
         );
         let cost: u64 = tasks.iter().map(|(_, task)| task.charged_micros).sum();
         let agrees = run.result.as_ref().is_some_and(|result| {
@@ -214,7 +215,7 @@ impl Sweeps {
             Event::LeaseRequested(requested) => self.lease(requested.lease).cap_micros = requested.terms.cap_micros,
             Event::FieldsSet(set) if let Some(id) = set.lease() => self.set(id, &set.fields)?,
             Event::PlacementCommitted { lease, .. } => {
-                require!(!self.lease(*lease).is_gated, "{lease} is placed at its gate");
+                require!(!self.lease(*lease).is_gated, "{lease} is placed before admission");
             }
             Event::LeaseCharged(line) => self.charge(line.lease, line.amount_micros)?,
             Event::LeaseEnded { lease, reason, .. } => self.end(*lease, *reason)?,
@@ -226,7 +227,7 @@ impl Sweeps {
     fn execute(&mut self, node: NodeId, key: RunKey) -> Result<(), String> {
         let lease = self.lease(key.lease);
         lease.has_executed = true;
-        require!(!lease.is_gated, "{key} executes at its gate");
+        require!(!lease.is_gated, "{key} executes before admission");
         let Some(id) = lease.run else { return Ok(()) };
         self.executing.insert((node, key));
         let fenced = self.executing.iter().filter(|(node, _)| !self.suspended.contains(node));
@@ -248,7 +249,7 @@ impl Checker for Sweeps {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Decided { events, .. } => {
-                // Replay goes on after a violation, because later events refer to these.
+                // Keep replaying after a violation, because later events refer to these.
                 let results = Vec::from_iter(events.iter().map(|record| self.replay(&record.event)));
                 return results.into_iter().collect();
             }

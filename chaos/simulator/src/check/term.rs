@@ -1,8 +1,8 @@
-//! Invariant 8 at the processes: no work executes much longer than its lease has time.
+//! Checks that workloads stop within a bounded time after their lease expires, despite crashes and partitions.
 //!
-//! A node may learn of the end of a lease's time as late as a renewal reaches it, and work has its grace; beyond both it
-//! stands still, whoever is dead or cut off. Work that goes on without its cluster (`keep`) is bound only once it was told,
-//! and on a machine that was paused with its clocks time itself has stood still.
+//! The bound is the node lease TTL (a node may learn of the expiry only with a renewal), plus the time to stop, the
+//! grace period and clock skew. Two cases are exempt: `keep` workloads, which stop only once notified, and VMs
+//! suspended with their clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,26 +13,26 @@ use holdfast_proto::limits::{NODE_TTL_MS, STOP_BOUND_MS};
 
 use super::{Checker, Observation};
 
-/// How far stamped time may be from true time, clocks that were stepped included.
+/// Allowed skew between cluster time and true time, including clock steps.
 const CLOCKS_MS: u64 = 2_000;
-/// How much further it may be once a machine was paused with its clocks: it sets the cluster's time when a second one of three is
-/// wrong, too. As long as such a pause is at most.
+/// Extra skew allowed after a VM suspension, equal to the longest one. The suspended clock determines cluster time if a
+/// second of the three clocks is also wrong.
 const PAUSED_MS: u64 = 9_000;
 
 #[derive(Debug)]
 struct Term {
     grace_ms: u64,
-    /// The latest end that the lease ever had: a node may not have heard that it was brought forward.
+    /// The latest expiry that the lease ever had, since a node may not know that it was shortened.
     expires_ms: u64,
 }
 
-/// See the module.
+/// The `term` checker.
 #[derive(Debug, Default)]
 pub struct Terms {
     terms: BTreeMap<LeaseId, Term>,
     executing: BTreeMap<(NodeId, RunKey), u64>,
     suspended: BTreeSet<NodeId>,
-    /// The longest node lease that the cluster has been set to.
+    /// The longest node lease TTL ever configured.
     ttl_ms: u64,
 }
 
@@ -77,7 +77,7 @@ impl Terms {
         }
         let over_ms = at_ms - term.expires_ms;
         Err(format!(
-            "{run} executed on {node} for {over_ms} ms after its lease's time was up"
+            "{run} executed on {node} for {over_ms} ms after its lease expired"
         ))
     }
 }
@@ -117,7 +117,7 @@ mod tests {
     use super::super::Decision;
     use super::*;
 
-    /// Work of a lease that expires at 10 s and has no grace executes from 1 s until this time.
+    /// Runs a workload from 1 s to `until_ms`. Its lease expires at 10 s, with no grace period.
     fn outcome(until_ms: u64, renewed: bool) -> Result<(), String> {
         let lease = LeaseId::from_index(3);
         let run = RunKey {
@@ -162,9 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn work_stops_within_the_bounds_after_its_time_and_later_is_caught() {
+    fn running_past_the_expiry_bound_is_caught() {
         assert_eq!(outcome(10_200, false), Ok(()));
-        assert_eq!(outcome(10_000 + NODE_TTL_MS, false), Ok(()), "its node was cut off");
+        assert_eq!(
+            outcome(10_000 + NODE_TTL_MS, false),
+            Ok(()),
+            "a partitioned node may stop this late"
+        );
         assert!(outcome(20_000, false).is_err());
         assert_eq!(outcome(20_000, true), Ok(()));
     }

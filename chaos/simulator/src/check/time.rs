@@ -1,4 +1,4 @@
-//! Cluster time makes no large jump unless an operator sets it.
+//! Checks that cluster time makes no large jump unless an operator sets it.
 
 use holdfast_proto::event::Event;
 

@@ -1,6 +1,8 @@
-//! A volume has one writer, its snapshots are as recent as the log says, and only a lost working copy loses writes.
+//! Checks that a volume has one writer, that its snapshots are as recent as the log claims, and that writes are lost only
+//! with a working copy.
 //!
-//! Each write gives a directory a new, unique version. This journals them outside the cluster, and compares them with the events.
+//! Each write gives a directory a new, unique version. The checker journals these outside the cluster and compares them
+//! with the events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,19 +17,19 @@ use super::{Checker, Observation};
 /// The version of a directory that nobody has written.
 pub(crate) const EMPTY: u64 = 0;
 
-/// What happened to a volume's files on a node. Each number is a version.
+/// An access to a volume's files on a node. Each number is a version.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Access {
-    /// A writer started, and found this or no directory.
+    /// A writer started and found this version, or no directory.
     Opened(RunKey, Option<u64>),
-    /// It wrote.
+    /// A writer produced this version.
     Wrote(RunKey, u64),
-    /// A reader was given this.
+    /// A reader was given this version.
     Read(LeaseId, u64),
     /// The directory was stored under this root.
     Captured(Digest, u64),
-    /// A power loss left this or no directory.
+    /// A power loss left this version, or no directory.
     Crashed(Option<u64>),
 }
 
@@ -36,7 +38,7 @@ struct Volume {
     status: VolumeStatus,
     /// The version of every snapshot that it has ever had.
     snapshots: BTreeMap<u64, u64>,
-    /// What the next writer has to find.
+    /// The version that the next writer must find.
     latest: u64,
     /// The writes that each unsaved working copy has, with the last log index before each.
     journals: BTreeMap<NodeId, Vec<(u64, u64)>>,
@@ -95,7 +97,7 @@ impl Volume {
         let saved = journal.iter().position(|(version, _)| *version == head);
         if saved < claimed || (saved.is_none() && head != old_head) {
             return Err(format!(
-                "its snapshot as of index {} is {head}, and its writer wrote {journal:?}",
+                "its snapshot as of index {} is {head}, but its writer wrote {journal:?}",
                 status.saved_index
             ));
         }
@@ -109,7 +111,7 @@ impl Volume {
         let is_reported = status.clean_on.is_none() && status.rollback.is_some_and(|rollback| rollback.node == node);
         match written == head || (is_reported && (lost.contains(&node) || self.destroyed.contains(&node))) {
             true => Ok(()),
-            false => Err(format!("it stopped at {written} on {node}, and only {head} is kept")),
+            false => Err(format!("it stopped at {written} on {node}, but only {head} is kept")),
         }
     }
 }
@@ -120,10 +122,10 @@ pub(super) struct Volumes {
     ids: BTreeMap<VolumeName, LeaseId>,
     volumes: BTreeMap<LeaseId, Volume>,
     roots: BTreeMap<Digest, u64>,
-    /// What was current when each reader was requested.
+    /// The current version at the time each reader was requested.
     readers: BTreeMap<(LeaseId, LeaseId), u64>,
     lost: BTreeSet<NodeId>,
-    /// A workload there may outlive its lease, and write a directory that is fenced.
+    /// Suspended VMs, where a workload may outlive its lease and write to a fenced directory.
     suspended: BTreeSet<NodeId>,
 }
 

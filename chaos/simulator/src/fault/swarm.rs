@@ -1,7 +1,7 @@
-//! The plan of a seed: which kinds of faults it enables, and when they strike.
+//! Generates a fault plan from a seed.
 //!
-//! Each seed enables a random subset of the kinds (swarm testing: a mix of everything at once hides bugs that need a few
-//! kinds often). The one rule: each step draws from a stream of its own number, so that leaving one out changes no other.
+//! Each seed enables a random subset of the fault kinds (swarm testing), because mixing all kinds hides bugs that need
+//! many faults of a few kinds. Each random step has its own stream, so omitting one does not change the others.
 
 use super::{CardError, DiskError, Fault, FaultKind, Plan, Step, Target, Way};
 use crate::net::Weather;
@@ -10,7 +10,7 @@ use crate::workload::setup;
 
 const WAYS: [Way; 3] = [Way::Both, Way::Inward, Way::Outward];
 
-/// Kinds of which every plan enables some.
+/// Every plan enables at least one of these.
 const OFTEN: [FaultKind; 9] = [
     FaultKind::Kill,
     FaultKind::Restart,
@@ -22,7 +22,7 @@ const OFTEN: [FaultKind; 9] = [
     FaultKind::Storm,
     FaultKind::Disk,
 ];
-/// Kinds that strike once at most, and in how many of 1,000 plans: each changes much of what comes after it.
+/// Kinds injected at most once, because they dominate the rest of the run, with their frequency per 1,000 plans.
 const RARELY: [(FaultKind, u64); 5] = [
     (FaultKind::BrokenDisk, 100),
     (FaultKind::Rot, 100),
@@ -30,24 +30,24 @@ const RARELY: [(FaultKind, u64); 5] = [
     (FaultKind::Suspend, 70),
     (FaultKind::Card, 150),
 ];
-/// Plans of 1,000 in which the leader is cut off again and again.
+/// Share of plans that partition the leader repeatedly.
 const FLAPS_PER_1000: u64 = 60;
 
-/// Plans of 1,000 in which a node is away until it is declared lost, and comes back.
+/// Share of plans with an outage long enough for a node to be declared lost before it returns.
 const LONG_PER_1000: u64 = 350;
-/// How many of 1,000 such plans leave the others alone meanwhile: each new leader counts a node's silence anew, and so
-/// saves it from being lost.
+/// Share of long outages during which no other fault is injected. Each new leader restarts failure detection, so
+/// further faults tend to keep the node from being declared lost.
 const ALONE_PER_1000: u64 = 700;
-/// How long it is away: silence, then the wait until its work has stopped, and some time to move that work.
+/// Duration range of a long outage. It covers failure detection, the wait for workloads to stop, and failover.
 const LONG_MS: (u64, u64) = (6_500, 9_000);
 
 impl Plan {
-    /// Makes the plan of a seed.
+    /// Generates the plan for a seed.
     ///
-    /// Two steps are in every plan, because a run without them proves little and counts as void: the leader loses its
-    /// power in the middle of a write, and then the leader is killed or cut off, or somebody is away for long.
+    /// Every plan has two mandatory faults, since a run without them proves little and is void. First the leader loses
+    /// power during a write. Later, either the leader is killed or partitioned, or a node has a long outage.
     pub fn swarm(seed: &Stream, replicas: u8, span_ms: u64) -> Self {
-        assert!(replicas > 0, "a plan is for a cluster");
+        assert!(replicas > 0, "a plan needs at least one replica");
         let mut choice = seed.child("plan");
         let mut enabled: Vec<FaultKind> = OFTEN.into_iter().filter(|_| choice.chance(500)).collect();
         if enabled.is_empty() {
@@ -60,10 +60,10 @@ impl Plan {
             if choice.chance(ALONE_PER_1000) {
                 others_ms = away[0].at_ms;
             }
-            // In the place of the second one.
+            // The outage replaces the second mandatory fault.
             steps.truncate(1);
             steps.extend(away);
-            // Time for its work to go on elsewhere, and for the node to come back to it.
+            // Leave time for the workloads to fail over and for the node to return.
             span_ms = span_ms.max(over_ms + 2_000);
         }
         let count = choice.between(4, 14);
@@ -100,7 +100,7 @@ impl Plan {
             let (every_ms, span) = (draws.between(600, 1_800), draws.between(100, 900));
             let cut = Fault::Isolate {
                 target: Target::Leader,
-                way: *draws.pick(&WAYS).expect("there are ways"),
+                way: *draws.pick(&WAYS).expect("the array is not empty"),
                 span_ms: span,
             };
             let times = (1..=draws.between(3, 8)).map(|turn| turn * every_ms);
@@ -149,9 +149,9 @@ impl Plan {
     }
 }
 
-/// A node that is away for so long that it is lost; also gives when that is over.
+/// Returns the steps and end time of an outage long enough for the node to be declared lost.
 ///
-/// Answers that were under way when it went may come late: it must not take them for new ones.
+/// May also delay in-flight renewal responses, which the node must not mistake for fresh ones.
 fn long(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
     let (at_ms, span_ms) = (
         choice.between(plan_ms / 3, plan_ms / 2),
@@ -170,8 +170,8 @@ fn long(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
     };
     let mut steps = vec![Step { at_ms, fault }];
     if fault == cut(Way::Outward) && choice.chance(500) {
-        // From so long before that the answer to the last question is among what waits, and for nearly as long as a connection lasts
-        // that hears nothing: only an answer that comes so late could be taken for a renewal beyond the node's time.
+        // Start early enough to catch the response to the last renewal request, and hold it for almost the idle
+        // timeout. Only a response that late could wrongly extend the node lease past its expiry.
         let before_ms = choice.between(300, 700);
         let fault = Fault::Clog {
             target,
@@ -185,7 +185,7 @@ fn long(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
 }
 
 fn draw_target(draws: &mut Stream, replicas: u8) -> Target {
-    // Half of the faults go where they hurt.
+    // Half of all faults target the leader.
     if draws.chance(500) {
         Target::Leader
     } else {
@@ -194,7 +194,7 @@ fn draw_target(draws: &mut Stream, replicas: u8) -> Target {
 }
 
 fn draw_place(draws: &mut Stream, replicas: u8) -> u8 {
-    u8::try_from(draws.below(u64::from(replicas))).expect("below a byte")
+    u8::try_from(draws.below(u64::from(replicas))).expect("fits in u8")
 }
 
 fn draw_fault(draws: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
@@ -223,7 +223,7 @@ fn draw_fault(draws: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
             span_ms: draws.between(20, 2_500),
         },
         FaultKind::Clock if draws.chance(500) => {
-            // Within rho, one part in a hundred, either way.
+            // Within the clock drift bound of ±1 %.
             Fault::ClockRate {
                 target,
                 rate_ppm: draws.between(990_000, 1_010_000),
@@ -236,7 +236,7 @@ fn draw_fault(draws: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
         FaultKind::Cut => draw_cut(draws, target, replicas),
         FaultKind::Clog => Fault::Clog {
             target,
-            way: *draws.pick(&WAYS).expect("there are ways"),
+            way: *draws.pick(&WAYS).expect("the array is not empty"),
             span_ms: draws.between(50, 2_500),
         },
         FaultKind::Storm => {
@@ -264,14 +264,14 @@ fn draw_fault(draws: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
     }
 }
 
-/// A fault of the machine that changes much of what comes after it.
+/// Generates one of the rare host faults.
 fn draw_grave(draws: &mut Stream, kind: FaultKind, target: Target) -> Fault {
     match kind {
         FaultKind::BrokenDisk => Fault::BrokenDisk {
             target,
             error: *draws
                 .pick(&[DiskError::Sync, DiskError::Full])
-                .expect("there are errors"),
+                .expect("the array is not empty"),
             span_ms: draws.between(200, 3_000),
         },
         FaultKind::Rot => Fault::RottenSnapshot {
@@ -290,8 +290,8 @@ fn draw_card(draws: &mut Stream, replicas: u8) -> Fault {
     let errors = [CardError::Hot, CardError::Hung, CardError::Lost, CardError::Memory];
     Fault::Card {
         place: draw_place(draws, replicas),
-        slot: u8::try_from(draws.below(setup::DEVICES_PER_NODE.into())).expect("below a byte"),
-        error: *draws.pick(&errors).expect("there are errors"),
+        slot: u8::try_from(draws.below(setup::DEVICES_PER_NODE.into())).expect("fits in u8"),
+        error: *draws.pick(&errors).expect("the array is not empty"),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Ordered channels over the simulated network.
 //!
-//! Each direction is a pipe: the sending half stamps a frame with its arrival, a pump on the wire hands it over then.
-//! The one rule: a pipe delivers a prefix of what was sent, in order, and ends with `None` only after `finish`.
+//! Each direction is a pipe: the sink stamps each frame with an arrival time, and a pump task delivers it at that time.
+//! A pipe delivers an in-order prefix of the frames sent, and yields `None` only after `finish`.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use tokio::sync::mpsc;
 use super::{Network, RETRANSMIT_MS};
 use crate::runtime::{self, Host, OrderedWatch, Simulated, watch};
 
-/// Frames under way in one direction before the sender waits: the flow-control window.
+/// Flow-control window: frames in flight per direction before the sender blocks.
 const WINDOW_FRAMES: usize = 256;
 
 /// How often a stalled pipe tries again.
 const STALL_POLL: Duration = Duration::from_millis(20);
 
-/// True nanoseconds at which a frame arrives, its serial, and the frame; no frame for the end.
+/// Arrival time (true time, ns), serial number and frame. `None` marks the end of the stream.
 type InFlight = (u64, u64, Option<Bytes>);
 
 fn lost(node: Host, why: &str) -> NetError {
@@ -45,7 +45,7 @@ impl Sink {
         let flight = self.network.launch(self.from, self.to, &bytes);
         let (least, most) = RETRANSMIT_MS;
         let delay = flight.delays.first().copied().unwrap_or_else(|| {
-            // Lost packets of a channel are sent again; a cut is the pump's business.
+            // Lost packets are retransmitted. The pump handles partitions.
             Duration::from_millis(self.network.draw(self.from, self.to, |link| link.between(least, most)))
         });
         let arrival_ns = runtime::true_now_ns() + u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
@@ -90,7 +90,7 @@ impl FrameSource for Source {
     }
 }
 
-/// Carries the frames of one direction until it ends, breaks, or nobody listens any more.
+/// Delivers one direction's frames until the stream ends, the connection breaks or the receiver is dropped.
 struct Pump {
     network: Network,
     from: Host,
@@ -98,11 +98,10 @@ struct Pump {
     lives: (u64, u64),
     input: mpsc::Receiver<InFlight>,
     output: mpsc::Sender<Result<Option<Bytes>, NetError>>,
-    /// Both directions are one connection: when one gives up, so does the other.
+    /// Shared by both directions, so that a timeout in one closes the other.
     broken: (watch::Sender<bool>, watch::Receiver<bool>),
 }
 
-/// What a pump waited for.
 enum Next {
     Frame(InFlight),
     Dropped,
@@ -120,14 +119,14 @@ impl Pump {
             let wait_ns = arrival_ns.saturating_sub(runtime::true_now_ns());
             runtime::sleep(Duration::from_nanos(wait_ns)).await;
             if !self.wait_for_the_link().await {
-                // Nobody else may be left to hear it.
+                // The other direction may already have ended.
                 let _ = self.broken.0.send(true);
                 break lost(self.from, "idle timeout");
             }
             let bytes = frame.clone().unwrap_or_default();
             if self.reaches_its_process() {
                 let landed = self.network.lands(self.from, self.to, serial, &bytes);
-                assert!(landed, "the link was mended at this very instant");
+                assert!(landed, "the link was up at this same instant");
             }
             let finished = frame.is_none();
             if self.output.send(Ok(frame)).await.is_err() {
@@ -149,7 +148,7 @@ impl Pump {
         }
     }
 
-    /// Dropped without `finish`: a living process resets the channel, a dead one leaves its peer to time out.
+    /// Handles a sink dropped without `finish`. A live process resets the channel; after a crash, the peer times out.
     async fn dropped(&self) -> NetError {
         if self.network.life(self.from) != self.lives.0 {
             runtime::sleep(self.network.give_up_after(self.from, self.to)).await;
@@ -161,7 +160,7 @@ impl Pump {
         self.network.life(self.to) == self.lives.1
     }
 
-    /// Waits while the link is cut; false when that outlasts the idle timeout.
+    /// Waits for a partition to heal. Returns false on idle timeout.
     async fn wait_for_the_link(&self) -> bool {
         if !self.network.is_cut(self.from, self.to) {
             return true;
@@ -177,14 +176,14 @@ impl Pump {
         true
     }
 
-    /// The receiver is gone. Its sender learns of a reset at once, and of a dead process only in time.
+    /// Handles a dropped receiver. The sender sees a reset immediately, but a crash only after the idle timeout.
     async fn end_at_dead_receiver(&mut self) {
         if self.reaches_its_process() {
             return;
         }
         let give_up = self.network.give_up_after(self.from, self.to);
         let swallow = async { while self.input.recv().await.is_some() {} };
-        // Frames to a dead process vanish until the connection is given up.
+        // Discard frames until the connection times out.
         let _ = runtime::timeout(give_up, swallow).await;
     }
 }
@@ -221,7 +220,7 @@ fn pipe(network: &Network, from: Host, to: Host, broken: watch::Sender<bool>) ->
     )
 }
 
-/// Opens a channel: a round trip, then both ends.
+/// Opens a channel after a one-round-trip handshake.
 pub(super) async fn open(network: Network, from: Host, to: Host, class: Class) -> Result<Channel, NetError> {
     let node = NodeId(to.0);
     for (sender, receiver) in [(from, to), (to, from)] {

@@ -16,7 +16,7 @@ use crate::world::clock::{SimulatedClock, true_wall_ms};
 const ONE: Host = Host(1);
 const TWO: Host = Host(2);
 
-/// Answers with what it was asked, and counts how often.
+/// Echoes requests and counts them.
 #[derive(Default)]
 struct Echo {
     calls: AtomicU64,
@@ -62,7 +62,7 @@ async fn ask(transport: &SimulatedTransport, text: &'static str) -> Result<Bytes
 }
 
 #[test]
-fn request_is_answered_after_two_delays() {
+fn call_takes_one_round_trip() {
     Simulated::seeded(1).simulate(async {
         let (network, _, transport) = with_echo(Weather::FAIR);
         let before = runtime::true_now_ns();
@@ -74,12 +74,12 @@ fn request_is_answered_after_two_delays() {
 }
 
 #[test]
-fn cut_works_one_way_and_heals() {
+fn partition_is_one_way_and_heals() {
     Simulated::seeded(1).simulate(async {
         let (network, echo, transport) = with_echo(Weather::FAIR);
         network.cut(TWO, ONE);
         assert!(matches!(ask(&transport, "x").await, Err(NetError::Lost { .. })));
-        assert_eq!(echo.calls.load(SeqCst), 1, "the request arrived, its answer did not");
+        assert_eq!(echo.calls.load(SeqCst), 1, "only the response was lost");
         network.mend(TWO, ONE);
         network.cut(ONE, TWO);
         assert!(ask(&transport, "x").await.is_err());
@@ -90,7 +90,7 @@ fn cut_works_one_way_and_heals() {
 }
 
 #[test]
-fn answer_that_waits_in_a_clog_comes_late_and_is_not_lost() {
+fn clogged_link_delays_a_response_without_losing_it() {
     Simulated::seeded(1).simulate(async {
         let (network, echo, transport) = with_echo(Weather::FAIR);
         let until_ns = runtime::true_now_ns() + 900_000_000;
@@ -105,7 +105,7 @@ fn answer_that_waits_in_a_clog_comes_late_and_is_not_lost() {
 }
 
 #[test]
-fn duplicated_request_is_executed_twice_and_answered_once() {
+fn duplicated_request_executes_twice() {
     Simulated::seeded(1).simulate(async {
         let (_, echo, transport) = with_echo(Weather {
             duplicate_permille: 1_000,
@@ -118,7 +118,7 @@ fn duplicated_request_is_executed_twice_and_answered_once() {
 }
 
 #[test]
-fn killed_host_answers_nothing_and_its_successor_knows_no_old_request() {
+fn restarted_host_does_not_receive_earlier_requests() {
     Simulated::seeded(1).simulate(async {
         let (network, _, transport) = with_echo(Weather {
             delay_min_us: 5_000,
@@ -162,7 +162,7 @@ fn channel_keeps_order_through_loss_and_delay() {
 }
 
 #[test]
-fn channel_survives_a_short_cut_and_breaks_at_a_long_one() {
+fn channel_survives_a_short_partition_but_not_a_long_one() {
     Simulated::seeded(1).simulate(async {
         let (network, _, transport) = with_echo(Weather::FAIR);
         let mut channel = transport.open(NodeId(2), Class::Control).await.unwrap();
@@ -180,7 +180,7 @@ fn channel_survives_a_short_cut_and_breaks_at_a_long_one() {
 }
 
 #[test]
-fn peer_of_a_killed_host_learns_of_it_by_its_idle_timeout() {
+fn crashed_peer_is_detected_by_idle_timeout() {
     Simulated::seeded(1).simulate(async {
         let (network, _, transport) = with_echo(Weather::FAIR);
         let mut channel = transport.open(NodeId(2), Class::Control).await.unwrap();
@@ -193,7 +193,7 @@ fn peer_of_a_killed_host_learns_of_it_by_its_idle_timeout() {
     });
 }
 
-/// Tells the time as a voter does.
+/// Serves wall clock requests like a voter.
 struct Wall;
 
 impl Service for Wall {
@@ -213,11 +213,14 @@ fn new_leader_does_not_wait_for_the_clock_of_the_dead_one() {
         let before = runtime::true_now_ns();
         let told = walls.median(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
         assert!(told.abs_diff(true_wall_ms()) < 1_000);
-        assert!(runtime::true_now_ns() - before < 100_000_000, "writes wait meanwhile");
+        assert!(
+            runtime::true_now_ns() - before < 100_000_000,
+            "a slow query would block writes"
+        );
         assert_eq!(
             walls.median(&[NodeId(1), NodeId(3), NodeId(4)]).await,
             None,
-            "one clock of three proves nothing"
+            "one clock of three is not a quorum"
         );
     });
 }

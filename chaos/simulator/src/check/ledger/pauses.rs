@@ -1,4 +1,5 @@
-//! The pauses of cluster version 19: from a node's last response, and from an announced restart until all ranks have reported.
+//! Billing pauses as of cluster version 19. A pause starts at a node's last response or at an announced restart, and
+//! lasts until all ranks have reported.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +10,14 @@ use holdfast_proto::silence::SILENCE_MS_MIN;
 
 use super::{Account, Ledger};
 
-/// The ranks of the current attempt that have not exited, and those of them that owe a report.
+/// The ranks of the current attempt that have not exited, and those of them that have yet to report.
 #[derive(Debug, Default)]
 pub(super) struct Ranks {
     running: BTreeSet<NodeId>,
     asked: BTreeSet<NodeId>,
 }
 
-/// Returns the node whose restart or silence ends with an event.
+/// Returns the node whose restart or unreachability ends with an event.
 fn back(event: &Event) -> Option<NodeId> {
     match event {
         Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => Some(*node),
@@ -78,10 +79,10 @@ impl Account {
                     self.resume(at_ms, true);
                 }
             }
-            (Event::FieldsSet(set), Some(stretch)) if let Some(heard) = set.fields.last_heard => {
+            (Event::FieldsSet(set), Some(stretch)) if let Some(contact) = set.fields.last_heard => {
                 let is_own = set.node().is_some_and(|node| ranks.running.contains(&node));
                 stretch.unnoticed_ms +=
-                    record.at.since(heard).0.min(SILENCE_MS_MIN.max(timing.ttl_ms())) * u64::from(is_own);
+                    record.at.since(contact).0.min(SILENCE_MS_MIN.max(timing.ttl_ms())) * u64::from(is_own);
             }
             (Event::LeaseRepriced { from, .. }, Some(stretch)) if restarts => stretch.silent_ms = Some(from.0),
             (_, Some(stretch)) if restarts => stretch.silent_ms = stretch.silent_ms.or(Some(at_ms)),

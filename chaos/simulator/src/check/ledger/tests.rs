@@ -1,4 +1,4 @@
-//! Bills made by hand, right ones and wrong ones. Two devices cost two micro-units for each millisecond.
+//! Correct and incorrect bills. The lease's two devices together cost 2 micro-units per millisecond.
 
 use holdfast_proto::event::{LeaseRequested, NodeWork};
 use holdfast_proto::id::{Attempt, Cursor, FencingToken, Generation, NodeId};
@@ -123,7 +123,7 @@ fn returned(frozen_ms: u64) -> Event {
     }
 }
 
-/// Lets a lease be placed and then this happen, each event at its time.
+/// Places a lease, then checks the given `(time in ms, event)` pairs.
 fn outcome(cap: Option<u64>, nodes: &[u64], events: Vec<(u64, Event)>) -> Result<(), String> {
     let inventory = |node| Event::InventoryReported {
         node: NodeId(node),
@@ -166,7 +166,7 @@ fn running_time_is_charged_once_at_the_price_of_the_devices() {
 }
 
 #[test]
-fn wrong_amount_time_or_beginning_is_caught() {
+fn wrong_amount_interval_or_rate_is_caught() {
     for line in [
         charged(1_000, 4_000, 0, 6_001),
         charged(1_000, 4_001, 0, 6_002),
@@ -176,11 +176,11 @@ fn wrong_amount_time_or_beginning_is_caught() {
         assert!(bill(line).is_err());
     }
     let cheap = outcome(None, &[1], vec![(0, placed(&[1], RATE - 1))]);
-    assert!(cheap.is_err(), "a rate that is not the devices'");
+    assert!(cheap.is_err(), "the rate differs from the device price");
 }
 
 #[test]
-fn time_that_is_on_no_line_is_caught_and_so_is_a_line_after_the_end() {
+fn unbilled_time_and_charge_after_the_end_are_caught() {
     let runs = (1_000, activated(61_000));
     assert!(outcome(None, &[1], vec![runs.clone(), (4_000, ENDING)]).is_err());
     let line = charged(1_000, 4_000, 0, 6_000);
@@ -201,7 +201,7 @@ fn time_that_is_on_no_line_is_caught_and_so_is_a_line_after_the_end() {
 }
 
 #[test]
-fn silence_is_paid_as_far_as_a_node_alone_proves_that_it_ran() {
+fn unreachable_time_is_billed_only_if_a_single_node_lease_reports_it() {
     let silence = |proof: Option<Event>, line| {
         let mut events = vec![(1_000, activated(61_000)), (2_000, FROZEN)];
         events.extend(proof.map(|proof| (5_000, proof)));
@@ -216,7 +216,7 @@ fn silence_is_paid_as_far_as_a_node_alone_proves_that_it_ran() {
 }
 
 #[test]
-fn time_without_a_leader_is_not_paid() {
+fn time_without_a_leader_is_not_billed() {
     let silence = |line| {
         let ended = Event::SilenceEnded {
             since: Timestamp(2_000),
@@ -234,7 +234,7 @@ fn time_without_a_leader_is_not_paid() {
 }
 
 #[test]
-fn nothing_is_charged_beyond_the_cap_or_the_term() {
+fn nothing_is_charged_beyond_the_cap_or_expiry() {
     let runs = |expires, line| vec![(1_000, activated(expires)), (9_000, line), (9_000, ENDING)];
     assert_eq!(
         outcome(Some(4_000), &[1], runs(61_000, charged(1_000, 9_000, 6_000, 4_000))),

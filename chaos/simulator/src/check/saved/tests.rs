@@ -1,4 +1,4 @@
-//! Hand-made histories of saved work, good and bad.
+//! Valid and invalid checkpoint histories.
 
 use holdfast_proto::id::{Cursor, Era, Fence, FencingToken};
 use holdfast_proto::time::Timestamp;
@@ -85,7 +85,7 @@ fn shelved(node: u64, is_whole: bool) -> Observation {
     }
 }
 
-/// What the last observation of a history is judged as; all before it must be right.
+/// Returns the result for the last observation, asserting that all earlier ones pass.
 fn last(history: &[Observation]) -> Result<(), String> {
     let mut checker = Saved::default();
     let (last, before) = history.split_last().expect("a history is not empty");
@@ -96,7 +96,7 @@ fn last(history: &[Observation]) -> Result<(), String> {
 }
 
 #[test]
-fn work_goes_on_from_what_its_placement_was_given() {
+fn workload_resumes_from_the_checkpoint_of_its_placement() {
     let moved = [
         placed(1, None),
         began(1, 1, None),
@@ -106,13 +106,13 @@ fn work_goes_on_from_what_its_placement_was_given() {
     ];
     let with = |step| last(&[&moved[..], &[began(2, 1, step)]].concat());
     assert_eq!(with(Some(20)), Ok(()));
-    assert!(with(Some(10)).is_err(), "it goes back further than it must");
-    assert!(with(None).is_err(), "it begins from nothing");
-    assert!(with(Some(30)).is_err(), "nobody committed that");
+    assert!(with(Some(10)).is_err(), "stale checkpoint");
+    assert!(with(None).is_err(), "restart from scratch");
+    assert!(with(Some(30)).is_err(), "uncommitted checkpoint");
 }
 
 #[test]
-fn next_attempt_begins_with_the_newest_state_that_was_committed_before_the_last_one_ended() {
+fn restart_keeps_progress_committed_before_the_last_attempt_ended() {
     let restarted = [
         placed(1, None),
         committed(10, 0),
@@ -124,7 +124,7 @@ fn next_attempt_begins_with_the_newest_state_that_was_committed_before_the_last_
     assert_eq!(
         with(Some(20)),
         Ok(()),
-        "the last one was committed while it was prepared"
+        "step 30 was committed while the attempt was starting"
     );
     assert_eq!(with(Some(30)), Ok(()));
     assert!(with(Some(10)).is_err());
@@ -132,7 +132,7 @@ fn next_attempt_begins_with_the_newest_state_that_was_committed_before_the_last_
 }
 
 #[test]
-fn state_of_a_past_that_was_given_up_is_not_come_back_to() {
+fn resuming_from_a_rolled_back_checkpoint_is_caught() {
     let history = [
         placed(1, None),
         committed(10, 0),
@@ -145,7 +145,7 @@ fn state_of_a_past_that_was_given_up_is_not_come_back_to() {
 }
 
 #[test]
-fn member_does_not_fall_behind_what_the_gang_was_given() {
+fn rank_that_resumes_behind_its_gang_is_caught() {
     let history = [
         placed(1, None),
         committed(10, 0),
@@ -157,7 +157,7 @@ fn member_does_not_fall_behind_what_the_gang_was_given() {
 }
 
 #[test]
-fn holder_without_the_whole_state_is_caught_unless_its_disk_was_lost() {
+fn incomplete_replica_is_caught_unless_its_disk_was_lost() {
     assert_eq!(last(&[committed(10, 0), shelved(1, true)]), Ok(()));
     assert!(last(&[committed(10, 0), shelved(2, false)]).is_err());
     let lost = Observation::DiskLost { node: NodeId(2) };
@@ -165,7 +165,7 @@ fn holder_without_the_whole_state_is_caught_unless_its_disk_was_lost() {
 }
 
 #[test]
-fn state_that_only_one_node_holds_is_not_committed() {
+fn checkpoint_with_one_replica_is_caught() {
     let mut alone = checkpoint(10, 0);
     alone.holders.pop();
     let event = Event::CheckpointCommitted {
