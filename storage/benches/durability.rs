@@ -1,12 +1,14 @@
-//! What a replica costs to open, to write down and to keep: one line of JSON for each figure.
+//! Measures a replica's startup time, write amplification, snapshot stalls and memory use. Prints one JSON line per
+//! benchmark.
 //!
-//! `cargo bench -p holdfast-storage --bench durability -- [scan] [bytes] [start] [pause] [memory]`; all of them when none is
-//! named. Wall times depend on the machine, so the CPU time behind each is printed too.
+//! `cargo bench -p holdfast-storage --bench durability -- [scan] [bytes] [start] [pause] [memory]`
+//!
+//! Runs all benchmarks by default. Wall time depends on the host, so CPU time is printed too.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
 #[path = "../tests/storage/support/commands.rs"]
-#[allow(dead_code, reason = "each user takes its own part")]
+#[allow(dead_code, reason = "shared test support, only partly used here")]
 mod commands;
 
 use std::path::Path;
@@ -34,7 +36,7 @@ use serde_json::json;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Bytes of a proposal in the log; a small command's.
+/// Proposal size, typical of a small command.
 const PROPOSAL_BYTES: usize = 256;
 const GROUP: u64 = 1_000;
 
@@ -116,7 +118,7 @@ fn open_log(dir: &Path) -> (RaftLog<TokioRuntime>, holdfast_storage::raft_log::L
     opened.start_thread(None).unwrap()
 }
 
-/// Opening a log reads and checks every record.
+/// Times opening a log, which reads and verifies every record.
 async fn scan(entries: u64) {
     let data = tempfile::tempdir().unwrap();
     let (mut log, thread) = open_log(data.path());
@@ -138,7 +140,7 @@ async fn scan(entries: u64) {
     );
 }
 
-/// What the log writes for each byte of proposals that come in batches: frames, checksums, alignment, votes.
+/// Measures write amplification for batched proposals: framing, checksums, alignment and votes.
 async fn bytes(entries: u64, batch: u64) {
     let data = tempfile::tempdir().unwrap();
     let (mut log, thread) = open_log(data.path());
@@ -223,7 +225,7 @@ fn record(index: u64, event: Event, requested: bool) -> EventRecord {
     }
 }
 
-/// A cluster with leases of which the newest `live` are live.
+/// Builds a state with `leases` leases, all ended except the newest `live`.
 fn state(leases: u64, live: u64) -> State {
     let mut machine = Machine::default();
     machine.apply(1, &commands::init());
@@ -276,7 +278,7 @@ fn note(index: u64) -> bytes::Bytes {
     commands::note("a note of about the length that one has", 1_000_000 + index).encode()
 }
 
-/// From opening the files of a replica to its state being complete: what a start costs beside the process itself.
+/// Times loading a snapshot and replaying the `behind` entries after it. Excludes process startup.
 async fn start(live: u64, behind: u64) {
     let data = tempfile::tempdir().unwrap();
     let state = state(live, live);
@@ -292,7 +294,7 @@ async fn start(live: u64, behind: u64) {
     let mut best = (Duration::MAX, Duration::MAX, Duration::ZERO);
     for _ in 0..3 {
         let (began, cpu_began) = (Instant::now(), cpu());
-        // Both at once, as a node does.
+        // Open the log and the snapshot in parallel, as a node does.
         let ((mut log, thread), mut adapter) = std::thread::scope(|both| {
             let log = both.spawn(|| open_log(&data.path().join("raft")));
             let adapter = open_adapter(data.path());
@@ -305,7 +307,7 @@ async fn start(live: u64, behind: u64) {
         best = best.min((began.elapsed(), cpu() - cpu_began, open_at));
         drop((log, adapter));
         thread.join();
-        // What was applied lies in the event log now; the next round writes it anew.
+        // Delete the event log so that the next round has to write it too.
         std::fs::remove_dir_all(data.path().join("events")).unwrap();
     }
     println!(
@@ -317,7 +319,7 @@ async fn start(live: u64, behind: u64) {
     );
 }
 
-/// The longest that one entry waits to be applied while a snapshot of a large state is written.
+/// Measures the worst apply latency while a large snapshot is being written.
 async fn pause(leases: u64) {
     let data = tempfile::tempdir().unwrap();
     let state = state(leases, leases - leases / 10);
@@ -329,7 +331,7 @@ async fn pause(leases: u64) {
         std::thread::sleep(Duration::from_nanos(bytes as u64 * 1_000_000_000 / (64 << 20)))
     }));
     let mut index = first;
-    // Warm: the maps of a state that was just loaded are hashed for the first time.
+    // Warm up: the first entry after a load hashes the state's maps.
     apply_one(&mut adapter, &mut index).await;
     let (quiet_wall, quiet_cpu) = longest(&mut adapter, &mut index, Duration::from_secs(3), None).await;
 
@@ -365,7 +367,7 @@ async fn apply_one(adapter: &mut Adapter<TokioRuntime>, index: &mut u64) {
         .unwrap();
 }
 
-/// Applies entries one by one; gives the longest wall and CPU time that one took.
+/// Applies entries one at a time and returns the maximum wall and CPU time per entry.
 async fn longest(
     adapter: &mut Adapter<TokioRuntime>,
     index: &mut u64,
@@ -383,7 +385,7 @@ async fn longest(
     longest
 }
 
-/// Memory of a replica's state after many leases, of which never more than `live` lived at a time.
+/// Measures the state's memory use after `leases` leases, at most `live` of them live at once.
 fn memory(leases: u64, live: u64) {
     let before = resident_mib();
     let mut machine = Machine::default();

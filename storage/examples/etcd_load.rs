@@ -1,10 +1,11 @@
-//! Writes to etcd as fast as etcd takes it: the other side of `benches/versus_etcd.sh`.
+//! Write load generator for etcd, the baseline in `benches/versus_etcd.sh`.
 //!
-//! Speaks gRPC by hand over eight persistent HTTP/2 connections to the leader, because a client that costs much CPU would take it from
-//! the servers beside it. So many clients each wait for one put of 256 bytes before they send the next. Prints one line of JSON.
+//! Usage: `etcd_load HOST:PORT[,HOST:PORT…] CLIENTS SECONDS [json]`
 //!
-//! `etcd_load ENDPOINT[,ENDPOINT…] CLIENTS SECONDS [json]`, with endpoints as `host:port`, after one second of warming up. `json` goes
-//! through etcd's JSON gateway instead: HTTP/1.1, which is all that it speaks, with a connection for each client.
+//! Each client sends 256-byte puts in a closed loop. Measurement starts after a one-second warm-up, and the result is
+//! one JSON line. gRPC is hand-coded, over eight persistent HTTP/2 connections to the leader, because a heavier client
+//! would take CPU from the colocated servers. `json` uses etcd's JSON gateway instead, which supports only HTTP/1.1,
+//! with one connection per client.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
@@ -19,13 +20,12 @@ use tokio::task::JoinSet;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Persistent connections, as in etcd's own advice for load.
+/// Number of persistent connections, following etcd's benchmarking advice.
 const CONNECTIONS: usize = 8;
-/// Length of a value.
 const VALUE_BYTES: usize = 256;
-/// Keys that are written in turn.
+/// Size of the key space that clients cycle through.
 const KEYS: u64 = 100_000;
-/// What precedes a gRPC message: a flag and its length.
+/// Size of the gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 const WARM_UP: Duration = Duration::from_secs(1);
 
@@ -38,7 +38,7 @@ async fn main() {
         std::process::exit(64);
     };
     let (Ok(clients), Ok(seconds)) = (clients.parse(), seconds.parse()) else {
-        eprintln!("etcd_load: CLIENTS and SECONDS are numbers");
+        eprintln!("etcd_load: CLIENTS and SECONDS must be integers");
         std::process::exit(64);
     };
     if let Err(error) = load(endpoints, clients, seconds, json).await {
@@ -95,7 +95,7 @@ fn cpu_us() -> u64 {
     usage.tv_sec as u64 * 1_000_000 + usage.tv_nsec as u64 / 1_000
 }
 
-/// One client's way to the leader.
+/// A client's connection to the leader.
 enum Writer {
     Grpc(SendRequest<Bytes>),
     Json(Gateway),
@@ -127,7 +127,7 @@ impl Gateway {
     }
 
     async fn put(&mut self, key: u64) -> Result<(), Failure> {
-        // Letters and digits are the base64 of some other key, and `eHh4` of `xxx`.
+        // The key is already valid base64. `eHh4` decodes to `xxx`.
         let value = "eHh4".repeat(VALUE_BYTES / 3) + "eA==";
         let body = format!(r#"{{"key":"benchkey{key:08}","value":"{value}"}}"#);
         let head = "POST /v3/kv/put HTTP/1.1\r\nhost: etcd\r\ncontent-type: application/json\r\ncontent-length:";
@@ -143,7 +143,7 @@ impl Gateway {
                 continue;
             };
             let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
-            let length: usize = length.ok_or("an answer without a length")?.parse()?;
+            let length: usize = length.ok_or("response has no Content-Length")?.parse()?;
             if body.len() >= length {
                 return match head.starts_with("HTTP/1.1 200") {
                     true => Ok(()),
@@ -182,12 +182,12 @@ async fn write_until(mut writer: Writer, client: u64, begins: Instant, ends: Ins
     }
 }
 
-/// The endpoint whose member leads.
+/// Returns the leader's endpoint.
 async fn find_leader(endpoints: &str) -> Result<String, Failure> {
     for endpoint in endpoints.split(',') {
         let connection = connect(endpoint).await?;
         let status = call(&connection, "/etcdserverpb.Maintenance/Status", BytesMut::new()).await?;
-        // StatusResponse: 1 is the header, whose 2 is this member; 4 is the leader.
+        // StatusResponse: field 1.2 is `header.member_id`, and field 4 is `leader`.
         let header = field(&status, 1).map(|header| header.bytes).unwrap_or_default();
         let (member, leader) = (field(&header, 2), field(&status, 4));
         if member
@@ -197,7 +197,7 @@ async fn find_leader(endpoints: &str) -> Result<String, Failure> {
             return Ok(endpoint.to_owned());
         }
     }
-    Err("no member leads".into())
+    Err("none of the endpoints is the leader".into())
 }
 
 async fn connect(endpoint: &str) -> Result<SendRequest<Bytes>, Failure> {
@@ -237,7 +237,7 @@ async fn call(connection: &SendRequest<Bytes>, path: &'static str, message: Byte
     let status = at_once.or_else(|| trailers.and_then(|trailers| trailers.get("grpc-status").cloned()));
     match status {
         Some(status) if status == "0" => Ok(answer.freeze().slice(PREFIX_BYTES.min(length)..)),
-        other => Err(format!("etcd answers {other:?}").into()),
+        other => Err(format!("etcd returned gRPC status {other:?}").into()),
     }
 }
 
@@ -262,14 +262,14 @@ fn put_varint(out: &mut BytesMut, mut value: u64) {
     out.put_u8(value as u8);
 }
 
-/// A field of a protobuf message: its number or its bytes, whichever it has.
+/// A protobuf field's value: a varint or length-delimited bytes.
 #[derive(Default)]
 struct Field {
     number: u64,
     bytes: Bytes,
 }
 
-/// The first field with this tag, of the two wire types that are used here.
+/// Returns the first field numbered `wanted`. Supports only the varint and length-delimited wire types.
 fn field(message: &Bytes, wanted: u64) -> Option<Field> {
     let mut at = 0;
     while at < message.len() {

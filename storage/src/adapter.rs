@@ -1,11 +1,12 @@
-//! openraft's state machine on ours: applies committed entries, keeps their events, publishes the state, snapshots it.
+//! Adapts [`Machine`] to openraft: applies committed entries, stores their events, publishes the state and takes
+//! snapshots.
 //!
-//! openraft drives it; everyone else reads through [`CommittedSource`]. It is generic over the runtime and keeps no time,
-//! so the simulator runs it unchanged.
+//! Other components read through [`CommittedSource`]. The adapter is generic over the runtime and reads no clock, so
+//! the simulator runs it unchanged. It guarantees that:
 //!
-//! The rules: every responder is answered, after the state and the events that it speaks of can be read; a committed
-//! entry that cannot be decoded stops the replica with a clear text and is never skipped; events are durable before a
-//! snapshot that covers them is, because a snapshot is what lets their entries be purged.
+//! - Every proposer gets a reply, but only once the resulting state and events are readable.
+//! - An undecodable committed entry stops the replica and is never skipped.
+//! - Events are durable before any snapshot that covers them, because the snapshot lets Raft purge their entries.
 
 mod build;
 
@@ -36,14 +37,14 @@ use crate::source::{CommittedSource, Published};
 use crate::types::stored::MembersError;
 use crate::types::{Entry, LeaderId, LogId, Payload, Peer, SnapshotMeta, StoredMembership, Told, Types};
 
-/// Entries are answered in groups of at most this many, so that the state is published once for all of them. Between two groups the
-/// thread's other tasks have a turn: those who got an answer ask again while the rest is applied.
+/// Maximum entries applied per publication of the state. The adapter yields between batches, so that clients can send
+/// their next requests while the remaining entries are applied.
 const ANSWERED_TOGETHER_MAX: usize = 256;
 
-/// A snapshot as it goes between openraft and the network.
+/// A snapshot as passed between openraft and the network layer.
 pub type StateSnapshot = Snapshot<LeaderId, u64, Peer, SnapshotFile>;
 
-/// Where an adapter keeps its files.
+/// The adapter's directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folders {
     /// The event log.
@@ -53,7 +54,7 @@ pub struct Folders {
 }
 
 impl Folders {
-    /// Returns the folders inside a data folder.
+    /// Returns the standard layout under a data directory.
     pub fn in_data(data: &Path) -> Self {
         Self {
             events: data.join("events"),
@@ -62,60 +63,60 @@ impl Folders {
     }
 }
 
-/// Why an adapter could not be opened.
+/// An error opening the adapter.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The event log could not.
+    /// The event log could not be opened.
     #[error("open the adapter's event log")]
     Events(#[from] event_log::OpenError),
     /// The snapshots could not be read.
     #[error("open the adapter's snapshots")]
     Snapshots(#[from] SnapshotError),
-    /// The newest whole snapshot could not be used.
+    /// The newest intact snapshot could not be loaded.
     #[error("load the newest snapshot")]
     Load(#[from] LoadError),
-    /// The event log could not be brought in line with the snapshot.
+    /// The event log could not be advanced to the snapshot's cursor.
     #[error("advance the event log to the snapshot's position")]
     Align(#[source] event_log::OpenError),
 }
 
-/// Why a whole snapshot is no state for this build.
+/// An error loading or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// Its bytes could not be read.
+    /// The snapshot file could not be read.
     #[error("read the snapshot")]
     Read(#[from] SnapshotError),
-    /// The events before it could not be made durable.
+    /// The events preceding the snapshot could not be synced.
     #[error("sync events before a snapshot replaces their entries")]
     Events(#[from] WriteError),
-    /// Its bytes are no state.
+    /// The state could not be decoded.
     #[error("decode the snapshot's state")]
     State(#[from] DecodeError),
-    /// Its members are none.
+    /// The Raft membership could not be decoded.
     #[error("decode the snapshot's members")]
     Members(#[from] MembersError),
-    /// The state is not the one that was written.
+    /// The decoded state's hash differs from the one in the header.
     #[error(
         "snapshot state hash does not match its header; this build applies events differently, do not run it with this data"
     )]
     Hash,
-    /// It is not the one that was announced.
+    /// The snapshot does not match its Raft metadata.
     #[error("the snapshot covers {found:?}, but {announced:?} was announced")]
     Other {
-        /// What it covers.
+        /// Last log ID in the snapshot's header.
         found: Option<LogId>,
-        /// What was said.
+        /// Last log ID in the metadata.
         announced: Option<LogId>,
     },
-    /// It needs newer rules.
+    /// The snapshot's cluster version is too new for this build.
     #[error("{}", too_new(*level))]
     Level {
-        /// The rules' level.
+        /// The cluster version.
         level: u32,
     },
 }
 
-/// Why an entry could not be applied. Each stops the replica; none is about the command being allowed.
+/// A fatal error applying an entry. A rejected command is not an error.
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
     #[error("cannot decode committed entry {index}; stopping without skipping it: upgrade and restart this node")]
@@ -142,7 +143,7 @@ fn fatal(error: &dyn std::error::Error) -> io::Error {
     io::Error::other(describe(error))
 }
 
-/// The state machine of one replica, for openraft.
+/// A replica's implementation of [`RaftStateMachine`].
 pub struct Adapter<RT> {
     machine: Machine,
     last: Option<LogId>,
@@ -151,29 +152,29 @@ pub struct Adapter<RT> {
     snapshots: SnapshotStore,
     current: Arc<Mutex<Option<SnapshotFile>>>,
     published: Arc<Published>,
-    /// What work depends on may have changed since the state was published last.
+    /// Whether state that affects workloads may have changed since the last publication.
     arranged: bool,
     building: Arc<AtomicBool>,
     pause: Option<Pause>,
     runtime: PhantomData<fn() -> RT>,
 }
 
-/// What opening an adapter found.
+/// Recovery results from [`Adapter::open`].
 #[derive(Debug)]
 pub struct Opening {
-    /// About the event log.
+    /// Result of event log recovery.
     pub events: Found,
-    /// Snapshots that were passed over because they are damaged.
+    /// Errors of the corrupt snapshots that were skipped.
     pub damaged: Vec<SnapshotError>,
 }
 
-/// An entry's answer and who waits for it.
+/// An entry's reply, and its responder if the entry was proposed on this node.
 type Answer<RT> = (Reply, Option<ApplyResponder<Types<RT>>>);
 
 impl<RT: AsyncRuntime> Adapter<RT> {
-    /// Opens a replica's state: the newest whole snapshot, and the event log brought in line with it.
+    /// Loads the newest intact snapshot and advances the event log to it if necessary.
     ///
-    /// openraft then applies again what the log holds after the snapshot.
+    /// openraft then replays the log entries after the snapshot.
     pub fn open(
         disk: &Arc<dyn Disk>,
         folders: &Folders,
@@ -202,7 +203,7 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         Ok((adapter, Opening { events: found, damaged }))
     }
 
-    /// Returns what everyone but openraft reads.
+    /// Returns a read handle for the committed state and events.
     pub fn source(&self) -> Arc<dyn CommittedSource> {
         self.published.clone()
     }
@@ -212,20 +213,21 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         self.events.clone()
     }
 
-    /// Holds the writing of snapshots up after each piece, so that it leaves the disk to the log.
+    /// Throttles snapshot writes by calling `pause` after each chunk, which leaves disk bandwidth for the Raft log.
     pub fn pace_snapshots(&mut self, pause: Pause) {
         self.pause = Some(pause);
     }
 
-    /// Returns the snapshot folder, for whoever receives one.
+    /// Returns the snapshot store, for receiving snapshots from the leader.
     pub fn snapshots(&self) -> SnapshotStore {
         self.snapshots.clone()
     }
 
-    /// Goes on from a snapshot's state.
+    /// Replaces the current state with a snapshot's.
     fn take_over(&mut self, file: SnapshotFile, state: State) -> Result<(), OpenError> {
         let meta = file.header.meta().map_err(LoadError::from)?;
-        // Events are synced before a snapshot of our own, so this one came from another replica. What it steps over can be filled in.
+        // Local snapshots sync the events first, so a snapshot ahead of the event log came from another replica. The
+        // gap can be backfilled later.
         if self.events.last() < state.cluster.cursor {
             self.events
                 .reset(state.cluster.cursor, state.applied.stamp)
@@ -240,7 +242,7 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         Ok(())
     }
 
-    /// `heard` says whether anybody waits for the answer.
+    /// Applies one entry. The reply includes its event records only if a responder is waiting.
     fn apply_entry(&mut self, entry: Entry, heard: bool) -> Result<Reply, ApplyError> {
         let index = entry.log_id.index;
         let reply = match entry.payload {
@@ -291,7 +293,7 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         })
     }
 
-    /// Notes an entry of openraft's own. The machine counts from 1; entry 0 is always the first membership.
+    /// Skips a blank or membership entry. State machine indexes start at 1; entry 0 is always the initial membership.
     fn pass(&mut self, index: u64) -> Reply {
         if index > 0 {
             self.machine.skip(index);
@@ -303,7 +305,7 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         }
     }
 
-    /// Lets readers see what was applied, then answers whoever asked for it.
+    /// Publishes the applied state to readers, then sends the pending replies.
     fn publish(&mut self, answers: &mut Vec<Answer<RT>>) -> io::Result<()> {
         let index = self.machine.state().applied.index;
         self.events
@@ -318,13 +320,13 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         }
         if self.events.begin_due_sync() {
             let events = self.events.clone();
-            // Nobody waits for it either; a failure stops the replica at its next events.
+            // Detached: if the sync fails, the next event write stops the replica.
             drop(RT::spawn(async move {
                 let _ = RT::spawn_blocking(move || events.sync()).await;
             }));
         }
         if let Some(job) = self.events.spare_job() {
-            // Nobody waits for it: without a spare the event log makes its next segment itself.
+            // Detached: if no spare is ready, the event log creates its next segment inline.
             drop(RT::spawn(async move {
                 let _ = RT::spawn_blocking(move || job.run()).await;
             }));
@@ -333,13 +335,13 @@ impl<RT: AsyncRuntime> Adapter<RT> {
     }
 }
 
-/// What whoever has proposed an entry is told of its events.
+/// Selects the records that belong in the reply to the proposer.
 fn answer_of(records: &[Arc<EventRecord>]) -> Vec<Arc<EventRecord>> {
     let own = records.iter().filter(|record| Applied::is_answer(&record.event));
     own.cloned().collect()
 }
 
-/// Reports whether an event is for subscribers alone: nothing that work depends on has changed with it.
+/// Whether an event matters only to subscribers and cannot affect workloads.
 fn is_told_alone(event: &Event) -> bool {
     matches!(
         event,
@@ -367,7 +369,7 @@ impl<RT> std::fmt::Debug for Adapter<RT> {
     }
 }
 
-/// Lets the other tasks of this thread have a turn.
+/// Yields to the thread's other tasks, on any runtime.
 async fn give_way() {
     let mut given = false;
     poll_fn(|context| match std::mem::replace(&mut given, true) {
@@ -384,7 +386,7 @@ fn held<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Decodes a proven snapshot's state and compares its hash.
+/// Decodes a verified snapshot file and checks its cluster version and state hash.
 fn load(file: &SnapshotFile) -> Result<State, LoadError> {
     let state = State::decode(&file.body()?)?;
     let level = state.cluster.level;
@@ -414,7 +416,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<Types<RT>> for Adapter<RT> {
             match self.apply_entry(entry, responder.is_some()) {
                 Ok(reply) => answers.push((reply, responder)),
                 Err(error) => {
-                    // What came before was applied, and is answered before the replica stops.
+                    // Reply to the entries already applied before the replica stops.
                     self.publish(&mut answers)?;
                     return Err(fatal(&error));
                 }
@@ -428,7 +430,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<Types<RT>> for Adapter<RT> {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder<RT>> {
-        // One at a time is enough, unless openraft cannot go on without.
+        // Build one snapshot at a time, unless openraft needs another to make progress.
         if self.building.swap(true, Ordering::AcqRel) && !force {
             return None;
         }
@@ -450,7 +452,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<Types<RT>> for Adapter<RT> {
         let (store, events) = (self.snapshots.clone(), self.events.clone());
         let work = RT::spawn_blocking(move || {
             let state = load(&snapshot)?;
-            // Once the snapshot counts, the entries before it are not applied here again.
+            // Once the snapshot is adopted, earlier entries are never replayed, so their events must be durable.
             events.sync()?;
             Ok((store.adopt(&snapshot)?, state))
         });

@@ -1,11 +1,10 @@
-//! A backup: one whole state as one file, made while the cluster runs and proven when it was written.
+//! The backup file format: a consistent copy of the state at one log index, taken while the cluster runs.
 //!
-//! `holdfast cluster backup` writes what a node sends, `backup-verify` and `restore` read it. The file is a header
-//! frame, the state's own frames, and a seal with the digest of everything before it. It is of one entry of the log, so
-//! it is consistent. What it does not hold: events of the past, work's output and saved states, private keys, and the
-//! secrets of tokens (the state has their digests only).
+//! A backup consists of a header frame, the state's frames, and a trailer with the digest of everything before it. The
+//! state is decoded only if that digest matches.
 //!
-//! The rule: nothing is read from a file whose seal does not hold.
+//! Backups exclude event history, workload output, checkpoints, private keys and token secrets (the state holds only
+//! their digests).
 
 use bytes::Bytes;
 use holdfast_proto::frame::{self, FrameError};
@@ -15,24 +14,24 @@ use holdfast_proto::time::Timestamp;
 use crate::machine::{DecodeError, LEVEL_MAX, State};
 use crate::types::stored::kind;
 
-/// What a backup is of.
+/// Backup metadata.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct BackupHeader {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Its era.
+    /// The cluster's era, which disaster recovery increments.
     pub era: Era,
-    /// The rules in force.
+    /// The cluster version.
     pub level: u32,
-    /// The entry.
+    /// Index of the last applied entry.
     pub index: u64,
-    /// Position of the last event.
+    /// Cursor of the last event.
     pub cursor: Cursor,
-    /// The cluster's time at the entry.
+    /// Cluster time of the last applied entry.
     pub stamp: Timestamp,
     /// The state's hash.
     pub state_hash: Digest,
-    /// Version of the program that made it.
+    /// Version of the binary that wrote the backup.
     pub made_by: String,
 }
 
@@ -42,55 +41,56 @@ struct Seal {
     digest: [u8; 32],
 }
 
-/// A backup that was read and proven.
+/// A decoded and verified backup.
 #[derive(Debug, Clone)]
 pub struct Backup {
-    /// What it is of.
+    /// The backup's metadata.
     pub header: BackupHeader,
     /// The state.
     pub state: State,
-    /// BLAKE3 of all that the seal covers.
+    /// BLAKE3 digest of everything before the trailer.
     pub digest: Digest,
 }
 
-/// Why a file is no backup that can be used.
+/// An error writing or reading a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The state belongs to no cluster yet.
+    /// The cluster is not initialized.
     #[error("there is no cluster to back up yet")]
     NoCluster,
-    /// It ends too early, or something follows it.
+    /// The file is truncated or has trailing data, or part of the state could not be read for writing.
     #[error("the backup is incomplete: {what}; create another, and keep older backups until it is verified")]
     Incomplete {
-        /// What is missing.
+        /// Description of the problem.
         what: &'static str,
     },
-    /// A newer build wrote it.
+    /// The backup was written by a newer build.
     #[error("the backup was written by a newer version of holdfast: {what}")]
     Newer {
-        /// What this build does not know.
+        /// The unsupported version.
         what: String,
     },
-    /// Its header is none.
+    /// The header is invalid.
     #[error("not a holdfast backup, or its header is corrupt")]
     Header(#[source] FrameError),
-    /// Its bytes are not those that were written.
+    /// The contents do not match the trailer's digest.
     #[error("the backup is corrupt: checksum mismatch")]
     Digest,
-    /// The state in it cannot be read.
+    /// The state could not be decoded.
     #[error("decode the state in the backup")]
     State(#[from] DecodeError),
-    /// The state in it is another one.
+    /// The decoded state's hash differs from the one in the header.
     #[error(
         "backup state hash does not match its header; this build applies events differently, do not restore with it"
     )]
     Hash,
 }
 
-/// Writes a state as a backup, piece by piece.
+/// Streams a backup of `state` to `out`, one frame at a time.
 ///
 /// # Errors
-/// The first one that `out` returns; [`BackupError::NoCluster`] when there is nothing to back up.
+/// The first error from `out`, [`BackupError::NoCluster`] if the cluster is not initialized, or
+/// [`BackupError::Incomplete`] if the billing records cannot be read.
 pub fn write<E: From<BackupError>>(
     state: &State,
     made_by: &str,
@@ -128,11 +128,12 @@ pub fn write<E: From<BackupError>>(
     Ok(header)
 }
 
-/// Reads a backup and proves all of it.
+/// Decodes and verifies a backup.
 ///
 /// # Errors
-/// [`BackupError`] says what is wrong with it.
+/// Fails if the backup is incomplete, corrupt or from a newer build.
 pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
+    // The trailer has a fixed size, so a dummy one gives its offset from the end.
     let seal_frame = frame::encode(
         kind::BACKUP_SEAL,
         &Seal {
@@ -187,7 +188,7 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
     })
 }
 
-/// Writes a state as a backup into memory, for tests and small clusters.
+/// Encodes a backup in memory, for tests and small clusters.
 ///
 /// # Errors
 /// [`BackupError::NoCluster`] when there is nothing to back up.

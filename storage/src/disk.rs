@@ -1,11 +1,10 @@
-//! The file seam: every byte that storage writes or reads goes through [`Disk`] and [`DiskFile`].
+//! File system abstraction with explicit durability.
 //!
-//! Called by the journal, the snapshots, the projections and the store of checkpoints. [`RealDisk`] is the machine's file
-//! system; [`memory`] is a disk that loses unsynced writes, tears them and fails on request, for tests and for the simulator.
+//! [`RealDisk`] is the host's file system. [`memory`] simulates lost writes, torn writes and I/O errors.
 //!
-//! The rule: nothing is durable before the call that makes it so has returned `Ok`. Bytes need
-//! [`DiskFile::sync_data`], names (create, rename, remove) need [`Disk::sync_dir`] of their folder, and a sync that
-//! failed is never tried again, because the kernel may have dropped the pages that it could not write.
+//! File contents are durable only after [`DiskFile::sync_data`] succeeds. Creates, renames and removals are durable
+//! only after [`Disk::sync_dir`] succeeds on the parent directory. Never retry a failed fsync: the kernel may have
+//! dropped the dirty pages.
 
 pub mod memory;
 mod real;
@@ -16,61 +15,60 @@ use std::sync::Arc;
 
 pub use real::{PrivateDisk, RealDisk};
 
-/// How [`Disk::open`] treats an existing and a missing file.
+/// The mode for [`Disk::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Open {
-    /// The file must exist; it is opened for reading only.
+    /// Opens an existing file read-only.
     Read,
-    /// The file must exist; it is opened for reading and writing, its content kept.
+    /// Opens an existing file read-write, without truncating it.
     Write,
-    /// The file is made new and empty; an existing one is emptied.
+    /// Creates the file, or truncates it if it exists.
     Create,
-    /// The file is opened for reading and writing, its content kept; it is made when it is missing.
+    /// Opens the file read-write without truncating it, and creates it if it is missing.
     Ensure,
 }
 
-/// A folder tree with explicit durability.
+/// A file system.
 ///
-/// All calls block, so callers run them on a thread of their own, or in a simulator where they take no time.
+/// All calls block, so run them on a dedicated thread. In the simulator they complete instantly.
 pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
     /// Opens one file.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Makes a folder and its missing parents. Durable after [`Disk::sync_dir`] of the parent.
+    /// Creates a directory and any missing parents. Durable after [`Disk::sync_dir`] on the parent.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Returns the file and folder names in `path`, sorted, so that callers see the same order everywhere.
+    /// Returns the names of the entries in `path`, sorted for determinism.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
 
-    /// Opens a file for reading below a folder that strangers may write in: no link is followed, and nothing but a regular
-    /// file is opened.
+    /// Opens a file read-only beneath an untrusted directory. Rejects symlinks and anything but a regular file.
     fn open_beneath(&self, folder: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open(&folder.join(name), Open::Read)
     }
 
-    /// Gives a file a second name, which must be free. Durable after [`Disk::sync_dir`].
+    /// Creates a hard link at `to`, which must not exist. Durable after [`Disk::sync_dir`].
     ///
-    /// Fails with [`io::ErrorKind::Unsupported`] on a disk that has no links.
+    /// Fails with [`io::ErrorKind::Unsupported`] if the disk has no hard links.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let _ = (from, to);
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Renames a file over whatever has the new name, or a folder with all that is in it over none or an empty one. Durable
-    /// after [`Disk::sync_dir`] of the folder that it is in then.
+    /// Renames a file or directory. A file replaces an existing target; a directory may only replace an empty one.
+    /// Durable after [`Disk::sync_dir`] on the new parent.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file. Readers that hold it open go on reading it. Durable after [`Disk::sync_dir`].
+    /// Unlinks a file. Open handles remain readable. Durable after [`Disk::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a folder that is empty. Nothing depends on it, so a disk may keep it.
+    /// Removes an empty directory. This is only cleanup, so implementations may do nothing.
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Ok(())
     }
 
-    /// Removes a folder and all that is in it, one after the other: a crash may leave any part. Durable after
-    /// [`Disk::sync_dir`] of each folder.
+    /// Removes a directory recursively. Not atomic: a crash may leave any subset. Durable after [`Disk::sync_dir`] on
+    /// each directory.
     fn remove_all(&self, path: &Path) -> io::Result<()> {
         for name in self.list(path)? {
             let inner = path.join(name);
@@ -82,32 +80,33 @@ pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
         self.remove_dir(path)
     }
 
-    /// Makes the names in a folder durable.
+    /// Fsyncs a directory, which makes its entries durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Takes the exclusive lock of a file, which is made when missing; held until the guard is dropped.
+    /// Locks a file exclusively until the guard is dropped. Creates the file if it is missing.
     ///
     /// Fails with [`io::ErrorKind::WouldBlock`] when another process, or another guard, holds it.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
 }
 
-/// One open file. Reads and writes name their offset, so that one handle serves many readers.
+/// An open file. I/O is positional, so concurrent readers can share a handle.
 pub trait DiskFile: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the file's length in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads into `buffer` from `offset`; returns fewer bytes only where the file ends.
+    /// Reads into `buffer` from `offset`. A short read means end of file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Fills the file with zeros up to `size`, so that later writes need neither space nor a journal commit.
+    /// Extends the file to `size` by writing zeros, so that later writes need no block allocation or file system
+    /// journal commit.
     ///
-    /// Overwriting blocks that were written once took a third of the time of growing a file, measured with fdatasync.
+    /// Measured with fdatasync, overwriting blocks is three times as fast as appending.
     fn preallocate(&self, size: u64) -> io::Result<()>;
 
-    /// Takes the space up to `size`, which reads as zeros, without writing it where the file system can do that.
+    /// Allocates space up to `size`, without writing it if the file system supports that. The space reads as zeros.
     fn reserve(&self, size: u64) -> io::Result<()> {
         self.preallocate(size)
     }

@@ -1,11 +1,11 @@
-//! The event log: what the machine decided, in order, kept by its own retention.
+//! The ordered log of state machine events, retained independently of the Raft log.
 //!
-//! The adapter appends at apply; subscribers, the API and the projections read. A replica that was behind and took a
-//! snapshot in lacks the events that it stepped over. So the log is a row of chapters, each without a gap: the newest is
-//! appended to at apply, an older one is filled until it meets the next ([`EventLog::gap`], [`EventLog::fill`]).
+//! A lagging replica that installs a snapshot misses the events that the snapshot skips. The log is therefore a
+//! sequence of contiguous extents. Newly applied events go to the newest extent, and older extents are backfilled until
+//! they reach their successor ([`EventLog::gap`], [`EventLog::fill`]).
 //!
-//! The rules: only retention removes events; a reader gets every event after its cursor in order, or is told which ones
-//! are not here and where to go on. Telemetry may expire earlier, so its readers also check the telemetry floor.
+//! Only retention removes events. A reader gets either every event after its cursor, in order, or an error with the
+//! cursor to resume from. Telemetry may expire earlier, so its readers also check the telemetry floor.
 
 mod chapter;
 mod fill;
@@ -27,12 +27,12 @@ pub use self::fill::{FillError, Gap};
 use crate::disk::Disk;
 use crate::journal::{self, ReadError, Repair, SpareJob, WriteError};
 
-/// How an event log is kept.
+/// Event log configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
     /// See [`journal::Options::segment_bytes`].
     pub segment_bytes: u32,
-    /// How many of the newest events are kept in memory for subscribers.
+    /// Number of recent events cached in memory for subscribers.
     pub recent_max: usize,
 }
 
@@ -45,85 +45,85 @@ impl Default for Options {
     }
 }
 
-/// What of the past is kept. Whole segments go at a time, so a little more stays.
+/// Retention limits. Only whole segments are deleted, so slightly more may remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Most bytes on disk.
+    /// Maximum size on disk.
     pub bytes_max: u64,
-    /// Events stamped before this may go.
+    /// Events older than this may be deleted.
     pub since: Timestamp,
 }
 
-/// Why events could not be read.
+/// An error reading events.
 #[derive(Debug, thiserror::Error)]
 pub enum EventsError {
-    /// Events after the cursor are gone from this replica.
-    #[error("events up to {gone} are no longer kept here; go on after {gone}")]
+    /// Retention has deleted events after the cursor.
+    #[error("events up to {gone} have been compacted on this node; resume after {gone}")]
     Compacted {
-        /// The last position that is gone: reading after it works.
+        /// The last deleted cursor. Resume after it.
         gone: Cursor,
     },
-    /// This replica was behind, and a snapshot took it over the events after the cursor; other nodes may have them.
-    #[error("a snapshot stepped over the events up to {gone} here; another node may have them, or go on after {gone}")]
+    /// This replica skipped events after the cursor by installing a snapshot. Other replicas may have them.
+    #[error("this node skipped events up to {gone} by installing a snapshot; try another node, or resume after {gone}")]
     Reset {
-        /// The last position that was stepped over: reading after it works.
+        /// The last skipped cursor. Resume after it.
         gone: Cursor,
     },
     /// The journal could not be read.
     #[error("read the event log")]
     Read(#[source] ReadError),
-    /// A record is not what it should be.
+    /// A record could not be decoded.
     #[error("decode the event log at entry {index}: {reason}")]
     Decode {
-        /// The entry.
+        /// The Raft log index.
         index: u64,
-        /// What is wrong.
+        /// The decoding error.
         reason: String,
     },
 }
 
-/// An event as it lies in the log, not looked into.
+/// An undecoded event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawEvent {
-    /// Its position.
+    /// The event's cursor.
     pub cursor: Cursor,
-    /// Its frame: [`EventRecord::decode`] reads it.
+    /// The encoded event, for [`EventRecord::decode`].
     pub frame: Bytes,
 }
 
-/// What opening found, beside the log.
+/// Recovery results from [`EventLog::open`].
 #[derive(Debug)]
 pub struct Found {
-    /// The torn end that was cut off, if there was one.
+    /// The torn write that was discarded, if any.
     pub repair: Option<Repair>,
-    /// The last position that survived.
+    /// Cursor of the last recovered event.
     pub last: Cursor,
 }
 
-/// Why an event log could not be opened, or gone on with elsewhere.
+/// An error opening the event log or starting a new extent.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// What it held so far could not be made durable.
-    #[error("close a chapter of the event log")]
+    /// The previous extent could not be synced.
+    #[error("sync the event log before skipping to a snapshot")]
     Close(#[source] WriteError),
-    /// Its journal could not.
+    /// The journal could not be opened.
     #[error("open the event log")]
     Journal(#[from] journal::OpenError),
-    /// Its first record could not be written.
+    /// The active segment's start marker could not be written.
     #[error("create the event log in {}", dir.display())]
     Begin {
-        /// The log's folder.
+        /// The extent's directory.
         dir: PathBuf,
-        /// What the journal said.
+        /// The journal error.
         #[source]
         source: WriteError,
     },
-    /// The segment before the last could not be read.
+    /// The last sealed segment could not be read.
     #[error("read the end of the event log in {}", dir.display())]
     End {
-        /// The log's folder.
+        /// The extent's directory.
         dir: PathBuf,
-        /// What the journal said.
+        /// The journal error.
         #[source]
         source: ReadError,
     },
@@ -140,38 +140,38 @@ struct Book {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: Options,
-    /// By their beginnings; there is always one, and the last one is appended to.
+    /// Sorted by base cursor and never empty. Appends go to the last one.
     chapters: RwLock<Vec<Bound>>,
     /// See [`EventLog::trim`].
     trims: AtomicBool,
     telemetry_floor: Mutex<Cursor>,
-    /// Keeps the removal and the compaction of segments apart.
+    /// Serializes segment deletion and compaction.
     expiring: Mutex<()>,
 }
 
-/// A chapter in its place.
+/// An extent and its relation to its predecessor.
 #[derive(Debug, Clone)]
 struct Bound {
-    /// The last position before it.
+    /// The cursor just before the extent's first event.
     base: Cursor,
     dir: Arc<Path>,
     chapter: Arc<Chapter>,
-    /// No replica has the events between the chapter before and this one any more. Found out again after a restart.
+    /// No replica has the events in the preceding gap. Not persisted: backfill rediscovers it after a restart.
     is_torn: bool,
-    /// Only expired telemetry lies between the chapter before and this one.
+    /// The preceding gap held only expired telemetry, so it counts as closed.
     is_joined: bool,
 }
 
 impl Bound {
-    /// Reports whether this chapter goes on where the one before ends.
+    /// Whether this extent follows `before` without a gap.
     fn follows(&self, before: &Self) -> bool {
         self.is_joined || before.chapter.last() >= self.base
     }
 }
 
-/// The folder of a chapter that a snapshot has begun names the last position before it.
+/// Directory name prefix for an extent that follows a gap. The rest of the name is its base cursor.
 const CHAPTER: &str = "after-";
-/// An empty file in the directory of a chapter that [is joined](Bound::is_joined).
+/// Empty marker file that persists [`Bound::is_joined`] in an extent's directory.
 const JOINED: &str = "joined";
 
 fn chapter_dir(dir: &Path, base: Cursor) -> PathBuf {
@@ -191,7 +191,7 @@ fn is_segment(name: &str) -> bool {
 }
 
 impl EventLog {
-    /// Opens the log in `dir`, or makes it there.
+    /// Opens or creates the log in `dir`.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Self, Found), OpenError> {
         let failed = |source| journal::OpenError::Folder {
             dir: dir.to_owned(),
@@ -212,7 +212,7 @@ impl EventLog {
                 is_torn: false,
             });
         }
-        let found = newest.expect("there is always a chapter");
+        let found = newest.expect("the log has at least one extent");
         let book = Book {
             telemetry_floor: Mutex::new(telemetry::find_floor(&disk.list(dir).map_err(failed)?)),
             expiring: Mutex::default(),
@@ -233,13 +233,17 @@ impl EventLog {
         self.book.chapters.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The chapter that is appended to.
+    /// Returns the extent that receives appends.
     fn newest(&self) -> Arc<Chapter> {
         let chapters = self.chapters();
-        chapters.last().expect("there is always a chapter").chapter.clone()
+        chapters
+            .last()
+            .expect("the log has at least one extent")
+            .chapter
+            .clone()
     }
 
-    /// Appends the events of one entry; an entry that is here already is passed over. They are readable at once.
+    /// Appends one entry's events, which are readable immediately. Ignores an entry that is already stored.
     pub fn append<E: Into<Arc<EventRecord>>>(&self, events: Vec<E>) -> Result<(), WriteError> {
         if events.is_empty() {
             return Ok(());
@@ -249,40 +253,42 @@ impl EventLog {
             .append(events.into_iter().map(Into::into).collect(), trims)
     }
 
-    /// From now on events are written [trimmed](holdfast_proto::frame::trimmed): no build reads this folder any more that does not know of it.
+    /// Enables writing [trimmed](holdfast_proto::frame::trimmed) frames. Call only when no build that lacks support for
+    /// them will open this log again.
     pub fn trim(&self) {
         self.book.trims.store(true, Ordering::Relaxed);
     }
 
-    /// Hands what was appended to the file once it is worth it, and lets go of old events in memory.
+    /// Writes buffered events to the file once enough have accumulated, and evicts old events from the cache.
     pub fn write(&self) -> Result<(), WriteError> {
         self.newest().write()
     }
 
-    /// Says, once, that [`EventLog::sync`] is due, off the path of whoever appends.
+    /// Returns true if a sync is due and none is in progress. The caller must then run [`EventLog::sync`] in the
+    /// background.
     pub fn begin_due_sync(&self) -> bool {
         self.newest().begin_due_sync()
     }
 
-    /// Makes everything appended so far durable. Appending goes on meanwhile.
+    /// Makes everything appended so far durable, without blocking appends.
     pub fn sync(&self) -> Result<(), WriteError> {
         self.newest().sync()
     }
 
-    /// Returns the work of preparing the next segment, once for each.
+    /// Returns a job that preallocates the next segment, at most once per segment.
     pub fn spare_job(&self) -> Option<SpareJob> {
         self.newest().spare_job()
     }
 
-    /// Goes on after `last`, because a snapshot has stepped over the events between. What is here already stays.
+    /// Starts a new extent after `last`, the cursor of an installed snapshot. Existing events are kept.
     pub fn reset(&self, last: Cursor, stamp: Timestamp) -> Result<(), OpenError> {
         let newest = self.newest();
         assert!(
             newest.last() < last,
-            "the event log reaches to {}, so nothing is missing before {last}",
+            "cannot reset an event log that ends at {} to {last}",
             newest.last()
         );
-        // Once the snapshot counts, its entries cannot be applied here again.
+        // Entries covered by the snapshot are never replayed, so their events must be durable.
         newest.close().map_err(OpenError::Close)?;
         let bound = self.begin_chapter(last, stamp)?;
         self.chapters_mut().push(bound);
@@ -302,7 +308,7 @@ impl EventLog {
         })
     }
 
-    /// Removes the oldest events that retention lets go: closed segments, and chapters that it wants nothing of.
+    /// Enforces retention by deleting the oldest sealed segments and fully expired extents.
     pub fn retain(&self, retention: Retention) -> Result<(), WriteError> {
         let _expiring = self.book.expiring.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
@@ -313,7 +319,7 @@ impl EventLog {
             let others = rest.iter().map(|bound| bound.chapter.disk_bytes()).sum();
             oldest.chapter.retain(retention, others)?;
             let Some(next) = rest.first() else { return Ok(()) };
-            // While it is being filled, younger events than its last one are to come.
+            // Backfill may still add newer events to this extent, so use its successor's age while the gap is open.
             let youngest = match next.follows(oldest) || next.is_torn {
                 true => &oldest.chapter,
                 false => &next.chapter,
@@ -326,7 +332,7 @@ impl EventLog {
         }
     }
 
-    /// Removes the oldest chapter; whoever reads it goes on reading.
+    /// Deletes the oldest extent. Reads in progress continue on their open files.
     fn remove_oldest(&self) -> Result<(), WriteError> {
         let oldest = self.chapters_mut().remove(0);
         let disk = &*self.book.disk;
@@ -342,23 +348,23 @@ impl EventLog {
         disk.sync_dir(&oldest.dir)
             .map_err(|source| failed(&oldest.dir, source))?;
         if *oldest.dir != *self.book.dir {
-            // An empty folder that stays is no chapter, and in nobody's way.
+            // Best effort: an empty directory is ignored on open.
             let _ = disk.remove_dir(&oldest.dir);
         }
         Ok(())
     }
 
-    /// Returns how many bytes the log's segments take on disk.
+    /// Returns the total size of the log's segments.
     pub fn disk_bytes(&self) -> u64 {
         self.chapters().iter().map(|bound| bound.chapter.disk_bytes()).sum()
     }
 
-    /// Returns the position of the last event.
+    /// Returns the cursor of the last event.
     pub fn last(&self) -> Cursor {
         self.newest().last()
     }
 
-    /// Returns the position after which every event can be read up to the end. There may be older ones, behind which some are missing.
+    /// Returns the cursor after which the log has no gaps. Older events may exist before a gap.
     pub fn floor(&self) -> Cursor {
         let chapters = self.chapters();
         let mut whole = chapters.len() - 1;
@@ -368,17 +374,17 @@ impl EventLog {
         chapters[whole].chapter.floor()
     }
 
-    /// Returns the position up to which no event is left, and none will be backfilled.
+    /// Returns the cursor up to which all events have been deleted and none will be backfilled.
     pub(crate) fn expired(&self) -> Cursor {
         self.chapters()[0].chapter.floor()
     }
 
-    /// Returns the next `limit` events after a cursor if all that follow it are in memory.
+    /// Returns up to `limit` events after a cursor from the cache, or `None` if the cache does not go back that far.
     pub fn recent(&self, after: Cursor, limit: usize) -> Option<Vec<Arc<EventRecord>>> {
         self.newest().recent(after, limit)
     }
 
-    /// Returns the next `limit` events after a cursor; fewer only where the log ends, or others are missing.
+    /// Returns the next `limit` events after a cursor. Returns fewer only at a gap or at the end of the log.
     pub fn after(&self, mut after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
         let mut events: Vec<Arc<EventRecord>> = Vec::new();
         loop {
@@ -387,6 +393,7 @@ impl EventLog {
             after = events.last().map_or(after, |event| event.cursor);
             match next {
                 Some(next) if events.len() < limit => match self.step(&here, &next, after) {
+                    // Deliver the events before the gap. The next read reports it.
                     Err(_) if !events.is_empty() => return Ok(events),
                     on => after = on?,
                 },
@@ -395,8 +402,8 @@ impl EventLog {
         }
     }
 
-    /// Returns the events after a cursor as they lie on disk, about `bytes` of them, without decoding any; `None` where they are in
-    /// memory, or the log ends.
+    /// Reads about `bytes` of undecoded events after a cursor from disk. Returns `None` if they are cached, or at the
+    /// end of the log.
     pub fn raw_after(&self, mut after: Cursor, bytes: usize) -> Result<Option<Vec<RawEvent>>, EventsError> {
         loop {
             let (here, next) = self.at(after);
@@ -411,18 +418,18 @@ impl EventLog {
         }
     }
 
-    /// The chapter in which the events after a cursor are, and the one behind it.
+    /// Returns the extent that holds the events after a cursor, and its successor.
     fn at(&self, after: Cursor) -> (Bound, Option<Bound>) {
         let chapters = self.chapters();
         let at = chapters.partition_point(|bound| bound.base <= after).saturating_sub(1);
         (chapters[at].clone(), chapters.get(at + 1).cloned())
     }
 
-    /// Goes on behind the end of a chapter, where a reader stands at `after`; gives where it reads next.
+    /// Returns the next cursor for a reader that has exhausted an extent, or an error if a gap follows.
     fn step(&self, here: &Bound, next: &Bound, after: Cursor) -> Result<Cursor, EventsError> {
         let gone = next.base;
         match here.chapter.last() {
-            // It has been filled since it was read.
+            // Backfill has added events since the read.
             last if last > after => Ok(after),
             last if last >= gone || next.is_joined => Ok(gone),
             _ if next.is_torn => Err(EventsError::Compacted { gone }),
@@ -431,7 +438,8 @@ impl EventLog {
     }
 }
 
-/// The chapters in a log's folder: one in itself, unless retention took it, and one in each folder that a snapshot began.
+/// Lists the base cursor and directory of each extent. The first extent is in `dir` itself, unless it has expired.
+/// Later ones are in subdirectories.
 fn find_chapters(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(Cursor, PathBuf)>> {
     disk.create_dir(dir)?;
     let names = disk.list(dir)?;

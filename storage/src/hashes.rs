@@ -1,10 +1,7 @@
-//! The state at chosen positions of the log, so that replicas can compare their hashes of the very same state.
+//! Retains the state at fixed log indexes, so that replicas can compare hashes to detect divergence.
 //!
-//! A hash is proposed by the leader and reaches the others entries later, when their states have moved on. So each
-//! replica keeps its state, which costs nothing but what changes after it, at the same positions: after every
-//! [`HASH_EVERY`]th entry. The adapter notes them; the node's consensus compares.
-//!
-//! The rule: hashes are computed by whoever asks, never at apply.
+//! By the time the leader's hash is committed, every replica has applied later entries. Each replica therefore keeps a
+//! copy-on-write clone of the state every [`HASH_EVERY`] entries. The clones are hashed on demand, off the apply path.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,18 +10,18 @@ use holdfast_proto::id::{Cursor, Digest};
 
 use crate::machine::State;
 
-/// Entries between two positions.
+/// Entries between hash points.
 const HASH_EVERY: u64 = 1_024;
 
-/// Positions kept: more than go by while a proposal is on its way.
+/// Enough points to outlast a proposal in flight.
 const KEPT: usize = 16;
 
-/// A hash that came through the log.
+/// A state hash that the leader replicated through the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateClaim {
-    /// The position.
+    /// The cursor at which the state was hashed.
     pub at: Cursor,
-    /// What the leader's state hashed to there.
+    /// The leader's hash.
     pub hash: Digest,
 }
 
@@ -40,7 +37,7 @@ struct Point {
     kept: Mutex<Kept>,
 }
 
-/// See the module.
+/// This replica's recent hash points and the leader's latest claim.
 #[derive(Debug, Default)]
 pub(crate) struct HashPoints {
     inner: Mutex<Inner>,
@@ -50,7 +47,7 @@ pub(crate) struct HashPoints {
 struct Inner {
     recent: VecDeque<Arc<Point>>,
     claim: Option<StateClaim>,
-    /// The claim's own point, as long as no other claim comes.
+    /// The local point at the claim's cursor, pinned until the next claim.
     claimed: Option<Arc<Point>>,
 }
 
@@ -66,7 +63,7 @@ impl Point {
         })
     }
 
-    /// The hash; once it is known, the state is let go.
+    /// Computes the hash on first use, then drops the state.
     fn hash(&self) -> Digest {
         let mut kept = held(&self.kept);
         let hash = match &*kept {
@@ -79,7 +76,7 @@ impl Point {
 }
 
 impl HashPoints {
-    /// Keeps the state after an entry, where replicas keep theirs.
+    /// Retains the state if `index` is a hash point.
     pub(crate) fn passed(&self, index: u64, state: &State) {
         if !index.is_multiple_of(HASH_EVERY) {
             return;
@@ -91,7 +88,7 @@ impl HashPoints {
         }
     }
 
-    /// Notes a claim; `state` is the one before its entry.
+    /// Records the leader's claim. `state` is the state just before the claim's entry.
     pub(crate) fn claim(&self, claim: StateClaim, state: &State) {
         let mut inner = held(&self.inner);
         let known = inner.recent.iter().find(|point| point.at == claim.at).cloned();
@@ -105,12 +102,12 @@ impl HashPoints {
         held(&self.inner).claim
     }
 
-    /// The newest position that every replica keeps.
+    /// Returns the cursor of the newest hash point.
     pub(crate) fn newest(&self) -> Option<Cursor> {
         held(&self.inner).recent.back().map(|point| point.at)
     }
 
-    /// What this replica's state hashed to at a position, if it kept it.
+    /// Returns this replica's state hash at a cursor, if that point is retained.
     pub(crate) fn hash_at(&self, at: Cursor) -> Option<Digest> {
         let point = {
             let inner = held(&self.inner);

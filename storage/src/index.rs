@@ -1,11 +1,10 @@
-//! Projections over the event log, in sled: the events of each lease, and the leases that have ended.
+//! Secondary indexes over the event log, stored in sled: events by lease, and ended leases.
 //!
-//! The node folds new events into it in the background; `leases --ended`, `why` and `bill` read it. Everything here can
-//! be made again from the event log, and sled is trusted with nothing else: 0.34 does not sync its file (so this does),
-//! has failed to open after abrupt stops, panics on damage, and never shrinks.
+//! The node updates the index in the background. It holds only data that can be rebuilt, because sled 0.34 does not
+//! fsync its file (this module does), can fail to open after a crash, panics on corruption and never shrinks. A store
+//! that fails, panics, is ahead of the event log or is bloated is moved aside and rebuilt.
 //!
-//! The rule: when the store does not open, panics, is ahead of the event log or has grown far beyond what it holds, it
-//! is moved aside and made again. It has its own files, outside the file seam, and is no part of a simulation.
+//! sled bypasses [`crate::disk`], so the simulator does not cover the index.
 
 mod fold;
 
@@ -25,31 +24,31 @@ use fold::Fold;
 /// Memory for sled's page cache.
 const CACHE_BYTES: u64 = 16 << 20;
 
-/// A store larger than three times what it holds, and this, is made again.
+/// A store is rebuilt on open if it exceeds three times its live data by this much.
 const SLACK_BYTES: u64 = 64 << 20;
 
-/// Events folded at once.
+/// Maximum events indexed per catch-up.
 const BATCH_EVENTS: usize = 4 << 10;
 
-/// What is folded is written when somebody reads, and at the latest after so many events. A crash costs folding them again.
+/// Buffered updates are written before each read, or after this many events. After a crash they are indexed again.
 const UNWRITTEN_MAX: usize = 64 << 10;
 
-/// Why the projections could not be read or brought up to date.
+/// An error reading or updating the index.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
     /// The store's files could not be moved or opened.
     #[error("open the index in {}", dir.display())]
     Files {
-        /// The folder.
+        /// The index directory.
         dir: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The store is damaged; it is made again at the next catch-up.
+    /// The store is corrupt or not open. The next catch-up rebuilds or opens it.
     #[error("the index is corrupt and will be rebuilt from the event log: {reason}")]
     Damaged {
-        /// What sled said.
+        /// Description of the failure.
         reason: String,
     },
     /// The event log could not be read.
@@ -57,20 +56,20 @@ pub enum IndexError {
     Events(#[from] EventsError),
 }
 
-/// What one catch-up did.
+/// The result of one [`Index::catch_up`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CaughtUp {
-    /// Events folded.
+    /// Number of events indexed.
     pub events: usize,
-    /// No more were folded because a batch was full.
+    /// Whether the batch was full, so that more events may be waiting.
     pub full: bool,
-    /// The position reached.
+    /// Cursor of the last indexed event.
     pub at: Cursor,
-    /// Whether the store was made again from the beginning.
+    /// Whether the store was recreated from scratch.
     pub rebuilt: bool,
 }
 
-/// The projections of one replica.
+/// A replica's event index.
 #[derive(Debug)]
 pub struct Index {
     dir: PathBuf,
@@ -82,22 +81,22 @@ pub struct Index {
 enum Slot {
     Closed,
     Open(Box<Store>),
-    /// It has failed: made again by the next catch-up, even if it would open.
+    /// The store has failed. The next catch-up rebuilds it, even if it could be reopened.
     Damaged,
 }
 
 #[derive(Debug)]
 struct Store {
     db: sled::Db,
-    /// sled's own file, to sync what sled does not.
+    /// sled's data file, opened separately to fsync it.
     file: File,
     fold: Fold,
-    /// What had expired when it was last pruned.
+    /// The event log's expiry cursor at the last pruning.
     pruned: Cursor,
 }
 
 impl Index {
-    /// Names the store in `dir`. It is opened, or made, by the first [`Index::catch_up`].
+    /// Creates a handle. The first [`Index::catch_up`] opens or creates the store in `dir`.
     pub fn new(dir: &Path, events: EventLog) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -106,11 +105,11 @@ impl Index {
         }
     }
 
-    /// Folds the next events, a batch at most; opens or makes the store first where needed.
+    /// Indexes up to one batch of new events, first opening or rebuilding the store if necessary.
     pub fn catch_up(&self) -> Result<CaughtUp, IndexError> {
         let mut slot = self.held();
         let mut rebuilt = false;
-        // Whatever fails below leaves the mark, so that the next call makes the store again.
+        // Any early return leaves `Damaged` in place, so the next call rebuilds the store.
         let store = match std::mem::replace(&mut *slot, Slot::Damaged) {
             Slot::Open(store) => *store,
             Slot::Closed => self.open_or_rebuild(&mut rebuilt)?,
@@ -121,7 +120,7 @@ impl Index {
         Ok(caught_up)
     }
 
-    /// Makes what was folded durable. Without it a crash only costs folding again.
+    /// Makes the index durable, which avoids reindexing after a crash.
     pub fn sync(&self) -> Result<(), IndexError> {
         self.with(|store| {
             store.db.flush()?;
@@ -144,12 +143,12 @@ impl Index {
         self.with(|store| fold::ended_lease(&store.db, lease))
     }
 
-    /// Returns the positions of a lease's events after `after`, oldest first.
+    /// Returns the cursors of a lease's events after `after`, oldest first.
     pub fn events_of(&self, lease: LeaseId, after: Cursor, limit: usize) -> Result<Vec<Cursor>, IndexError> {
         self.with(|store| fold::events_of(&store.db, lease, after, limit))
     }
 
-    /// Returns how far events are folded, and the last position that was gone when it should have been folded.
+    /// Returns the last indexed cursor, and the last cursor that was skipped because its event was missing.
     pub fn position(&self) -> Result<(Cursor, Option<Cursor>), IndexError> {
         self.with(|store| Ok((store.fold.position.at, store.fold.position.missing_upto)))
     }
@@ -158,7 +157,7 @@ impl Index {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a read or a sync; a store that fails or panics is given up.
+    /// Writes buffered updates, then runs an operation on the store. An error or panic marks the store for rebuilding.
     fn with<T>(&self, work: impl FnOnce(&Store) -> sled::Result<T>) -> Result<T, IndexError> {
         let mut slot = self.held();
         let Slot::Open(store) = &mut *slot else {
@@ -177,7 +176,7 @@ impl Index {
     }
 
     fn fold(&self, mut store: Store, mut rebuilt: bool) -> Result<(Store, CaughtUp), IndexError> {
-        // Events that were missing when it came to them may have been fetched since.
+        // Skipped events may since have been backfilled.
         let are_back = |missing: Cursor| self.events.floor() < missing;
         let position = store.fold.position;
         if position.at > self.events.last() || position.missing_upto.is_some_and(are_back) {
@@ -259,7 +258,7 @@ impl Index {
         Ok(Store { db, file, fold, pruned })
     }
 
-    /// Keeps one damaged store beside, for whoever wants to look into it.
+    /// Renames the store for later inspection. Only the latest such copy is kept.
     fn move_aside(&self) -> Result<(), IndexError> {
         let failed = |source| IndexError::Files {
             dir: self.dir.clone(),
@@ -277,7 +276,7 @@ impl Index {
     }
 }
 
-/// sled panics where others return errors; both mean that the store is made again.
+/// Converts both sled errors and sled panics to [`IndexError::Damaged`].
 fn guarded<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(result) => result.map_err(|error| IndexError::Damaged {

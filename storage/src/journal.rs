@@ -1,12 +1,12 @@
-//! An append-only journal in preallocated segment files: the one durability mechanism of a replica.
+//! An append-only journal in preallocated segment files, underlying both the Raft log and the event log.
 //!
-//! Two owners: the Raft log and the event log. An owner stages records, writes them, and syncs once for the whole group;
-//! the journal decides nothing about when. It neither spawns nor waits, so the same code runs on a log thread in
-//! production and inside one task with a virtual clock in the simulator.
+//! The caller stages records and decides when to write and sync them, which allows group commit. The journal has no
+//! threads or timers, so the same code runs in production and under the simulator's virtual clock.
 //!
-//! The rules: a record counts as durable only when [`Journal::sync`] has returned; after any failed write or sync every
-//! later call fails too (a failed fsync is never tried again); records never span segments; a segment is synced before
-//! the next one is written, so only the last one can be torn by a crash.
+//! - A record is durable only after a successful sync.
+//! - After a failed write or sync, all later ones fail too. A failed fsync is never retried.
+//! - Records never span segments.
+//! - A segment is synced before the next is written, so a crash can tear only the last one.
 
 mod compact;
 mod error;
@@ -31,18 +31,18 @@ pub use record::{Record, RecordRef};
 pub use recover::{Objection, Recovered, Repair, Scan};
 pub use segment::Summary;
 
-/// The largest segment; offsets are 32 bits wide, and a segment is read into memory when it is repaired.
+/// Maximum segment size. Offsets are 32 bits wide, and repair reads a segment into memory.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
-/// How a journal is laid out.
+/// Journal configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Written into each segment, at most 16 bytes; a journal of another purpose is refused.
+    /// A tag of at most 16 bytes, stored in each segment header. Opening fails if it does not match.
     pub purpose: &'static str,
-    /// Length of new segments, 4 KiB to 1 GiB; also bounds a record. Older segments keep theirs.
+    /// Size of new segments, from 4 KiB to 1 GiB. Also limits the record size. Existing segments are not resized.
     pub segment_bytes: u32,
-    /// Whether single records are synced. New segments are then written with zeros ahead of time, because overwriting takes a
-    /// third of the time of a sync; otherwise their space is reserved.
+    /// Whether to optimize for small syncs by zero-filling new segments, which makes a sync three times as fast.
+    /// Otherwise their space is only reserved.
     pub syncs_small: bool,
 }
 
@@ -57,21 +57,21 @@ impl Options {
     }
 }
 
-/// Syncs of at least so many bytes gain less by overwriting zeros than writing these costs the disk: as many bytes again.
+/// Average sync size from which zero-filling no longer pays for doubling the bytes written.
 const LARGE_SYNC_BYTES: u32 = 32 << 10;
 
-/// Where a record lies.
+/// The location of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// The segment's number.
     pub segment: u32,
     /// The offset of the record's header.
     pub offset: u32,
-    /// Bytes with header and padding.
+    /// Size in bytes, including header and padding.
     pub size: u32,
 }
 
-/// The writer. There is one per folder; readers are made by [`Journal::reader`].
+/// The single writer of a journal directory. [`Journal::reader`] creates readers.
 #[derive(Debug)]
 pub struct Journal {
     disk: Arc<dyn Disk>,
@@ -81,9 +81,9 @@ pub struct Journal {
     compacted: BTreeSet<u32>,
     active: Active,
     spare: Arc<Mutex<SpareSlot>>,
-    /// The highest segment that a [`SpareJob`] was given out for.
+    /// The highest segment for which a [`SpareJob`] was issued.
     spare_asked: u32,
-    /// The syncs of the last segment were large.
+    /// Whether the previous segment's syncs averaged at least [`LARGE_SYNC_BYTES`].
     syncs_large: bool,
     files: Files,
     stopped: Option<Arc<str>>,
@@ -96,7 +96,7 @@ struct Active {
     file: Arc<dyn DiskFile>,
     /// The file's length.
     bytes: u32,
-    /// Bytes handed to the file so far.
+    /// Bytes written to the file, synced or not.
     written: u32,
     /// Bytes known to be synced.
     durable: u32,
@@ -106,10 +106,10 @@ struct Active {
     summary: Summary,
 }
 
-/// Where the segment that is made ahead of time waits.
+/// Holds the preallocated next segment.
 #[derive(Debug)]
 struct SpareSlot {
-    /// The highest segment made so far; a job that comes late must not make one again.
+    /// The highest segment created so far. Prevents a late job from overwriting it.
     made: u32,
     ready: Option<Spare>,
 }
@@ -122,10 +122,10 @@ struct Spare {
 }
 
 impl Journal {
-    /// Opens the journal in `dir`, or makes it there, and shows the owner its records in order.
+    /// Opens or creates the journal in `dir` and replays its records to `visit` in order.
     ///
-    /// `visit` objects when a record contradicts the ones before, or is of a kind that only a newer build knows. A torn end of
-    /// the last segment is repaired; everything else that is wrong is an error, and nothing has been changed then.
+    /// `visit` should reject records that are inconsistent with earlier ones or of an unknown kind. A torn write at the
+    /// end of the last segment is repaired. Any other corruption is an error and leaves the segments unmodified.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -140,17 +140,17 @@ impl Journal {
         recover::recover(disk, dir, options, scan, visit)
     }
 
-    /// Says whether a record with this payload fits into what is left of the active segment.
+    /// Whether a record with `payload` bytes fits in the active segment.
     pub fn fits(&self, payload: usize) -> bool {
         let room = self.active.bytes - segment::SEAL_BYTES - self.end();
         record::encoded_bytes(payload) <= room as usize
     }
 
-    /// Refuses a payload that no segment can take.
+    /// Rejects a payload that exceeds the maximum record size.
     pub fn check_size(&self, payload: usize) -> Result<(), WriteError> {
         let room = self.options.segment_bytes - segment::HEADER_BYTES - segment::SEAL_BYTES;
         let size = record::encoded_bytes(payload) as u64;
-        // Half a segment, so that an owner's own records for a new segment always fit beside it.
+        // Allow half a segment, leaving space for the metadata records with which the caller starts each one.
         if size > u64::from(room / 2) {
             Err(WriteError::TooLarge { size, room: room / 2 })
         } else {
@@ -158,7 +158,7 @@ impl Journal {
         }
     }
 
-    /// Puts a record in line and returns where it will lie. The owner has asked [`Journal::fits`] first.
+    /// Buffers a record and returns its position. The caller must check [`Journal::fits`] first.
     pub fn stage<'r>(&mut self, record: impl Into<RecordRef<'r>>) -> Position {
         let record = record.into();
         assert!(
@@ -184,7 +184,7 @@ impl Journal {
         }
     }
 
-    /// Hands everything staged to the file, in one write. It is readable then, but not durable.
+    /// Writes all staged records in one call. They become readable, but not durable.
     pub fn write(&mut self) -> Result<(), WriteError> {
         self.running()?;
         let active = &mut self.active;
@@ -201,7 +201,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes what is staged and makes everything durable; costs nothing when everything is.
+    /// Writes staged records and fsyncs. Does no I/O if everything is already durable.
     pub fn sync(&mut self) -> Result<(), WriteError> {
         self.write()?;
         let active = &mut self.active;
@@ -217,9 +217,10 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the work of making what is written durable, to be done outside the owner's lock; `None` when it all is.
+    /// Writes staged records and returns a job that fsyncs them outside the caller's lock, or `None` if everything is
+    /// durable.
     ///
-    /// The owner brings the result back with [`Journal::note_synced`].
+    /// Pass the job's result to [`Journal::note_synced`].
     pub fn sync_job(&mut self) -> Result<Option<SyncJob>, WriteError> {
         self.write()?;
         let active = &self.active;
@@ -233,21 +234,21 @@ impl Journal {
         }))
     }
 
-    /// Takes in how a [`SyncJob`] ended.
+    /// Records the result of a [`SyncJob`].
     pub fn note_synced(&mut self, synced: Synced) -> Result<(), WriteError> {
         self.running()?;
         if let Err(source) = synced.result {
             let file = segment::path(&self.dir, synced.segment);
             return Err(self.stop(WriteError::Sync { file, source }));
         }
-        // A segment that was closed meanwhile was synced then.
+        // If the journal has rotated since, rotation already synced that segment.
         if synced.segment == self.active.summary.segment {
             self.active.durable = self.active.durable.max(synced.end);
         }
         Ok(())
     }
 
-    /// Closes the active segment, durably, and goes on in the next one. Makes that one here if none is ready.
+    /// Seals and syncs the active segment, then switches to the next, creating it if no spare is ready.
     pub fn rotate(&mut self) -> Result<(), WriteError> {
         self.running()?;
         let next = self.take_spare()?;
@@ -270,9 +271,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the work of making the next segment ahead of time, once for each segment.
+    /// Returns a job that preallocates the next segment, at most once per segment.
     ///
-    /// The owner runs it off the write path. Running it is never required, only faster.
+    /// Run it off the write path. It is only an optimization.
     pub fn spare_job(&mut self) -> Option<SpareJob> {
         let segment = self.active.summary.segment + 1;
         if self.spare_asked >= segment || self.stopped.is_some() {
@@ -288,8 +289,8 @@ impl Journal {
         })
     }
 
-    /// Removes closed segments before `segment`, oldest first and one by one for certain: a loss of power keeps some of the names
-    /// that were removed together, whichever, and so would leave a hole.
+    /// Deletes the sealed segments before `segment`, oldest first. Syncs the directory after each, because a power loss
+    /// can undo any subset of unsynced removals and leave a hole.
     pub fn remove_before(&mut self, segment: u32) -> Result<(), WriteError> {
         self.running()?;
         let doomed: Vec<u32> = self.sealed.range(..segment).map(|(number, _)| *number).collect();
@@ -306,12 +307,12 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns what each segment holds, oldest first; the last one is the active one.
+    /// Returns the segments' summaries, oldest first. The last is the active segment.
     pub fn segments(&self) -> impl DoubleEndedIterator<Item = Summary> + '_ {
         self.sealed.values().copied().chain([self.active.summary])
     }
 
-    /// Returns where the records of a segment that can be read end; those staged come after it.
+    /// Returns the end offset of a segment's written records, excluding staged ones.
     pub fn readable_end(&self, segment: u32) -> u32 {
         if segment == self.active.summary.segment {
             return self.active.written;
@@ -319,7 +320,7 @@ impl Journal {
         self.sealed.get(&segment).map_or(0, |summary| summary.end)
     }
 
-    /// Returns how many bytes the segments take on disk, the spare not counted.
+    /// Returns the total size of the segments, excluding the spare.
     pub fn disk_bytes(&self) -> u64 {
         self.segments().map(|summary| self.bytes_of(&summary)).sum()
     }
@@ -329,7 +330,7 @@ impl Journal {
         self.end() - self.active.durable
     }
 
-    /// Says whether something staged or written is not durable yet.
+    /// Whether any staged or written data is not yet durable.
     pub fn is_dirty(&self) -> bool {
         self.end() != self.active.durable
     }
@@ -347,7 +348,7 @@ impl Journal {
         }
     }
 
-    /// How the next segment is made.
+    /// Returns the options for the next segment, which skips zero-filling if recent syncs were large.
     fn next_layout(&self) -> Options {
         Options {
             syncs_small: self.options.syncs_small && !self.syncs_large,
@@ -369,7 +370,7 @@ impl Journal {
         }
     }
 
-    /// From here on every call fails: what is on disk is no longer known.
+    /// Fails all further writes, because the on-disk state is now unknown.
     fn stop(&mut self, error: WriteError) -> WriteError {
         self.stopped = Some(describe(&error).into());
         error
@@ -425,7 +426,7 @@ impl Active {
     }
 }
 
-/// Makes what is written durable; see [`Journal::sync_job`].
+/// A pending fsync, from [`Journal::sync_job`].
 #[derive(Debug)]
 pub struct SyncJob {
     file: Arc<dyn DiskFile>,
@@ -433,7 +434,7 @@ pub struct SyncJob {
     end: u32,
 }
 
-/// How a [`SyncJob`] ended.
+/// The result of a [`SyncJob`].
 #[derive(Debug)]
 pub struct Synced {
     result: io::Result<()>,
@@ -442,7 +443,7 @@ pub struct Synced {
 }
 
 impl SyncJob {
-    /// Syncs; blocks on the disk.
+    /// Runs the fsync, blocking the thread.
     pub fn run(self) -> Synced {
         Synced {
             result: self.file.sync_data(),
@@ -452,7 +453,7 @@ impl SyncJob {
     }
 }
 
-/// Makes the next segment; see [`Journal::spare_job`].
+/// A pending segment preallocation, from [`Journal::spare_job`].
 #[derive(Debug)]
 pub struct SpareJob {
     disk: Arc<dyn Disk>,
@@ -463,8 +464,8 @@ pub struct SpareJob {
 }
 
 impl SpareJob {
-    /// Makes the segment and leaves it for the journal. A failure is only noted: the journal tries once more itself
-    /// when it needs the segment, and reports then.
+    /// Creates the spare segment. Errors are only logged: the journal retries when it rotates, and reports a failure
+    /// then.
     pub fn run(self) {
         let mut slot = held_spare(&self.spare);
         if slot.made >= self.segment {

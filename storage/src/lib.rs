@@ -1,17 +1,19 @@
-//! What a replica remembers: the Raft log, the event log, snapshots, and the machine that folds one into the other.
+//! A replica's storage and replicated state machine.
 //!
-//! - [`disk`] is the file seam; everything below writes through it.
-//! - [`journal`] is the append-only file format that both logs use, and the only thing that makes them durable.
-//! - [`event_log`] keeps what the machine decided, for subscribers; [`snapshot`] keeps whole states.
-//! - [`index`] holds projections over the event log that can be made again at any time.
-//! - [`machine`] is the pure function from the committed log to the state and its events.
-//! - [`promise`] keeps what each replica has acknowledged, to find a disk out that forgot it.
-//! - [`backup`] is a whole state as one file, to restore a cluster from.
-//! - [`adapter`] drives it for openraft; [`source`] is how everyone else reads what it did.
-//! - [`planted`] names the rules that a test build can be told to break.
-//! - [`raft_log`] is openraft's log storage on a journal; [`types`] is its type configuration.
+//! - [`disk`]: the file system abstraction.
+//! - [`journal`]: the append-only file format of both logs.
+//! - [`raft_log`]: openraft's log storage, with its type configuration in [`types`].
+//! - [`machine`]: the deterministic state machine, which turns committed entries into state and events.
+//! - [`adapter`]: connects the state machine to openraft.
+//! - [`source`]: read access to the committed state and events.
+//! - [`event_log`]: event history for subscribers.
+//! - [`index`]: rebuildable secondary indexes over the event log.
+//! - [`snapshot`]: Raft snapshots.
+//! - [`backup`]: single-file backups for disaster recovery.
+//! - [`promise`]: tracks each replica's acknowledgements, to detect disk rollback.
+//! - [`planted`]: deliberate bugs that test builds can enable.
 //!
-//! Not here: the network, clocks, processes, and who is allowed to do what. The node crate has those.
+//! Networking, clocks, processes and authentication belong to the node crates.
 
 pub mod adapter;
 pub mod backup;

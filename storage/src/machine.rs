@@ -1,8 +1,7 @@
-//! The machine: the pure function from the committed log to the state and its events.
+//! The replicated state machine: a pure function from the committed log to the state and its events.
 //!
-//! The adapter applies entries in order; scheduler, executor and API read the state. The same entries give the same
-//! state, the same events and the same answers on every replica, for ever: nothing here reads a clock, a random
-//! source, a file or a socket, and nothing depends on the order of a hash map.
+//! The same entries must produce the same state, events and responses on every replica and in every future build.
+//! Nothing here may depend on clocks, randomness, I/O or hash map order.
 
 pub mod array;
 pub mod billing;
@@ -62,31 +61,31 @@ pub use right::Right;
 pub use state::State;
 use state::{Answer, RequestName};
 
-/// The highest [`state::ClusterState::level`] that this build knows the rules of. A replica whose state is above it
-/// must stop: it would decide otherwise than the others.
+/// The highest cluster version ([`state::ClusterState::level`]) that this build supports. A replica that reaches a
+/// higher one must stop, or it would diverge.
 pub const LEVEL_MAX: u32 = version::LATEST;
 
-/// The machine of one replica.
+/// A replica's state machine.
 #[derive(Debug, Clone, Default)]
 pub struct Machine {
     state: State,
 }
 
-/// What applying one entry did.
+/// The result of applying one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// Index of the entry that decided the command: this one, or an earlier one with the same request id. A lease that
-    /// it requested has this index as its id.
+    /// Index of the entry that decided the command. For a retried request, this is the original entry. It is also the
+    /// ID of any lease that the command created.
     pub index: u64,
-    /// What the client is told.
+    /// The response to the client.
     pub outcome: Result<Vec<Event>, Rejection>,
-    /// What goes to the event log, in order: the events of a command that is not repeated, behind one that tells of a silence
-    /// before the entry, if there was any.
+    /// Records for the event log: [`Event::SilenceEnded`] if this entry ends a quorum outage, then the command's events
+    /// unless it is a retry.
     pub records: Vec<Arc<EventRecord>>,
 }
 
 impl Applied {
-    /// Reports whether an event tells what the entry's command was decided into.
+    /// Whether an event belongs in the response to the client.
     #[must_use]
     pub fn is_answer(event: &Event) -> bool {
         !matches!(event, Event::SilenceEnded { .. } | Event::RequestUnchanged { .. })
@@ -94,24 +93,24 @@ impl Applied {
 }
 
 impl Machine {
-    /// Starts from a state: an empty one, or a snapshot's.
+    /// Creates a state machine from an empty or restored state.
     #[must_use]
     pub fn new(state: State) -> Self {
         Self { state }
     }
 
-    /// Returns the state; clone it to keep it.
+    /// Returns the current state, which is cheap to clone.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Notes an entry that carries no command (a leader's blank entry, a change of members).
+    /// Advances past an entry without a command: a leader's no-op or a membership change.
     ///
     /// # Panics
     /// When `index` is not after the last applied one: entries would be skipped or applied twice.
     pub fn skip(&mut self, index: u64) {
-        assert!(index > self.state.applied.index, "entry {index} is applied already");
+        assert!(index > self.state.applied.index, "entry {index} is already applied");
         self.state.applied.index = index;
     }
 
@@ -130,12 +129,13 @@ impl Machine {
         applied
     }
 
-    /// As [`Self::apply`] where nobody waits for the outcome: what was decided is in the records alone.
+    /// Like [`Self::apply`], but returns new events only in `records`, without cloning them into `outcome`.
     ///
     /// # Panics
     /// As [`Self::apply`].
     pub fn apply_unheard(&mut self, index: u64, envelope: &Envelope) -> Applied {
         self.skip(index);
+        // Cluster time is monotonic, even if a new leader's clock is behind.
         let at = envelope
             .stamp
             .max(self.state.applied.stamp)
@@ -148,14 +148,15 @@ impl Machine {
                 return self.repeat(answer, silence);
             }
             if let Err(rejection) = self.in_time(name, at) {
-                // Not remembered: an old one stays too old for ever, and one from the future names no time to forget it.
+                // Do not cache this rejection: an old request stays too old, and a future one has no usable expiry.
                 return refused(index, rejection, silence);
             }
         }
         self.decide(index, at, envelope, silence)
     }
 
-    /// Notes that nothing was written for longer than a leader ever lets pass while something runs.
+    /// Emits [`Event::SilenceEnded`] if the time since the last entry implies a quorum outage. A leader with a quorum
+    /// commits regularly while anything is metered.
     fn end_silence(&mut self, index: u64, since: Timestamp, at: Timestamp) -> Vec<Arc<EventRecord>> {
         let state = &mut self.state;
         if !state.is_silence(since, at) {
@@ -180,7 +181,7 @@ impl Machine {
             });
             return refused(index, rejection, draft.finish());
         }
-        // Only an event makes the state remember a request.
+        // Requests enter the deduplication table through events, so a no-op needs one too.
         if request.is_some() && draft.is_empty() && draft.level() >= version::SIGN_IN {
             let command = envelope.command.split().0.name().to_owned();
             draft.emit(Event::RequestUnchanged { command });
@@ -192,7 +193,7 @@ impl Machine {
         }
     }
 
-    /// Answers a request that was decided before.
+    /// Rebuilds the response to a retried request.
     fn repeat(&self, answer: &Answer, silence: Vec<Arc<EventRecord>>) -> Applied {
         let outcome = match &answer.refused {
             Some(rejection) => Err((**rejection).clone()),
@@ -205,8 +206,8 @@ impl Machine {
         }
     }
 
-    /// Returns the event of a lease that the entry at `index` requested, while the lease is remembered. Other events
-    /// are not kept: they are in the event log, under the index that the answer names.
+    /// Returns the `LeaseRequested` event of the entry at `index`, if that lease is still in the state. The entry's
+    /// other events are only in the event log.
     fn requested(&self, index: u64) -> Vec<Event> {
         let lease = self.state.leases.get(&LeaseId::from_index(index));
         lease
@@ -215,11 +216,11 @@ impl Machine {
             .collect()
     }
 
-    /// Checks that the answer to a request would still be remembered if it had been given.
+    /// Checks that a request's timestamp is within the deduplication window, so that a retry would be recognized.
     fn in_time(&self, RequestName { id, principal }: RequestName, at: Timestamp) -> Result<(), Rejection> {
         let floor_ms = self.state.requests_floor_ms(principal);
         let oldest = at.0.saturating_sub(REQUEST_MEMORY_MS).max(floor_ms);
-        // A floor that rose early forgot requests up to and including it.
+        // Early eviction raises the floor, and also evicts requests exactly at the floor.
         let forgotten = id.client_ms == oldest && oldest == floor_ms && oldest > 0;
         if id.client_ms < oldest || forgotten {
             return Err(Rejection::RequestTooOld {
@@ -242,7 +243,7 @@ fn refused(index: u64, rejection: Rejection, records: Vec<Arc<EventRecord>>) -> 
     }
 }
 
-/// Makes a published state of a machine: what readers share between two batches of entries.
+/// Captures an immutable copy of the state for readers.
 impl From<&Machine> for Arc<State> {
     fn from(machine: &Machine) -> Self {
         Self::new(machine.state.clone())

@@ -1,4 +1,4 @@
-//! Building a snapshot beside the apply path: the state is captured in constant time and written in the background.
+//! Builds snapshots off the apply path: the state is captured in constant time and written in the background.
 
 use std::io;
 use std::marker::PhantomData;
@@ -16,7 +16,6 @@ use crate::snapshot::{Header, Pause, SnapshotError, SnapshotFile, SnapshotStore}
 use crate::types::stored::EntryId;
 use crate::types::{LogId, StoredMembership, Types};
 
-/// Why a snapshot could not be built.
 #[derive(Debug, thiserror::Error)]
 enum BuildError {
     #[error("sync events before the snapshot that covers them")]
@@ -25,7 +24,7 @@ enum BuildError {
     Save(#[from] SnapshotError),
 }
 
-/// A state that was captured and waits to be written.
+/// A captured state, ready to be written as a snapshot.
 pub struct SnapshotBuilder<RT> {
     work: Work,
     current: Arc<Mutex<Option<SnapshotFile>>>,
@@ -96,7 +95,7 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<Types<RT>> for SnapshotBuilder<RT> {
             .map_err(|error| fatal(&error))?;
         let meta = file.header.meta().map_err(|error| fatal(&error))?;
         let mut current = held(&self.current);
-        // A newer one may have been installed meanwhile.
+        // A newer snapshot may have been installed during the build.
         if current
             .as_ref()
             .is_none_or(|newest| newest.header.last <= file.header.last)

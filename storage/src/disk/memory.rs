@@ -1,11 +1,11 @@
-//! A disk in memory that behaves as badly as a real one may: for crash tests and for the simulator.
+//! An in-memory disk with fault injection, for crash tests and the simulator.
 //!
-//! Writes sit in a cache until they are synced. [`MemoryDisk::crash`] turns the power off and on: of the unsynced
-//! writes a seeded choice survives, each whole, in part (cut at a sector) or not at all; unsynced names come and go the
-//! same way. [`Faults`] makes chosen calls fail. Readers see the cache, as they do on a real machine.
+//! Writes go to a simulated page cache, which readers see. [`MemoryDisk::crash`] simulates a power loss: each unsynced
+//! write is randomly kept, torn at a sector boundary or lost, and each unsynced directory change is kept or lost.
+//! [`Faults`] injects I/O errors.
 //!
-//! The rule: everything random comes from the seed, in the order of the calls, so one seed gives one history, and
-//! [`MemoryDisk::trace`] folds every call into one number that two runs can compare.
+//! The same seed and call sequence always give the same result. [`MemoryDisk::trace`] hashes the calls so that two runs
+//! can be compared.
 
 mod names;
 
@@ -17,19 +17,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use self::names::Names;
 use super::{Disk, DiskFile, DiskLock, Open};
 
-/// Writes are torn at multiples of this size: the unit that drives write in one piece.
+/// The atomic write unit, in bytes. Writes tear at multiples of it.
 const SECTOR: usize = 512;
 
-/// What goes wrong, and when. Counted in calls that change the disk (writes, syncs, names), from now on.
+/// Faults to inject. Counts refer to mutating calls (writes, syncs and directory changes) since the faults were set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// After this many changing calls the power is off: every call fails until [`MemoryDisk::crash`].
+    /// Cuts power after this many mutating calls. Every call then fails until [`MemoryDisk::crash`].
     pub power_off_after: Option<u64>,
-    /// The changing call with this number fails with an input/output error; a failed sync drops its writes.
+    /// Fails the nth mutating call with an I/O error. A failed sync discards its writes.
     pub fail_call: Option<u64>,
-    /// Syncs fail from now on, and drop their writes, as a dying drive does.
+    /// Fails every file sync and discards its writes, like a failing drive.
     pub fail_syncs: bool,
-    /// The disk holds this many bytes in files; growing beyond fails with "no space left on device".
+    /// Limit on the total size of all files. Exceeding it fails with `ENOSPC`.
     pub capacity_bytes: Option<u64>,
 }
 
@@ -39,14 +39,14 @@ pub struct MemoryDisk {
     shared: Arc<Mutex<Shared>>,
 }
 
-/// What a disk held; see [`MemoryDisk::image`].
+/// A copy of a disk's durable files, from [`MemoryDisk::image`].
 #[derive(Debug, Clone)]
 pub struct Image {
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 impl Image {
-    /// This image with the chosen files of another one.
+    /// Returns a copy in which the paths that match `chosen` come from `other`.
     #[must_use]
     pub fn with(&self, other: &Self, chosen: impl Fn(&Path) -> bool) -> Self {
         let ours = self.files.iter().filter(|(path, _)| !chosen(path));
@@ -63,12 +63,12 @@ struct Shared {
     names: Names,
     locks: BTreeSet<PathBuf>,
     faults: Faults,
-    /// Changing calls since the faults were set.
+    /// Mutating calls since the faults were set.
     calls: u64,
     syncs: u64,
     random: u64,
     trace: u64,
-    /// Rises at each crash; handles of an earlier life are dead.
+    /// Incremented by each crash, which invalidates existing handles and locks.
     life: u64,
 }
 
@@ -108,13 +108,13 @@ impl Drop for MemoryLock {
     }
 }
 
-/// A panic while the lock was held leaves the disk as it was, as a dead process leaves a real one.
+/// Ignores poisoning: the disk outlives a panic, as a real disk outlives a crashed process.
 fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl MemoryDisk {
-    /// Makes an empty disk whose crashes are decided by `seed`.
+    /// Creates an empty disk. `seed` determines which writes survive crashes.
     pub fn new(seed: u64) -> Self {
         let shared = Shared {
             names: Names::default(),
@@ -131,36 +131,36 @@ impl MemoryDisk {
         }
     }
 
-    /// Sets what goes wrong from now on, and starts counting calls at zero.
+    /// Replaces the injected faults and resets the call counter.
     pub fn set_faults(&self, faults: Faults) {
         let mut shared = held(&self.shared);
         shared.faults = faults;
         shared.calls = 0;
     }
 
-    /// Returns how many bytes the files take.
+    /// Returns the total size of all files in bytes.
     pub fn used(&self) -> u64 {
         held(&self.shared).used()
     }
 
-    /// Returns how many changing calls were made since the faults were last set.
+    /// Returns the number of mutating calls since the faults were last set.
     pub fn calls(&self) -> u64 {
         held(&self.shared).calls
     }
 
-    /// Returns how many syncs of file bytes have succeeded.
+    /// Returns the number of successful file syncs.
     pub fn syncs(&self) -> u64 {
         held(&self.shared).syncs
     }
 
-    /// Returns a digest of every changing call so far; equal histories have equal digests.
+    /// Returns a hash of all mutating calls so far.
     pub fn trace(&self) -> u64 {
         held(&self.shared).trace
     }
 
-    /// Turns the power off and on: unsynced writes and names survive by chance; faults are cleared.
+    /// Simulates a power cycle, keeping a random subset of the unsynced writes and directory changes.
     ///
-    /// Handles and locks of the time before are dead. Returns how many unsynced writes were lost or torn.
+    /// Clears faults and invalidates all handles and locks. Returns the number of lost or torn writes.
     pub fn crash(&self) -> usize {
         let mut shared = held(&self.shared);
         shared.life += 1;
@@ -168,7 +168,7 @@ impl MemoryDisk {
         shared.locks.clear();
         let mut names = std::mem::take(&mut shared.names);
         names.crash(|below| shared.draw(below));
-        // A file with two names has one content, and loses what it loses once.
+        // Hard links share an inode. The first visit drains its unsynced writes, so they count once.
         let lost = names
             .now
             .values()
@@ -178,7 +178,7 @@ impl MemoryDisk {
         lost
     }
 
-    /// Overwrites bytes behind everyone's back, as a decaying medium does.
+    /// Silently modifies a file from `offset` onward, to simulate bit rot.
     pub fn corrupt(&self, path: &Path, offset: u64, change: impl FnOnce(&mut [u8])) {
         let content = held(&self.shared).names.now.get(path).cloned();
         if let Some(content) = content {
@@ -189,7 +189,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Cuts a file short behind everyone's back.
+    /// Silently truncates a file.
     pub fn cut(&self, path: &Path, size: u64) {
         let content = held(&self.shared).names.now.get(path).cloned();
         if let Some(content) = content {
@@ -199,7 +199,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Copies everything that is durable now, as an image of a virtual machine does.
+    /// Copies all durable data, like a VM disk snapshot.
     pub fn image(&self) -> Image {
         self.image_of(|_| true)
     }
@@ -218,7 +218,7 @@ impl MemoryDisk {
         }
     }
 
-    /// A disk of its own with what is durable below a folder: what a loss of power would surely leave.
+    /// Returns a new disk with only the data under a directory that is guaranteed to survive a power loss.
     #[must_use]
     pub fn durable_below(&self, folder: &Path) -> Self {
         let left = Self::new(0);
@@ -226,7 +226,7 @@ impl MemoryDisk {
         left
     }
 
-    /// Turns the power off, puts an image in the place of everything, and turns it on.
+    /// Simulates a power cycle during which the disk's contents are replaced by `image`.
     pub fn put_back(&self, image: &Image) {
         let mut shared = held(&self.shared);
         shared.life += 1;
@@ -243,7 +243,7 @@ impl MemoryDisk {
         shared.names.restore(image.files.iter().map(copy).collect());
     }
 
-    /// Returns a file's bytes as a program would read them now.
+    /// Returns a file's contents, including unsynced writes.
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
         let content = held(&self.shared).names.now.get(path).cloned()?;
         let bytes = held(&content).cached.clone();
@@ -252,7 +252,7 @@ impl MemoryDisk {
 }
 
 impl Shared {
-    /// splitmix64: small, seedable, good enough to choose survivors.
+    /// Returns a pseudorandom number less than `below`, using splitmix64.
     fn draw(&mut self, below: u64) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
@@ -275,7 +275,7 @@ impl Shared {
         self.trace = hash;
     }
 
-    /// Counts one changing call and says whether it must fail.
+    /// Traces and counts a mutating call, and fails it if a fault is due.
     fn admit(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.note(call, path, offset, bytes);
         self.calls += 1;
@@ -304,7 +304,7 @@ impl Shared {
             .sum()
     }
 
-    /// Replays a seeded choice of the unsynced writes over what is durable.
+    /// Persists all, part or none of each unsynced write at random. Returns the number lost or torn.
     fn lose_unsynced(&mut self, content: &mut Content) -> usize {
         let mut lost = 0;
         for (offset, bytes) in std::mem::take(&mut content.unsynced) {
@@ -444,7 +444,7 @@ impl Disk for MemoryDisk {
 impl MemoryFile {
     fn alive(&self, shared: &Shared) -> io::Result<()> {
         if shared.life != self.life {
-            return Err(io::Error::other("the machine has restarted since this file was opened"));
+            return Err(io::Error::other("stale file handle: opened before the last crash"));
         }
         shared.powered()
     }
@@ -483,7 +483,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        assert!(self.writable, "written through a handle that was opened for reading");
+        assert!(self.writable, "write through a read-only handle");
         let mut shared = held(&self.shared);
         self.alive(&shared)?;
         shared.admit("write", &self.path, offset, bytes)?;
@@ -503,6 +503,7 @@ impl DiskFile for MemoryFile {
         self.alive(&shared)?;
         let admitted = shared.admit("sync", &self.path, 0, &[]);
         let mut content = held(&self.content);
+        // Take the writes before checking for failure: a failed fsync discards them.
         let unsynced = std::mem::take(&mut content.unsynced);
         admitted?;
         if shared.faults.fail_syncs {
@@ -532,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn a_synced_file_in_a_synced_folder_survives_every_crash() {
+    fn synced_file_in_synced_directory_survives_crashes() {
         for seed in 0..50 {
             let (disk, file) = written(seed);
             file.sync_data().unwrap();
@@ -543,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsynced_write_is_sometimes_lost_sometimes_torn_and_sometimes_kept() {
+    fn unsynced_write_may_be_lost_torn_or_kept() {
         let mut sizes = BTreeSet::new();
         for seed in 0..60 {
             let (disk, _file) = written(seed);
@@ -558,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_folder_is_here_or_there_after_a_crash_and_never_in_parts() {
+    fn directory_rename_is_crash_atomic() {
         let (from, to) = (Path::new("/d/new"), Path::new("/kept/whole"));
         let files = ["a", "b", "part/c"];
         let mut places = BTreeSet::new();
@@ -586,11 +587,11 @@ mod tests {
             assert!(!is_synced || at(to)[0]);
             places.insert(at(to)[0]);
         }
-        assert_eq!(places.len(), 2, "both happen");
+        assert_eq!(places.len(), 2, "the seeds must cover both outcomes");
     }
 
     #[test]
-    fn a_second_name_keeps_a_file_whose_first_is_removed() {
+    fn hard_link_survives_removal_of_the_original() {
         let (disk, file) = written(1);
         file.sync_data().unwrap();
         disk.link(Path::new("/d/f"), Path::new("/d/g")).unwrap();
@@ -604,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_drops_its_writes_for_good() {
+    fn failed_sync_discards_its_writes() {
         let (disk, file) = written(1);
         disk.sync_dir(Path::new("/d")).unwrap();
         disk.set_faults(Faults {
@@ -619,14 +620,14 @@ mod tests {
     }
 
     #[test]
-    fn a_handle_of_before_the_crash_is_dead() {
+    fn crash_invalidates_open_handles() {
         let (disk, file) = written(1);
         disk.crash();
         file.write_at(&[2], 0).unwrap_err();
     }
 
     #[test]
-    fn equal_seeds_and_calls_give_equal_histories() {
+    fn same_seed_and_calls_give_the_same_result() {
         let run = |seed| {
             let (disk, _file) = written(seed);
             disk.crash();

@@ -1,7 +1,6 @@
-//! The machine's own file system behind the [`Disk`] seam.
+//! [`Disk`] implementations backed by the host's file system.
 //!
-//! Opened by `boot` and by command-line tools; everything else sees the trait. One rule: `sync_data` is fdatasync,
-//! never sync_file_range, because only fdatasync also empties the drive's volatile cache.
+//! `sync_data` must use fdatasync: sync_file_range does not flush the drive's volatile cache.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,22 +13,21 @@ use rustix::io::Errno;
 
 use super::{Disk, DiskFile, DiskLock, Open};
 
-/// So many bytes of zeros wait for the disk at a time: the syncs of a log that goes on meanwhile stand in line behind them.
+/// Preallocation syncs at this interval, because concurrent log fsyncs queue behind its dirty pages.
 const ZEROS_WAITING: u64 = 1 << 20;
-/// Zeros are written in pieces of this size, from one place: a buffer of one's own would stay in the heap.
+/// Size of the zero buffer. It is static because the allocator would retain a heap buffer.
 const ZERO_PIECE: usize = 64 << 10;
 static ZEROS: [u8; ZERO_PIECE] = [0; ZERO_PIECE];
 
-/// Rights of a new file and a new folder, before the process's mask takes some away; and those that leave others none.
+/// Permissions of new files and directories, before the umask.
 const OPEN_MODES: (u32, u32) = (0o666, 0o777);
 const PRIVATE_MODES: (u32, u32) = (0o600, 0o700);
 
-/// The machine's file system.
+/// The host's file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
-/// The machine's file system, for what is nobody else's to read: only their owner has rights to the files and folders that it
-/// makes.
+/// Like [`RealDisk`], but creates files and directories with owner-only permissions.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PrivateDisk;
 
@@ -78,7 +76,7 @@ impl Disk for RealDisk {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            // A name that is no text is not ours; ours are digits and letters.
+            // Skip non-UTF-8 names: Holdfast's own are ASCII.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -118,7 +116,6 @@ impl Disk for RealDisk {
     }
 }
 
-/// All that makes nothing is [`RealDisk`]'s.
 impl Disk for PrivateDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         open(path, how, PRIVATE_MODES.0)
@@ -223,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_owner_has_rights_to_what_the_private_disk_makes() {
+    fn private_disk_sets_owner_only_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("a/b");
         PrivateDisk.create_dir(&folder).unwrap();
@@ -236,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_regular_file_of_the_folder_itself_is_opened_beneath_it() {
+    fn open_beneath_rejects_escapes_symlinks_and_directories() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("theirs");
         fs::create_dir_all(folder.join("inner")).unwrap();
@@ -250,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_lock_on_the_same_file_is_refused_until_the_first_is_dropped() {
+    fn lock_is_exclusive_until_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let first = RealDisk.lock(&path).unwrap();
@@ -260,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preallocated_or_reserved_file_reads_as_zeros_and_keeps_its_size_when_overwritten() {
+    fn allocated_space_reads_as_zeros_and_overwrites_keep_the_size() {
         let dir = tempfile::tempdir().unwrap();
         let size = 3 * ZERO_PIECE as u64 / 2;
         let ways = [

@@ -1,11 +1,7 @@
-//! One unbroken run of events, in a journal of its own: everything from its first event to its last.
+//! A contiguous range of events, stored in its own journal.
 //!
-//! The event log appends to the newest chapter at apply, and to an older one what it was missing. It lies off the
-//! acknowledgement path: an event is derived from a committed entry, so losing unsynced ones costs nothing while the entry
-//! can still be applied again.
-//!
-//! The rules: positions only rise, and appending a position again changes nothing; a reader gets every event after its
-//! cursor, or is told that they are gone and where to go on.
+//! Cursors only increase, and appends are idempotent. Replies to clients do not wait for an fsync here: events derive
+//! from committed entries, so unsynced ones can be regenerated as long as the Raft log holds those entries.
 
 mod read;
 
@@ -23,23 +19,22 @@ use super::{EventsError, Found, OpenError, Options, Retention, record};
 use crate::disk::Disk;
 use crate::journal::{self, Compaction, Journal, Objection, Position, RecordRef, Scan, SpareJob, WriteError};
 
-/// A place to begin a scan is kept for about each this many bytes of a segment.
+/// Approximate spacing of the seek points in a segment.
 const LANDMARK_BYTES: u32 = 64 << 10;
 
-/// A sync is due when so many bytes are not durable. The syncs of the Raft log stand in line behind them: with 4 MiB, a hundredth of
-/// 256 clients waited twice as long for their writes.
+/// Unsynced bytes that trigger a background sync. Raft log fsyncs queue behind it: at 4 MiB, p99 write latency doubled
+/// with 256 clients.
 const SYNC_DUE_BYTES: u32 = 512 << 10;
 
-/// So many bytes go to the file together, and are read from memory until then: otherwise a lone client's every write waits for one to the
-/// page cache before it is answered.
+/// Buffered bytes that trigger a write. Until then events are served from the cache. Without buffering, every request
+/// of a single client would wait for a write to the page cache.
 const WRITE_DUE_BYTES: usize = 32 << 10;
 
-/// An unbroken run of events.
 #[derive(Debug)]
 pub(super) struct Chapter {
     core: Mutex<Core>,
     reader: journal::Reader,
-    /// Readers hold it while they use offsets, which a compaction changes. Taken before `core`.
+    /// Readers hold this while they use file offsets, which compaction invalidates. Lock it before `core`.
     offsets: RwLock<()>,
 }
 
@@ -47,20 +42,21 @@ pub(super) struct Chapter {
 struct Core {
     journal: Journal,
     options: Options,
-    /// The newest events; everything after `recent_after` is here.
+    /// Cache of all events after `recent_after`.
     recent: VecDeque<Arc<EventRecord>>,
     recent_after: Cursor,
     last: Cursor,
     last_stamp: u64,
-    /// The last position before each segment.
+    /// The cursor just before each segment's first event.
     bases: BTreeMap<u32, Cursor>,
-    /// Places in the active segment and the ones closed since the start, and where readers have been.
+    /// Sparse index of each segment, as (preceding cursor, offset) pairs. Built by recovery of the active segment, by
+    /// appends and by reads.
     landmarks: BTreeMap<u32, Vec<(Cursor, u32)>>,
-    /// Where readers stopped last.
+    /// End positions of recent reads, oldest first.
     stops: VecDeque<read::Stop>,
-    /// A sync that was due is under way.
+    /// Whether a background sync is in progress.
     syncing: bool,
-    /// Where the events of an entry are encoded.
+    /// Reusable encoding buffer.
     room: Vec<u8>,
 }
 
@@ -69,7 +65,7 @@ fn held(core: &Mutex<Core>) -> MutexGuard<'_, Core> {
 }
 
 impl Chapter {
-    /// Opens the chapter in `dir`; where nothing is there yet, one is made that begins behind a position.
+    /// Opens the extent in `dir`, or creates one that starts after the given cursor and time.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -119,8 +115,8 @@ impl Chapter {
         ))
     }
 
-    /// Appends the events of one entry; an entry that is here already is passed over. They are readable at once. `trims` says whether
-    /// their frames are trimmed in the file.
+    /// Appends one entry's events, which are readable immediately. Ignores an entry that is already stored. `trims`
+    /// drops the frames' trailing zeros on disk.
     pub(super) fn append(&self, events: Vec<Arc<EventRecord>>, trims: bool) -> Result<(), WriteError> {
         let Some(first) = events.first() else { return Ok(()) };
         let mut core = held(&self.core);
@@ -132,7 +128,7 @@ impl Chapter {
         Ok(())
     }
 
-    /// Hands what was appended to the file once it is worth it, and lets go of old events in memory.
+    /// Writes buffered events to the file once enough have accumulated, and evicts old events from the cache.
     pub(super) fn write(&self) -> Result<(), WriteError> {
         let mut core = held(&self.core);
         if core.journal.staged_bytes() < WRITE_DUE_BYTES && core.recent.len() <= core.options.recent_max {
@@ -143,7 +139,7 @@ impl Chapter {
         Ok(())
     }
 
-    /// Says, once, that [`Chapter::sync`] is due, off the path of whoever appends.
+    /// Returns true if a sync is due and none is in progress. The caller must then run [`Chapter::sync`].
     pub(super) fn begin_due_sync(&self) -> bool {
         let mut core = held(&self.core);
         let due = !core.syncing && core.journal.unsynced_bytes() >= SYNC_DUE_BYTES;
@@ -151,14 +147,14 @@ impl Chapter {
         due
     }
 
-    /// Makes everything appended so far durable. Appending goes on meanwhile.
+    /// Makes everything appended so far durable, without blocking appends.
     pub(super) fn sync(&self) -> Result<(), WriteError> {
         let synced = self.sync_written();
         held(&self.core).syncing = false;
         synced
     }
 
-    /// Makes everything durable and lets go of what is in memory: nothing more is applied here.
+    /// Syncs and drops the cache. Afterwards only backfill adds events.
     pub(super) fn close(&self) -> Result<(), WriteError> {
         self.sync()?;
         let mut core = held(&self.core);
@@ -174,12 +170,12 @@ impl Chapter {
         held(&self.core).journal.note_synced(synced)
     }
 
-    /// Returns the work of preparing the next segment, once for each.
+    /// Returns a job that preallocates the next segment, at most once per segment.
     pub(super) fn spare_job(&self) -> Option<SpareJob> {
         held(&self.core).journal.spare_job()
     }
 
-    /// Appends what was missing behind the last event, entry by entry; what is here already is passed over.
+    /// Appends backfilled entries, ignoring those already stored.
     pub(super) fn fill(&self, entries: &[Vec<EventRecord>]) -> Result<(), WriteError> {
         let mut core = held(&self.core);
         for events in entries {
@@ -188,19 +184,20 @@ impl Chapter {
             }
         }
         core.journal.write()?;
-        // Nobody follows closely here, so nothing is kept in memory.
+        // No subscriber tails an old extent, so it needs no cache.
         core.recent.clear();
         core.recent_after = core.last;
         Ok(())
     }
 
-    /// Removes the oldest closed segments that retention lets go; `others` are the bytes of what follows in other chapters.
+    /// Deletes the oldest sealed segments that exceed `retention`. `others` is the size of all later extents in bytes.
     pub(super) fn retain(&self, retention: Retention, others: u64) -> Result<(), WriteError> {
         let mut core = held(&self.core);
         let active = core.active();
         let mut bytes = core.journal.disk_bytes() + others;
         let mut keep_from = active;
         for summary in core.journal.segments() {
+            // Event records store their timestamp in the `term` field.
             let expired = summary.last_term < retention.since.0;
             if summary.segment == active || !(expired || bytes > retention.bytes_max) {
                 keep_from = summary.segment;
@@ -219,7 +216,7 @@ impl Chapter {
         held(&self.core).journal.uncompacted_bytes()
     }
 
-    /// Deletes a segment's telemetry, once `announce` has recorded the position that follows it.
+    /// Deletes a segment's telemetry, after `announce` has persisted the new telemetry floor.
     pub(super) fn drop_telemetry(
         &self,
         compaction: &Compaction,
@@ -241,39 +238,38 @@ impl Chapter {
         let replaced = core.journal.adopt(compacted);
         core.landmarks.remove(&segment);
         core.stops.retain(|stop| stop.segment != segment);
-        // Closing the old file frees its blocks, for which no append should wait.
+        // Unlock first: closing the old file frees its blocks, which should not stall appends.
         drop((core, replaced));
         Ok(())
     }
 
-    /// Returns how many bytes the log's segments take on disk.
     pub(super) fn disk_bytes(&self) -> u64 {
         held(&self.core).journal.disk_bytes()
     }
 
-    /// Returns the position of the last event.
+    /// Returns the cursor of the last event.
     pub(super) fn last(&self) -> Cursor {
         held(&self.core).last
     }
 
-    /// Returns when the last event was stamped.
+    /// Returns the timestamp of the last event.
     pub(super) fn last_stamp(&self) -> Timestamp {
         Timestamp(held(&self.core).last_stamp)
     }
 
-    /// Returns the last position that is gone: everything after it can be read.
+    /// Returns the cursor just before the oldest retained event.
     pub(super) fn floor(&self) -> Cursor {
         held(&self.core).floor()
     }
 
-    /// Returns the next `limit` events after a cursor if all that follow it are in memory.
+    /// Returns up to `limit` events after a cursor from the cache, or `None` if the cache does not go back that far.
     pub(super) fn recent(&self, after: Cursor, limit: usize) -> Option<Vec<Arc<EventRecord>>> {
         let core = held(&self.core);
         (after >= core.recent_after).then(|| core.recent_after(after, limit).cloned().collect())
     }
 }
 
-/// What is read back when the log is opened.
+/// State rebuilt from the journal on open.
 #[derive(Debug, Default)]
 struct Replay {
     last: Cursor,
@@ -292,12 +288,14 @@ impl Replay {
             }
             kind if record::has_events(kind) && !first => {
                 if cursor <= self.last {
-                    return Err(format!("the events of entry {} follow {}", record.index, self.last).into());
+                    return Err(
+                        format!("events of entry {} are out of order after {}", record.index, self.last).into(),
+                    );
                 }
                 note_landmark(&mut self.landmarks, position, self.last);
             }
             kind if kind == record::MARK || record::has_events(kind) => {
-                return Err(format!("record kind {kind} is out of place").into());
+                return Err(format!("unexpected record kind {kind} at this position").into());
             }
             kind => return Err(Objection::Newer(format!("record kind {kind} of the event log"))),
         }
@@ -307,7 +305,7 @@ impl Replay {
     }
 }
 
-/// Keeps a place to begin at: `before` is the last position before it.
+/// Adds a seek point unless the previous one is too close. `before` is the cursor that precedes the record.
 fn note_landmark(landmarks: &mut BTreeMap<u32, Vec<(Cursor, u32)>>, position: Position, before: Cursor) {
     let places = landmarks.entry(position.segment).or_default();
     if places
@@ -319,8 +317,8 @@ fn note_landmark(landmarks: &mut BTreeMap<u32, Vec<(Cursor, u32)>>, position: Po
 }
 
 impl Core {
-    /// Gives a new active segment its mark. After a crash between closing one and marking the next, the end of the
-    /// closed one says where the log stands.
+    /// Writes the active segment's start marker if it is missing. After a crash during rotation, the cursor is
+    /// recovered from the end of the previous segment.
     fn settle_beginning(&mut self, dir: &Path) -> Result<(), OpenError> {
         let active = self.active();
         if self.bases.contains_key(&active) {
@@ -405,7 +403,7 @@ impl Core {
         Ok(())
     }
 
-    /// Lets go of the oldest events in memory; all of them have been written.
+    /// Evicts the oldest cached events. They must already be written to the file.
     fn trim_recent(&mut self) {
         while self.recent.len() > self.options.recent_max {
             if let Some(event) = self.recent.pop_front() {

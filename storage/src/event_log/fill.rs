@@ -1,8 +1,8 @@
-//! Filling gaps: the events that a snapshot stepped over, as they come from other replicas.
+//! Backfills events that a snapshot skipped, using copies from other replicas.
 //!
-//! Whoever fetches them asks [`EventLog::gap`], and brings what it got to [`EventLog::fill`]. What was written before
-//! a crash is there after it, so the gap is then smaller. The one rule: nothing comes in that is not the next whole entry,
-//! and a gap is closed only by the very event that it was known to end with, or by a later one if that was expired telemetry.
+//! The caller finds a missing range with [`EventLog::gap`], fetches it and passes it to [`EventLog::fill`]. After a
+//! crash, backfill resumes from the last recovered event. Only whole entries are accepted, in order. A gap closes when
+//! its last event arrives, or a later one if the last was expired telemetry.
 
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
@@ -12,35 +12,35 @@ use super::{EventLog, EventsError, JOINED, OpenError, RawEvent, chapter_dir};
 use crate::disk::Open;
 use crate::journal::WriteError;
 
-/// Events that this replica lacks between others that it has.
+/// A range of events missing between two extents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
-    /// The last event before them.
+    /// The last event before the gap.
     pub after: Cursor,
-    /// The last one of them, as the state says that stepped over them.
+    /// The last missing event, according to the snapshot that caused the gap.
     pub upto: Cursor,
 }
 
-/// Why events do not fill a gap.
+/// An error backfilling a gap.
 #[derive(Debug, thiserror::Error)]
 pub enum FillError {
-    /// They are not the ones that are missing.
+    /// An event is out of sequence or outside the gap.
     #[error("{found} cannot follow {after} where events up to {upto} are missing")]
     Contradicts {
-        /// The event that has no place.
+        /// The offending event.
         found: Cursor,
         /// The event before it.
         after: Cursor,
-        /// The last one that is missing.
+        /// The last missing event.
         upto: Cursor,
     },
-    /// They could not be written.
+    /// The events could not be written.
     #[error("store backfilled events")]
     Write(#[from] WriteError),
 }
 
 impl EventLog {
-    /// Returns the newest gap: its events are on the fewest disks.
+    /// Returns the newest open gap, whose events have the fewest copies.
     pub fn gap(&self) -> Option<Gap> {
         let chapters = self.chapters();
         let pairs = chapters.windows(2).rev();
@@ -51,8 +51,8 @@ impl EventLog {
         })
     }
 
-    /// Returns about `bytes` of the events after a cursor for another replica, as they lie on disk and always whole entries; none where
-    /// the log ends.
+    /// Returns about `bytes` of undecoded events after a cursor, for backfilling another replica. Stops at an entry
+    /// boundary, and returns nothing at the end of the log.
     ///
     /// # Errors
     /// As [`EventLog::after`].
@@ -67,11 +67,14 @@ impl EventLog {
         }
     }
 
-    /// Takes in events that follow a gap's beginning, in order, of whole entries. Those behind its end are passed over.
+    /// Stores events from the start of a gap. They must be in order and form whole entries. Events past the gap are
+    /// ignored.
     ///
     /// # Errors
-    /// [`FillError::Contradicts`] when they cannot be the missing ones; nothing is kept of them then.
+    /// [`FillError::Contradicts`] if the events do not fit the gap, in which case none are stored.
     pub fn fill(&self, gap: Gap, mut events: Vec<EventRecord>) -> Result<(), FillError> {
+        // Below the telemetry floor, the gap's last event may have expired. A later event then shows that no more will
+        // come.
         let beyond = events.iter().position(|event| event.cursor.index > gap.upto.index);
         let beyond = beyond.filter(|_| gap.upto < self.telemetry_floor());
         events.truncate(beyond.unwrap_or(events.len()));
@@ -82,7 +85,7 @@ impl EventLog {
             let at = chapters.partition_point(|bound| bound.base < gap.upto);
             match (ends, at.checked_sub(1)) {
                 (Some(_), Some(before)) => chapters[before].chapter.clone(),
-                // Retention wants nothing of it any more.
+                // Retention has deleted the extent.
                 _ => return Ok(()),
             }
         };
@@ -96,7 +99,7 @@ impl EventLog {
         Ok(())
     }
 
-    /// Closes the gap before a chapter, although its last events are missing.
+    /// Durably closes the gap before an extent when only expired telemetry is missing.
     fn join(&self, base: Cursor) -> Result<(), WriteError> {
         let (disk, dir) = (&self.book.disk, chapter_dir(&self.book.dir, base));
         let file = dir.join(JOINED);
@@ -108,7 +111,8 @@ impl EventLog {
         Ok(())
     }
 
-    /// No replica has the events after the gap's beginning up to `through` any more: readers are told so from now on.
+    /// Marks a gap's events up to `through` as unavailable on all replicas. Readers then get
+    /// [`EventsError::Compacted`].
     pub fn give_up(&self, gap: Gap, through: Cursor) -> Result<(), OpenError> {
         let begun = match through < gap.upto {
             true => Some(self.begin_chapter(through, Timestamp(0))?),
@@ -128,7 +132,7 @@ impl EventLog {
     }
 }
 
-/// Sorts a gap's events by their entries, and proves that they can be the ones.
+/// Groups events by Raft entry, and checks that they are in sequence and within the gap.
 fn entries(gap: Gap, events: Vec<EventRecord>) -> Result<Vec<Vec<EventRecord>>, FillError> {
     let Gap { mut after, upto } = gap;
     let mut entries: Vec<Vec<EventRecord>> = Vec::new();

@@ -1,7 +1,6 @@
-//! How the event log lies in its journal: one record per log entry that had events, and a mark at each segment's start.
+//! The event log's journal records: one per Raft entry that emitted events, and a marker at the start of each segment.
 //!
-//! The rule: kinds are written down here and never reused. An event is its frame, the form that `holdfast_proto` gives
-//! it, behind its length.
+//! Events are stored as length-prefixed `holdfast_proto` frames. Record kinds must never be reused.
 
 use std::borrow::Borrow;
 
@@ -13,9 +12,9 @@ use holdfast_proto::topic::Topic;
 
 use crate::journal::{Record, RecordRef};
 
-/// The events of one entry: `term` is their stamp, `node` their number, `index` the entry.
+/// One entry's events. `term` holds their timestamp, `node` their count and `index` the Raft index.
 const EVENTS: u8 = 16;
-/// The position of the last event before this segment: `index`, and its place in `node`.
+/// The cursor of the last event before this segment. `node` holds the cursor's `sub`.
 pub(super) const MARK: u8 = 17;
 /// As [`EVENTS`], but each frame is trimmed.
 const TRIMMED_EVENTS: u8 = 18;
@@ -38,10 +37,10 @@ pub(super) fn is_telemetry(record: RecordRef<'_>) -> bool {
     has_events(record.kind) && frames(record, check).is_ok() && all
 }
 
-/// Why a record of the event log has no events in it.
+/// An error decoding a record's events.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EventsError {
-    #[error("the events of entry {index} are cut off")]
+    #[error("the events of entry {index} are truncated")]
     Short { index: u64 },
     #[error("event {at} of entry {index}")]
     Event {
@@ -52,7 +51,7 @@ pub(super) enum EventsError {
     },
 }
 
-/// The events of one entry, encoded in `payload`.
+/// Builds the record for one entry's events, using `payload` as its buffer.
 pub(super) fn from_events<'p>(
     events: &[impl Borrow<EventRecord>],
     trims: bool,
@@ -95,7 +94,7 @@ pub(super) fn to_events(record: RecordRef<'_>) -> Result<Vec<EventRecord>, Event
     failed.map_or(Ok(events), Err)
 }
 
-/// Shows `visit` the frame of each event of a record, in order.
+/// Calls `visit` on each event frame in a record, in order.
 pub(super) fn frames(record: RecordRef<'_>, mut visit: impl FnMut(&[u8])) -> Result<(), EventsError> {
     let index = record.index;
     let mut found = 0;
@@ -123,7 +122,7 @@ pub(super) fn from_mark(last: Cursor, stamp: u64) -> Record {
     }
 }
 
-/// Returns the position of the last event that a record speaks of.
+/// Returns the cursor of a record's last event, or the cursor stored in a start marker.
 pub(super) fn last_cursor(record: RecordRef<'_>) -> Cursor {
     let sub = if record.kind == MARK {
         record.node

@@ -1,4 +1,4 @@
-//! Expires telemetry before other events, by compacting old segments. The events that remain keep their positions.
+//! Expires telemetry before other events, by compacting old segments. The remaining events keep their cursors.
 //!
 //! The telemetry floor is durable before anything below it is deleted, and it accompanies backfilled events.
 
@@ -20,10 +20,10 @@ pub(super) fn find_floor(names: &[String]) -> Cursor {
 
 #[doc(hidden)]
 impl EventLog {
-    /// Returns the position up to which telemetry may be missing among the other events. Ask after reading them, because it can
-    /// rise at any time.
+    /// Returns the cursor up to which telemetry may have been deleted. Check it after reading events, because it can
+    /// advance at any time.
     ///
-    /// No event has this position, so a reader that stands on an event below it has yet to learn of the loss.
+    /// No event has this exact cursor, so a reader positioned below it has not yet been notified of the loss.
     pub fn telemetry_floor(&self) -> Cursor {
         *self.book.telemetry_floor.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -39,7 +39,7 @@ impl EventLog {
         disk.sync_dir(dir)?;
         for name in disk.list(dir)? {
             if position_in(&name, FLOOR).is_some_and(|older| older < floor) {
-                // One that stays is harmless: the highest counts.
+                // A leftover file is harmless: the highest floor wins.
                 let _ = disk.remove(&dir.join(name));
             }
         }

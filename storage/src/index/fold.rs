@@ -1,7 +1,8 @@
-//! How events become keys and values: one tree, a prefix byte per kind, so that a batch is atomic over all of them.
+//! Folds events into index keys and values.
 //!
-//! Integers in keys are big-endian, so keys sort as positions do. Prefixes are written down here and never reused; a
-//! change of layout raises [`LAYOUT`], and a store of another layout counts as damaged and is made again.
+//! All keys share one tree, so that a batch is atomic. A prefix byte, never reused, gives the key's kind. Integers in
+//! keys are big-endian, so keys sort in cursor order. Bump [`LAYOUT`] when the format changes: a store with a different
+//! version is rebuilt.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,54 +18,54 @@ use holdfast_proto::time::Timestamp;
 /// Version of keys and values.
 const LAYOUT: u32 = 2;
 
-/// How far events are folded; one key.
+/// Singleton key → [`Position`].
 const POSITION: u8 = 0;
-/// Lease, position → the positions of a lease's events that were folded together, the first of them in the key: a key
-/// for each event would be most of the store and of the work.
+/// (lease, first cursor) → cursors of the lease's events in one batch. A key per event would dominate the store's size
+/// and write cost.
 const EVENTS: u8 = 1;
-/// Lease → [`EndedLease`] that has not ended yet.
+/// Lease → partial [`EndedLease`] of a live lease.
 const LIVING: u8 = 2;
-/// Position of the end → [`EndedLease`].
+/// End cursor → [`EndedLease`].
 const ENDED: u8 = 3;
-/// Tenant, zero, position of the end → nothing.
+/// (tenant, NUL, end cursor) → empty value.
 const ENDED_OF: u8 = 5;
 
-/// Kind of the frames of values; the store is local, so one is enough.
+/// Frame kind of all values. One is enough, because they never leave this node.
 const FRAME: u16 = frame::kind::DISK + 3;
 
-/// A lease that has ended, as `leases --ended` shows it.
+/// Summary of an ended lease.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct EndedLease {
     /// The lease.
     pub lease: LeaseId,
-    /// Who paid.
+    /// The tenant that was billed.
     pub tenant: TenantId,
     /// The project that it belonged to.
     pub project: Option<ProjectId>,
-    /// Label for people.
+    /// Human-readable label.
     pub label: Option<Name>,
-    /// Which devices were asked for.
+    /// The requested resources.
     pub request: ResourceRequest,
     /// When it was requested.
     pub requested_at: Timestamp,
     /// When it ended.
     pub ended_at: Timestamp,
-    /// Position of its end, to page with.
+    /// Cursor of the end event, used for pagination.
     pub end: Cursor,
     /// Why it ended.
     pub reason: EndReason,
-    /// Exit code for the tenant.
+    /// Exit code reported to the tenant.
     pub exit_code: Option<i32>,
-    /// What it cost.
+    /// Total charges, in micro-units.
     pub charged_micros: u64,
 }
 
-/// How far the store is.
+/// Indexing progress and store metadata.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(super) struct Position {
     pub(super) layout: u32,
     pub(super) at: Cursor,
-    /// Events up to here were gone before they could be folded.
+    /// The last cursor that was skipped because its event was missing from the log.
     pub(super) missing_upto: Option<Cursor>,
     /// Bytes of all keys and values.
     pub(super) live_bytes: u64,
@@ -100,7 +101,7 @@ fn cursor_bytes(cursor: Cursor) -> [u8; CURSOR_BYTES] {
     bytes
 }
 
-/// Reads the position at the end of a key or value.
+/// Decodes the cursor at the end of a key or value.
 fn cursor_at_end(bytes: &[u8]) -> Option<Cursor> {
     let bytes = bytes.last_chunk::<CURSOR_BYTES>()?;
     let (index, sub) = bytes.split_at(8);
@@ -124,21 +125,21 @@ fn with_cursor(mut key: Vec<u8>, cursor: Cursor) -> Vec<u8> {
 
 fn tenant_key(tenant: &TenantId) -> Vec<u8> {
     let mut key = vec![ENDED_OF];
-    // Names hold no zero byte, so no tenant's keys lie between another's.
+    // Names contain no NUL, so tenants' key ranges cannot interleave.
     key.extend_from_slice(tenant.to_string().as_bytes());
     key.push(0);
     key
 }
 
-/// Events that are folded and not written yet.
+/// Buffered index updates.
 ///
-/// Most leases of a busy cluster are over before it is written, and then cost three keys and not one for each event.
+/// On a busy cluster most leases end before the buffer is written, and then need only three keys in total.
 #[derive(Debug)]
 pub(super) struct Fold {
     pub(super) position: Position,
-    /// Events taken.
+    /// Number of events since the last write.
     pub(super) taken: usize,
-    /// Positions of the events of each lease.
+    /// Event cursors by lease.
     events: BTreeMap<LeaseId, Vec<Cursor>>,
     living: BTreeMap<LeaseId, Living>,
     ended: Vec<EndedLease>,
@@ -147,9 +148,9 @@ pub(super) struct Fold {
 /// A lease that has changed since the store was written.
 #[derive(Debug)]
 struct Living {
-    /// The store has it.
+    /// Whether the store has a [`LIVING`] key for the lease.
     stored: bool,
-    /// What it is now; `None` when it has ended.
+    /// The current summary, or `None` once the lease has ended.
     lease: Option<EndedLease>,
 }
 
@@ -218,7 +219,8 @@ impl Fold {
         Ok(())
     }
 
-    /// A lease that has not ended; `None` when its request was gone before it could be folded.
+    /// Returns a live lease's summary, loading it if necessary. Returns `None` if the lease has ended or its request
+    /// was never indexed.
     fn living(&mut self, db: &sled::Db, lease: LeaseId) -> sled::Result<Option<&mut EndedLease>> {
         let living = match self.living.entry(lease) {
             Entry::Occupied(known) => known.into_mut(),
@@ -253,7 +255,8 @@ impl Fold {
         }
     }
 
-    /// Drops the positions of expired events, and the leases whose ends have expired and whose outputs can no longer be inputs.
+    /// Drops the cursors of expired events. Also drops leases whose end event has expired and whose outputs are too old
+    /// to be used as inputs.
     pub(super) fn prune(&mut self, db: &sled::Db, expired: Cursor, now: Timestamp) -> sled::Result<()> {
         self.write(db)?;
         let live_bytes = &mut self.position.live_bytes;
@@ -291,7 +294,8 @@ impl Fold {
                 || keys.iter().any(|(_, positions)| has_kept_end(&positions[..]))
                 || db.contains_key([&[LIVING], &lease[1..]].concat())?;
             for (at, (key, positions)) in keys[..count].iter().enumerate() {
-                // By the first and last expired keys, a reader at any position learns that the history is incomplete.
+                // Keep the first and last expired keys, so that a reader at any cursor detects that the history is
+                // incomplete.
                 let stays = remains && (at == 0 || at + 1 == count || has_kept_end(&positions[..]));
                 if !stays {
                     remove(&key[..])?;
@@ -302,7 +306,7 @@ impl Fold {
         Ok(())
     }
 
-    /// Writes everything, and how far it is, in one atomic batch; goes on from there.
+    /// Atomically writes the buffered updates and the position, then clears the buffer.
     pub(super) fn write(&mut self, db: &sled::Db) -> sled::Result<()> {
         if self.taken == 0 {
             return Ok(());
@@ -339,7 +343,7 @@ impl Fold {
     }
 }
 
-/// Keys and values on their way into the store.
+/// A write batch and the number of bytes it inserts.
 struct Keys {
     batch: sled::Batch,
     bytes: u64,
@@ -376,7 +380,7 @@ pub(super) fn ended_lease(db: &sled::Db, lease: LeaseId) -> sled::Result<Option<
     if db.contains_key(lease_key(LIVING, lease))? {
         return Ok(None);
     }
-    // Its end is not its last event if its files have changed since.
+    // Search backwards: changes to the lease's files may follow its end event.
     for positions in db.scan_prefix(lease_key(EVENTS, lease)).values().rev() {
         for position in positions?.rchunks_exact(CURSOR_BYTES).filter_map(cursor_at_end) {
             if let Some(ended) = ended_at(db, position)? {

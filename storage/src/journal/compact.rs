@@ -1,4 +1,4 @@
-//! Replaces a closed segment with a shorter one that has only some of its records.
+//! Replaces a sealed segment with a shorter one that has only some of its records.
 //!
 //! The copy is synced under a temporary name and then renamed, so a crash leaves one whole segment or the other.
 
@@ -29,7 +29,7 @@ pub(crate) struct Compacted {
 }
 
 impl Journal {
-    /// Returns the compaction of the oldest closed segment that has had none.
+    /// Returns the compaction of the oldest sealed segment that has had none.
     pub(crate) fn next_compaction(&self) -> Option<Compaction> {
         let mut closed = self.sealed.values();
         Some(Compaction {
@@ -56,7 +56,7 @@ impl Journal {
         })
     }
 
-    /// Returns the size of the closed segments that have not been compacted.
+    /// Returns the size of the sealed segments that have not been compacted.
     pub(crate) fn uncompacted_bytes(&self) -> u64 {
         (self.sealed.len() - self.compacted.len()) as u64 * u64::from(self.options.segment_bytes)
     }

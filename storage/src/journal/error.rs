@@ -1,32 +1,32 @@
-//! What can go wrong with a journal, one enum per operation, and what a person can do about it.
+//! Journal errors.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-const NEXT_STEP: &str = "this replica's copy cannot be trusted: move its data folder away and join the \
-     machine again as a new node, the other voters hold the log";
+const NEXT_STEP: &str = "this replica's copy cannot be trusted: move its data directory aside and join the \
+     machine again as a new node; the other voters hold the log";
 
-/// Why a journal could not be opened.
+/// An error opening a journal.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The folder could not be made, listed or synced.
+    /// The directory could not be created, listed or synced.
     #[error("open journal directory {}", dir.display())]
     Folder {
-        /// The folder.
+        /// The journal directory.
         dir: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// There is no room for a segment.
+    /// The disk has no space for a segment.
     #[error("no space left for a journal segment of {bytes} bytes in {}: free space on this disk and restart the node", dir.display())]
     NoSpace {
-        /// The folder.
+        /// The journal directory.
         dir: PathBuf,
-        /// What the segment needs.
+        /// The segment size.
         bytes: u32,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -35,82 +35,82 @@ pub enum OpenError {
     Read {
         /// The segment.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// A segment could not be made, or its torn end not repaired.
+    /// A segment could not be created or repaired.
     #[error("write journal segment {}", file.display())]
     Write {
         /// The segment.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// A newer build wrote it. Nothing is wrong with the data.
+    /// The segment is intact, but was written by a newer build.
     #[error("journal segment {} was written by a newer version of holdfast: {what}; upgrade and restart this node", file.display())]
     Newer {
         /// The segment.
         file: PathBuf,
-        /// What this build does not know.
+        /// The unsupported version or record kind.
         what: String,
     },
-    /// What was durable once is damaged or missing.
+    /// Previously durable data is corrupt or missing.
     #[error("journal segment {} is corrupt at byte {offset}: {what}; {NEXT_STEP}", file.display())]
     Corrupt {
         /// The segment.
         file: PathBuf,
-        /// Where.
+        /// Byte offset of the corruption.
         offset: u32,
-        /// What is wrong.
+        /// Description of the corruption.
         what: String,
     },
 }
 
-/// Why records could not be made durable. Every variant is final for this journal.
+/// An error writing to a journal. Any I/O failure stops the journal until it is reopened.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// There is no room for the next segment.
+    /// The disk has no space for the next segment.
     #[error(
         "no space left for the next journal segment of {bytes} bytes in {}: free space on this disk and restart the \
          node; no acknowledged data is lost", dir.display()
     )]
     NoSpace {
-        /// The journal's folder.
+        /// The journal directory.
         dir: PathBuf,
-        /// What the segment needs.
+        /// The segment size.
         bytes: u32,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The next segment could not be made.
+    /// The next segment could not be created.
     #[error("prepare the next journal segment {}", file.display())]
     Prepare {
         /// The segment.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// Bytes could not be written.
+    /// A write failed.
     #[error("write journal segment {} at byte {offset}", file.display())]
     Write {
         /// The segment.
         file: PathBuf,
-        /// Where the write began.
+        /// Byte offset of the write.
         offset: u32,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// Bytes could not be made durable; they are not tried again.
+    /// An fsync failed. It is not retried.
     #[error("sync journal segment {}; a failed sync is not retried, restart the node once the disk is healthy", file.display())]
     Sync {
         /// The segment.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -119,29 +119,29 @@ pub enum WriteError {
     Remove {
         /// The segment.
         file: PathBuf,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The record is larger than a segment.
+    /// The record is larger than half a segment.
     #[error("record of {size} bytes exceeds the journal segment capacity of {room}")]
     TooLarge {
-        /// The record's bytes.
+        /// The encoded record size in bytes.
         size: u64,
-        /// What an empty segment takes.
+        /// The maximum record size in bytes.
         room: u32,
     },
     /// An earlier call has failed.
     #[error("the journal in {} has stopped after an earlier failure: {first}", dir.display())]
     Stopped {
-        /// The journal's folder.
+        /// The journal directory.
         dir: PathBuf,
-        /// The first failure, in words.
+        /// The original error message.
         first: Arc<str>,
     },
 }
 
-/// Why a record could not be read.
+/// An error reading a record.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The record's segment has been removed since the position was taken.
@@ -150,30 +150,30 @@ pub enum ReadError {
         /// The segment's number.
         segment: u32,
     },
-    /// The file system refused.
+    /// A read failed.
     #[error("read journal segment {} at byte {offset}", file.display())]
     Read {
         /// The segment.
         file: PathBuf,
         /// The record's offset.
         offset: u32,
-        /// What the file system said.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The bytes are not the record that was written there.
+    /// The record is corrupt or missing.
     #[error("journal segment {} is corrupt at byte {offset}: {what}; {}", file.display(), NEXT_STEP)]
     Corrupt {
         /// The segment.
         file: PathBuf,
         /// The record's offset.
         offset: u32,
-        /// What is wrong.
+        /// Description of the corruption.
         what: &'static str,
     },
 }
 
-/// Joins an error and its causes into one line, for places that keep only text.
+/// Formats an error and its source chain on one line.
 pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

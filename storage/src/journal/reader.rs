@@ -1,7 +1,6 @@
-//! Reads a journal's records while it is being written.
+//! Reads journal records concurrently with the writer.
 //!
-//! Handed to whoever keeps positions: the Raft log's index and the event log. The rule: each read checks the record's
-//! checksum again, so damage that came after the start is noticed when it matters.
+//! Every read verifies the checksum, which detects corruption that occurred after recovery.
 
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
@@ -12,7 +11,7 @@ use super::scan::{PIECE, Scanner, Step};
 use super::{Files, Position, Record, segment};
 use crate::disk::DiskFile;
 
-/// Reads records by position. Cheap to clone; reads while the journal is written.
+/// Reads records by position. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Reader {
     pub(super) dir: PathBuf,
@@ -20,7 +19,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Reads the record at a position that the journal gave out, once it has been written.
+    /// Reads the record at `position`. It must have been written, not just staged.
     pub fn read(&self, position: Position) -> Result<Record, ReadError> {
         let file = self.file(position.segment)?;
         let mut bytes = vec![0; position.size as usize];
@@ -33,11 +32,12 @@ impl Reader {
         match record::decode(&bytes[..got], position.segment) {
             record::Decoded::Record(record) => Ok(record.to_record()),
             record::Decoded::Bad(what) => Err(self.corrupt(position.segment, position.offset, what)),
-            _ => Err(self.corrupt(position.segment, position.offset, "the record is gone")),
+            _ => Err(self.corrupt(position.segment, position.offset, "the record is missing")),
         }
     }
 
-    /// Shows `visit` the records of a segment from `offset` (the header's end when 0) to `end`, until it returns false.
+    /// Calls `visit` on a segment's records from `offset` to `end`, until it returns false. Offset 0 means the first
+    /// record.
     pub fn scan(
         &self,
         segment: u32,
@@ -48,7 +48,7 @@ impl Reader {
         self.scan_in_pieces(PIECE, segment, offset, end, visit)
     }
 
-    /// The same, with so many bytes read at once: less than usual for a visit that ends soon.
+    /// Like [`Self::scan`], with a custom read size in bytes. Small reads suit scans that stop early.
     pub fn scan_in_pieces(
         &self,
         piece: usize,
@@ -73,7 +73,7 @@ impl Reader {
                         return Ok(());
                     }
                 }
-                Step::End => return Err(self.corrupt(segment, at, "the record is gone")),
+                Step::End => return Err(self.corrupt(segment, at, "the record is missing")),
                 Step::Bad(what) => return Err(self.corrupt(segment, at, what)),
             }
         }

@@ -1,42 +1,40 @@
-//! One journal record as bytes: 40 bytes of header, the payload, zeros up to a multiple of 8.
+//! Record encoding: a 40-byte header, the payload, and zero padding to a multiple of 8 bytes.
 //!
-//! Used by the journal's writer, reader and recovery only. Besides its checksum each record carries how far its segment
-//! was durable when it was written. That tells recovery a torn write from damage: whatever a later record calls
-//! durable was synced once, so if it is bad now, the disk has changed it.
+//! Each header stores the segment's durable offset at the time of writing. Recovery uses it to distinguish torn writes
+//! from corruption: a bad record below a later record's durable offset was once synced, so the disk has corrupted it.
 //!
-//! The rule: a record is valid only where it was written. The segment's number is part of the checksum, so a block
-//! that ends up in another segment does not pass.
+//! The checksum covers the segment number, which detects writes misdirected to another segment.
 
 use bytes::Bytes;
 
 /// Bytes before the payload.
 pub(super) const HEADER_BYTES: usize = 40;
 
-/// Records start at multiples of this, so that recovery can look for them after a damaged one.
+/// Record alignment, which lets recovery search for valid records after a corrupt one.
 pub(super) const ALIGN: usize = 8;
 
-/// Where a record says how far its segment was durable when it was written.
+/// Position of the durable offset field in the header.
 pub(super) const DURABLE: usize = 12;
 
-/// Kinds are small numbers; a header with a larger one is not looked at further.
+/// The highest valid record kind.
 const KIND_MAX: u8 = 63;
 
-/// One record. What `kind`, `term`, `node` and `index` mean is the owner's business.
+/// A journal record. The log built on the journal defines the meaning of its fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The owner's tag, 1 to 63; written down with the owner and never reused.
+    /// Record type, from 1 to 63. Values are never reused.
     pub kind: u8,
-    /// A number to order by; the Raft log's term, the event log's stamp.
+    /// The term in the Raft log, or the timestamp in the event log.
     pub term: u64,
-    /// The Raft log's leader; zero elsewhere.
+    /// The leader's ID in the Raft log. The event log stores an event count or a cursor's `sub` here.
     pub node: u64,
     /// The log index.
     pub index: u64,
-    /// The owner's bytes.
+    /// Opaque data.
     pub payload: Bytes,
 }
 
-/// A record whose payload lies elsewhere: in a read buffer, or with whoever writes it.
+/// A [`Record`] with a borrowed payload.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordRef<'a> {
     /// See [`Record::kind`].
@@ -77,20 +75,20 @@ impl RecordRef<'_> {
     }
 }
 
-/// What the bytes at an offset turned out to be.
+/// The result of [`decode`].
 #[derive(Debug)]
 pub(super) enum Decoded<'a> {
     /// A valid record.
     Record(RecordRef<'a>),
     /// Zeros: nothing was written here.
     End,
-    /// The record is longer than the bytes at hand.
+    /// The record extends past the end of the buffer.
     Partial,
     /// Neither zeros nor a record.
     Bad(&'static str),
 }
 
-/// Returns how many bytes a record with this payload takes.
+/// Returns the encoded size of a record with `payload` bytes.
 pub(super) fn encoded_bytes(payload: usize) -> usize {
     (HEADER_BYTES + payload).next_multiple_of(ALIGN)
 }
@@ -99,7 +97,7 @@ pub(super) fn encoded_bytes(payload: usize) -> usize {
 pub(super) fn encode(record: RecordRef<'_>, segment: u32, durable: u32, out: &mut Vec<u8>) {
     assert!(
         (1..=KIND_MAX).contains(&record.kind),
-        "kind {} has no place in the format",
+        "record kind {} is out of range",
         record.kind
     );
     let start = out.len();
@@ -123,7 +121,7 @@ pub(super) fn decode(bytes: &[u8], segment: u32) -> Decoded<'_> {
         return if bytes.iter().all(|byte| *byte == 0) {
             Decoded::End
         } else {
-            Decoded::Bad("the record is cut off")
+            Decoded::Bad("the record is truncated")
         };
     };
     if header.iter().all(|byte| *byte == 0) {
@@ -131,7 +129,7 @@ pub(super) fn decode(bytes: &[u8], segment: u32) -> Decoded<'_> {
     }
     let kind = header[8];
     if kind == 0 || kind > KIND_MAX || header[9..12] != [0; 3] {
-        return Decoded::Bad("this is no record header");
+        return Decoded::Bad("invalid record header");
     }
     let size = HEADER_BYTES + u32_at(header, 0) as usize;
     let Some(whole) = bytes.get(..size) else {
@@ -188,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_reads_back_as_it_was_written() {
+    fn record_round_trips() {
         let out = bytes(&sample());
         assert_eq!(out.len(), encoded_bytes(13));
         let Decoded::Record(read) = decode(&out, 9) else {
@@ -199,22 +197,25 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn detects_every_bit_flip() {
         let out = bytes(&sample());
         for bit in 0..(HEADER_BYTES + 13) * 8 {
             let mut changed = out.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
-            assert!(!matches!(decode(&changed, 9), Decoded::Record(_)), "bit {bit} passed");
+            assert!(
+                !matches!(decode(&changed, 9), Decoded::Record(_)),
+                "flip of bit {bit} not detected"
+            );
         }
     }
 
     #[test]
-    fn a_record_in_another_segment_does_not_pass() {
+    fn rejects_record_from_another_segment() {
         assert!(matches!(decode(&bytes(&sample()), 8), Decoded::Bad(_)));
     }
 
     #[test]
-    fn zeros_are_an_end_and_a_short_buffer_asks_for_more() {
+    fn zeros_decode_as_end_and_short_buffer_as_partial() {
         assert!(matches!(decode(&[0; 200], 9), Decoded::End));
         assert!(matches!(decode(&bytes(&sample())[..HEADER_BYTES], 9), Decoded::Partial));
     }

@@ -1,11 +1,11 @@
-//! What happens to a journal when it is opened: find its segments, judge its end, show its records to the owner.
+//! Crash recovery: validates a journal's segments, replays their records and repairs a torn tail.
 //!
-//! Called by `Journal::open` only. Segments before the last written one must be perfect, because each was synced before
-//! the next was touched. In the last one, bad bytes after the last good record are a torn write, and are zeroed, unless
-//! a valid record further on says that they had been durable: then the disk has lost what it promised to keep.
+//! All segments before the tail must be intact, because each was synced before the next was written. In the tail,
+//! invalid bytes after the last good record count as a torn write and are zeroed, unless a later valid record shows
+//! that they had been synced. That is corruption, and recovery fails.
 //!
-//! The rule: nothing is changed on disk before everything has been judged, and what counts as recovered is synced first,
-//! because bytes that only a dead process's page cache held are not durable yet.
+//! Segments are modified only after validation. Recovered records are synced before use, because after a process crash
+//! they may exist only in the page cache.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +19,7 @@ use super::segment::{self, HEADER_BYTES, HeaderError, SEAL_BYTES, Summary};
 use super::{Active, Journal, Options, Position, Spare, SpareSlot};
 use crate::disk::{Disk, DiskFile, Open};
 
-/// Bytes of which it is seen at once whether all are zero.
+/// Block size for the all-zeros check.
 const BLOCK_BYTES: usize = 4096;
 
 pub(super) const EMPTY: Summary = Summary {
@@ -34,19 +34,19 @@ pub(super) const EMPTY: Summary = Summary {
 /// How much of a journal is read when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scan {
-    /// Every record of every segment is checked and shown.
+    /// Verifies and replays every record.
     All,
-    /// Closed segments are taken at their seal's word, and only their first record is shown; for long journals whose
-    /// records are checked when they are read.
+    /// Trusts the seals of sealed segments and replays only their first records. Suits long journals, whose records are
+    /// verified when read.
     Tail,
 }
 
-/// What an owner has against a record that it is shown.
+/// The caller's reason for rejecting a replayed record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Objection {
-    /// It contradicts the ones before.
+    /// The record is inconsistent with earlier ones.
     Contradicts(String),
-    /// Only a newer build knows what it is.
+    /// The record requires a newer build.
     Newer(String),
 }
 
@@ -56,14 +56,14 @@ impl From<String> for Objection {
     }
 }
 
-/// What opening a journal found.
+/// Recovery results from [`Journal::open`].
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The torn end that was cut off, if there was one.
+    /// The torn write that was discarded, if any.
     pub repair: Option<Repair>,
 }
 
-/// A torn write that was zeroed. It had not been acknowledged, or the disk lied.
+/// A torn write that was zeroed. It was never acknowledged, provided that the disk honors fsync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repair {
     /// The segment.
@@ -72,7 +72,7 @@ pub struct Repair {
     pub offset: u32,
     /// How many bytes were zeroed.
     pub bytes: u32,
-    /// What was wrong with the first of them.
+    /// The reason the first discarded record was invalid.
     pub what: &'static str,
 }
 
@@ -80,10 +80,10 @@ struct Opened {
     segment: u32,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// The length that the segment was made with.
+    /// The segment's size at creation.
     bytes: u32,
     seal: Option<Summary>,
-    /// The header is damaged, and there is nothing behind it: there is no more to lose.
+    /// The header is corrupt but the segment is otherwise empty, so no data is at risk.
     blank: bool,
     compacted: bool,
 }
@@ -152,7 +152,7 @@ pub(super) fn recover(
             .map_err(|source| tail.write_error(source))?;
     }
     let repair = settle_tail(&tail, &summary, broken, last)?;
-    // It may have been closed by a sync that failed.
+    // The tail is empty, so the fsync that sealed the previous segment may have failed.
     if let Some(closed) = opened.last().filter(|_| last.is_none()) {
         close_again(closed)?;
     }
@@ -230,7 +230,7 @@ fn open_segments(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Vec<Op
     Ok(opened)
 }
 
-/// Opens the last segment when its header is damaged and nothing was ever written behind it; `None` when something was.
+/// Opens a last segment whose header is corrupt. Returns `None` unless the rest of it is all zeros.
 fn open_blank(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Result<Option<Opened>, OpenError> {
     let path = segment::path(dir, number);
     let file = disk.open(&path, Open::Write);
@@ -316,25 +316,25 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> R
     })
 }
 
-/// Finds the segment that was being written: the first one without a seal, whose followers must be blank.
+/// Finds the segment that was being written: the first unsealed one. All later segments must be empty.
 fn find_tail(opened: &[Opened]) -> Result<usize, OpenError> {
     let Some(at) = opened.iter().position(|it| it.seal.is_none()) else {
         let last = opened.last().expect("there is at least one segment");
         return Err(last.corrupt(
             last.records_end(),
-            "the segment is closed, but its successor is missing",
+            "the segment is sealed, but its successor is missing",
         ));
     };
     for later in &opened[at + 1..] {
         if last_written(later, HEADER_BYTES)?.is_some() {
             let what = format!(
-                "the segment was never closed, although {} has records",
+                "the segment was never sealed, although {} has records",
                 later.path.display()
             );
             return Err(opened[at].corrupt(opened[at].records_end(), what));
         }
     }
-    // A crash while a segment was being closed may keep its seal and lose its records; the next one is blank then.
+    // A crash during rotation can persist the seal but lose records. The next segment is then still empty.
     if at > 0 && last_written(&opened[at], HEADER_BYTES)?.is_none() && !is_complete(&opened[at - 1])? {
         return Ok(at - 1);
     }
@@ -342,7 +342,7 @@ fn find_tail(opened: &[Opened]) -> Result<usize, OpenError> {
 }
 
 fn is_complete(closed: &Opened) -> Result<bool, OpenError> {
-    let seal = closed.seal.expect("asked of closed segments only");
+    let seal = closed.seal.expect("the segment is sealed");
     let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, closed.records_end());
     let mut records = 0;
     while scanner.offset() < seal.end {
@@ -356,7 +356,7 @@ fn is_complete(closed: &Opened) -> Result<bool, OpenError> {
 
 type Broken = Option<&'static str>;
 
-/// Shows the records up to `end`, stopping where there are no more; says what was wrong there.
+/// Replays records up to `end`. If an invalid record stops the scan, also returns the reason.
 fn visit_records(
     opened: &Opened,
     end: u32,
@@ -390,7 +390,7 @@ fn visit_closed(
     scan: Scan,
     visit: &mut impl FnMut(Position, RecordRef<'_>) -> Result<(), Objection>,
 ) -> Result<Summary, OpenError> {
-    let seal = closed.seal.expect("only closed segments come before the tail");
+    let seal = closed.seal.expect("segments before the tail are sealed");
     if scan == Scan::All {
         let (summary, broken) = visit_records(closed, seal.end, visit)?;
         if summary.end != seal.end || summary.records != seal.records {
@@ -412,10 +412,11 @@ fn visit_closed(
     }
 }
 
-/// Writes the end of a segment once more: what was not durable yet when its last record, at `last`, was written.
+/// Rewrites the bytes that were still unsynced when the record at `last` was written.
 ///
-/// When a sync fails, the system drops what it was for and shows it all the same; to a later sync there is nothing left to do. So
-/// whoever starts after that would build on records that no disk has.
+/// After a failed fsync, the kernel marks the pages clean but still serves them from the page cache, so another fsync
+/// would skip them. Rewriting dirties them again. Otherwise a restarted process could rely on records that never
+/// reached the disk.
 fn write_again(opened: &Opened, last: u32, end: u32) -> Result<(), OpenError> {
     let mut durable = [0; 4];
     let at = u64::from(last) + record::DURABLE as u64;
@@ -440,9 +441,9 @@ fn write_again(opened: &Opened, last: u32, end: u32) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Makes the end and the seal of a closed segment durable for certain.
+/// Rewrites and syncs a sealed segment's last records and its seal.
 fn close_again(closed: &Opened) -> Result<(), OpenError> {
-    let seal = closed.seal.expect("asked of closed segments only");
+    let seal = closed.seal.expect("the segment is sealed");
     let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, seal.end);
     let mut last = None;
     while let Step::Record(position, _) = scanner.step().map_err(|source| closed.read_error(source))? {
@@ -459,7 +460,7 @@ fn close_again(closed: &Opened) -> Result<(), OpenError> {
         .map_err(|source| closed.write_error(source))
 }
 
-/// Cuts a torn end off, refuses damage, and makes what is left durable.
+/// Zeroes any torn write and syncs the remaining records. Fails if previously durable data is corrupt.
 fn settle_tail(
     tail: &Opened,
     summary: &Summary,
@@ -510,8 +511,8 @@ fn zero(tail: &Opened, offset: u32, bytes: u32) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Returns the place of the last byte that is not zero. Each start looks at up to two segments of nothing but zeros, so many bytes are
-/// looked at together.
+/// Returns the index of the last nonzero byte. Tests whole blocks for speed, because every startup scans up to two
+/// segments of zeros.
 fn last_nonzero(bytes: &[u8]) -> Option<usize> {
     let mut end = bytes.len();
     for block in bytes.rchunks(BLOCK_BYTES) {
@@ -556,7 +557,7 @@ fn durable_witness(tail: &Opened, from: u32, bytes: u32) -> Result<Option<u32>, 
         let Some(header) = rest.get(at..at + record::HEADER_BYTES) else {
             break;
         };
-        // The cheap test first: of random bytes almost none come as far as the checksum.
+        // Check the durable offset first: it is cheaper than decoding and checksumming.
         if record::u32_at(header, record::DURABLE) > from
             && let Decoded::Record(_) = record::decode(&rest[at..], tail.segment)
         {
@@ -566,15 +567,15 @@ fn durable_witness(tail: &Opened, from: u32, bytes: u32) -> Result<Option<u32>, 
     Ok(None)
 }
 
-/// Keeps at most one blank segment ahead: the one right after the tail, if its header is whole.
+/// Deletes all spare segments except the one right after the tail, which is kept if its header is intact.
 fn remove_surplus(disk: &dyn Disk, dir: &Path, spares: &mut Vec<Opened>) -> Result<(), OpenError> {
     let failed = |source| OpenError::Folder {
         dir: dir.to_owned(),
         source,
     };
     while spares.len() > 1 || spares.last().is_some_and(|last| last.blank) {
-        let surplus = spares.pop().expect("there is one");
-        // One by one for certain, from the end: no loss of power leaves a hole.
+        let surplus = spares.pop().expect("the loop condition implies a spare");
+        // Remove from the end and sync each removal, so that a power loss cannot leave a hole.
         disk.remove(&surplus.path)
             .and_then(|()| disk.sync_dir(dir))
             .map_err(failed)?;

@@ -1,6 +1,6 @@
-//! Walks the records of one segment file with a bounded buffer.
+//! Scans the records of one segment file with a bounded buffer.
 //!
-//! Recovery and the reader use it. It judges nothing: what a bad record means depends on where it lies.
+//! The caller decides whether an invalid record is a torn write or corruption.
 
 use std::io;
 
@@ -8,10 +8,9 @@ use super::Position;
 use super::record::{self, Decoded, RecordRef};
 use crate::disk::DiskFile;
 
-/// Files are read in pieces of this size.
+/// Default I/O size.
 pub(super) const PIECE: usize = 1 << 20;
 
-/// Walks the records of one segment with a bounded buffer.
 pub(super) struct Scanner<'f> {
     file: &'f dyn DiskFile,
     segment: u32,
@@ -19,7 +18,7 @@ pub(super) struct Scanner<'f> {
     offset: u32,
     limit: u32,
     buffer: Vec<u8>,
-    /// Bytes that are read at once.
+    /// Size of each read.
     piece: usize,
     /// The file offset of the buffer's first byte.
     base: u32,
@@ -44,7 +43,7 @@ impl<'f> Scanner<'f> {
         }
     }
 
-    /// Reads so many bytes at once, for whoever stops soon.
+    /// Sets the read size. Small reads suit scans that stop early.
     pub(super) fn in_pieces_of(mut self, piece: usize) -> Self {
         self.piece = piece;
         self
@@ -75,7 +74,7 @@ impl<'f> Scanner<'f> {
                 Step::Record(position, record)
             }
             Decoded::End => Step::End,
-            Decoded::Partial => Step::Bad("the record is cut off"),
+            Decoded::Partial => Step::Bad("the record is truncated"),
             Decoded::Bad(what) => Step::Bad(what),
         })
     }
@@ -84,7 +83,7 @@ impl<'f> Scanner<'f> {
         &self.buffer[(self.offset - self.base) as usize..]
     }
 
-    /// Has `need` bytes of the record at hand, if the segment has them.
+    /// Buffers at least `need` bytes from the current offset, or as many as remain.
     fn fill(&mut self, need: usize) -> io::Result<()> {
         if self.rest().len() >= need {
             return Ok(());

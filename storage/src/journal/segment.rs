@@ -1,8 +1,7 @@
-//! One segment file: a header, records, zeros, and at the very end a seal once it is full.
+//! The segment file format: a header, records, zero padding and, once the segment is full, a footer called the seal.
 //!
-//! The journal makes segments with [`prepare`], always under a temporary name first, so a file that has a segment's
-//! name has a valid header and its whole length. The seal lies at a fixed place and names where the records end, so a
-//! full segment can be judged without reading it.
+//! [`prepare`] creates segments under a temporary name, so every `.seg` file has a valid header and its full length.
+//! The seal is at a fixed offset and stores where the records end, so recovery need not scan a sealed segment.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,7 +26,7 @@ const SEAL_MAGIC: u64 = u64::from_le_bytes(*b"HFSEALED");
 /// The byte of the header that is 1 in a compacted segment.
 pub(super) const COMPACTED: usize = 32;
 
-/// What a segment holds, from its seal or from a scan.
+/// Segment metadata, from the seal or from a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
     /// The segment's number; the first one is 1.
@@ -38,13 +37,12 @@ pub struct Summary {
     pub last_index: u64,
     /// The term of its last record.
     pub last_term: u64,
-    /// Where its records end.
+    /// End offset of its last record.
     pub end: u32,
     /// How many records it holds.
     pub records: u64,
 }
 
-/// Returns where a segment lies.
 pub(super) fn path(dir: &Path, segment: u32) -> PathBuf {
     dir.join(format!("{segment:010}.seg"))
 }
@@ -55,12 +53,12 @@ pub(super) fn number(name: &str) -> Option<u32> {
     (digits.len() == 10).then(|| digits.parse().ok())?
 }
 
-/// Says whether a file is what [`prepare`] leaves behind when it is cut short.
+/// Whether `name` is a temporary file, such as an interrupted [`prepare`] leaves.
 pub(super) fn is_unfinished(name: &str) -> bool {
     name.ends_with(".new")
 }
 
-/// Makes a segment: zeros, header, sync, rename, sync of the folder.
+/// Creates an empty segment atomically and durably.
 pub(super) fn prepare(disk: &dyn Disk, dir: &Path, segment: u32, layout: Options) -> io::Result<Arc<dyn DiskFile>> {
     let unfinished = dir.join(format!("{segment:010}.new"));
     let made = fill(disk, &unfinished, segment, layout).and_then(|file| {
@@ -69,7 +67,7 @@ pub(super) fn prepare(disk: &dyn Disk, dir: &Path, segment: u32, layout: Options
         Ok(file)
     });
     if made.is_err() {
-        // Give back the space; when even this fails, the next start removes it.
+        // Free the space. If this fails too, recovery removes the file.
         let _ = disk.remove(&unfinished);
     }
     made
@@ -114,12 +112,11 @@ pub(super) fn compacted_header(segment: u32, bytes: u32, purpose: &str) -> Vec<u
     out
 }
 
-/// Why a header is not that of the segment it was taken for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    /// It is damaged, or of another segment.
+    /// The header is corrupt or belongs to another segment.
     Wrong(&'static str),
-    /// A newer build wrote it, in this version.
+    /// The header has this unsupported format version.
     Newer(u8),
 }
 
@@ -132,7 +129,7 @@ pub(super) fn decode_header(header: &[u8], segment: u32, purpose: &str) -> Resul
     if &header[..7] != MAGIC || header[7] == 0 {
         return wrong("not a journal segment");
     }
-    // Everything after the version may mean something else there.
+    // Check the version first: a newer format may redefine the remaining fields.
     if header[7] > VERSION {
         return Err(HeaderError::Newer(header[7]));
     }
@@ -159,7 +156,7 @@ pub(super) fn encode_seal(summary: &Summary) -> Vec<u8> {
     out
 }
 
-/// Reads a seal; `None` when there is none or it is damaged.
+/// Decodes a seal. Returns `None` if it is absent or corrupt.
 pub(super) fn decode_seal(seal: &[u8], segment: u32) -> Option<Summary> {
     if seal.len() < SEAL_BYTES as usize || u64_at(seal, 0) != SEAL_MAGIC {
         return None;
@@ -188,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_and_a_seal_read_back_and_every_flipped_bit_is_noticed() {
+    fn header_and_seal_round_trip_and_detect_every_bit_flip() {
         let header = encode_header(3, 4096, "raft");
         assert_eq!(decode_header(&header, 3, "raft"), Ok(4096));
         assert!(decode_header(&header, 3, "rafts").is_err() && decode_header(&header, 3, "raf").is_err());
@@ -215,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn file_names_sort_like_their_numbers_and_foreign_names_are_none() {
+    fn file_names_are_zero_padded_segment_numbers() {
         assert_eq!(number("0000000012.seg"), Some(12));
         assert_eq!(number("12.seg"), None);
         assert_eq!(number("0000000012.new"), None);

@@ -216,7 +216,7 @@ impl State {
         progress
     }
 
-    /// Returns what an array's cap leaves beside the caps of its live tasks.
+    /// Returns an array's remaining cap after subtracting the caps of its live tasks.
     pub(super) fn uncommitted(&self, array: &Array) -> Option<u64> {
         let left = array
             .template
@@ -335,7 +335,8 @@ impl State {
             && !((set.list.is_empty() || may_resume()) && self.keeps_outputs(lease, now))
     }
 
-    /// Whether an array's record is due for removal. Its files go first, because the record tells whose they are.
+    /// Whether an array's record is due for removal. Its files must be deleted first, because the record identifies
+    /// their owner.
     #[must_use]
     pub fn is_forgettable(&self, array: &Array, now: Timestamp) -> bool {
         let tasks = self.task_history(array.id, 0).map(|task| task.lease);

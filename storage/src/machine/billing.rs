@@ -1,4 +1,4 @@
-//! The books: a double-entry ledger, and everything that is metered for it.
+//! Billing state: a double-entry ledger and the metering that feeds it.
 //!
 //! They open when the cluster reaches [`holdfast_proto::version::BILLING`]. Every charge becomes an entry of the open month;
 //! what still runs at a month's end is accrued, and the rest follows in the next. Totals stay in memory, while the records
@@ -87,7 +87,7 @@ pub(super) use book_maps;
 /// The billing part of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Books {
-    /// Unset until the books are opened.
+    /// Unset until the ledger is opened.
     pub(super) head: Option<Head>,
     /// By the first tariff version that each applies to.
     pub(super) policies: Map<u32, Arc<Policy>>,
@@ -131,13 +131,13 @@ pub struct Books {
     pub(super) owners: Map<u64, Arc<Owner>>,
     /// The open month's lines, by tenant, user and currency.
     pub(super) user_spend: Map<(TenantId, String, String), i64>,
-    /// What each user of a tenant has had lately, for their fair share.
+    /// Recent usage by tenant and user, for fair-share scheduling.
     pub(super) user_usage: Map<(TenantId, String), Usage>,
     /// The payments less payouts of tenants that signed up, by currency. Trial credit is not among them.
     pub(super) deposits: Map<(TenantId, String), i64>,
     /// Here because callers construct the state itself, which therefore cannot have a private field.
     pub(super) gates: super::gate::Gates,
-    /// What will be forgotten, and for how many whole months it has been obsolete.
+    /// Entities awaiting garbage collection, and the whole months for which each has been obsolete.
     pub(super) obsolete: Map<Entity, u8>,
     /// Removed nodes that are forgotten.
     pub(super) tombstones: Map<NodeId, ()>,
@@ -146,7 +146,7 @@ pub struct Books {
 stored! {
     pub(super) struct Head {
         pub month: Month,
-        /// The event that opened the books, and its time.
+        /// The event that opened the ledger, and its time.
         pub opened: Cursor,
         pub opened_at: Timestamp,
         /// Leases that ended before this had left the state by then, and come from the import.
@@ -187,21 +187,21 @@ stored! {
         pub posted_micros: i64,
     }
 
-    /// What a refund was granted against.
+    /// The charges that a refund applies to.
     #[derive(PartialOrd, Ord)]
     pub(super) enum Refunded {
         Month(Month, String),
         Lease(LeaseId),
     }
 
-    /// What billing tracks for a live lease beyond its meter. Most leases never need one.
+    /// A live lease's billing state beyond its meter. Most leases never need any.
     #[derive(Copy, Default)]
     pub(super) struct Tab {
         /// The part of the running interval that earlier months have billed.
         pub accrued: Accrued,
-        /// What the lease had cost when the month began.
+        /// The lease's total cost at the start of the month.
         pub before_month_micros: u64,
-        /// When the workload was told to stop, while its grace period may be billed.
+        /// When the stop was requested. Set while the grace period may still be billed.
         pub stopping: Option<Timestamp>,
         pub down: Span,
         /// Downtime after the end of a month that is not closed yet.
@@ -210,7 +210,7 @@ stored! {
         /// The end of the last outage, before which no other can start.
         pub up_since: Timestamp,
         pub outages: u32,
-        /// It is stopped by preemption or at its tenant's request, which is no outage.
+        /// The lease was preempted or stopped by its tenant, which does not count as an outage.
         pub excused: bool,
     }
 
@@ -221,7 +221,7 @@ stored! {
         pub until: Timestamp,
     }
 
-    /// A reservation as it was booked, and what earlier months have billed of it.
+    /// A reservation as it was booked, and the part billed in earlier months.
     pub(super) struct Booking {
         pub item: Item,
         pub accrued: Accrued,
@@ -251,7 +251,7 @@ impl Books {
         self.head.as_ref().map(|head| head.month)
     }
 
-    /// Returns the month in which the books were opened. Earlier months are rebuilt from events and have no tax.
+    /// Returns the month in which the ledger was opened. Earlier months are rebuilt from events and have no tax.
     #[must_use]
     pub fn first_month(&self) -> Option<Month> {
         self.head.as_ref().map(|head| Month::of(head.opened_at))

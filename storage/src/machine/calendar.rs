@@ -1,8 +1,8 @@
-//! The calendar: which devices are reserved when, and until when leases last at the latest.
+//! The reservation calendar: which GPUs are reserved when, and the latest time each lease can end.
 //!
-//! Rules, scheduler and API ask here, so that all of them mean the same by "over in time". The one rule: whoever has a
-//! device that somebody else has reserved is gone from it when the reservation begins, the time that its work takes to stop
-//! included. Nothing here looks at the devices of the present only: each is looked at over the whole time that is asked about.
+//! A lease must vacate a GPU, grace period included, before a reservation that it does not claim starts there.
+//! Availability is therefore checked over a whole time window. The state machine, scheduler and API share these queries
+//! so that they agree on what fits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use holdfast_proto::time::{Span, Timestamp};
 use super::state::{Lease, Node, State};
 use super::view::MachineLeft;
 
-/// What a lease may take from its grant to its first start when it has to be over in time, 5 min. Work that starts later
-/// ends earlier.
+/// Time allowed from placement to first start for a lease that must end before a reservation. A slower start may
+/// shorten the lease.
 pub const START_MS: u64 = 5 * 60_000;
 
-/// How long before a reservation spot leases are told to leave its devices, beside their grace, 1 min.
+/// Lead time for preempting spot leases before a reservation starts, in addition to their grace period.
 pub const LEAVE_MS: u64 = 60_000;
 
-/// A reservation, and how far it was served.
+/// A reservation and the time it has been served.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Reserved {
-    /// The reservation, with the devices that it has now.
+    /// The reservation, with its current allocations.
     pub made: Reservation,
-    /// How long it had devices in its window, up to `counted`.
+    /// Time within the window during which it had GPUs, up to `counted`.
     pub had: Span,
-    /// When its devices changed last.
+    /// When its allocations last changed.
     pub counted: Timestamp,
 }
 
 impl Reserved {
-    /// Returns how long it had devices in its window by `now`.
+    /// Returns the time within the window during which the reservation had GPUs, up to `now`.
     #[must_use]
     pub fn had(&self, now: Timestamp) -> Span {
         let since = Window {
@@ -52,13 +52,13 @@ impl Reserved {
         Span(self.had.0.saturating_add(more))
     }
 
-    /// Returns what it has on a node.
+    /// Returns the reservation's allocation on a node.
     #[must_use]
     pub fn on(&self, node: NodeId) -> Option<&Allocation> {
         self.made.allocations.iter().find(|part| part.node == node)
     }
 
-    /// Reports whether it has one of these devices.
+    /// Whether the reservation includes any of these GPUs.
     #[must_use]
     pub fn has_any(&self, node: NodeId, devices: &[DeviceId]) -> bool {
         let has = |part: &Allocation| part.devices.iter().any(|device| devices.contains(device));
@@ -66,21 +66,21 @@ impl Reserved {
     }
 }
 
-/// Returns the most that amounts come to at one moment of `within`, each having its own window.
+/// Returns the highest sum of concurrent amounts at any instant in `within`.
 #[must_use]
 pub fn peak(all: &[(Window, u64)], within: Window) -> u64 {
     let sum_at = |at: Timestamp| {
         let there = all.iter().filter(|(window, _)| window.has(at));
         there.fold(0_u64, |sum, (_, amount)| sum.saturating_add(*amount))
     };
-    // A sum only rises where a window begins.
+    // The sum can only increase at the start of a window.
     let begins = all.iter().map(|(window, _)| window.from.max(within.from));
     begins.filter(|at| within.has(*at)).map(sum_at).max().unwrap_or(0)
 }
 
 impl Lease {
-    /// Returns when the lease has left its devices at the latest, its grace included, if it has them at `now` or gets them
-    /// then. Spot leaves whenever it is told to.
+    /// Returns the latest time by which the lease vacates its GPUs, including its grace period, assuming that it holds
+    /// them at `now`. For a spot lease, this assumes preemption.
     #[must_use]
     pub fn lasts_until(&self, now: Timestamp) -> Timestamp {
         let terms = &self.requested.terms;
@@ -88,21 +88,20 @@ impl Lease {
         let end = match self.expires {
             _ if ending => now,
             _ if terms.plan == Plan::Spot => now.plus(Span(SPOT_RUN_MS_MIN + LEAVE_MS)),
-            // Whoever has devices has them at least at this moment.
+            // An overdue lease still holds its GPUs at this instant.
             Some(expires) => expires.max(now.plus(Span(1))),
             None => now.plus(Span(START_MS)).plus(self.duration),
         };
         end.plus(terms.grace)
     }
 
-    /// Reports whether the lease has to be told to leave devices that are somebody else's from `from` on: no end of its own
-    /// comes in time.
+    /// Whether the lease must be preempted now because it would overrun a reservation that starts at `from`.
     #[must_use]
     pub fn outstays(&self, from: Timestamp, now: Timestamp) -> bool {
         let grace = self.requested.terms.grace;
         let ends = self.expires.unwrap_or(now.plus(self.duration)).plus(grace);
         let soon = now.plus(Span(LEAVE_MS)).plus(grace) >= from;
-        // What has started ends in time by the rules, but for spot.
+        // Once a non-spot lease starts, its expiry is already capped to fit.
         let bound = self.expires.is_some() && self.requested.terms.plan != Plan::Spot;
         !bound && ends > from && (soon || self.requested.terms.plan != Plan::Spot)
     }
@@ -115,14 +114,15 @@ impl State {
         condition::claimed(self.conditions_of(lease))
     }
 
-    /// Returns what a reservation was asked for with beyond its resource request.
+    /// Returns a reservation's placement conditions.
     #[must_use]
     pub fn reserved_with(&self, reservation: ReservationId) -> &[Condition] {
         let found = self.reserved_with.get(&reservation);
         found.map_or(&[], |conditions| conditions)
     }
 
-    /// Returns the models that a reservation has, or may come to have while it has no devices; empty for any.
+    /// Returns the GPU models allocated to a reservation, or the requested models if it has no GPUs. Empty means any
+    /// model.
     #[must_use]
     pub fn models_reserved(&self, reserved: &Reserved) -> BTreeSet<ModelName> {
         let devices = reserved.made.allocations.iter().flat_map(|part| &part.devices);
@@ -142,7 +142,7 @@ impl State {
         self.live_leases().filter(claims)
     }
 
-    /// Returns the reservations that have devices of a node at any time of a window, in order of their ids.
+    /// Returns the reservations on a node that overlap a window, in ID order.
     pub fn reserved_on(&self, node: NodeId, within: Window) -> impl Iterator<Item = &Arc<Reserved>> {
         let from = self.index.reserved_on.iter_from(&(node, ReservationId(0)));
         let own = from.map(|(key, ())| *key).take_while(move |key| key.0 == node);
@@ -150,7 +150,7 @@ impl State {
             .filter(move |one| one.made.window.overlap(&within).is_some())
     }
 
-    /// Returns from when on the first of these devices is reserved; a time before `now` when one is already.
+    /// Returns the earliest start of a current or future reservation on any of these GPUs. It may be before `now`.
     #[must_use]
     pub fn reserved_from<'a>(
         &self,
@@ -169,8 +169,8 @@ impl State {
         allocations.into_iter().filter_map(first).min()
     }
 
-    /// Returns when a lease has to have left the devices of its placement, if ever: when its own reservation is over, or
-    /// somebody else's begins.
+    /// Returns the deadline for a lease to vacate its GPUs, if any: the end of its own reservation or the start of
+    /// another.
     #[must_use]
     pub fn leaves_by(&self, lease: &Lease, now: Timestamp) -> Option<Timestamp> {
         if lease.requested.terms.plan == Plan::Spot || self.reservations.is_empty() {
@@ -184,8 +184,8 @@ impl State {
         self.reserved_from(members.map(|member| &member.allocation), now)
     }
 
-    /// Returns when a lease that starts now for the first time ends by its terms: when its length is over, and so that its
-    /// work has stopped by the time at which it has to leave.
+    /// Returns the expiry of a lease that first starts at `now`, capped so that its grace period ends by
+    /// [`Self::leaves_by`].
     #[must_use]
     pub fn first_expiry(&self, lease: &Lease, now: Timestamp) -> Timestamp {
         let end = now.plus(lease.duration);
@@ -194,14 +194,14 @@ impl State {
             .map_or(end, |by| end.min(Timestamp(by.0.saturating_sub(grace.0))))
     }
 
-    /// Returns the CPU and memory of a node that neither leases nor reservations have at any time of a window; what
-    /// `except` has counts as free.
+    /// Returns the CPU and memory of a node that are neither leased nor reserved throughout a window. Resources held by
+    /// `except` count as free.
     #[must_use]
     pub fn left_within(&self, node: &Node, except: Option<LeaseId>, within: Window, now: Timestamp) -> MachineLeft {
         let reserved = self.reserved_on(node.spec.node, within);
         let begins = reserved.map(|one| one.made.window.from).filter(|at| *at > within.from);
         let first = self.left_at(node, except, within.from, now);
-        // Leases only end: less is left only where a reservation begins.
+        // Existing leases only release resources, so capacity can only drop when a reservation starts.
         begins.fold(first, |least, at| least.min(self.left_at(node, except, at, now)))
     }
 
@@ -216,7 +216,7 @@ impl State {
         for lease in self.leases_on(id).iter().filter(|lease| except != Some(**lease)) {
             let Some(lease) = self.leases.get(lease) else { continue };
             let claim = self.claim_of(lease.id());
-            // What a claimant has is part of what its reservation has.
+            // A lease inside a reservation is counted as part of that reservation.
             let inside = reserved.iter().any(|one| Some(one.made.reservation) == claim);
             if !inside && (at <= now || lease.lasts_until(now) > at) {
                 left.take(lease.machine_on(id));
@@ -228,7 +228,7 @@ impl State {
         left
     }
 
-    /// Returns the CPU and memory that a reservation has on a node and no claimant but `except` uses.
+    /// Returns a reservation's unused CPU and memory on a node. Resources held by `except` count as free.
     #[must_use]
     pub fn left_of(&self, reserved: &Reserved, node: NodeId, except: LeaseId) -> MachineLeft {
         let part = reserved.on(node);
@@ -249,8 +249,7 @@ impl State {
         self.reservations.values().filter(move |one| one.made.tenant == *tenant)
     }
 
-    /// Returns how many devices a tenant has reserved for `now` that none of its leases has claimed; those of `except` do
-    /// not count.
+    /// Counts a tenant's currently reserved GPUs that no lease has claimed, ignoring the reservation `except`.
     #[must_use]
     pub fn unclaimed(&self, tenant: &TenantId, except: Option<ReservationId>, now: Timestamp) -> u32 {
         let open = self
@@ -265,7 +264,7 @@ impl State {
         })
     }
 
-    /// Returns how many devices an elastic lease is to have at most; as many as were asked for when it is not.
+    /// Returns a lease's maximum GPU count: its latest resize target, or else the requested maximum.
     #[must_use]
     pub fn most_devices(&self, lease: &Lease) -> u32 {
         let asked = self.sizes.get(&lease.id()).map(|size| size.devices);
@@ -278,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peak_counts_what_overlaps_and_nothing_else() {
+    fn peak_sums_only_overlapping_windows() {
         let window = |from, until| Window {
             from: Timestamp(from),
             until: Timestamp(until),

@@ -1,4 +1,4 @@
-//! What the results of active checks mean for a GPU.
+//! Derives a GPU's health from the results of active checks.
 //!
 //! A check that has failed puts a hold on the GPU: whenever it would be healthy, it is suspect with the hold as its reason.
 

@@ -1,7 +1,8 @@
-//! Leases without GPUs: what they may ask for, what they cost, and how much of a node they can have.
+//! Limits, pricing and node capacity for CPU-only leases.
 //!
-//! They share a small pool of each GPU node. GPU leases and reservations are placed as if that pool were empty, so a lease
-//! without GPUs never delays one. What those reserve beyond their GPUs' share of the rest shrinks the pool.
+//! CPU-only leases share a small pool on each GPU node. GPU leases and reservations are placed as if that pool were
+//! unused, so CPU-only leases never delay them. The pool shrinks when they reserve more than their GPUs' share of the
+//! rest of the node.
 
 use holdfast_proto::billing::cpu::LEASES_DEFAULT;
 use holdfast_proto::condition::{self, Condition};
@@ -71,7 +72,7 @@ impl State {
         terms.rate(self.currency(tariff), cpu_milli, memory_mib)
     }
 
-    /// Returns what leases without GPUs can have of an idle node together; `None` if it runs none for this tenant.
+    /// Returns an idle node's total capacity for CPU-only leases; `None` if it runs none for this tenant.
     fn cpu_pool(&self, node: &Node, tenant: &TenantId) -> Option<MachineLeft> {
         let (id, whole) = (node.spec.node, MachineLeft::whole(node));
         let mut unenforced = self.host_of(id).into_iter().flat_map(|host| &host.unenforced_limits);
@@ -111,7 +112,7 @@ impl State {
             || !pools.any(has_room)
     }
 
-    /// Returns what a tenant's lease without GPUs can have of a node during a window. What it holds already counts as free.
+    /// Returns a node's capacity for a tenant's CPU-only lease during a window. Its own allocation counts as free.
     #[doc(hidden)]
     #[must_use]
     pub fn cpu_left(&self, node: &Node, tenant: &TenantId, lease: LeaseId, window: Window) -> MachineLeft {
@@ -120,7 +121,7 @@ impl State {
             return MachineLeft { cpu_milli, memory_mib };
         };
         let (id, whole, mut left) = (node.spec.node, MachineLeft::whole(node), pool);
-        // What a reservation's leases hold is part of what it holds.
+        // A lease inside a reservation is counted as part of that reservation.
         let others = self.leases_on(id).into_iter();
         let others = others.filter(|other| *other != lease && self.claim_of(*other).is_none());
         let leased = others.filter_map(|other| {

@@ -80,7 +80,7 @@ impl State {
         self.tenant_fields(tenant).founder.is_some() || self.storefront().is_some_and(|settings| settings.invitations)
     }
 
-    /// Returns what a tenant that signed up has paid and not got back; `None` for other tenants.
+    /// Returns a self-service tenant's net deposits; `None` for other tenants.
     pub(super) fn deposits_of(&self, tenant: &TenantId, currency: &str) -> Option<i64> {
         self.tenant_fields(tenant).founder.as_ref()?;
         Some(

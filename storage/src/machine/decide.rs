@@ -1,7 +1,7 @@
-//! Decides commands: whether they are allowed, and which rule speaks for them. The rules themselves are below, by noun.
+//! Authorizes commands and routes them to their handlers, with one submodule per resource.
 //!
-//! Every arm ends in events or in a rejection; an arm without events says that the command's content is so already.
-//! Rules read the state and nothing else: no clock, no randomness, so every replica decides alike.
+//! A handler either emits events or rejects the command. Success without events means that the command was a no-op.
+//! Handlers read only the state, never a clock or a random source, so all replicas decide identically.
 
 mod access;
 mod account;

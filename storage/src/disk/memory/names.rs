@@ -1,7 +1,7 @@
-//! The names of a disk in memory: which file each path means, now and after a crash.
+//! The in-memory disk's mapping from paths to inodes.
 //!
-//! A name that was made, changed or removed is durable once its folder is synced, and comes and goes by chance in a crash
-//! before that. A renamed folder moves as one: with all that is in it, or not at all. Folders themselves are always there.
+//! A create, rename or removal is durable once its directory is synced. Until then a crash randomly keeps or reverts
+//! it. Directory renames are atomic. Creating a directory needs no sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,20 +12,19 @@ use super::Inode;
 
 type Files = BTreeMap<PathBuf, Inode>;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    /// What names point at, as running programs see it.
+    /// Entries visible to running programs.
     pub(super) now: Files,
-    /// The names that survive a crash for certain.
+    /// Entries as of each directory's last sync.
     pub(super) durable: Files,
     pub(super) dirs: BTreeSet<PathBuf>,
-    /// Renames of folders that are not durable yet, oldest first.
+    /// Unsynced directory renames, oldest first.
     moved: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Names {
-    /// The names of files and folders in a folder; none when there is no such folder.
+    /// Lists a directory, or returns `None` if it does not exist.
     pub(super) fn list(&self, path: &Path) -> Option<Vec<String>> {
         self.dirs.get(path)?;
         let files = beneath(&self.now, path).map(|(name, _)| name);
@@ -38,13 +37,13 @@ impl Names {
         Some(names.into_iter().collect())
     }
 
-    /// A folder, if there is one, and all folders in it.
+    /// Iterates over `path`, if it is a directory, and all directories under it.
     fn dirs_from<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = &'a PathBuf> {
         let from = self.dirs.range::<Path, _>((Bound::Included(path), Bound::Unbounded));
         from.take_while(move |dir| dir.starts_with(path))
     }
 
-    /// Moves a folder with all that is in it; false when there is none, or when something is in its new place.
+    /// Renames a directory. Returns false if `from` is missing, or if `to` is a file or a non-empty directory.
     pub(super) fn move_folder(&mut self, from: &Path, to: &Path) -> bool {
         let is_free = self.list(to).is_none_or(|names| names.is_empty()) && !self.now.contains_key(to);
         if !self.dirs.contains(from) || !is_free {
@@ -64,7 +63,7 @@ impl Names {
         }
     }
 
-    /// Removes a folder and all that is in it; false when there is none.
+    /// Removes a directory recursively. Returns whether it existed.
     pub(super) fn remove_all(&mut self, path: &Path) -> bool {
         let is_there = self.dirs.contains(path);
         let gone: Vec<PathBuf> = beneath(&self.now, path).map(|(name, _)| name.clone()).collect();
@@ -76,7 +75,8 @@ impl Names {
         is_there
     }
 
-    /// Makes the names in a folder durable, and with them the renames of folders that came before, as a journal does.
+    /// Makes a directory's entries durable. Like a journaling file system, this also commits directory renames in
+    /// order, up to the last one that affects `path`.
     pub(super) fn sync(&mut self, path: &Path) {
         let touches = |(from, to): &(PathBuf, PathBuf)| {
             from.parent() == Some(path) || to.parent() == Some(path) || path.starts_with(to)
@@ -96,7 +96,7 @@ impl Names {
             .extend(present.map(|(name, file)| (name.clone(), file.clone())));
     }
 
-    /// Puts these files in the place of all.
+    /// Replaces all files.
     pub(super) fn restore(&mut self, files: Files) {
         self.moved.clear();
         let folders = files.keys().flat_map(|path| path.ancestors().skip(1));
@@ -105,7 +105,8 @@ impl Names {
         self.durable = files;
     }
 
-    /// The power goes: each name that differs from its durable form keeps the old or takes the new one, by chance.
+    /// Simulates a power loss. Keeps a random prefix of the directory renames, then randomly keeps or reverts each
+    /// unsynced entry.
     pub(super) fn crash(&mut self, mut draw: impl FnMut(u64) -> u64) {
         let moved = std::mem::take(&mut self.moved);
         if !moved.is_empty() {
@@ -138,7 +139,7 @@ impl Names {
     }
 }
 
-/// All files below a folder: paths are ordered by their parts, so they lie together.
+/// Iterates over all files under a directory. Paths sort by component, so the range is contiguous.
 fn beneath<'a>(files: &'a Files, path: &'a Path) -> impl Iterator<Item = (&'a PathBuf, &'a Inode)> {
     files
         .range::<Path, _>((Bound::Excluded(path), Bound::Unbounded))

@@ -1,8 +1,7 @@
-//! Reading a chapter: from memory where it is there, from disk behind that.
+//! Reads an extent's events from the cache, falling back to disk.
 //!
-//! Subscribers and projections come here at their own pace, so that a place to begin at matters: a segment that was closed before the
-//! start is read from its beginning once, and every reader that comes back begins where it stopped. The one rule: a reader gets every
-//! event after its cursor in order, or is told that they are gone.
+//! The seek index is not persisted, so the first read of a segment sealed before startup scans from its beginning. Each
+//! disk read leaves a bookmark, which lets a sequential reader resume without scanning.
 
 use std::sync::{Arc, PoisonError};
 
@@ -14,13 +13,12 @@ use super::super::{EventsError, RawEvent, record};
 use super::{Chapter, Core, LANDMARK_BYTES, held};
 use crate::journal::{self, Position, ReadError, RecordRef};
 
-/// Places where readers stopped that are remembered: a reader that comes back begins exactly there.
 const STOPS_MAX: usize = 256;
 
-/// A read takes so many bytes from the disk at once: about as much as a reader is given.
+/// Disk read size, roughly one batch of events.
 const READ_BYTES: usize = 256 << 10;
 
-/// Where a read from disk stopped: what follows `last` begins there.
+/// The file position at which the events after `last` start.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stop {
     last: Cursor,
@@ -28,7 +26,7 @@ pub(super) struct Stop {
     offset: u32,
 }
 
-/// Where a read from disk begins and ends.
+/// A byte range to scan in a segment.
 struct Route {
     segment: u32,
     offset: u32,
@@ -36,7 +34,7 @@ struct Route {
 }
 
 impl Chapter {
-    /// Returns the next `limit` events after a cursor; fewer only where the chapter ends.
+    /// Returns the next `limit` events after a cursor. Returns fewer only at the end of the extent.
     pub(in super::super) fn after(&self, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
         let _offsets = self.offsets.read().unwrap_or_else(PoisonError::into_inner);
         let mut events = Vec::new();
@@ -54,15 +52,15 @@ impl Chapter {
             };
             match self.read(&route, after, left) {
                 Ok(some) => events.extend(some),
-                // Retention took the segment since the route was made; the next look says so.
+                // Retention deleted the segment concurrently. The next iteration reports that.
                 Err(EventsError::Read(ReadError::Removed { .. })) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Returns the events after a cursor as they lie on disk, about `bytes` of them, without decoding any; `None` where they are in
-    /// memory, or the chapter ends.
+    /// Reads about `bytes` of undecoded events after a cursor from disk. Returns `None` if they are cached, or at the
+    /// end of the extent.
     pub(in super::super) fn raw_after(
         &self,
         after: Cursor,
@@ -80,14 +78,16 @@ impl Chapter {
         after >= core.recent_after
     }
 
-    /// The same also for events that are in memory too, always whole entries; none where the chapter ends.
+    /// Like [`Self::raw_after`], but also returns cached events. Stops at an entry boundary, and returns nothing at the
+    /// end of the extent.
     pub(in super::super) fn copy_after(&self, after: Cursor, bytes: usize) -> Result<Vec<RawEvent>, EventsError> {
         let _offsets = self.offsets.read().unwrap_or_else(PoisonError::into_inner);
         loop {
             let route = {
                 let mut core = held(&self.core);
                 core.check_kept(after)?;
-                // What was only appended is not on disk yet. A failure stops the log, which whoever appends next is told.
+                // Flush buffered events so that the scan sees them. A failure stops the journal, and the writer reports
+                // it.
                 let _ = core.journal.write();
                 core.route(after)
             };
@@ -145,7 +145,7 @@ impl Chapter {
         Ok(events)
     }
 
-    /// Shows `take` the records on a route that have events after a cursor, until it has enough.
+    /// Calls `take` on each record in the range that has events after the cursor, until it returns false.
     fn visit(
         &self,
         route: &Route,
@@ -180,7 +180,7 @@ impl Chapter {
 }
 
 impl Stop {
-    /// The record has events after the last one that was given out.
+    /// Points at the record, which still has unread events.
     fn at(last: Cursor, position: Position) -> Self {
         Self {
             last,
@@ -189,7 +189,7 @@ impl Stop {
         }
     }
 
-    /// What follows is behind the record.
+    /// Points just past the record.
     fn behind(last: Cursor, position: Position) -> Self {
         Self {
             last,
@@ -200,10 +200,11 @@ impl Stop {
 }
 
 impl Core {
-    /// Remembers where a reader stopped. A segment that was closed before the start has no other places to begin at.
+    /// Saves a bookmark, and also adds it as a seek point if none is nearby. Segments sealed before startup get seek
+    /// points only this way.
     fn note_stop(&mut self, stop: Stop) {
         if !self.bases.contains_key(&stop.segment) {
-            // Retention took it meanwhile.
+            // Retention deleted the segment during the read.
             return;
         }
         let places = self.landmarks.entry(stop.segment).or_default();
@@ -220,10 +221,10 @@ impl Core {
         self.stops.push_back(stop);
     }
 
-    /// Finds where the first event after a cursor lies on disk.
+    /// Returns the range to scan for the first event after a cursor.
     fn route(&self, after: Cursor) -> Route {
         let at = self.bases.iter().rev().find(|(_, base)| **base <= after);
-        // The caller has compared with the floor, so there is one.
+        // The caller has checked the cursor against the floor, so a segment matches.
         let segment = at.map_or_else(|| self.active(), |(segment, _)| *segment);
         let here = |stop: &&Stop| stop.last == after && stop.segment == segment;
         let offset = self.stops.iter().rev().find(here).map(|stop| stop.offset);

@@ -19,7 +19,7 @@ use super::{Accrued, Booking, Store};
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
-/// Returns the entry for what earlier months have not billed of a line. The lease's earlier lines came to `charged_micros`.
+/// Returns the entry for the part of a line not billed in earlier months. The lease's earlier lines total `charged_micros`.
 pub(super) fn line_entry(item: Item, month: Month, line: &ChargeLine, charged_micros: u64, accrued: Accrued) -> Entry {
     let kind = match line.meter.as_str() {
         GRACE_TIME => Kind::Grace,
@@ -173,7 +173,7 @@ impl State {
 
     /// Returns when a pause that lasts until `at` stops counting against a lease's billed time.
     ///
-    /// Before the books, the part after the lease's own end was subtracted too, which could cancel a whole bill.
+    /// Before the ledger existed, the part after the lease's own end was subtracted too, which could cancel a whole bill.
     pub(in crate::machine) fn pause_end(&self, lease: LeaseId, at: Timestamp) -> Timestamp {
         let expires = self.leases.get(&lease).and_then(|lease| lease.expires);
         expires
@@ -226,7 +226,7 @@ impl State {
         })
     }
 
-    /// Returns what the chosen tenants have used by `at` and is not posted yet: running leases, reservations and storage.
+    /// Returns the chosen tenants' unposted usage up to `at`: running leases, reservations and storage.
     #[must_use]
     pub fn accruals(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> Vec<Entry> {
         self.accruals_at(at, at, of)

@@ -1,4 +1,4 @@
-//! How far a reservation was served. Each of its GPUs is billed exactly while it is available.
+//! Tracks a reservation's availability. Each of its GPUs is billed exactly while it is available.
 
 use std::collections::BTreeSet;
 
@@ -117,7 +117,7 @@ impl Coverage {
         self.outages -= u32::from(proved > 0 && self.lost == 0 && self.outages > 0);
     }
 
-    /// Takes some GPUs' part of the latest outage out of the measurement. It stays unbilled, so it needs no funds.
+    /// Excludes some GPUs' share of the latest outage from the measurement. It stays unbilled, so it needs no funds.
     pub(in crate::machine) fn excuse(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
         let excused = (self.within(from, until) * gpus).min(self.lost);
         if excused > 0 {

@@ -1,4 +1,4 @@
-//! How much is left of a tenant's funds and budgets, and how fast it goes.
+//! A tenant's remaining funds and budgets, and their burn rates.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub struct Gauge {
     pub scope: Scope,
     /// The credit limit or the budget.
     pub limit_micros: u64,
-    /// What is left after running workloads and their billed grace periods; negative when overdrawn.
+    /// Funds remaining after running workloads and their billed grace periods; negative when overdrawn.
     pub left_micros: i64,
     /// The rate at which it falls.
     pub micros_per_hour: u64,
@@ -81,11 +81,11 @@ pub struct Funds {
     pub gauges: Vec<Gauge>,
 }
 
-/// What is in flight for a tenant, a project or a user.
+/// In-flight spending of a tenant, a project or a user.
 #[derive(Debug, Clone, Copy, Default)]
 struct Flow {
     accrued: i128,
-    /// What leases can still cost if they are stopped now.
+    /// The remaining cost of leases if they are stopped now.
     reserved: i128,
     rate: i128,
     /// These two with the tax of each lease and reservation.

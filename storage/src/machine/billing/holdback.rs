@@ -143,7 +143,7 @@ impl State {
         .sum()
     }
 
-    /// Returns what leases may spend of the funds. The funds that admitted a reservation stay the reservation's.
+    /// Returns the funds available to leases, excluding those set aside when a reservation was admitted.
     pub(super) fn spendable(&self, tenant: &TenantId, mut gauge: Gauge, at: Timestamp) -> Gauge {
         let applies = self.cluster.level >= ACCOUNTING;
         for reserved in self.reservations_of(tenant).filter(|_| applies) {
@@ -160,7 +160,7 @@ impl State {
         gauge
     }
 
-    /// Returns what a lease may still cost before tax, with `own_micros` that are held back for it, and the limit that says so.
+    /// Returns what a lease may still cost before tax, with `own_micros` that are held back for it, and the binding limit.
     pub(in crate::machine) fn headroom(&self, lease: &Lease, funds: &Funds, own_micros: u64) -> Option<(u64, Cause)> {
         let tenant = &lease.requested.tenant;
         let tax = self.books.tax_at(tenant, lease.id().index);
@@ -279,7 +279,7 @@ impl State {
         (meter::charged(&line) > Span(0)).then_some(line)
     }
 
-    /// Returns the highest hourly rate at which its tenant can pay for a lease's next placement, and the limit that says so.
+    /// Returns the highest hourly rate at which its tenant can pay for a lease's next placement, and the binding limit.
     ///
     /// `funds` costs a pass over the running leases, and is called only if a limit can matter.
     #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! Rebuilds the charges from before the books were opened.
+//! Rebuilds the charges from before the ledger was opened.
 //!
 //! Leases that were still in the state are copied at the opening. The leader reads all others, and ended reservations, from the
 //! events that it retains, and proposes them in batches.
@@ -50,7 +50,7 @@ struct PastLease {
     lines: Vec<ChargeLine>,
 }
 
-/// Reads events in order, from the oldest that is retained, and cuts what they charged into batches.
+/// Reads events in order, from the oldest that is retained, and groups their charges into batches.
 #[derive(Debug, Default)]
 pub struct Importer {
     currencies: BTreeMap<u32, String>,
@@ -63,7 +63,7 @@ pub struct Importer {
 }
 
 impl Importer {
-    /// Takes the next event, and returns the batches that it fills or completes.
+    /// Consumes the next event, and returns the batches that it fills or completes.
     ///
     /// Events that an earlier leader has imported are read for their context only.
     pub fn read(&mut self, state: &State, record: &EventRecord) -> Vec<Import> {

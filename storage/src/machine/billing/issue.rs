@@ -26,7 +26,7 @@ impl Books {
         };
         let width = pattern.len() - prefix.len();
         for key in self.tallies.keys().filter(|(of, ..)| *of == month) {
-            // A series never goes back, so no setting can repeat a number.
+            // A series only increases, so no setting can repeat a number.
             let counter = self.series.get(prefix).map_or(first, |last| first.max(last + 1));
             self.series.insert(prefix.to_owned(), counter);
             self.numbers.insert(key.clone(), format!("{prefix}{counter:0width$}"));

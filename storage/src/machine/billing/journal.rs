@@ -28,7 +28,7 @@ const SEGMENT_RECORDS: usize = 1024;
 /// Reads a segment's frame from wherever it is now.
 pub(crate) type ReadFrame = Arc<dyn Fn() -> io::Result<Bytes> + Send + Sync>;
 
-/// What is known of a segment without reading it.
+/// Segment metadata, available without reading the segment.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct Segment {
     month: Month,
@@ -144,7 +144,7 @@ impl Books {
         }
     }
 
-    /// Takes in the payload of a segment's frame.
+    /// Loads the payload of a segment's frame.
     pub(in crate::machine) fn take_segment(&mut self, payload: &[u8]) -> Result<(), FrameError> {
         let number = payload.first_chunk().ok_or_else(|| FrameError::Payload {
             reason: "a billing segment has no number".to_owned(),

@@ -1,6 +1,6 @@
 //! Where months begin and end in the billing time zone.
 //!
-//! The bounds of the open month and of closed ones are recorded, so that another zone cannot move what has passed.
+//! The bounds of the open month and of closed ones are recorded, so that a time zone change cannot move them.
 
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::zone::Zone;

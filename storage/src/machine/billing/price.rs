@@ -145,7 +145,7 @@ impl State {
         booking.map_or(self.currency(self.cluster.tariff), |booking| &booking.item.currency)
     }
 
-    /// Returns the part of a lease's grace period that is billed if used. Leases from before the books keep theirs free.
+    /// Returns the part of a lease's grace period that is billed if used. Leases that predate the ledger keep theirs free.
     #[must_use]
     pub fn billed_grace(&self, lease: &Lease) -> Span {
         match &self.books.head {

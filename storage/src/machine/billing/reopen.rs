@@ -1,4 +1,4 @@
-//! The books after a rewind of cluster time: the real month reopens, and takes over the records of all later ones.
+//! Repairs the ledger after a rewind of cluster time: the real month reopens, and takes over the records of all later ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

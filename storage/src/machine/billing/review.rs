@@ -1,6 +1,6 @@
-//! What limits and prices require at a given moment: alerts, warnings to workloads, and stops.
+//! Computes the alerts, workload warnings and stops that limits and prices require at a given time.
 //!
-//! The leader asks whether anything is required and proposes a tick; the rule for the tick asks again and carries it out.
+//! The leader proposes a tick if any are due. Applying the tick recomputes them and carries them out.
 
 use holdfast_proto::billing::account::{Alert, Cause, Level, Notice, Scope, Status};
 use holdfast_proto::billing::money::scale;

@@ -15,7 +15,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use crate::machine::meter;
 use crate::machine::state::{Lease, Placement, State};
 
-/// Less unbilled running time than this is the latency of reports, and gets no line.
+/// Unbilled running time below this is attributed to report latency and is not charged.
 const LATENCY_MS: u64 = 1_000;
 
 /// One attempt of a lease, until all its ranks have reported their exit. Its layout is frozen once released.
@@ -24,18 +24,18 @@ pub(in crate::machine) struct AttemptTab {
     pub attempt: Attempt,
     pub micros_per_hour: u64,
     pub accepted: Timestamp,
-    /// When the log learnt that the first rank runs.
+    /// When the first rank's start report was committed.
     pub started: Option<Timestamp>,
-    /// When its ranks were told to stop.
+    /// When the stop was requested.
     pub stopped: Option<Timestamp>,
-    /// The start of the latest time that the meter left out.
+    /// Start of the latest metering gap.
     pub gap: Option<Timestamp>,
-    /// The time on its lines, and how much of its billed time the newest checkpoint holds.
+    /// Time billed on its charge lines. `saved` is the billed time that the newest checkpoint covers.
     pub billed: Span,
     pub saved: Span,
     /// How long any rank was frozen, as of the last complete set of reports, or waited for an unreachable one.
     pub frozen: Span,
-    /// The part of that which the last set added.
+    /// The part of `frozen` added by the last set of reports.
     pub last_frozen: Span,
     /// A fault of the platform has stalled its start or ended it.
     pub faulted: bool,
@@ -49,14 +49,14 @@ pub(in crate::machine) struct Rank {
     frozen: Span,
     /// The part of `frozen` that the attempt has counted, plus the waits since the last complete set of reports.
     counted: Span,
-    /// It has not reported since the last gap.
+    /// The rank has not reported since the last metering gap.
     pub asked: bool,
     pub exited: bool,
     /// A fault of its node ended it.
     pub vanished: bool,
 }
 
-/// The time that an attempt owes beyond its lines.
+/// An attempt's billable time that is not yet on a charge line.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::machine) struct Unbilled {
     pub running: Span,
@@ -86,7 +86,7 @@ impl AttemptTab {
         self.ranks.values().all(|rank| rank.exited)
     }
 
-    /// Returns how long the first rank lived that a fault ended. The attempt is free from then on.
+    /// Returns the shortest lifetime of any rank killed by a fault. The attempt is free from then on.
     pub(in crate::machine) fn first_vanished(&self) -> Option<Span> {
         self.ranks
             .values()
@@ -95,14 +95,14 @@ impl AttemptTab {
             .min()
     }
 
-    /// Leaves out of later reports a freeze that the meter has left out already.
+    /// Marks a freeze as already excluded by the meter, so that later reports do not subtract it again.
     pub(in crate::machine) fn skip_frozen(&mut self, frozen: Span) {
         self.ranks
             .values_mut()
             .for_each(|rank| (rank.frozen, rank.counted) = (frozen, frozen));
     }
 
-    /// Counts a wait for an unreachable rank as frozen. The next set of reports adds only what a freeze lasted longer.
+    /// Counts a wait for an unreachable rank as frozen. The next set of reports adds only freeze time beyond it.
     pub(in crate::machine) fn count_wait(&mut self, wait: Span) {
         self.frozen.0 = self.frozen.0.saturating_add(wait.0);
         for rank in self.ranks.values_mut() {
@@ -115,7 +115,7 @@ impl AttemptTab {
         self.ranks.values_mut().for_each(|rank| rank.asked = !rank.exited);
     }
 
-    /// Takes a report in. Returns whether it completes a set: the last one requested, or the last exit.
+    /// Records a report. Returns whether it completes a set: the last one requested, or the last exit.
     pub(in crate::machine) fn take(&mut self, report: &RankReport) -> bool {
         let Some(rank) = self.ranks.get_mut(&report.node) else {
             return false;
@@ -137,7 +137,7 @@ impl AttemptTab {
         completes
     }
 
-    /// Returns what the log alone proves of a rank that exits without a measurement.
+    /// Returns the run time observed in the log, for a rank that exits without a measurement.
     pub(in crate::machine) fn observed(&self, at: Timestamp) -> RunTime {
         let started = self.started.filter(|_| self.gap.is_none());
         RunTime::new(started.map_or(Span(0), |started| at.since(started)), Span(0))
@@ -149,7 +149,7 @@ impl AttemptTab {
         Span(self.billed.0 + running.map_or(0, |line| meter::charged(&line).0))
     }
 
-    /// Returns how long it has lived, by a complete set of reports.
+    /// Returns the attempt's lifetime according to a complete set of reports.
     pub(super) fn alive(&self) -> Span {
         // Running ranks report at different moments, and only the shortest figure holds for all of them.
         let shortest = self
@@ -187,11 +187,11 @@ impl AttemptTab {
         if self.is_over() {
             let rest = ran.saturating_sub(running);
             stopping = rest.min(at.since(stop).0);
-            // What the stop does not explain ran before the start was reported.
+            // Time not spent stopping must have elapsed before the start was reported.
             let unreported = (rest - stopping).min(started.since(self.accepted).0);
             running += if self.gap.is_some() { unreported } else { 0 };
             if lease.runs_when_isolated() && self.gap.is_some() {
-                // The order to stop did not reach it.
+                // The stop request did not reach the partitioned node.
                 running += stopping.saturating_sub(grace);
             }
         }
@@ -233,7 +233,8 @@ impl State {
         (!rank.exited).then_some(rank.asked)
     }
 
-    /// Returns the runs whose time a node is to report now, and for each whether the log has given up waiting for its exit.
+    /// Returns the attempts whose run time a node must report now, and whether each one's GPUs have already been
+    /// released.
     #[doc(hidden)]
     pub fn requested_run_times(&self, node: NodeId) -> impl Iterator<Item = (LeaseId, Epoch, Attempt, bool)> {
         let asked = self

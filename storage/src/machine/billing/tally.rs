@@ -1,4 +1,4 @@
-//! What an invoice comes to. The balance, the draft and the closing of a month all take their figures from here.
+//! Computes invoice totals. The balance, the draft and the closing of a month all take their figures from here.
 //!
 //! From cluster version 19, a charge is taxed at the rate in force when its lease or reservation was requested, and a refund at
 //! the rate of what it refunds. An invoice therefore has one band of lines per rate.
@@ -25,15 +25,15 @@ pub struct Band {
     pub(in crate::machine) rounded_micros: i64,
     /// The refunds among the lines, as a negative amount.
     refunds_micros: i64,
-    /// What has been refunded of its charges, on this invoice or a later one.
+    /// Refunds of its charges, on this invoice or a later one.
     pub(in crate::machine) refunded_micros: u64,
 }
 
-/// What some lines come to, in whole minor units.
+/// Totals of a set of lines, in whole minor units.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Sums {
-    /// What is added to the rounded lines so that their errors do not add up.
+    /// Adjustment that keeps the lines' rounding errors from accumulating.
     pub rounding_micros: i64,
     /// The total without tax.
     pub net_micros: i64,
@@ -52,7 +52,7 @@ impl Sums {
 }
 
 impl Band {
-    /// Returns what it comes to.
+    /// Returns its totals.
     #[must_use]
     pub fn sums(&self, currency: &str) -> Sums {
         let billed = billed(self.exact_micros, self.rounded_micros, currency);
@@ -110,7 +110,7 @@ impl Tally {
         }
     }
 
-    /// Returns what all bands come to.
+    /// Returns the totals of all bands.
     #[must_use]
     pub fn sums(&self, currency: &str) -> Sums {
         let bands = self.0.iter().map(|band| band.sums(currency));
@@ -156,7 +156,7 @@ impl Books {
 
     /// Returns the tax on what was requested at a log index, which is the ID of a lease or reservation.
     pub(in crate::machine) fn tax_at(&self, tenant: &TenantId, index: u64) -> TaxRate {
-        // What precedes version 19 keeps the rate that its balance showed at the upgrade.
+        // Charges from before version 19 keep the rate that the balance showed at the upgrade.
         let first = self.policy_starts.first().map_or(u32::MAX, |(_, tariff)| *tariff);
         let tariff = self.tariff_at(index).unwrap_or(first);
         let earlier = self.policies.iter().take_while(|(first, _)| **first <= tariff);
@@ -183,7 +183,7 @@ impl Books {
         }
     }
 
-    /// Puts what the open month has posted so far into bands, at the upgrade to version 19.
+    /// Puts the open month's posted charges into bands, at the upgrade to version 19.
     pub(in crate::machine) fn start_tallies(&mut self, index: u64, tariff: u32) {
         self.policy_starts.insert(index, tariff);
         for (key @ (month, tenant, currency), totals) in &self.statements.clone() {
@@ -235,7 +235,7 @@ impl Books {
         }
     }
 
-    /// Returns what is left to refund of a month's charges at each tax rate.
+    /// Returns the refundable remainder of a month's charges at each tax rate.
     pub(in crate::machine) fn refundable_by_rate(
         &self,
         month: Month,

@@ -42,7 +42,7 @@ impl State {
         }
     }
 
-    /// Returns the credits for what was posted of a node's time after it `failed`.
+    /// Returns the credits for a node's posted time after it `failed`.
     pub(in crate::machine) fn posted_after(&self, node: NodeId, failed: Timestamp) -> Vec<Entry> {
         let reservations = self.books.unconfirmed.iter().filter(|((of, _), _)| *of == node);
         let leases = self.leases_on(node).into_iter().filter_map(|id| self.leases.get(&id));
@@ -54,7 +54,7 @@ impl State {
             .collect()
     }
 
-    /// Returns the credit for what a month's end has posted of a lease's running interval after its workload `stopped`.
+    /// Returns the credit for the time, posted at a month's end, after a lease's workload `stopped`.
     pub(in crate::machine) fn accrued_after(&self, lease: &Lease, stopped: Timestamp) -> Option<Entry> {
         let tab = self.books.tab(lease.id());
         let open = lease

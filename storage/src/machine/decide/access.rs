@@ -1,4 +1,5 @@
-//! Decides who may speak: a token that still works, a node that still belongs, and the table of origins.
+//! Authorizes commands: the token must be valid, the node must be a cluster member, and the origin table must permit
+//! the command.
 
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::NodeId;
@@ -12,6 +13,7 @@ use super::super::draft::Draft;
 pub(super) fn check(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection> {
     let genesis = matches!(envelope.command, Command::InitCluster(_));
     let initialized = draft.state().cluster.id.is_some();
+    // Only `InitCluster` is valid before initialization. Afterwards it is valid only for disaster recovery.
     if initialized == genesis && !begins_anew(draft, envelope) {
         return Err(Rejection::ClusterState { initialized });
     }
@@ -27,7 +29,7 @@ pub(super) fn check(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection>
     }
 }
 
-/// Reports whether a voter that goes on alone, after a majority was lost, begins a new era of the same cluster.
+/// Whether a surviving voter is starting a new era of the same cluster after losing quorum.
 fn begins_anew(draft: &Draft, envelope: &Envelope) -> bool {
     let Command::InitCluster(init) = &envelope.command else {
         return false;
@@ -36,8 +38,8 @@ fn begins_anew(draft: &Draft, envelope: &Envelope) -> bool {
     cluster.id == Some(init.cluster) && init.era > cluster.era && cluster.voters.contains(&envelope.origin)
 }
 
-/// Reports whether a leader records a set of voters that it is new in. It may have been elected by that very set
-/// before anybody recorded it, and nobody else would ever do so.
+/// Whether a node is recording a voter set that includes itself. A new voter can be elected leader before that set is
+/// recorded, and then no other node could record it.
 fn records_itself(draft: &Draft, command: &Command, node: NodeId) -> bool {
     let Command::RecordVoters { voters } = command else {
         return false;
@@ -46,7 +48,7 @@ fn records_itself(draft: &Draft, command: &Command, node: NodeId) -> bool {
     voters.contains(&node) && known.is_some_and(|node| node.spec.role != NodeRole::Worker)
 }
 
-/// Checks the bearer's token, or the node behind the certificate, as the state has it now.
+/// Validates the caller's token or node identity against the current state.
 fn speaker(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection> {
     let (token, role, tenant) = match &envelope.principal {
         Principal::Node(node) => return draft.node(*node).map(drop),

@@ -1,4 +1,4 @@
-//! Decides accounts: their settings, payments and corrections, and what follows when they run out.
+//! Decides accounts: their settings, payments and corrections, and the handling of exhausted funds.
 
 use holdfast_proto::billing::account::{
     AccountChange, BUDGETS_MAX, Cause, Movement, REFERENCE_BYTES_MAX, Status, Transaction,
@@ -113,7 +113,7 @@ fn check_idle(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {
     }
 }
 
-/// Revokes a tenant's tokens and deletes its stored files, which would go on costing money.
+/// Revokes a tenant's tokens and deletes its stored files, which would otherwise keep accruing charges.
 fn close(draft: &mut Draft, tenant: &TenantId) {
     let state = draft.state();
     // An operator's token may name a default tenant, and is not that tenant's.
@@ -200,7 +200,7 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u
     Ok(())
 }
 
-/// Returns the largest amount that a transaction may have, and what bounds it.
+/// Returns the maximum amount of a transaction and the reason for that limit.
 fn most(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>) -> (i128, &'static str) {
     let (state, tenant, currency) = (draft.state(), &asked.tenant, asked.currency.as_str());
     let books = &state.books;

@@ -1,4 +1,4 @@
-//! Decides requests for arrays and reruns, and makes and releases their tasks.
+//! Decides requests for arrays and reruns, and creates and releases their tasks.
 
 use holdfast_proto::array::{ArraySpec, TaskId};
 use holdfast_proto::command::CreateLease;

@@ -1,7 +1,7 @@
-//! Decides what members report: that they are ready, that they run, that they have ended.
+//! Handles ranks' reports that they are prepared, have started or have exited.
 //!
-//! A start is accepted inside the entry that makes it possible, so no second round through the log is needed. One
-//! member's end is the end of the attempt for all, but for a job's clean end, which the others may still reach.
+//! A start is accepted in the same entry that makes it possible, which saves a Raft round trip. One rank's exit ends
+//! the attempt for the whole gang, unless it is a job's successful exit: then the other ranks may still finish.
 
 use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::command::Command;
@@ -48,11 +48,11 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>
             node,
             exit,
         } => exited(draft, *lease, *epoch, *attempt, *node, exit, time),
-        _ => unreachable!("decide.rs routes reports of members only"),
+        _ => unreachable!("decide.rs routes rank reports only"),
     }
 }
 
-/// Decides the reports that the leader has gathered, as if each were an entry of its own.
+/// Handles reports batched by the leader, as if each were a separate entry.
 pub(super) fn gathered(draft: &mut Draft, gang: GangAttempt, reports: &[(NodeId, Report)]) -> Result<(), Rejection> {
     shape::level(draft.level(), RESILIENCE, "this setting")?;
     shape::within("number of reports", reports.len(), 1..=LEASE_DEVICES_MAX as usize)?;
@@ -87,7 +87,7 @@ fn running(
     Ok(())
 }
 
-/// Refuses what the lease's state does not allow.
+/// Builds the rejection for an operation that the lease's status does not allow.
 pub(super) fn wrong_state(lease: &Lease, needed: &str) -> Rejection {
     Rejection::LeaseState {
         lease: lease.id(),
@@ -104,7 +104,7 @@ fn stale(lease: &Lease, given: Epoch) -> Rejection {
     }
 }
 
-/// Refuses what is said of another epoch than the present one.
+/// Rejects any epoch but the lease's current one.
 pub(super) fn in_epoch(lease: &Lease, given: Epoch) -> Result<(), Rejection> {
     match lease.epoch == given {
         true => Ok(()),
@@ -112,7 +112,7 @@ pub(super) fn in_epoch(lease: &Lease, given: Epoch) -> Result<(), Rejection> {
     }
 }
 
-/// Returns the present placement, if it is the one that is named.
+/// Returns the current placement if its epoch is `given`.
 fn present(lease: &Lease, given: Epoch) -> Result<&Placement, Rejection> {
     let placement = lease.placement.as_ref();
     placement
@@ -155,7 +155,7 @@ fn prepared(
     if member.prepared == Some(incarnation) {
         return Ok(());
     }
-    // While it is shared, folding the event would copy the lease with all its members.
+    // Drop the `Arc` first, or applying the event would clone the lease and all its ranks.
     drop(lease);
     draft.emit(Event::AllocationPrepared {
         lease: id,
@@ -191,7 +191,8 @@ fn started(draft: &mut Draft, id: LeaseId, epoch: Epoch, attempt: Attempt, node:
     Ok(())
 }
 
-/// Activates a lease whose members all run. When one of their nodes has fallen silent meanwhile, it freezes at once.
+/// Activates a lease once all its ranks have started. Freezes it immediately if one of their nodes has become
+/// unreachable.
 fn activate(draft: &mut Draft, id: LeaseId) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -252,11 +253,12 @@ fn exited(
         return Ok(());
     }
     let Some(placement) = lease.placements().find(|placement| placement.epoch == epoch) else {
-        return Ok(()); // Every end in that epoch is known.
+        return Ok(()); // All exits of that epoch are already recorded.
     };
     let member = placement
         .member(node)
         .ok_or(Rejection::NotAMember { lease: id, node })?;
+    // A rank can fail while preparing the next attempt, before that attempt is accepted.
     let unaccepted = attempt == placement.attempt.next();
     match &member.run {
         _ if member.released => return Ok(()),
@@ -294,7 +296,7 @@ fn exited(
     Ok(())
 }
 
-/// Makes the text of a failed launch fit for screens. It is not refused: then the end would never be known.
+/// Strips control characters from a launch error and truncates it. Rejecting the report instead would lose the exit.
 fn printable(exit: &Exit) -> Exit {
     let Exit::LaunchFailed(reason) = exit else {
         return exit.clone();
@@ -307,7 +309,7 @@ fn printable(exit: &Exit) -> Exit {
     Exit::LaunchFailed(text)
 }
 
-/// Keeps work away from a node that fails one launch after another, before it uses up every lease's attempts.
+/// Cordons a node after repeated launch failures, before it exhausts every lease's attempts.
 fn quarantine(draft: &mut Draft, node: NodeId, exit: &Exit) {
     let Exit::LaunchFailed(reason) = printable(exit) else {
         return;
@@ -328,7 +330,7 @@ fn quarantine(draft: &mut Draft, node: NodeId, exit: &Exit) {
     }
 }
 
-/// Decides what one member's end means for the lease.
+/// Completes, fails, retries or migrates a lease after one of its ranks exits.
 fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exit, was_over: bool, interrupted: bool) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
@@ -351,7 +353,7 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
     if leave_faulty_gpu(draft, &lease) {
         return;
     }
-    // A member whose peer cannot be heard often fails because of that; then the work is not to blame.
+    // Ranks often fail because a peer is unreachable. That does not count as a workload failure.
     let peers_heard = placement
         .members
         .iter()

@@ -1,4 +1,4 @@
-//! Decides billing commands, and what the passing of time brings: month ends, price changes and exhausted limits.
+//! Decides billing commands and time-driven changes: month ends, price changes and exhausted limits.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use super::super::draft::Draft;
 use super::fees::post;
 use super::{account, payment, shape, tariff};
 
-/// Most months that one tick closes one by one; it bounds the work after the clock was set far ahead.
+/// Maximum months that one tick closes individually. Bounds the cost of a large forward clock jump.
 const MONTHS_MAX: u32 = 120;
 
 pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -> Result<(), Rejection> {

@@ -387,7 +387,7 @@ fn release(
             copying: state.can_hand_over(node),
         });
     }
-    // A fallback that goes with its last replica is not reported as corrupt.
+    // A fallback that is lost with its last replica is not reported as corrupt.
     let remains = |holder: &NodeId| *holder != node && state.status_of(*holder) != NodeStatus::Removed;
     set.remove_checkpoints(|checkpoint| {
         checkpoint

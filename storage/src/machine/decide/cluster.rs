@@ -1,4 +1,4 @@
-//! Decides what concerns the cluster as a whole: its first entry, its voters, its time, its hash, its level.
+//! Handles cluster-wide commands: bootstrap, voters, cluster time, state hashes and the cluster version.
 
 use holdfast_proto::command::{Command, InitCluster};
 use holdfast_proto::event::Event;
@@ -23,7 +23,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             draft.emit(Event::MachineLevelRaised { level: *level });
             Ok(())
         }
-        // Its entry's stamp is all that it is for.
+        // A no-op whose timestamp advances cluster time.
         Command::KeepTime => shape::level(draft.state().cluster.level, silence::LEVEL, "keeping time"),
         Command::SetTime { time } => {
             let last = draft.at();
@@ -46,9 +46,10 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
     }
 }
 
-/// Makes the cluster: its identity, its first node, that node's vote, the operator's token, the prices. A token that
-/// is bound to a tenant brings that tenant with it, so that the first lease needs no further step. In a cluster that is
-/// there already it begins a new era and gives the operator a token, and changes nothing else.
+/// Bootstraps the cluster with its ID, first voter, operator token and tariff. If the token names a tenant, creates
+/// that too, so that the first lease needs no further setup.
+///
+/// On an existing cluster, only starts a new era and adds an operator token.
 fn init_cluster(draft: &mut Draft, init: &InitCluster) -> Result<(), Rejection> {
     if draft.state().cluster.id.is_some() {
         operator_token(&init.operator)?;
@@ -120,8 +121,8 @@ fn record_voters(draft: &mut Draft, voters: &[NodeId]) -> Result<(), Rejection> 
     Ok(())
 }
 
-/// Records a hash. One of the present position is compared at once; of an earlier one, each replica compares its own
-/// when it reads the event.
+/// Records a state hash. A hash at the current cursor is verified immediately. For an earlier cursor, each replica
+/// compares its own hash afterwards.
 fn record_state_hash(draft: &mut Draft, at: Cursor, hash: Digest) -> Result<(), Rejection> {
     let cluster = &draft.state().cluster;
     if at > cluster.cursor {

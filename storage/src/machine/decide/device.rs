@@ -1,4 +1,4 @@
-//! Decides what nodes report about themselves and their devices, and what a bad device means for the lease that holds it.
+//! Handles nodes' inventory, label, health and telemetry reports, and migrates leases off failed GPUs.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ fn conflict(node: NodeId, device: DeviceId, problem: &str) -> Rejection {
     }
 }
 
-/// Returns a device of a node.
+/// Looks up a GPU and checks that it belongs to `node`.
 fn slot(draft: &Draft, node: NodeId, device: DeviceId) -> Result<Arc<Slot>, Rejection> {
     match draft.state().devices.get(&device) {
         Some(slot) if slot.node == node => Ok(Arc::clone(slot)),
@@ -67,7 +67,7 @@ fn slot(draft: &Draft, node: NodeId, device: DeviceId) -> Result<Arc<Slot>, Reje
     }
 }
 
-/// Takes a node's labels. Leases that run there stay, whatever they asked for.
+/// Sets a node's labels. Running leases stay, even if their selectors no longer match.
 fn labelled(draft: &mut Draft, node: NodeId, incarnation: Incarnation, labels: &[Label]) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, LEVEL, "labels")?;
     is_present(&*draft.node(node)?, incarnation)?;
@@ -101,7 +101,7 @@ fn inventory_reported(
         let reported = inventory.devices.binary_search_by_key(&id, |device| device.id).is_ok();
         let (now, reason) = match (reported, slot.grade) {
             (true, _) if came_back(&slot) => (Grade::Healthy, "the node reports it again"),
-            // A card that is out for a reason keeps it, or its absence would be forgiven at its return.
+            // Keep the quarantine: a GPU regraded as missing would become healthy when it reappears.
             (true, _) | (false, Grade::Missing | Grade::Quarantined) => continue,
             (false, _) => (Grade::Missing, "the node no longer reports it"),
         };
@@ -118,8 +118,8 @@ fn inventory_reported(
     Ok(())
 }
 
-/// Reports whether a device that is reported now was out only because it had not been. One that fell off the bus with
-/// a fault code stays out until an operator clears it, or a restart of the daemon would heal it.
+/// Whether a GPU was out of service only because it was absent from the inventory. One that fell off the bus with an
+/// Xid needs an operator, or else restarting the daemon would clear the fault.
 fn came_back(slot: &Slot) -> bool {
     slot.grade == Grade::Missing && slot.xid.is_none()
 }
@@ -134,7 +134,7 @@ fn check_inventory(draft: &Draft, node: &Node, inventory: &Inventory) -> Result<
     }
     let had = node.inventory.as_ref().map_or(0, |inventory| inventory.devices.len());
     if devices.is_empty() && had > 0 {
-        // A driver that answers with an empty list while it starts would otherwise move every lease.
+        // A driver can return an empty list while it starts. Accepting that would migrate every lease.
         let allowed = format!("a measured list: the node had {had}, and an empty one says that it cannot tell");
         return Err(shape::out_of_range("devices", 0, &allowed));
     }
@@ -149,7 +149,7 @@ fn check_device(draft: &Draft, node: NodeId, device: &Device) -> Result<(), Reje
     let Some(slot) = draft.state().devices.get(&device.id).filter(|slot| slot.node != node) else {
         return Ok(());
     };
-    // A card may move with its machine to a new node id (a wiped disk), once the old one is known to be gone.
+    // A GPU may move to a new node ID, as after a disk wipe, once the old node is lost or removed.
     let owner = draft.state().nodes.get(&slot.node).map(|owner| owner.status);
     let gone = matches!(owner, None | Some(NodeStatus::Lost | NodeStatus::Removed));
     match gone && !draft.state().is_held(slot) {
@@ -167,12 +167,12 @@ fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), R
     }
     for edge in edges {
         let slot = slot(draft, node, edge.device)?;
-        // What is out stays out, whatever a restarted daemon believes: an operator clears it.
+        // A quarantine lasts until an operator clears it, even if a restarted daemon reports the GPU healthy.
         let stays_out = slot.grade == Grade::Quarantined && edge.grade != Grade::Missing;
         let is_contained = draft.level() >= version::ACCOUNTING
             && (slot.xid, edge.xid) == (Some(XID_UNCORRECTABLE), Some(XID_CONTAINED));
         if stays_out && is_contained && !edge.grade.ends_work() {
-            // Without the Xid, because a grade that has one lasts until it is cleared.
+            // Omit the Xid, because a grade with an Xid persists until it is cleared.
             grade(
                 draft,
                 node,
@@ -188,7 +188,8 @@ fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), R
     Ok(())
 }
 
-/// Changes a device's grade. Work on a device that is out of the pool stops, and moves once that is proven.
+/// Sets a GPU's health grade. If the GPU is unusable, its leases stop and are placed again once their exits are
+/// confirmed.
 fn grade(draft: &mut Draft, node: NodeId, edge: HealthEdge) {
     let edge = check::with_hold(draft.state(), edge);
     let holders = draft.state().holders(edge.device);

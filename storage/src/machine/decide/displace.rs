@@ -1,9 +1,8 @@
-//! Decides that a lease which runs leaves its devices though nothing has failed: they are reserved, it makes room for one
-//! that waits, one of a higher priority takes them, or it is to have another number of them.
+//! Moves healthy leases off their GPUs: for a reservation, defragmentation, priority preemption, a resize or a
+//! requested migration.
 //!
-//! The scheduler chooses whom and when; a tenant says what size an elastic lease is to have. The one rule: what runs is only
-//! stopped to make room, or to grow, when it can go on from a saved state and has run for a while, so that two leases
-//! never take turns.
+//! The scheduler chooses the lease and the time. To prevent thrashing, it may defragment or grow a lease only if that
+//! lease has a checkpoint and has run for a minimum time.
 
 use holdfast_proto::billing::account;
 use holdfast_proto::displacement::{Cause, OutrankedCause};
@@ -73,7 +72,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             elastic(&lease, size.devices)?;
             let granted = lease.placement.as_ref().map(|placement| placement.granted);
             let asked = draft.state().sizes.get(&id).map(|size| size.asked);
-            // What the tenant has asked since then needs no other reason.
+            // A resize that the tenant requested since this placement is exempt from the thrashing check.
             if asked < granted {
                 settled(draft, &lease)?;
             }
@@ -84,7 +83,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     Ok(())
 }
 
-/// With an eviction, an instance drains first.
+/// Stops the lease's placement. If `eviction` is set, a service instance drains first.
 fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, eviction: Option<Eviction>) {
     let (id, epoch) = (lease.id(), lease.epoch);
     let reclaims = lease.requested.terms.plan == Plan::Spot && !matches!(cause, Cause::Resized(_));
@@ -111,7 +110,7 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
     }
 }
 
-/// Checks that a lease has a state to go on from, and has had its devices for a while.
+/// Checks that a lease has a checkpoint to resume from and has held its GPUs for the minimum time.
 fn settled(draft: &Draft, lease: &Lease) -> Result<(), Rejection> {
     if lease.checkpoints.is_empty() {
         return Err(wrong_state(lease, "only a lease with a saved state is moved"));
@@ -124,7 +123,7 @@ fn elastic(lease: &Lease, devices: u32) -> Result<(), Rejection> {
     shape::within("devices", devices, request.devices_min..=request.devices_max)
 }
 
-/// Takes the tenant's word for the size of an elastic lease. The scheduler sees to it.
+/// Records an elastic lease's target size. The scheduler performs the resize.
 pub(super) fn resize(draft: &mut Draft, who: &Principal, id: LeaseId, devices: u32) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, LEVEL, "resizing")?;
     let found = draft.own_lease(id, who)?;
@@ -137,7 +136,7 @@ pub(super) fn resize(draft: &mut Draft, who: &Principal, id: LeaseId, devices: u
     Ok(())
 }
 
-/// Stops a lease at its owner's request, and places it again away from one of its nodes or from all.
+/// Migrates a lease at its owner's request, away from `from` or else from all its current nodes.
 pub(super) fn on_request(
     draft: &mut Draft,
     who: &Principal,

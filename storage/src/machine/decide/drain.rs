@@ -1,7 +1,7 @@
-//! Decides the emptying of a node: that it begins, which leases are sent elsewhere, and when nothing is left.
+//! Handles node drains: starting one, evicting leases and finishing.
 //!
-//! The scheduler chooses whom to send away and when; the operator's time is the limit. The one rule: a node is drained
-//! when every lease that had a part on it has proven its end there, and not before.
+//! The scheduler chooses which leases to evict and when, within the operator's deadline. A node is drained only once
+//! every rank on it is confirmed to have exited.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::LEVEL;
@@ -26,7 +26,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
     }
 }
 
-/// Begins a drain, or changes the time of one that goes on.
+/// Starts a drain, or changes the deadline of one in progress.
 pub(super) fn begin(draft: &mut Draft, node: NodeId, span: Span, reason: &str) -> Result<(), Rejection> {
     draft.node(node)?;
     shape::text("reason", reason)?;
@@ -57,7 +57,7 @@ fn draining(draft: &Draft, node: NodeId) -> Result<Drain, Rejection> {
     })
 }
 
-/// Stops a lease's placement because of one of its members; the next one is placed when that member's end is proven.
+/// Evicts a lease with a rank on a draining node. The lease is placed again once that rank's exit is confirmed.
 fn evict(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId) -> Result<(), Rejection> {
     draining(draft, node)?;
     let lease = draft.lease(id)?;

@@ -68,7 +68,7 @@ pub(super) fn finish(draft: &mut Draft, lease: &Lease) {
     );
 }
 
-/// Warns a lease's workload that it will be stopped, unless it has been told so.
+/// Warns a lease's workload that it will be stopped, unless it has already been warned.
 pub(super) fn warn(draft: &mut Draft, lease: &Lease, cause: Cause, stop: Timestamp) {
     let told = draft
         .state()

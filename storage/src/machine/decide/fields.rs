@@ -241,7 +241,7 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
     }
 }
 
-/// Records what a node stops offering. That is a fault, unlike the lack of a feature that it never had.
+/// Records the features that a node stops offering. That is a fault, unlike the lack of a feature that it never had.
 fn note_lapses(draft: &mut Draft, node: &Entity, host: &HostReport) {
     let stored = draft.state().fields_of(node);
     let mut known = stored.lapsed_features.clone().unwrap_or_default();

@@ -1,8 +1,7 @@
-//! Checks the devices of a gang as somebody has planned them: that they are there and well, that they are what was asked
-//! for, and that CPU and memory suffice beside them.
+//! Validates the allocations proposed for a placement or a reservation.
 //!
-//! Placements and reservations ask here; what "free" means they say themselves. The one rule: a gang is had whole or not at
-//! all.
+//! Every GPU must exist, be healthy and free, and match the request, and every node needs enough CPU and memory.
+//! Allocation is all or nothing.
 
 use std::sync::Arc;
 
@@ -19,17 +18,17 @@ use super::super::draft::Draft;
 use super::super::state::{Node, Slot};
 use super::super::view::MachineLeft;
 
-/// For whom a gang is checked.
+/// A request to validate against, and the caller's definition of free capacity.
 pub(super) struct Gang<'a> {
     pub(super) draft: &'a Draft<'a>,
     pub(super) request: &'a ResourceRequest,
-    /// What was asked for beyond that.
+    /// Additional placement conditions.
     pub(super) conditions: &'a [Condition],
-    /// Says that a device can be had, or what is in the way.
+    /// Checks that a GPU is available, or describes the conflict.
     pub(super) free: &'a dyn Fn(&Slot) -> Result<(), String>,
-    /// CPU and memory of a node that can be had.
+    /// Returns a node's available CPU and memory.
     pub(super) left: &'a dyn Fn(&Node) -> MachineLeft,
-    /// Makes the refusal of a problem.
+    /// Wraps a problem description in a rejection.
     pub(super) refuse: &'a dyn Fn(String) -> Rejection,
 }
 
@@ -53,12 +52,12 @@ impl Gang<'_> {
         let request = self.request;
         let devices = u32::try_from(slots.len()).unwrap_or(u32::MAX);
         if !(request.devices_min..=request.devices_max).contains(&devices) {
-            let asked = format!("{} to {}", request.devices_min, request.devices_max);
-            return Err((self.refuse)(format!("{devices} devices granted, {asked} asked")));
+            let requested = format!("{} to {}", request.devices_min, request.devices_max);
+            return Err((self.refuse)(format!("{devices} devices granted, {requested} asked")));
         }
-        // Its price is that of the request, and its limits are those of the allocation.
-        let asked = (request.cpu_milli_per_device, request.memory_mib_per_device);
-        if request.is_cpu_only() && !matches!(allocations, [one] if (one.cpu_milli, one.memory_mib) == asked) {
+        // A CPU-only lease is priced by its request but limited by its allocation, so the two must match.
+        let requested = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        if request.is_cpu_only() && !matches!(allocations, [one] if (one.cpu_milli, one.memory_mib) == requested) {
             let problem = "a lease without GPUs gets exactly its CPU and memory, on one node";
             return Err((self.refuse)(problem.to_owned()));
         }
@@ -73,10 +72,10 @@ impl Gang<'_> {
         Ok(slots)
     }
 
-    /// Checks what the conditions ask of each node: its labels, and one island when the devices have to be together.
+    /// Checks each node's labels and, if required, that its GPUs share one interconnect island.
     fn nodes(&self, allocations: &[Allocation], slots: &[Arc<Slot>]) -> Result<(), Rejection> {
-        let asked = condition::labels(self.conditions);
-        let lacks = |part: &&Allocation| !has_all(self.draft.state().labels_of(part.node), asked);
+        let requested = condition::labels(self.conditions);
+        let lacks = |part: &&Allocation| !has_all(self.draft.state().labels_of(part.node), requested);
         if let Some(part) = allocations.iter().find(lacks) {
             return Err((self.refuse)(format!(
                 "node {} lacks a label that was asked for",
@@ -136,7 +135,7 @@ impl Gang<'_> {
         Ok(Arc::clone(slot))
     }
 
-    /// Checks CPU and memory: enough for the devices, and no more than is left.
+    /// Checks that the allocated CPU and memory cover the request and fit on the node.
     fn machine(&self, node: &Node, allocation: &Allocation) -> Result<(), Rejection> {
         let request = self.request;
         let devices = allocation.devices.len() as u64;
@@ -169,7 +168,7 @@ impl Gang<'_> {
     }
 }
 
-/// Returns why a node takes no new work.
+/// Returns the reason a node cannot accept new workloads, if any.
 fn refuses_work(node: &Node) -> Option<String> {
     if node.status != NodeStatus::Ready {
         return Some("cannot be heard".to_owned());
