@@ -14,6 +14,9 @@ Run = Callable[..., subprocess.CompletedProcess[str]]
 # A flag or a positional argument, whose description continues on lines that are indented further.
 ENTRY = re.compile(r"^(?:  (?=-|<|\[)| {6}(?=--))(\S+(?: \S+)*)(.*(?:\n {8,}.*)*)", re.MULTILINE)
 
+# These are also nouns, whose help lists verbs. An argument selects the released command.
+SELECTORS = {"holdfast lease": ["1xh100"], "holdfast invoice": ["--tenant=default"]}
+
 
 @dataclass
 class Argument:
@@ -96,12 +99,16 @@ def command_breaks(words: list[str], old: str, new: str, run: Run) -> Iterator[s
             yield f"{group}: now required"
 
 
+def unnamed_help(command: str, run: Run) -> str:
+    return re.sub(r"Usage: holdfast \S+", "Usage:", run(command, "-h").stdout)
+
+
 def breaks(reference: str, run: Run) -> Iterator[str]:
     pages = re.findall(r"^```text\n(.*?)^```", reference, re.MULTILINE | re.DOTALL)
     for old in pages:
         command = re.findall(r"^Usage: (holdfast(?: [a-z][\w-]*)*)", old, re.MULTILINE)[0]
         words = command.split()[1:]
-        result = run(*words, "-h")
+        result = run(*words, *SELECTORS.get(command, []), "-h") if words else run("help", "--all")
         # It passes every argument on to another program, which need not be installed.
         if words == ["chaos"] and "unrecognized subcommand" not in result.stderr:
             continue
@@ -111,8 +118,8 @@ def breaks(reference: str, run: Run) -> Iterator[str]:
             yield from (f"{command} {one}" for one in command_breaks(words, old, result.stdout, run))
     for command, aliases in re.findall(r"^  (\S+) .*\(also: (.*)\)$", pages[0], re.MULTILINE):
         for alias in aliases.split(", "):
-            if run(alias, "-h").stdout != run(command, "-h").stdout:
+            if unnamed_help(alias, run) != unnamed_help(command, run):
                 yield f"holdfast {alias}: no longer an alias of {command}"
     listed = re.compile(r"^ +(\d+|HOLDFAST_\w+)  ", re.MULTILINE)
-    for name in sorted(set(listed.findall(pages[0])) - set(listed.findall(run("-h").stdout))):
+    for name in sorted(set(listed.findall(pages[0])) - set(listed.findall(run("help", "--all").stdout))):
         yield f"exit code or variable {name}: removed"

@@ -279,7 +279,7 @@ def program(pages, hidden):
         if args[-1] == "--help":
             error = "" if args[-2] == hidden else f"unexpected argument '{args[-2].split('=')[0]}'"
             return subprocess.CompletedProcess(args, 64 * bool(error), "", error)
-        page = root if args == ("-h",) else lease * (f" {args[0]}" in root or args[0] == hidden)
+        page = root if args == ("help", "--all") else lease * (f" {args[0]}" in root or args[0] == hidden)
         return subprocess.CompletedProcess(args, 64 * (not page), page, "")
 
     return run

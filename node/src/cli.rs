@@ -29,9 +29,11 @@ mod finetune;
 mod fit;
 mod fleet;
 pub mod gpu;
+mod grammar;
 mod help;
 mod image;
 pub mod init;
+mod inspect;
 pub mod interrupt;
 mod job;
 pub mod join;
@@ -94,48 +96,23 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use checkpoint::CheckpointCommand;
-use clap::{FromArgMatches, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use cluster::ClusterCommand;
 use console::Console;
 use daemon::Daemon;
 use error::{CliError, code};
+use grammar::{Action, Invocation};
 #[doc(hidden)]
 pub use holdfast_base::{duration, moment};
 use holdfast_client::View;
 use services::ServiceCommand;
-
-/// What the exit codes mean, for `--help`.
-const EXIT_CODES: &str = "\
-Exit codes:
-    0  success
-    1  `holdfast doctor` found an error
-   64  usage error
-   65  request rejected; nothing changed
-   66  lease ended before its workload (released, expired, preempted, capped, or failed to start)
-   69  no node is reachable
-   70  internal node error
-   73  lease or reservation rejected: insufficient funds, budget spent, or tenant suspended
-   74  local I/O error
-   75  outcome unknown; check whether the command took effect before retrying
-   76  invalid response from a node
-   77  permission denied or invalid token
-   78  invalid configuration or credentials
-  130  interrupted by Ctrl-C (143 for SIGTERM, 129 for SIGHUP); workloads keep running
-`holdfast lease` without --detach exits with the workload's exit code.
-
-Environment:
-  HOLDFAST_ADDRESS  node addresses (comma-separated host:port)
-  HOLDFAST_TOKEN    access token
-  HOLDFAST_CA       cluster CA certificate, as a path or PEM
-  HOLDFAST_CONTEXT  context to use instead of the current one
-  HOLDFAST_CONFIG   directory of credentials.toml (default: ~/.config/holdfast)";
 
 /// Heading of the options that every command has.
 const GLOBAL: &str = "Global options";
 
 /// Pool GPU machines into a cluster, run workloads on leased GPUs, and bill for usage.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version, after_help = EXIT_CODES, max_term_width = 120, disable_help_subcommand = true)]
+#[command(name = "holdfast", version, max_term_width = 120, disable_help_subcommand = true)]
 #[command(arg = context::flag().help_heading(GLOBAL))]
 pub struct Cli {
     /// Print results and errors as JSON.
@@ -176,7 +153,7 @@ pub enum Command {
     Login(login::LoginArgs),
     /// Remove the context's token, and revoke it if it came from single sign-on.
     Logout(login::LogoutArgs),
-    /// List, switch and remove the saved credentials of clusters.
+    /// List, switch and delete the saved credentials of clusters.
     #[command(subcommand)]
     Context(context::ContextCommand),
     /// Manage join tokens and access tokens.
@@ -192,13 +169,13 @@ pub enum Command {
     Balance(account::balance::BalanceArgs),
     /// Add funds through the operator's payment provider.
     TopUp(account::payment::TopUpArgs),
-    /// List online payments.
+    /// List and make online payments.
     #[command(subcommand)]
     Payment(account::payment::PaymentCommand),
     /// Record payments and refunds, and set credit limits.
     #[command(subcommand)]
     Credit(account::credit::CreditCommand),
-    /// Set monthly budgets of tenants and projects.
+    /// Manage monthly budgets of tenants and projects.
     #[command(subcommand)]
     Budget(account::budget::BudgetCommand),
     /// List and set device prices.
@@ -232,7 +209,7 @@ pub enum Command {
     Cordon(node::CordonArgs),
     /// Mark a node as schedulable and cancel any drain.
     Uncordon(node::NodeArgs),
-    /// Drain or remove a node, or clear a GPU fault.
+    /// List, cordon, drain and delete nodes.
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Lease GPUs and run a command on them.
@@ -338,7 +315,7 @@ pub enum Command {
     Migrate(failover::MigrateArgs),
     /// List a lease's checkpoints.
     Checkpoints(show::ShowArgs),
-    /// Commit, download or delete checkpoints.
+    /// List, commit, download and delete checkpoints.
     #[command(subcommand)]
     Checkpoint(CheckpointCommand),
     /// List checkpoint transfers with their progress and path.
@@ -430,30 +407,22 @@ pub fn main(daemon: &dyn Daemon) -> ExitCode {
 }
 
 /// Runs one command line; gives the exit code.
-pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<'_>) -> u8 {
+pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<'_>) -> u8 {
     // A misspelt command line is answered as JSON too when that was asked for.
     console.json = arguments
         .iter()
         .take_while(|argument| *argument != "--")
         .any(|argument| argument == "--json");
-    model::respell_context(&mut arguments);
-    let arguments = match run::expand_file(help::command(), arguments) {
-        Ok(arguments) => arguments,
-        Err(error) => return console.fail(&error),
-    };
-    let mut command = help::command();
-    let matches = command.try_get_matches_from_mut(&arguments);
-    let matches = match matches.as_ref().ok().and_then(which::task_flag::given) {
-        Some(index) => which::task_flag::select(help::command(), index).try_get_matches_from(&arguments),
-        None => matches,
-    };
-    let (cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
-        Ok(parsed) => parsed,
-        Err(error) if !error.use_stderr() => {
-            return console.print(&error.to_string()).map_or(code::IO, |()| code::DONE);
-        }
-        Err(error) => return console.fail(&CliError::Usage(error.to_string().trim_end().to_owned())),
-    };
+    match grammar::parse(arguments).and_then(|invocation| execute(invocation, daemon, console)) {
+        Ok(code) => code,
+        Err(CliError::Help(text)) => console.print(&text).map_or(code::IO, |()| code::DONE),
+        Err(error) => console.fail(&error),
+    }
+}
+
+/// Applies the global flags, and runs the command.
+fn execute(invocation: Invocation, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let (cli, matches) = (invocation.cli, invocation.matches);
     console.json = cli.json;
     console.address = cli.address;
     console.view = match (cli.stale, cli.at) {
@@ -463,10 +432,10 @@ pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Cons
     };
     if (cli.stale || cli.at.is_some()) && !read_only::reads(&cli.command) {
         let wrong = "--stale and --at apply only to commands that read cluster state";
-        return console.fail(&CliError::Usage(wrong.to_owned()));
+        return Err(CliError::Usage(wrong.to_owned()));
     }
     let named = matches.get_one::<String>("context").map(String::as_str);
-    let result = match cli.command {
+    match cli.command {
         Command::Login(args) => login::login(&args, named, console).map(|()| code::DONE),
         Command::Init(_) | Command::Join(_) | Command::Serve(_) | Command::Demo(_) if named.is_some() => Err(
             CliError::Usage("--context does not apply to commands that run a node".to_owned()),
@@ -475,14 +444,18 @@ pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Cons
             "set HOLDFAST_CONTEXT instead of --context for this command".to_owned(),
         )),
         other => context::within(named, console, |console| {
-            amount::check_currencies(&command, &matches, console)?;
-            perform(other, daemon, console)
+            amount::check_currencies(&invocation.parser, &matches, console)?;
+            match (invocation.spelling.map(|one| (one.path, one.action)), other) {
+                (Some((path, Action::Show(lookup))), list) => {
+                    lookup.show(path, &matches, console, |console| perform(list, daemon, console))
+                }
+                (Some((_, Action::CreateSubscription)), Command::Subscribe(args)) => {
+                    runtime()?.block_on(subscribe::create(&args, console))?;
+                    Ok(code::DONE)
+                }
+                (_, command) => perform(command, daemon, console),
+            }
         }),
-    };
-    match result {
-        Ok(code) => code,
-        Err(CliError::Help(text)) => console.print(&text).map_or(code::IO, |()| code::DONE),
-        Err(error) => console.fail(&error),
     }
 }
 
@@ -513,7 +486,12 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Chaos(args) => Err(daemon::become_chaos(&args.arguments, console.json)),
         Command::Completions { shell } => {
             let mut text = Vec::new();
-            clap_complete::generate(shell, &mut help::command(), "holdfast", &mut text);
+            clap_complete::generate(
+                shell,
+                &mut grammar::documented(&grammar::parser()),
+                "holdfast",
+                &mut text,
+            );
             done(console.print(&String::from_utf8_lossy(&text)))
         }
         Command::Help { command } => Ok(run(help::arguments(&command)?, daemon, console)),

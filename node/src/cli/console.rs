@@ -77,6 +77,24 @@ impl Console<'_> {
         })
     }
 
+    /// Borrows the streams and copies the settings, so that a nested command can override some.
+    pub(super) fn reborrow(&mut self) -> Console<'_> {
+        Console {
+            out: &mut *self.out,
+            err: &mut *self.err,
+            input: &mut *self.input,
+            env: self.env,
+            is_terminal: self.is_terminal,
+            width: self.width,
+            zone: self.zone.clone(),
+            clock: self.clock.clone(),
+            entropy: self.entropy.clone(),
+            json: self.json,
+            address: self.address.clone(),
+            view: self.view,
+        }
+    }
+
     /// Prints text that was asked for, as it is.
     ///
     /// # Errors

@@ -68,18 +68,8 @@ pub(super) fn within<T>(
         _ => outer(variable),
     };
     command(&mut Console {
-        out: &mut *console.out,
-        err: &mut *console.err,
-        input: &mut *console.input,
         env: &env,
-        is_terminal: console.is_terminal,
-        width: console.width,
-        zone: console.zone.clone(),
-        clock: console.clock.clone(),
-        entropy: console.entropy.clone(),
-        json: console.json,
-        address: console.address.clone(),
-        view: console.view,
+        ..console.reborrow()
     })
 }
 

@@ -32,12 +32,18 @@ pub struct FinetuneArgs {
     /// JSONL with `messages`, `prompt` and `completion`, or `text`; or CSV with those columns.
     data: PathBuf,
     /// Directory for the adapter; must be new or empty.
-    #[arg(long, short, value_name = "DIRECTORY", default_value = "adapter")]
+    #[arg(
+        long = "adapter-dir",
+        short,
+        alias = "out",
+        value_name = "DIRECTORY",
+        default_value = "adapter"
+    )]
     out: PathBuf,
     /// Train on 16-bit or on 4-bit weights.
     #[arg(long, default_value = "lora", value_parser = ["lora", "qlora"], ignore_case = true)]
     method: String,
-    /// Cut examples to this many tokens; also --context N [default: 2K].
+    /// Cut examples to this many tokens [default: 2K].
     #[arg(long = "context-length", value_name = "TOKENS", value_parser = model::tokens)]
     context_length: Option<u32>,
     /// Passes over the data [default: 3].
@@ -126,7 +132,7 @@ impl FinetuneArgs {
                 .map_or(self.out.exists(), |mut entries| entries.next().is_some())
         {
             return Err(CliError::Usage(format!(
-                "{} exists; name another directory with --out",
+                "{} exists; name another directory with --adapter-dir",
                 self.out.display()
             )));
         }

@@ -26,7 +26,7 @@ const RANKS: std::ops::RangeInclusive<i64> = 1..=1_024;
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 #[command(next_help_heading = "Model")]
 pub(super) struct EngineArgs {
-    /// Tokens in one sequence, such as 8192, 128K or 1M; also --context N [default: 32K for inference, 2K for training; at most the model's].
+    /// Tokens in one sequence, such as 8192, 128K or 1M [default: 32K for inference, 2K for training; at most the model's].
     #[arg(long = "context-length", alias = "max-model-len", value_name = "TOKENS", value_parser = model::tokens)]
     pub(super) context_length: Option<u32>,
     /// Format of the weights [default: the checkpoint's].
@@ -36,7 +36,7 @@ pub(super) struct EngineArgs {
     #[arg(long, alias = "kv-cache-dtype", value_enum, ignore_case = true)]
     kv_dtype: Option<KvDtype>,
     /// Fraction of GPU memory to use [default: 0.92 for inference, 1 for training].
-    #[arg(long, alias = "gpu-memory-utilization", value_name = "FRACTION", value_parser = fraction)]
+    #[arg(long = "gpu-memory-utilization", alias = "utilization", value_name = "FRACTION", value_parser = fraction)]
     utilization: Option<f64>,
     /// Sequences of the full context that must fit at once [default: 1].
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100_000))]
@@ -275,7 +275,11 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
             format!(" --{name} {value}")
         }
     };
-    let context = flag("context", workload.context.to_string(), usual.context.to_string());
+    let context = flag(
+        "context-length",
+        workload.context.to_string(),
+        usual.context.to_string(),
+    );
     let command = match workload.task {
         Task::Inference => {
             let sizes = [
@@ -293,7 +297,7 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
                     render::word(&usual.kv_dtype),
                 ),
                 flag(
-                    "utilization",
+                    "gpu-memory-utilization",
                     workload.utilization.to_string(),
                     usual.utilization.to_string(),
                 ),

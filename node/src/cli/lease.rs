@@ -38,7 +38,7 @@ On Ctrl-C or terminal hangup:
 
 Exit codes: the workload's own (128+N if killed by signal N, 126 or 127 if it could not be executed);
 with --detach, 0 once the lease is accepted. 65 rejected or price declined, 66 lease ended before the workload
-finished, 74 stdout closed, 75 outcome unknown, 129, 130 or 143 interrupted by a signal; see `holdfast --help`
+finished, 74 stdout closed, 75 outcome unknown, 129, 130 or 143 interrupted by a signal; see `holdfast help --all`
 for the rest. A workload can exit with these codes too; with --json, the last line distinguishes the cases.";
 
 /// What to lease, on what terms, to run what.

@@ -143,7 +143,7 @@ pub(super) fn apply(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::cli::{help, run};
+    use crate::cli::{grammar, run};
 
     #[test]
     fn every_recipe_is_a_job_file_that_its_command_accepts() {
@@ -157,9 +157,9 @@ mod tests {
                 "run"
             };
             let line = format!("holdfast {command} -f {}", file.display());
-            let words = run::expand_file(help::command(), line.split(' ').map(Into::into).collect()).unwrap();
+            let words = run::expand_file(grammar::parser(), line.split(' ').map(Into::into).collect()).unwrap();
             assert_eq!(words.last().unwrap(), &*one.options.command);
-            help::command().try_get_matches_from(words).unwrap();
+            grammar::parser().try_get_matches_from(words).unwrap();
         }
     }
 }

@@ -277,8 +277,8 @@ mod tests {
             .split_whitespace()
             .map(OsString::from)
             .collect();
-        let words = expand_file(crate::cli::help::command(), arguments).map_err(|error| error.to_string())?;
-        crate::cli::help::command().try_get_matches_from(&words).unwrap();
+        let words = expand_file(crate::cli::grammar::parser(), arguments).map_err(|error| error.to_string())?;
+        crate::cli::grammar::parser().try_get_matches_from(&words).unwrap();
         Ok(words[3..]
             .join("|".as_ref())
             .to_string_lossy()

@@ -24,10 +24,7 @@ use super::error::{CliError, code};
 
 const CREATE_HELP: &str = "\
 Uploads the current directory as `holdfast run` does, and prints the service's URL. The command must serve HTTP on \
-127.0.0.1:$PORT. On a terminal it waits until an instance is ready; requests that come earlier wait at the gateway.
-
-  holdfast service create chat 1xh100 --instances 1-8 --health /health -- sh -c 'llama-server -m model.gguf --port $PORT'
-  holdfast service create chat --model Qwen/Qwen3-32B";
+127.0.0.1:$PORT. On a terminal it waits until an instance is ready; requests that come earlier wait at the gateway.";
 
 const UPDATE_HELP: &str = "\
 An option that is left out keeps its value. A change to the instances starts a rolling update, which is given up after three \

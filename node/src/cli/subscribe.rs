@@ -111,6 +111,23 @@ pub async fn subscribe(args: SubscribeArgs, client: &Client, console: &mut Conso
     }
 }
 
+/// Creates a subscription unless it exists, and reads none of its events.
+pub(super) async fn create(args: &SubscribeArgs, console: &mut Console<'_>) -> Result<(), CliError> {
+    if args.once || args.no_acknowledge {
+        let message = "--once and --no-acknowledge apply only to `holdfast subscription follow`";
+        return Err(CliError::Usage(message.to_owned()));
+    }
+    let client = console.client()?;
+    let view = open(args, &Labels::fetch(&client).await, &client).await?;
+    console.keep_addresses(&client);
+    console.show(&view, |_, view| {
+        format!(
+            "subscription {} delivers the events after {}",
+            view.name, view.acknowledged
+        )
+    })
+}
+
 /// The subscription, which is made when there is none.
 async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<SubscriptionView, CliError> {
     let wanted = args.filter.filter(labels)?;

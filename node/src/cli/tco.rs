@@ -28,7 +28,7 @@ The defaults are round assumptions in USD, not market data: replace them with yo
 cluster's if one is configured and has the model, and otherwise those of the built-in catalog. Tax, financing, storage and
 the work lost to spot preemption are left out.
 
-  holdfast tco 8xh100 --years 4 --utilisation 60% --cooling liquid --purchase 32000";
+  holdfast tco 8xh100 --years 4 --utilization 60% --cooling liquid --purchase 32000";
 
 /// The currency of the catalog and of the default amounts.
 const DEFAULT_CURRENCY: &str = "USD";
@@ -46,8 +46,8 @@ pub struct TcoArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=30))]
     years: u32,
     /// Share of the time in which the GPUs are busy.
-    #[arg(long, alias = "utilization", value_name = "PERCENT", default_value = "70%", value_parser = fraction)]
-    utilisation: f64,
+    #[arg(long, alias = "utilisation", value_name = "PERCENT", default_value = "70%", value_parser = fraction)]
+    utilization: f64,
     /// Purchase price per GPU, with its share of the server and network [default: 12,000 hours at the catalog's price].
     #[arg(long, value_name = "PRICE")]
     purchase: Option<Money>,
@@ -260,7 +260,7 @@ fn assumptions(args: &TcoArgs, Rates { model, currency, .. }: &Rates) -> Result<
     Ok(Assumptions {
         gpus: args.devices.count,
         years: args.years,
-        utilisation: args.utilisation,
+        utilisation: args.utilization,
         purchase_micros: price("--purchase", &args.purchase, purchase)?,
         resale: args.resale,
         gpu_watts,
@@ -291,8 +291,8 @@ fn table(console: &Console<'_>, report: &Report) -> String {
             amount(rent.total_micros),
             format!("{sign}{}", amount(rent.total_micros.abs_diff(own.total_micros))),
             match rent.break_even {
-                BreakEven::Above(share) => format!("above {:.1}% utilisation", share * 100.0),
-                BreakEven::Below(share) => format!("below {:.1}% utilisation", share * 100.0),
+                BreakEven::Above(share) => format!("above {:.1}% utilization", share * 100.0),
+                BreakEven::Below(share) => format!("below {:.1}% utilization", share * 100.0),
                 BreakEven::Always => "always".to_owned(),
                 BreakEven::Never => "never".to_owned(),
             },
@@ -307,7 +307,7 @@ fn table(console: &Console<'_>, report: &Report) -> String {
     ];
     let head = ["plan", "per gpu-hour", "total", "against owning", "owning is cheaper"];
     format!(
-        "{}x{model} for {} months at {} utilisation, in {currency}, with the {}'s rates{}\n\n{}\n\
+        "{}x{model} for {} months at {} utilization, in {currency}, with the {}'s rates{}\n\n{}\n\
          Owning: purchase {} - resale {} + electricity {} + hosting {} + staff {}\n",
         assumed.gpus,
         assumed.years * 12,
@@ -331,7 +331,7 @@ fn assumed(report: &Report) -> String {
     let (assumed, price) = (&report.assumptions, |micros| money(micros, &report.rates.currency));
     let rows = [
         ("--years", assumed.years.to_string()),
-        ("--utilisation", percent(assumed.utilisation)),
+        ("--utilization", percent(assumed.utilisation)),
         (
             "--purchase",
             format!(

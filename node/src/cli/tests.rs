@@ -499,10 +499,7 @@ async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
     let claim = format!("lease 2xh100 --reservation {id} --for 1h --yes --detach -- true");
     let lease = person.run(&claim).await.out.trim().to_owned();
     let why = person.run(&format!("why {lease}")).await;
-    assert!(
-        why.out.contains(&format!("{id}, which it claims, begins at")),
-        "{why:?}"
-    );
+    assert!(why.out.contains(&format!("{id} starts at")), "{why:?}");
     let listed = person.run("--json reservations").await.json();
     let one = &listed["reservations"][0];
     assert_eq!(
@@ -511,7 +508,7 @@ async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
     );
     assert!(person.run("reservations").await.out.contains("2xh100"));
     let in_use = person.run(&format!("unreserve {id}")).await;
-    assert!(in_use.err.contains(&format!("{lease} claims {id}")), "{in_use:?}");
+    assert!(in_use.err.contains(&format!("{lease} uses {id}")), "{in_use:?}");
     person.run(&format!("release {lease}")).await;
     let over = person.run(&format!("unreserve {id}")).await;
     assert!(over.out.contains("charged 2.00"), "{over:?}");
@@ -597,7 +594,7 @@ fn help_names_every_exit_code_and_completions_are_made() {
         types: String::new(),
         is_terminal: false,
     };
-    let help = world.runs("--help");
+    let help = world.runs("help --all");
     assert_eq!((help.code, help.err.as_str()), (code::DONE, ""));
     for code in [
         code::REFUSED,

@@ -10,6 +10,48 @@ use holdfast_tools::demo::DemoCommand;
 
 use super::*;
 
+fn command() -> Command {
+    full(grammar::documented(&grammar::parser()))
+}
+
+fn parse(line: &str) -> Result<(), String> {
+    let words = format!("holdfast {line}").split(' ').map(OsString::from).collect();
+    grammar::parse(words).map(drop).map_err(|error| error.to_string())
+}
+
+#[test]
+fn the_summary_fits_one_screen_and_names_documented_commands() {
+    let (help, root) = (parse("--help").unwrap_err(), command());
+    assert!(
+        help.lines().count() <= 24 && help.lines().all(|line| line.len() <= 80),
+        "{help}"
+    );
+    for names in help
+        .lines()
+        .filter_map(|line| line.strip_prefix("  ")?.split("  ").next())
+    {
+        for name in names.split_terminator(',') {
+            assert!(grammar::find(&root, name).is_some(), "{name}");
+        }
+    }
+}
+
+#[test]
+fn workload_commands_begin_with_valid_examples_and_group_their_flags() {
+    for example in flags::EXAMPLES.iter().flat_map(|(_, examples)| *examples) {
+        assert_eq!(parse(example), Ok(()), "{example}");
+    }
+    let root = command();
+    for path in ["run", "lease create", "service create"] {
+        let help = parse(&format!("{path} --help")).unwrap_err();
+        assert_eq!(help.lines().nth(2), Some("Examples:"), "{help}");
+        let flags = grammar::find(&root, path).unwrap().get_arguments();
+        let ungrouped =
+            flags.filter(|arg| !arg.is_positional() && !arg.is_hide_set() && arg.get_help_heading().is_none());
+        assert!(ungrouped.count() <= 10, "give the new flags of `{path}` a heading");
+    }
+}
+
 #[test]
 fn every_command_is_in_exactly_one_group() {
     let command = command();
@@ -44,7 +86,7 @@ fn sections(parent: &str, command: &Command) -> String {
 fn the_reference_matches_the_help() {
     let root = command();
     let mut page =
-        "# CLI reference\n\nGenerated from `holdfast --help`; see [contributing](contributing.md#cli-reference).\n\n"
+        "# CLI reference\n\nGenerated from `holdfast help --all`; see [contributing](contributing.md#cli-reference).\n\n"
             .to_owned();
     page += &help_block(root.clone());
     for (heading, names) in GROUPS {
@@ -104,7 +146,13 @@ fn spellings(path: &str, command: &Command, found: &mut BTreeMap<String, bool>) 
 #[test]
 fn aliases_and_hidden_flags_are_never_removed() {
     let mut current = BTreeMap::new();
-    spellings("holdfast", &command(), &mut current);
+    spellings("holdfast", &grammar::parser(), &mut current);
+    let replaced = grammar::SPELLINGS
+        .iter()
+        .filter(|one| matches!(one.action, grammar::Action::Replace));
+    for spelling in replaced {
+        *current.get_mut(&format!("holdfast {}", spelling.target)).unwrap() = true;
+    }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/help/hidden_spellings.txt");
     let pinned = std::fs::read_to_string(path).unwrap();
     let pinned: Vec<_> = pinned.lines().collect();

@@ -111,12 +111,47 @@ async fn release_continues_after_a_failure() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn help_is_a_command_too() {
     let (_world, person) = operator().await;
-    for command in ["", "lease", "ps", "token create", "demo"] {
+    for command in [
+        "",
+        "lease",
+        "lease renew",
+        "renew",
+        "gpu show",
+        "ps",
+        "token create",
+        "demo",
+    ] {
         let help = person.run(&format!("help {command}")).await;
         assert_eq!(help.code, code::DONE, "{help:?}");
         assert_eq!(help.out, person.run(&format!("{command} --help")).await.out);
     }
     for line in ["help nothing", "help release lease-1"] {
         assert_eq!(person.run(line).await.code, code::USAGE, "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn show_prints_one_item_of_the_list() {
+    let (_world, person) = operator().await;
+    for line in ["tenant create blue", "subscription create feed"] {
+        let created = person.run(line).await;
+        assert_eq!(created.code, code::DONE, "{created:?}");
+    }
+    for (noun, key) in [
+        ("node", "label"),
+        ("gpu", "id"),
+        ("tenant", "tenant"),
+        ("token", "id"),
+        ("subscription", "name"),
+    ] {
+        let list = person.run(&format!("{noun} list --json")).await.json();
+        let name = list[format!("{noun}s")][0][key].as_str().unwrap();
+        assert_eq!(
+            person.run(&format!("{noun} show {name} --json")).await.json()[key],
+            name
+        );
+        let shown = person.run(&format!("{noun} --stale show {name}")).await;
+        assert!(shown.out.lines().next().unwrap().ends_with(name), "{shown:?}");
+        assert_eq!(person.run(&format!("{noun} show absent")).await.code, code::REFUSED);
     }
 }

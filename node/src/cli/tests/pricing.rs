@@ -193,7 +193,7 @@ async fn tco_takes_the_clusters_rates_or_else_the_catalogs() {
     for wrong in [
         "2xany",
         "--pue nan",
-        "--utilisation 0.7",
+        "--utilization 0.7",
         "--resale 101%",
         "--staff €5",
         "--rate 0=1",

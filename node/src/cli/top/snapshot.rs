@@ -109,7 +109,7 @@ impl Snapshot {
         let sum = |figure| values(figure).reduce(i64::saturating_add);
         let busy = mean(values(|one| one.utilisation_permille));
         let parts = [
-            busy.map(|permille| format!("{} utilisation", percent(permille))),
+            busy.map(|permille| format!("{} utilization", percent(permille))),
             sum(|one| one.power_mw).map(|mw| format!("{:.1} kW", mw as f64 / 1e6)),
             sum(|one| one.memory_used_mib).map(|mib| format!("{} GiB used", gib(mib))),
             values(|one| one.temperature_c)

@@ -62,7 +62,7 @@ async fn a_thousand_gpus_scroll_and_sort_at_80_by_24() {
     );
     assert_eq!(
         lines[2],
-        "1000 reporting: 100% utilisation, 700.0 kW, 40000 GiB used, hottest 101°C"
+        "1000 reporting: 100% utilization, 700.0 kW, 40000 GiB used, hottest 101°C"
     );
     assert!(lines[3].ends_with("1-18 of 1000"), "{lines:#?}");
     let words: Vec<&str> = lines[5].split_whitespace().skip(2).collect();
