@@ -6,6 +6,7 @@
 mod dates;
 mod framework;
 mod group;
+mod problem;
 mod remainder;
 mod rotation;
 mod series;
@@ -24,6 +25,7 @@ use holdfast_proto::time::Timestamp;
 use self::dates::Dates;
 use self::framework::{Proof, declares};
 use self::group::{Group, Item, Key};
+use self::problem::Problem;
 pub(crate) use self::remainder::Older;
 use self::remainder::{Remainder, leads_to};
 use self::rotation::Rotation;
@@ -76,7 +78,7 @@ struct Judged<'a> {
     key: Key,
     group: Group<'a>,
     /// Why it is not complete.
-    problem: Option<String>,
+    problem: Option<Problem>,
     /// A later step of its series is complete.
     superseded: bool,
     /// What became of it after it had been undecided, and why it was.
@@ -246,13 +248,13 @@ impl Planner {
             let shrinking =
                 key.directory.is_some() && before.get(&key).is_some_and(|(files, _)| group.files.len() < *files);
             let verdict = match self.invalid.get(&key) {
-                Some(reason) => Err(reason.clone()),
-                None if shrinking && !gang.clean => Err(rotation::SHRINKING.to_owned()),
+                Some(reason) => Err(Problem::Other(reason.clone())),
+                None if shrinking && !gang.clean => Err(Problem::Shrinking),
                 None if !self.automatic && proof != Ok(Proof::Declared) => {
-                    Err("the lease was created without --checkpoints".to_owned())
+                    Err(Problem::Other("the lease was created without --checkpoints".to_owned()))
                 }
                 None if !group.is_written() && (group.temporary.is_empty() || !group.files.is_empty()) => Ok(()),
-                None => proof.and_then(|proof| {
+                None => proof.map_err(Problem::Other).and_then(|proof| {
                     self.series
                         .entry(key.series.clone())
                         .or_default()

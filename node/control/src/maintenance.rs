@@ -122,9 +122,9 @@ impl Task {
                 _ => script::shell(script),
             };
             let (failure, output) = script::run(shell, limit).await;
-            tracing::info!(?failure, output, "maintenance: {name} ended");
+            tracing::info!(failure = ?failure.as_ref().map(ToString::to_string), output, "maintenance: {name} ended");
             // A shutdown ends the command with a signal, and this process a moment later.
-            if failure.as_ref().is_some_and(|why| why.starts_with("signal")) {
+            if failure.as_ref().is_some_and(script::Failure::is_signal) {
                 tokio::time::sleep(30 * LOOK_EVERY).await;
             }
             if let Some(why) = failure {
@@ -185,7 +185,7 @@ impl Task {
         Err(format!(
             "doctor failed: {}",
             if details.is_empty() {
-                failure
+                failure.to_string()
             } else {
                 details.join("; ")
             }

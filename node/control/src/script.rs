@@ -1,8 +1,10 @@
 //! Runs a program with a time limit.
 
+use std::fmt;
 use std::io::{Read, Seek};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use holdfast_executor::priority::Demotion;
@@ -15,6 +17,29 @@ const OUTPUT_BYTES_MAX: i64 = 64 << 10;
 /// Runs `$1` and writes its exit code to `$0`. If a shutdown has killed it, this shell dies likewise.
 const RECORDER: &str =
     r#"sh -c "$1"; code=$?; echo $code >"$0"; case $code in 137|143) kill -$((code - 128)) $$; esac; exit $code"#;
+
+/// Why a program did not succeed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    Exited(ExitStatus),
+    /// It could not be run, or timed out.
+    Io(String),
+}
+
+impl Failure {
+    pub(crate) fn is_signal(&self) -> bool {
+        matches!(self, Self::Exited(status) if status.signal().is_some())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exited(status) => write!(out, "{status}"),
+            Self::Io(error) => out.write_str(error),
+        }
+    }
+}
 
 /// Kills a process group unless it has been told that its leader was reaped.
 struct Group(Option<Pid>);
@@ -51,7 +76,7 @@ pub(crate) async fn recorded_exit(exit_file: &Path) -> Option<u8> {
 }
 
 /// Returns the failure, if any, and stdout with stderr. The output goes to a file, which a daemon that the program starts may keep open.
-pub(crate) async fn run(mut command: Command, limit: Duration) -> (Option<String>, String) {
+pub(crate) async fn run(mut command: Command, limit: Duration) -> (Option<Failure>, String) {
     Demotion::default().before_exec(command.as_std_mut());
     let mut output = Vec::new();
     let running = async {
@@ -69,8 +94,20 @@ pub(crate) async fn run(mut command: Command, limit: Duration) -> (Option<String
         file.read_to_end(&mut output).map(|_| status)
     };
     let failure = match running.await {
-        Ok(status) => (!status.success()).then(|| status.to_string()),
-        Err(error) => Some(error.to_string()),
+        Ok(status) => (!status.success()).then_some(Failure::Exited(status)),
+        Err(error) => Some(Failure::Io(error.to_string())),
     };
     (failure, String::from_utf8_lossy(&output).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_is_recognized_by_the_wait_status() {
+        assert!(Failure::Exited(ExitStatus::from_raw(15)).is_signal());
+        assert!(!Failure::Exited(ExitStatus::from_raw(15 << 8)).is_signal());
+        assert!(!Failure::Io("signal".to_owned()).is_signal());
+    }
 }

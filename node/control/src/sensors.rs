@@ -53,7 +53,10 @@ pub async fn poll(config: Config, telemetry: SharedTelemetry) {
             match &failure {
                 None => ambient.add_report(&output),
                 Some(why) if failure != last_failure => {
-                    tracing::warn!(why, "the sensor command failed; its readings are unknown")
+                    tracing::warn!(
+                        why = why.to_string(),
+                        "the sensor command failed; its readings are unknown"
+                    )
                 }
                 Some(_) => {}
             }

@@ -2,7 +2,7 @@
 
 use holdfast_proto::device::Grade;
 
-/// Prefixes of the stored reasons. A restarted daemon recognizes by them the grades that it may lift.
+/// Stored format: a restarted or upgraded daemon recognizes the grades that it may lift by these prefixes.
 const DRIVER: &str = holdfast_proto::telemetry::DRIVER_FAULT;
 const IN_USE: &str = "in use outside a lease: ";
 
@@ -53,5 +53,27 @@ impl Condition {
     /// Whether a stored grade came from a condition that ends by itself.
     pub(crate) fn explains(grade: Grade, reason: &str) -> bool {
         grade == Grade::Suspect && reason.starts_with(DRIVER) || grade == Grade::Dirty && reason.starts_with(IN_USE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_reasons_keep_their_format() {
+        for (condition, stored, is_transient) in [
+            (Condition::Driver("timeout".to_owned()), "driver: timeout", true),
+            (
+                Condition::InUse("pid 7".to_owned()),
+                "in use outside a lease: pid 7",
+                true,
+            ),
+            (Condition::Reset("GPU reset"), "GPU reset required", false),
+        ] {
+            assert_eq!(condition.reason(), stored);
+            assert_eq!(Condition::explains(condition.grade(), stored), is_transient);
+            assert!(!Condition::explains(Grade::Quarantined, stored));
+        }
     }
 }

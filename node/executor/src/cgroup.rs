@@ -19,6 +19,7 @@ use crate::cgroup::spec::{GroupChoice, GroupLimits};
 
 pub(crate) mod delegation;
 pub mod hierarchy;
+pub(crate) mod missing;
 #[doc(hidden)]
 pub mod protection;
 mod reserve;
@@ -89,14 +90,14 @@ impl Group {
             };
             match made {
                 Ok(seat) => drop(group.seats.insert(controller.to_owned(), seat)),
-                Err(error) => group.missing.push(format!("{controller}: {error}")),
+                Err(error) => group.missing.push(missing::entry(controller, error)),
             }
         }
         group.set_limits(limits);
         if let Some(seat) = group.seats.get("memory")
             && let Err(error) = reserve::limit_sum(seat, reserve::offered_bytes())
         {
-            group.missing.push(format!("reserved memory: {error}"));
+            group.missing.push(missing::entry("reserved memory", error));
         }
         group
     }
@@ -108,7 +109,7 @@ impl Group {
             Version::V2 => fs::write(seat.dir.join("cpu.weight"), "10"),
         });
         if let Some(Err(error)) = written {
-            self.missing.push(format!("cpu weight: {error}"));
+            self.missing.push(missing::entry("cpu weight", error));
         }
     }
 
@@ -286,7 +287,7 @@ impl Group {
                 None => return, // Already listed as missing.
             };
             if let Err(error) = result {
-                self.missing.push(format!("{controller} limit: {error}"));
+                self.missing.push(missing::entry(&format!("{controller} limit"), error));
             }
         };
         set("memory", limits.memory_bytes, &|seat, bytes| match seat.version {
@@ -308,7 +309,10 @@ impl Group {
             && let Err(error) = forbid_swap(seat, bytes)
             && nix::sys::sysinfo::sysinfo().is_ok_and(|host| host.swap_total() > 0)
         {
-            self.missing.push(format!("swap: {error}; boot with swapaccount=1"));
+            self.missing.push(missing::entry(
+                missing::SWAP,
+                format!("{error}; boot with swapaccount=1"),
+            ));
         }
     }
 }

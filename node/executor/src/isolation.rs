@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cgroup::hierarchy::Version;
 use crate::cgroup::spec::{GroupChoice, GroupLimits};
-use crate::cgroup::{Group, delegation};
+use crate::cgroup::{Group, delegation, missing};
 use crate::supervisor::process::{become_work, enter_namespace, try_in_child};
 use crate::supervisor::record::Namespace;
 use crate::supervisor::spec::NamespaceChoice;
@@ -36,7 +36,7 @@ pub struct Isolation {
 impl Isolation {
     /// The limits that workloads can exceed on this host, out of `memory`, `swap`, `cpu` and `pids`. `missing` says why.
     pub fn unenforced_limits(&self) -> Vec<String> {
-        let swap = self.memory && !self.missing.iter().any(|reason| reason.starts_with("swap"));
+        let swap = self.memory && !missing::includes(&self.missing, missing::SWAP);
         let limits = [
             ("memory", self.memory),
             ("swap", swap),
@@ -110,7 +110,7 @@ pub(crate) fn print_probe(group_root: &str) -> ExitCode {
             .push(format!("a process cannot enter its cgroup: {error}"));
     }
     let holds = |controller: &str| {
-        let refused = group.missing.iter().any(|text| text.starts_with(controller));
+        let refused = missing::includes(&group.missing, controller);
         group.seats.contains_key(controller) && !refused
     };
     let isolation = Isolation {

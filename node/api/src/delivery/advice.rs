@@ -6,6 +6,7 @@ use holdfast_proto::time::Span;
 use jiff::fmt::rfc2822::DateTimeParser;
 use reqwest::StatusCode;
 
+/// Stored format, which leaders of other releases parse: `STATUS`, the code, and optionally `RETRY_AFTER` and seconds.
 const STATUS: &str = "it answered with status ";
 const RETRY_AFTER: &str = " and Retry-After: ";
 /// Longest `Retry-After` that is honoured, a day.
@@ -60,5 +61,14 @@ mod tests {
             assert_eq!(retry_after(&busy), seconds.map(Span::seconds), "{header:?}");
             assert!(!is_gone(&busy) && is_gone(&reason(StatusCode::GONE, header, now_s)));
         }
+    }
+
+    #[test]
+    fn stored_reasons_keep_their_format() {
+        assert_eq!(reason(StatusCode::GONE, None, 0), "it answered with status 410");
+        assert_eq!(
+            reason(StatusCode::TOO_MANY_REQUESTS, Some("120"), 0),
+            "it answered with status 429 and Retry-After: 120"
+        );
     }
 }

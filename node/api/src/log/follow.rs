@@ -9,7 +9,7 @@ use axum::http::header::AUTHORIZATION;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use holdfast_client::wire::lease::LogLine;
-use holdfast_client::wire::log::{FILTERS, LogOptions};
+use holdfast_client::wire::log::{FILTERS, GAP_MARKER, LogOptions};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Attempt, Cursor, Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
@@ -226,10 +226,9 @@ impl Follow {
                 bytes = &bytes[cut..];
                 let from = chunk.from + cut as u64;
                 let lost = from - lines.end();
-                // Released clients recognise a gap by the words "bytes are missing".
                 let note = match chunk.bytes.is_empty() {
-                    true => format!("bytes are missing from rank {rank} in epoch {epoch}: {EVICTED}"),
-                    false => format!("{lost} bytes are missing: older output was discarded"),
+                    true => format!("{GAP_MARKER} from rank {rank} in epoch {epoch}: {EVICTED}"),
+                    false => format!("{lost} {GAP_MARKER}: older output was discarded"),
                 };
                 self.note(rank, epoch, note).await;
                 lines.skip_to(from);

@@ -6,10 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Judged;
 use super::group::Key;
+use super::problem::Problem;
 use crate::scan::SETTLED_MS;
-
-pub(super) const RESTING: &str = "never stays unchanged for 3 s";
-pub(super) const SHRINKING: &str = "it is being deleted";
 
 /// A job that is still rotating after this many plans and this long saves all the time, and is no longer waited for.
 const PLANS_MAX: u32 = 5;
@@ -36,9 +34,12 @@ impl Rotation {
     /// Whether this scan's plan must wait.
     pub(super) fn holds(&mut self, all: &[Judged<'_>], has_plan: bool, now_ms: u64) -> bool {
         let is_turning = |step: &Judged<'_>| {
-            let problem = step.problem.as_deref().unwrap_or_default();
-            self.series.contains(&step.key.series)
-                && (problem == SHRINKING || (!step.superseded && problem.ends_with(RESTING)))
+            let is_changing = match step.problem {
+                Some(Problem::Shrinking) => true,
+                Some(Problem::Unsettled(_)) => !step.superseded,
+                Some(Problem::Other(_)) | None => false,
+            };
+            self.series.contains(&step.key.series) && is_changing
         };
         if !all.iter().any(is_turning) {
             self.held = None;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::framework::{self, Proof, declares};
 use super::group::{Group, Item, Key, Order};
-use super::rotation::RESTING;
+use super::problem::Problem;
 use super::write_order::WriteOrder;
 use crate::names::{self, COMMIT_MARKER};
 use crate::record::Origin;
@@ -156,23 +156,27 @@ impl Series {
     }
 
     /// Returns why the group is not complete.
-    pub(super) fn judge(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), String> {
+    pub(super) fn judge(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), Problem> {
         let ranks: BTreeSet<u32> = group.files.iter().map(|file| file.rank).collect();
         let is_loose = key.is_loose();
         let awaited = |item: &&Item<'_>| {
             (item.age < Age::Settled && !item.incidental) || !(is_loose || ranks.contains(&item.rank))
         };
         if let Some(item) = group.temporary.iter().find(awaited) {
-            return Err(format!("{} has not been renamed", item.path()));
+            return Err(Problem::Other(format!("{} has not been renamed", item.path())));
         }
         if self.marked && proof == Proof::Plain && !is_loose {
-            return Err("it lacks the completion marker that other steps have".to_owned());
+            return Err(Problem::Other(
+                "it lacks the completion marker that other steps have".to_owned(),
+            ));
         }
         let mut needed = Age::Settled;
         if matches!(proof, Proof::Marker | Proof::Barrier) {
             let processes = framework::processes(group, gang.nodes)?;
             if processes.unwrap_or(0) < self.processes {
-                return Err("fewer processes have written it than earlier steps".to_owned());
+                return Err(Problem::Other(
+                    "fewer processes have written it than earlier steps".to_owned(),
+                ));
             }
             // Fewer processes than GPUs is legal, but the rest may also be late.
             let all_processes = processes.is_none_or(|count| count >= gang.devices || count == self.processes);
@@ -199,7 +203,7 @@ impl Series {
         if proof == Proof::Barrier {
             Ok(())
         } else {
-            self.check_ranks(group, &ranks, proof, gang)
+            self.check_ranks(group, &ranks, proof, gang).map_err(Problem::Other)
         }
     }
 }
@@ -226,7 +230,7 @@ fn weights(group: &Group<'_>) -> BTreeSet<String> {
         .collect()
 }
 
-fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), String> {
+fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), Problem> {
     let mut declarations: Vec<_> = group.files.iter().filter(|file| declares(file)).collect();
     declarations.sort_by_key(|file| file.stat.modified_ns);
     let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
@@ -242,9 +246,9 @@ fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), String>
             _ if file.whole == Some(false) => "is truncated",
             _ if file.age >= needed || (self_contained && file.age == Age::Stable) => continue,
             _ if gang.ended => "may have been cut short when the workload stopped",
-            _ => RESTING,
+            _ => return Err(Problem::Unsettled(file.path().to_owned())),
         };
-        return Err(format!("{} {problem}", file.path()));
+        return Err(Problem::Other(format!("{} {problem}", file.path())));
     }
     Ok(())
 }

@@ -167,13 +167,13 @@ impl Undecided {
                         && group.files.iter().any(|file| file.saved != Saved::Never)
                         && is_overtaken(group, last_save_ns, UNDECIDED_MS) =>
                 {
-                    step.ruling = Some((Ruling::Accepted, problem.clone()));
+                    step.ruling = Some((Ruling::Accepted, problem.to_string()));
                 }
                 Some(problem) if is_at_rest(key, group) => {
                     let ruling = self.rule(&mut save, key, group, gang);
                     step.ruling = ruling
                         .filter(|ruling| has_room || *ruling == Ruling::Accepted)
-                        .map(|ruling| (ruling, problem.clone()));
+                        .map(|ruling| (ruling, problem.to_string()));
                 }
                 Some(_) => save.resting = None,
             }

@@ -6,6 +6,10 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::lease::LogLine;
 
+/// Wire format: a log note reports lost output if it contains this. Released clients match it.
+#[doc(hidden)]
+pub const GAP_MARKER: &str = "bytes are missing";
+
 /// Response header of nodes that support `tail` and `since`; older ones ignore unknown parameters.
 pub const FILTERS: &str = "holdfast-log-filters";
 
@@ -81,5 +85,15 @@ impl LogLine {
             .as_ref()
             .and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
         exact.map_or(Cow::Borrowed(self.text.as_bytes()), Cow::Owned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gap_marker_is_the_released_one() {
+        assert_eq!(GAP_MARKER, "bytes are missing");
     }
 }

@@ -3,6 +3,9 @@ import { runningTotal } from "../format";
 import { checkpointLabel, unpack } from "./describe";
 import type { Line } from "./history";
 
+/** Stored format: only the reason of `lease-migrating` distinguishes a failover from a planned move. */
+const NODE_LOST = / is lost$/;
+
 export type Activity = "waiting" | "starting" | "running" | "paused" | "stopping";
 
 export interface Phase {
@@ -64,7 +67,7 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
       outage = { cause: line, fault: false, left: lane };
       outages.push(outage);
     }
-    if (outage && (type === "lease-frozen" || (type === "lease-migrating" && / is lost$/.test(data.reason))))
+    if (outage && (type === "lease-frozen" || (type === "lease-migrating" && NODE_LOST.test(data.reason))))
       outage.fault = true;
     if (outage && activity !== "paused" && activity !== "starting") {
       Object.assign(outage, { until: at, resumed: activity === "running" ? lane : undefined });

@@ -53,7 +53,7 @@ impl Describer {
             }
             Event::LeaseMigrating { reason, .. } => {
                 // The details may quote a tenant's files, and support bundles keep these lines.
-                let reason = reason.split(": ").next()?;
+                let reason = without_details(reason);
                 match self.planned == entry {
                     true => (false, format!("{id} is moving: {reason}")),
                     false => (true, format!("{id} is waiting for failover: {reason}")),
@@ -85,6 +85,11 @@ impl Describer {
             _ => return None,
         })
     }
+}
+
+/// Stored format: a migration's reason is `SUMMARY` or `SUMMARY: DETAILS`.
+fn without_details(reason: &str) -> &str {
+    reason.split_once(": ").map_or(reason, |(summary, _)| summary)
 }
 
 fn of_node(state: &State, event: &Event, stopped: &mut BTreeSet<NodeId>) -> Option<(NodeId, bool, String)> {
@@ -166,5 +171,14 @@ mod tests {
         for (me, expected) in [(VOTER, Some(true)), (node, Some(true)), (NodeId(3), None)] {
             assert_eq!(faults(me, [(5, Event::NodeLost { node, generation })]), [expected]);
         }
+    }
+
+    #[test]
+    fn details_of_stored_reasons_are_dropped() {
+        assert_eq!(without_details("node n1 is lost"), "node n1 is lost");
+        assert_eq!(
+            without_details("the launch failed: a.py: not found"),
+            "the launch failed"
+        );
     }
 }

@@ -4,6 +4,7 @@ use futures_util::FutureExt;
 use futures_util::future::select_all;
 use holdfast_client::stream::Log;
 use holdfast_client::wire::lease::LogLine;
+use holdfast_client::wire::log::GAP_MARKER;
 use holdfast_client::wire::log::{LogOptions, Stream};
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::LeaseId;
@@ -92,10 +93,7 @@ impl<'a> Output<'a> {
         let source = &mut self.sources[at];
         match next {
             Next::Line(line) => {
-                let is_gap = line
-                    .note
-                    .as_ref()
-                    .is_some_and(|note| note.contains("bytes are missing"));
+                let is_gap = line.note.as_ref().is_some_and(|note| note.contains(GAP_MARKER));
                 self.gap |= is_gap;
                 // Both streams carry the same notes about epochs and nodes.
                 match at == 0 || line.note.is_none() || is_gap {
