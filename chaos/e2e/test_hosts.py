@@ -72,7 +72,7 @@ def test_without_nftables_a_lease_stays_on_one_node():
         for other in others:
             cluster.reaches(other, "active")
         lease = tenant.start("true", gpus="2xh100")
-        wait(lambda: "asked on one" in tenant.ok("why", lease), "the reason")
+        wait(lambda: "requested on one node" in tenant.ok("why", lease), "the reason")
         cluster.ok("release", others[0])
         ended = cluster.reaches(lease, "ended")
         assert (ended["exit_code"], len(ended["members"])) == (0, 1)

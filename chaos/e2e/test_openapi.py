@@ -51,13 +51,15 @@ REMOTE = ["image", "inputs", "outputs", "checkpoint_mirror"]
 # Rules that the document does not express: most relate two fields, or a field and the cluster's state.
 RELATIONAL = re.compile(
     "`cursor`|`after` or `from`|has its own filter|does not exist yet|invalid since|one merged stream"
-    "|^(latest start|devices at most|secret|volume target|label .*|position|begin.*|version|prices) is "
-    "|absent with an upload|one that the request accepts|devices of which a share|number of named devices"
+    "|^(the start deadline|the maximum GPU count"
+    "|secret|volume target|label .*|position|begin.*|the reservation's start|version|prices) is "
+    "|absent with an upload|one that the request accepts|GPU count of a fractional lease|number of named devices"
     "|^(expires|devices) is |^duration is 9\\d{3}h|tenant is absent|number of limits is 0|`path` must be relative"
     "|^life is .* at most 24h|absent for a metrics token|longer than 63 bytes|expected one model"
     "|either `lease` or `month`|^(amount|currency|bytes of the (reference|address)|number of the tenant's .*) is "
     "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
-    "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
+    "|^(the minimum instance count|model|revision|service|cap|stdin|PORT|tenant|number of services) is "
+    "|for an instance"
     "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
     "|^(time zone|first invoice number|SLA (tier|credit) in parts per million) is "
     "|^no template is named|^(template|number of ports|bytes of the (title|command|setup)) is "

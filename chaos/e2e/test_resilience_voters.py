@@ -71,7 +71,7 @@ def test_five_nodes_shrink_to_one_and_grow_back_under_jobs(cluster):
         assert_stops_as_removed(node)
         epochs = [cluster.reaches(job, "active")["epoch"] for job in jobs]
     assert voters(cluster) == {last.name}
-    assert "no other node can take its vote" in cluster.cli("node", "remove", last.name).stderr
+    assert "no other node can replace it" in cluster.cli("node", "remove", last.name).stderr
 
     grow(cluster, 5)
     for job, epoch in zip(jobs, epochs, strict=True):

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
-use holdfast_client::history::{memory_advice, sentence_naming};
+use holdfast_client::history::{memory_advice, sentence_naming, wording};
 use holdfast_client::wire::checkpoint::Migration;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::{HistoryLine, HistoryWithOutages};
@@ -357,7 +357,9 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         end_reason: lease.end_reason(),
         waits_because: gates::reason(state, lease)
             .filter(|_| lease.end_reason().is_none())
-            .or_else(|| lease.reason.clone()),
+            .or_else(|| lease.reason.clone())
+            .as_deref()
+            .map(wording::reason),
         exit_code: lease.exit_code,
         requested_ms: lease.requested_at.0,
         duration_ms: lease.duration.0,

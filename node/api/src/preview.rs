@@ -5,6 +5,7 @@
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use holdfast_client::history::wording;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::preview::{Preview, PreviewMember, Removed};
@@ -110,7 +111,7 @@ fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, F
         Err(_) => caller.lease(state, id)?,
     };
     if lease.queue_key().is_none() {
-        let needed = "only a lease that waits is planned";
+        let needed = "only a queued lease can be planned";
         let rejection = Rejection::LeaseState {
             lease: lease.id(),
             status: lease.status,
@@ -155,15 +156,15 @@ fn hold_at_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
     let reason = match step {
         None => return,
         Some(Step::End(_, Some(failure))) => failure.to_string(),
-        _ if let Some(reason) = gates::reason(state, lease) => reason,
+        _ if let Some(reason) = gates::reason(state, lease) => wording::reason(&reason),
         Some(Step::Admit | Step::Spawn(_)) => return,
         Some(Step::End(..)) => "the array is ending".to_owned(),
         Some(Step::Wait(Wait::Tasks)) if is_last() => "all of its tasks have started".to_owned(),
-        Some(Step::Wait(Wait::Tasks)) => "the array already runs as many tasks as it may".to_owned(),
+        Some(Step::Wait(Wait::Tasks)) => "the array is at its limit of running tasks".to_owned(),
         Some(Step::Wait(Wait::Volume(name))) => format!("volume {name} is being written or saved"),
         Some(Step::Wait(Wait::Account(cause))) => cause.to_string(),
-        Some(Step::Wait(Wait::Reservation)) => "its reservation has not begun".to_owned(),
-        Some(Step::Wait(_)) => "the quota has no room for it".to_owned(),
+        Some(Step::Wait(Wait::Reservation)) => "its reservation has not started".to_owned(),
+        Some(Step::Wait(_)) => "it would exceed the quota".to_owned(),
     };
     (preview.fits, preview.reason, preview.earliest_ms) = (false, Some(reason), None);
     (preview.members, preview.give_way, preview.before) = (Vec::new(), 0, 0);
@@ -192,7 +193,7 @@ fn told(state: &Machine, explanation: Explanation) -> Preview {
             .iter()
             .filter_map(|part| member(state, part))
             .collect(),
-        reason: explanation.reason.map(|reason| reason.to_string()),
+        reason: explanation.reason.map(|reason| reason.describe(state)),
         nodes: explanation.nodes,
         removed: removed.collect(),
         largest: explanation.largest,

@@ -9,6 +9,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use holdfast_client::history::wording;
 use holdfast_client::wire::problem::{Problem, code};
 use holdfast_consensus::ReadError;
 use holdfast_proto::customer::CustomerProblem;
@@ -59,7 +60,7 @@ impl Failure {
             Rejection::Gate { problem } => problem.code(),
             other => other.code(),
         };
-        let mut failure = Self::new(status_of(&rejection), code, rejection.to_string());
+        let mut failure = Self::new(status_of(&rejection), code, wording::rejection(&rejection, ""));
         if matches!(
             rejection,
             Rejection::RequestTooOld { .. } | Rejection::RequestFromFuture { .. }

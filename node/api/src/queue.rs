@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use axum::extract::Query;
 use axum::response::Response;
+use holdfast_client::history::wording;
 use holdfast_client::wire::page::Page;
 use holdfast_client::wire::queue::{QueueLease, QueueTenant, QueueView};
 use holdfast_proto::id::{LeaseId, TenantId};
@@ -84,7 +85,7 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
             priority: lease.requested.terms.priority,
             requested_ms: lease.requested_at.0,
             starts_by_ms: starts.get(&lease.id()).map(|at| at.0),
-            waits_because: lease.reason.clone(),
+            waits_because: lease.reason.as_deref().map(wording::reason),
         }
     };
     let around = limit.checked_sub(1).and_then(|last| places.get(last..=limit));

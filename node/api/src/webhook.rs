@@ -6,6 +6,7 @@
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use holdfast_client::history::wording;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
 use holdfast_client::wire::webhook::{
@@ -231,7 +232,7 @@ fn undelivered(refused: &Refused) -> UndeliveredView {
     UndeliveredView {
         event: refused.event,
         attempts: refused.attempts,
-        reason: refused.reason.clone(),
+        reason: wording::reason(&refused.reason),
         at_ms: refused.at.0,
         next_ms: None,
     }

@@ -8,6 +8,8 @@ mod customer;
 mod fields;
 mod service;
 mod volume;
+#[doc(hidden)]
+pub mod wording;
 
 pub use self::volume::is_periodic_save;
 use holdfast_proto::billing::display::{amount, exact, price};
@@ -23,6 +25,9 @@ use holdfast_proto::tenant::Limit;
 use holdfast_proto::time::Span;
 
 use crate::wire::lease::MemberView;
+
+/// Format: the console reads the translated reason of a `lease-migrating` event after this prefix.
+const INTERRUPTED: &str = "interrupted: ";
 
 /// Gives a node's label; `None` when it is not known any more.
 pub type NodeLabel<'a> = &'a dyn Fn(NodeId) -> Option<String>;
@@ -80,14 +85,14 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
         Event::LeaseActivated { .. } => "running; billing started".to_owned(),
         Event::LeaseFrozen { node, .. } => {
             format!(
-                "{} is unreachable; workload presumed frozen, billing paused (with --isolation keep it runs on, and is billed later)",
+                "{} is unreachable; workload presumed frozen, billing paused (with --isolation keep it keeps running, and is billed later)",
                 named(*node)
             )
         }
         Event::LeaseThawed { node, .. } => {
             format!("{} is reachable again; workload and billing resumed", named(*node))
         }
-        Event::LeaseMigrating { reason, .. } => format!("interrupted: {reason}"),
+        Event::LeaseMigrating { reason, .. } => format!("{INTERRUPTED}{}", wording::reason(reason)),
         Event::LeaseEnding { reason, .. } => ending(*reason).to_owned(),
         Event::LeaseEnded { reason, exit_code, .. } => match exit_code {
             Some(code) => format!("ended: {}, exit code {code}", end_sentence(*reason)),
@@ -102,7 +107,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
             let what = meter_suffix(line.meter.as_str());
             let free = match line.unpaid {
                 Span(0) => String::new(),
-                unpaid => format!("; {unpaid} unmetered, billed only as far as its nodes report running"),
+                unpaid => format!("; {unpaid} unmetered, billed only for the run time that its nodes report"),
             };
             format!(
                 "{} charged for {charged}{what} at {} per hour{free}",
@@ -218,7 +223,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, currency: &str) -> Opti
         Event::LeaseDisplaced { cause, .. } => match cause {
             Cause::Reserved(cause) => format!("preempted for {}", cause.reservation),
             Cause::Room(room) => format!(
-                "moved to make room for {}: {} of GPU time lost, {} gained",
+                "migrated to free GPUs for {}: {} of GPU time lost, {} gained",
                 room.by,
                 Span(room.cost_device_ms),
                 Span(room.gain_device_ms)
@@ -272,7 +277,7 @@ fn placement_sentence(event: &Event, named: Named<'_>, currency: &str, name: Opt
         Event::AllocationExited { node, exit, .. } => format!("workload on {} {}", named(*node), ended_how(exit)),
         Event::AttemptEnded { attempt, .. } => format!("attempt {attempt} ended"),
         Event::LeasePreempted { by, .. } => format!("spot lease preempted by {by}"),
-        Event::PlacementAbandoned { epoch, .. } => format!("epoch {epoch} is given up for a new placement"),
+        Event::PlacementAbandoned { epoch, .. } => format!("placement of epoch {epoch} abandoned; rescheduling"),
         Event::LeaseEvicted { node, .. } => format!("evicted from {} by a drain", named(*node)),
         Event::AllocationEnded { node, epoch, .. } => {
             format!("epoch {epoch} no longer holds devices on {}", named(*node))
@@ -385,17 +390,25 @@ fn cluster_sentence(event: &Event, named: Named<'_>, currency: &str) -> String {
         Event::WebhookCreated(made) => format!("webhook {} created for {}", made.key.subscription, made.url),
         Event::WebhookRotated(made) => format!("signing secret of webhook {} rotated", made.key.subscription),
         Event::DeliveryFailed { key, event, reason, .. } => {
-            format!("webhook {} could not deliver {event}: {reason}", key.subscription)
+            format!(
+                "webhook {} could not deliver {event}: {}",
+                key.subscription,
+                wording::reason(reason)
+            )
         }
         Event::DeliveryGivenUp { key, event, reason, .. } => {
-            format!("webhook {} dead-lettered {event}: {reason}", key.subscription)
+            format!(
+                "webhook {} dead-lettered {event}: {}",
+                key.subscription,
+                wording::reason(reason)
+            )
         }
         Event::DeliveryRecovered { key, event } => {
             format!("webhook {} redelivered {event}", key.subscription)
         }
         Event::WebhookTested { key } => format!("test event for webhook {}", key.subscription),
         Event::DeliveriesRetried { key } => format!("webhook {} is retrying its dead letters", key.subscription),
-        Event::RequestRefused { rejection } => format!("request rejected: {rejection}"),
+        Event::RequestRefused { rejection } => format!("request rejected: {}", wording::rejection(rejection, currency)),
         Event::RequestUnchanged { command } => format!("request {command} changed nothing"),
         other => other.name().replace('-', " "),
     }
@@ -406,8 +419,8 @@ pub fn ended_how(exit: &Exit) -> String {
     match exit {
         Exit::Code(0) => "finished".to_owned(),
         Exit::Code(code) => format!("exited with code {code}"),
-        Exit::Signal(signal) => format!("was ended by signal {signal}"),
-        Exit::OutOfMemory => "ran out of its memory limit".to_owned(),
+        Exit::Signal(signal) => format!("was terminated by signal {signal}"),
+        Exit::OutOfMemory => "exceeded its memory limit".to_owned(),
         Exit::LaunchFailed(reason) => format!("could not be started: {reason}"),
         Exit::NotStarted => "never started".to_owned(),
         Exit::Stopped => "was stopped".to_owned(),
@@ -505,7 +518,7 @@ fn limited(limits: &[Limit], currency: &str) -> String {
     let words = limits.iter().map(|limit| match limit {
         Limit::Model(limit) => format!("{} of {}", allowance(Some(limit.devices_max)), limit.model),
         Limit::Spend(limit) => match limit.micros_per_hour_max {
-            Some(most) => format!("{} per hour", exact(most, currency)),
+            Some(most) => format!("{} per hour", price(most, currency)),
             None => "no hourly spending limit".to_owned(),
         },
         Limit::Priority(limit) => match limit.priority_max {
@@ -521,7 +534,7 @@ fn limited(limits: &[Limit], currency: &str) -> String {
 
 fn list(items: &[String]) -> String {
     match items {
-        [] => "nobody".to_owned(),
+        [] => "none".to_owned(),
         [one] => one.clone(),
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }

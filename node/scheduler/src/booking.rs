@@ -117,7 +117,7 @@ fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> 
 /// What is wrong with the devices of a reservation, if anything. A node that is silent for a moment is not lost.
 fn trouble(state: &State, made: &Reservation, broken: &[NodeId]) -> Option<String> {
     if made.allocations.is_empty() {
-        return Some("it had none".to_owned());
+        return Some("it had no GPUs assigned".to_owned());
     }
     made.allocations.iter().find_map(|part| {
         let known = state.nodes.get(&part.node);
@@ -137,6 +137,6 @@ fn trouble(state: &State, made: &Reservation, broken: &[NodeId]) -> Option<Strin
         let well = |slot: &Arc<Slot>| slot.grade == Grade::Healthy;
         let mut devices = part.devices.iter();
         let out = devices.find(|device| !state.devices.get(device).is_some_and(well));
-        out.map(|device| format!("device {device} of node {label} is out"))
+        out.map(|device| format!("device {device} of node {label} is out of service"))
     })
 }

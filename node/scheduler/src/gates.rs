@@ -141,10 +141,10 @@ fn describe(state: &State, gate: &Gate, wait: &Wait) -> Option<String> {
         }
         Wait::Volume(name) => format!("volume {name} is being written or saved"),
         Wait::Account(cause) => cause.to_string(),
-        Wait::Reservation => "its reservation has not begun".to_owned(),
-        Wait::Quota => "the tenant's GPU quota is in use, or kept for a lease that has waited longer".to_owned(),
-        Wait::Limit => "the tenant's limits have no room for it".to_owned(),
-        Wait::Owner => "its owner's GPU limit has no room for it".to_owned(),
+        Wait::Reservation => "its reservation has not started".to_owned(),
+        Wait::Quota => "the tenant's GPU quota is in use, or held for a lease that has waited longer".to_owned(),
+        Wait::Limit => "it would exceed the tenant's limits".to_owned(),
+        Wait::Owner => "it would exceed its owner's GPU limit".to_owned(),
         Wait::Cap => "the running tasks may need the rest of the cap; a shorter --for runs more at once".to_owned(),
         Wait::Tasks => return None,
     })

@@ -315,7 +315,7 @@ impl Scheduler {
             }
             match self.plan(&mut board, state, lease, stamp) {
                 Try::Placed(allocations) => commands.push(self.commit(now_ms, &mut board, state, lease, allocations)),
-                Try::Waits(reason) => commands.extend(self.defer(now_ms, lease, || reason)),
+                Try::Waits(reason) => commands.extend(self.defer(now_ms, state, lease, || reason)),
                 Try::NoRoom(ask) => {
                     if board.kept.is_none() && tries < RESERVE_TRIES_MAX {
                         tries += 1;
@@ -332,11 +332,11 @@ impl Scheduler {
                             commands.extend(give_way);
                         }
                     }
-                    commands.extend(self.defer(now_ms, lease, || {
+                    commands.extend(self.defer(now_ms, state, lease, || {
                         request::waits(state, &board.current.side.picture, &ask)
                     }));
                 }
-                Try::Kept(reserved) => commands.extend(self.defer(now_ms, lease, || reserved)),
+                Try::Kept(reserved) => commands.extend(self.defer(now_ms, state, lease, || reserved)),
             }
         }
         commands.extend(self.report_waits(stamp, state, &waiting));
@@ -554,7 +554,7 @@ impl Scheduler {
     }
 
     /// Tells why a lease waits when that has changed, but looks for the reason only now and then.
-    fn defer(&mut self, now_ms: u64, lease: &Lease, reason: impl FnOnce() -> Reason) -> Option<Command> {
+    fn defer(&mut self, now_ms: u64, state: &State, lease: &Lease, reason: impl FnOnce() -> Reason) -> Option<Command> {
         let next = self.looked.get(&lease.id()).map(|looked| looked + REASON_MS);
         if let Some(next_ms) = next.filter(|next| now_ms < *next) {
             self.look_again(next_ms);
@@ -566,7 +566,7 @@ impl Scheduler {
         };
         self.reasons_left = left;
         self.looked.insert(lease.id(), now_ms);
-        let reason = reason().to_string();
+        let reason = reason().describe(state);
         let lease_id = lease.id();
         (lease.reason.as_ref() != Some(&reason)).then_some(Command::DeferPlacement {
             lease: lease_id,

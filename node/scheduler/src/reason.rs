@@ -10,6 +10,7 @@ use holdfast_proto::billing::display;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
 
 use crate::cluster_view::{Hold, Machine, NodePicture, Picture, SOMEBODY, SharedNode, Takes};
 use crate::demand::Demand;
@@ -150,6 +151,24 @@ pub enum Reason {
 }
 
 impl Reason {
+    /// As `Display`, with amounts in the cluster's currency.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self, state: &State) -> String {
+        match (self, state.tariffs.get(&state.cluster.tariff)) {
+            (
+                Self::Limited {
+                    tenant,
+                    asked,
+                    models,
+                    micros_left,
+                },
+                Some(tariff),
+            ) => limited(tenant, *asked, models, *micros_left, &tariff.currency),
+            _ => self.to_string(),
+        }
+    }
+
     /// An obstacle that keeps a lease off every node. The enum is released, and gains no variants.
     pub(crate) fn everywhere(first: String) -> Self {
         Self::Unfit {
@@ -164,7 +183,12 @@ impl fmt::Display for Reason {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoModel { asked, present } => {
-                write!(out, "no node has model {}; there are {}", list(asked), list(present))
+                write!(
+                    out,
+                    "no node has model {}; available models: {}",
+                    list(asked),
+                    list(present)
+                )
             }
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
             Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
@@ -172,28 +196,26 @@ impl fmt::Display for Reason {
             Self::Billing(cause) => cause.fmt(out),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),
-            Self::NeverFits { asked, most } => write!(out, "{asked} devices asked, max {most} possible"),
+            Self::NeverFits { asked, most } => {
+                write!(out, "{} requested, but at most {most} can ever fit", gpus(*asked))
+            }
             Self::Fragmented {
                 asked,
                 free,
                 nodes,
                 most,
-            } => {
-                write!(
-                    out,
-                    "fragmented: {free} free on {nodes} nodes, {asked} asked on one, at most {most} there"
-                )
-            }
+            } => write!(
+                out,
+                "fragmented: {free} free on {nodes} nodes, at most {most} on any one; {asked} GPUs requested on one node"
+            ),
             Self::Mixed { asked, free, most } => write!(
                 out,
-                "{free} devices are free, but at most {most} of one model, {asked} asked"
+                "{asked} GPUs of one model requested; {free} free, at most {most} of one model"
             ),
-            Self::MachineFull { asked, free, carried } => {
-                write!(
-                    out,
-                    "{free} devices are free, {asked} asked, but CPU and memory are left for {carried}"
-                )
-            }
+            Self::MachineFull { asked, free, carried } => write!(
+                out,
+                "insufficient CPU or memory: enough for {carried} of {free} free GPUs, {asked} requested"
+            ),
             Self::Busy {
                 asked,
                 free,
@@ -205,29 +227,26 @@ impl fmt::Display for Reason {
                 nodes,
             } => {
                 let missing = missing(*broken, *dark, *reserved, *away, nodes);
-                write!(out, "busy: {free} of {total} devices free, {asked} asked{missing}")
+                write!(out, "busy: {free} of {total} GPUs free, {asked} requested{missing}")
             }
             Self::Kept { lease } => write!(
                 out,
-                "the place is kept for {lease}, which waits before it; a shorter lease would fit in between"
+                "the free GPUs are held for {lease}, which is ahead in the queue; a shorter lease could backfill"
             ),
-            Self::Reserved { reservation, from } => write!(out, "{reservation}, which it claims, begins at {from}"),
-            Self::GivesWay { lease } => write!(out, "it made room for {lease}, which gets its devices first"),
+            Self::Reserved { reservation, from } => write!(out, "{reservation} starts at {from}"),
+            Self::GivesWay { lease } => write!(out, "preempted by {lease}, which is placed first"),
             Self::Awaits { leases } => out.write_str(&awaits(leases)),
             Self::Limited {
                 tenant,
                 asked,
                 models,
                 micros_left,
-            } => {
-                let left = left_words(models, *micros_left);
-                write!(out, "the limits of tenant {tenant} leave {left}; {asked} devices asked")
-            }
+            } => out.write_str(&limited(tenant, *asked, models, *micros_left, "")),
             Self::StateAway { holders } => {
                 let holders = holders.join(", ");
-                write!(out, "its saved state is on {holders}, which cannot be heard")
+                write!(out, "its checkpoint is on unreachable nodes: {holders}")
             }
-            Self::StillRuns { nodes } => write!(out, "waits for proof that it has ended on {}", nodes.join(", ")),
+            Self::StillRuns { nodes } => write!(out, "not yet confirmed stopped on {}", nodes.join(", ")),
         }
     }
 }
@@ -243,20 +262,17 @@ fn unfit(first: &str, more: usize, rest: Option<&Reason>) -> String {
 
 fn awaits(leases: &[LeaseId]) -> String {
     let leases: Vec<String> = leases.iter().map(ToString::to_string).collect();
-    format!(
-        "room is made for it: it starts when {} has stopped",
-        leases.join(" and ")
-    )
+    format!("preempting {}; it starts when the GPUs are free", leases.join(" and "))
 }
 
 /// Which devices are not to be had though no lease has them.
 fn missing(out: u32, dark: u32, reserved: u32, away: u32, nodes: &[u32; 3]) -> String {
-    let silent = format!("on nodes that take no work ({})", kinds(nodes));
+    let unschedulable = format!("on unschedulable nodes ({})", kinds(nodes));
     let all = [
-        (out, "out of order"),
-        (dark, "in racks that have no power left for them"),
-        (reserved, "reserved before it would be over"),
-        (away, silent.as_str()),
+        (out, "out of service"),
+        (dark, "in racks at their power limit"),
+        (reserved, "reserved during the requested duration"),
+        (away, unschedulable.as_str()),
     ];
     let there = all.iter().filter(|(count, _)| *count > 0);
     there.map(|(count, what)| format!("; {count} {what}")).collect()
@@ -264,17 +280,30 @@ fn missing(out: u32, dark: u32, reserved: u32, away: u32, nodes: &[u32; 3]) -> S
 
 /// How many nodes take no work for which reason.
 fn kinds(nodes: &[u32; 3]) -> String {
-    let named = nodes.iter().zip(["not heard", "cordoned", "starting"]);
+    let named = nodes.iter().zip(["unreachable", "cordoned", "starting"]);
     let named = named.filter(|(count, _)| **count > 0);
     let named: Vec<String> = named.map(|(count, name)| format!("{count} {name}")).collect();
     named.join(", ")
 }
 
-/// What limits leave, in words.
-fn left_words(models: &[(ModelName, u32)], micros_left: Option<u64>) -> String {
+fn gpus(count: u32) -> String {
+    match count {
+        1 => "1 GPU".to_owned(),
+        count => format!("{count} GPUs"),
+    }
+}
+
+fn limited(
+    tenant: &TenantId,
+    asked: u32,
+    models: &[(ModelName, u32)],
+    micros_left: Option<u64>,
+    currency: &str,
+) -> String {
     let models = models.iter().map(|(model, left)| format!("{left} {model}"));
-    let money = micros_left.map(|left| format!("{} an hour", display::exact(left, "")));
-    models.chain(money).collect::<Vec<_>>().join(", ")
+    let money = micros_left.map(|left| format!("{} per hour", display::price(left, currency)));
+    let left = models.chain(money).collect::<Vec<_>>().join(", ");
+    format!("the limits of tenant {tenant} leave {left}; {} requested", gpus(asked))
 }
 
 fn list(models: &[ModelName]) -> String {
@@ -446,5 +475,22 @@ fn busy(picture: &Picture, ask: &Demand<'_>, free: u32) -> Reason {
         reserved,
         away,
         nodes: kinds,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[allow(clippy::unwrap_used)]
+    fn a_spending_limit_has_the_decimals_of_its_currency() {
+        let tenant: TenantId = "ada".parse().unwrap();
+        for (currency, left) in [("JPY", "300 JPY"), ("USD", "300.00 USD"), ("KWD", "300.000 KWD")] {
+            assert_eq!(
+                limited(&tenant, 1, &[], Some(300_000_000), currency),
+                format!("the limits of tenant ada leave {left} per hour; 1 GPU requested")
+            );
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use holdfast_client::history::wording;
 use holdfast_client::wire::cluster::{Applied, ClusterStatus};
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
 use holdfast_client::{Client, ClientError, segment};
@@ -297,7 +298,7 @@ fn reword(mut error: ClientError, name: &str) -> ClientError {
     if let ClientError::Refused { problem } = &mut error
         && let Some(Rejection::NodeInUse { node, holds, .. }) = problem.rejection.clone()
     {
-        problem.detail = match holds.starts_with("runs ") {
+        problem.detail = match wording::holds_leases(&holds) {
             true => format!("node {name} still {holds}; move its leases with `holdfast node drain {name}` first"),
             false => problem.detail.replace(&node.to_string(), name),
         };

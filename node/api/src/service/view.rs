@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_client::history::wording;
 use holdfast_client::segment;
 use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, MinuteView, ServiceView};
 use holdfast_gateway::link::service_label;
@@ -151,7 +152,7 @@ fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready:
     let retrying = state.instances(service).find_map(|member| retried(state, &member));
     retrying
         .filter(|_| ready == 0)
-        .or(service.status.problem.clone())
+        .or_else(|| service.status.problem.as_deref().map(wording::reason))
         .or_else(|| queued(state, service).filter(|_| ready == 0))
         .or_else(|| Some(format!("it has no fallback: {}", lacks(service.fallback()?)?)))
 }
@@ -160,7 +161,7 @@ fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready:
 fn queued(state: &State, service: &Service) -> Option<String> {
     let furthest = state.instances(service).max_by_key(InstanceRef::phase)?;
     let lease = furthest.lease.filter(|_| furthest.phase() == Phase::Queued)?;
-    lease.reason.clone()
+    lease.reason.as_deref().map(wording::reason)
 }
 
 /// Returns the error over which a node is retrying an instance's preparation, such as a secret that it cannot decrypt.
@@ -195,7 +196,9 @@ fn instance(state: &State, member: &InstanceRef<'_>) -> InstanceView {
         revision: member.instance.revision,
         status: member.phase().name().to_owned(),
         problem: match member.phase() {
-            Phase::Queued => member.lease.and_then(|lease| lease.reason.clone()),
+            Phase::Queued => member
+                .lease
+                .and_then(|lease| lease.reason.as_deref().map(wording::reason)),
             _ => member
                 .instance
                 .failure

@@ -8,7 +8,7 @@ pub(super) fn describe(FieldsSet { entity, fields }: &FieldsSet) -> Option<Strin
     Some(match entity {
         Entity::Cluster if fields.storefront.is_some() => "the storefront was changed".to_owned(),
         Entity::Person(person) if let Some(application) = &fields.application => match application.status {
-            ApplicationStatus::Pending => format!("{person} signed up, and waits for approval"),
+            ApplicationStatus::Pending => format!("{person} signed up, and is awaiting approval"),
             ApplicationStatus::Approved => format!("{person} signed up as tenant {}", application.tenant),
             ApplicationStatus::Rejected => format!("the sign-up of {person} was rejected"),
         },

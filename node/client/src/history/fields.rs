@@ -16,7 +16,7 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(text) = of_gate(fields) => text,
         _ if let Some(text) = of_node_lease(fields, node.as_deref().unwrap_or_default()) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
-            Some(cause) => format!("new leases of {tenant} wait: {cause}"),
+            Some(cause) => format!("new leases of {tenant} are on hold: {cause}"),
             None => format!("new leases of {tenant} may start again"),
         },
         Entity::Tenant(tenant) => match fields.sandboxed {
@@ -134,7 +134,7 @@ fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
         }
         _ if let Some(notice) = fields.notice => match notice.cause {
             Some(cause) => format!("the workload will be stopped at {}: {cause}", notice.stop),
-            None => "the workload will not be stopped after all".to_owned(),
+            None => "the scheduled stop was cancelled".to_owned(),
         },
         _ if let Some(heard) = fields.last_heard => format!("{} last responded at {heard}", node.unwrap_or_default()),
         _ if fields.checkpoints.as_ref().is_some_and(|set| set.list.is_empty()) => {

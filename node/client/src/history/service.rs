@@ -8,9 +8,9 @@ pub(super) fn sentence(event: &Event) -> Option<String> {
             Some(revision) => format!("revision {} created", revision.number),
             None => "settings changed".to_owned(),
         },
-        Event::ServiceStatusChanged(changed) => changed.reason.clone(),
+        Event::ServiceStatusChanged(changed) => super::wording::reason(&changed.reason),
         Event::ServiceScaled(scaled) => format!("scaled from {} to {}: {}", scaled.from, scaled.to, scaled.reason),
-        Event::InstanceChanged(changed) => format!("{} {}", changed.lease, changed.reason),
+        Event::InstanceChanged(changed) => format!("{} {}", changed.lease, super::wording::reason(&changed.reason)),
         Event::ServiceKeyChanged(changed) if changed.key.is_some() => format!("API key {} created", changed.id),
         Event::ServiceKeyChanged(changed) => format!("API key {} revoked", changed.id),
         Event::ServiceMetered(metered) => {

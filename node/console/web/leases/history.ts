@@ -40,6 +40,11 @@ export function useNodeNames(lease: LeaseView): NodeName {
   };
 }
 
+/** Format: the server's translation of a stored reason follows this prefix. The event holds the raw one. */
+const INTERRUPTED = "interrupted: ";
+
 export function sentence(line: Line, node: NodeName, currency: string, stopped?: string): string {
+  if (line.text.startsWith(INTERRUPTED))
+    return t("Interrupted: {reason}", { reason: line.text.slice(INTERRUPTED.length) });
   return describe(line.event, { node, currency, stopped, checkpoint: line.checkpoint }) ?? line.text;
 }

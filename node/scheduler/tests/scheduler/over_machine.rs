@@ -461,7 +461,7 @@ fn of_two_gangs_that_want_everything_one_runs_and_the_other_holds_nothing() {
     cluster.settle(&mut scheduler);
     assert_eq!(cluster.status(first), LeaseStatus::Placed);
     assert_eq!(cluster.status(second), LeaseStatus::Pending);
-    assert_eq!(cluster.reason(second).unwrap(), "busy: 0 of 20 devices free, 20 asked");
+    assert_eq!(cluster.reason(second).unwrap(), "busy: 0 of 20 GPUs free, 20 requested");
     let holders: std::collections::BTreeSet<LeaseId> = cluster
         .state()
         .devices
@@ -525,7 +525,7 @@ fn a_reason_is_told_once_and_again_only_when_it_changes() {
     cluster.settle(&mut scheduler);
     let waits = cluster.request(4, None);
     assert_eq!(cluster.settle(&mut scheduler).len(), 1);
-    assert_eq!(cluster.reason(waits).unwrap(), "busy: 2 of 8 devices free, 4 asked");
+    assert_eq!(cluster.reason(waits).unwrap(), "busy: 2 of 8 GPUs free, 4 requested");
     cluster.now_ms += 60_000;
     let note = Command::Annotate {
         subject: name("note"),
@@ -722,7 +722,7 @@ fn a_lease_that_is_over_in_time_passes_on_what_is_kept() {
     assert_eq!(cluster.status(short), LeaseStatus::Active);
     assert_eq!(cluster.status(long), LeaseStatus::Pending);
     let told = cluster.reason(long).unwrap();
-    assert!(told.contains(&format!("kept for {large}")), "{told}");
+    assert!(told.contains(&format!("held for {large}")), "{told}");
     (0..70).for_each(|_| cluster.second(&mut scheduler));
     assert!(cluster.status(running).is_ended() && cluster.status(short).is_ended());
     assert_eq!(cluster.status(large), LeaseStatus::Active);
@@ -841,7 +841,7 @@ fn parts_of_devices_are_packed_and_never_add_up_to_more_than_the_whole() {
         .filter(|lease| !cluster.nodes_of(**lease).is_empty())
         .collect();
     assert_eq!(placed.len(), 5, "1,000 + 1,000 + 999 fit, and 2 do not");
-    assert_eq!(cluster.reason(parts[5]).unwrap(), "busy: 0 of 3 devices free, 1 asked");
+    assert_eq!(cluster.reason(parts[5]).unwrap(), "busy: 0 of 3 GPUs free, 1 requested");
     cluster.start(parts[0]);
     cluster
         .apply(operator(), Command::ReleaseLease { lease: parts[0] })

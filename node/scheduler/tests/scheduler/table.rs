@@ -212,8 +212,8 @@ fn the_tightest_fit_is_taken_and_a_gang_stays_together() {
             ("8 a100 zones", "n1:4 n3:4"),
             ("4 a100 in=b", "n3:4"),
             ("2..64 a100", "n1:8 n2:3 n3:5"),
-            ("17 a100", "busy: 16 of 24 devices free, 17 asked"),
-            ("6 a100 in=b", "busy: 5 of 8 devices free, 6 asked"),
+            ("17 a100", "busy: 16 of 24 GPUs free, 17 requested"),
+            ("6 a100 in=b", "busy: 5 of 8 GPUs free, 6 requested"),
         ],
     );
 }
@@ -241,13 +241,16 @@ fn any_two_devices_may_be_of_two_models_unless_one_model_is_asked() {
         &["n1 a 1/1xa100 1/1xrtx4090"],
         &[
             ("2 any", "n1:2"),
-            ("2 any same", "2 devices asked, max 1 possible"),
+            ("2 any same", "2 GPUs requested, but at most 1 can ever fit"),
             ("1 any same", "n1:1"),
         ],
     );
     check(
         &["n1 a 1/2xa100 1/2xrtx4090"],
-        &[("2 any same", "2 devices are free, but at most 1 of one model, 2 asked")],
+        &[(
+            "2 any same",
+            "2 GPUs of one model requested; 2 free, at most 1 of one model",
+        )],
     );
 }
 
@@ -261,15 +264,18 @@ fn models_are_taken_as_the_tenant_prefers_them() {
             ("4 h100|a100", "n2:4"),
             ("6 h100|a100", "n2:4 n3:2"),
             ("8 h100|a100", "n1:4 n2:4"),
-            ("8 h100|a100 same", "8 devices asked, max 6 possible"),
+            ("8 h100|a100 same", "8 GPUs requested, but at most 6 can ever fit"),
             ("2 h200|h100", "n3:2"),
             ("2 a100|h100", "n1:2"),
             ("2 a100|h100 alike", "n3:2"),
-            ("2 h200", "no node has model h200; there are a100, h100"),
-            ("2 h200|b200", "no node has model h200, b200; there are a100, h100"),
+            ("2 h200", "no node has model h200; available models: a100, h100"),
+            (
+                "2 h200|b200",
+                "no node has model h200, b200; available models: a100, h100",
+            ),
         ],
     );
-    check(&[], &[("1 any", "no node has model none; there are none")]);
+    check(&[], &[("1 any", "no node has model none; available models: none")]);
 }
 
 /// Seen in other systems: enough devices were free for a large lease, and nobody said why it waited.
@@ -281,7 +287,7 @@ fn scattered_devices_are_called_fragmented() {
         &[
             (
                 "4 a100 one-node",
-                "fragmented: 4 free on 3 nodes, 4 asked on one, at most 2 there",
+                "fragmented: 4 free on 3 nodes, at most 2 on any one; 4 GPUs requested on one node",
             ),
             ("2 a100 one-node", "n2:2"),
             ("4 a100", "n2:2 n1:1 n3:1"),
@@ -298,13 +304,13 @@ fn what_can_never_fit_names_the_most_that_could() {
     check(
         &ten,
         &[
-            ("61 a100", "61 devices asked, max 60 possible"),
-            ("7 a100 one-node", "7 devices asked, max 6 possible"),
+            ("61 a100", "61 GPUs requested, but at most 60 can ever fit"),
+            ("7 a100 one-node", "7 GPUs requested, but at most 6 can ever fit"),
         ],
     );
     check(
         &["n1 a 8/8xa100 cpu=0", "n2 a 0/8xa100 unheard cpu=0"],
-        &[("16 a100 cpu=20000", "16 devices asked, max 10 possible")],
+        &[("16 a100 cpu=20000", "16 GPUs requested, but at most 10 can ever fit")],
     );
 }
 
@@ -312,12 +318,18 @@ fn what_can_never_fit_names_the_most_that_could() {
 fn huge_requests_are_answered_and_never_wrap() {
     let nodes = ["n1 a 8/8xa100"];
     for count in [1_u32 << 31, u32::MAX] {
-        let expected = format!("{count} devices asked, max 8 possible");
+        let expected = format!("{count} GPUs requested, but at most 8 can ever fit");
         assert_eq!(outcome(&nodes, &format!("{count} a100")), expected);
         assert_eq!(outcome(&nodes, &format!("{count} a100 zones")), expected);
     }
-    check(&nodes, &[("2 a100 cpu=4294967295", "2 devices asked, max 0 possible")]);
-    check(&nodes, &[("2 a100 mem=4294967295", "2 devices asked, max 0 possible")]);
+    check(
+        &nodes,
+        &[("2 a100 cpu=4294967295", "2 GPUs requested, but at most 0 can ever fit")],
+    );
+    check(
+        &nodes,
+        &[("2 a100 mem=4294967295", "2 GPUs requested, but at most 0 can ever fit")],
+    );
     check(&nodes, &[("1..4294967295 a100", "n1:8")]);
 }
 
@@ -331,7 +343,7 @@ fn cpu_and_memory_are_hard_limits() {
             ("5 a100 cpu=4000", "n1:4 n2:1"),
             (
                 "6 a100 cpu=4000",
-                "16 devices are free, 6 asked, but CPU and memory are left for 5",
+                "insufficient CPU or memory: enough for 5 of 16 free GPUs, 6 requested",
             ),
             ("8 a100 mem=8000", "n1:8"),
             ("8 a100 mem=9000", "n2:8"),
@@ -353,16 +365,16 @@ fn nodes_that_take_no_work_and_bad_devices_are_left_out_and_named() {
             ("2 a100", "n1:2"),
             (
                 "4 a100",
-                "busy: 2 of 16 devices free, 4 asked; 2 out of order; 12 on nodes that take no work (1 not heard, \
+                "busy: 2 of 16 GPUs free, 4 requested; 2 out of service; 12 on unschedulable nodes (1 unreachable, \
                  1 cordoned, 1 starting)",
             ),
-            ("15 a100", "15 devices asked, max 14 possible"),
+            ("15 a100", "15 GPUs requested, but at most 14 can ever fit"),
         ],
     );
     // Every device granted, and one gone: nothing is below zero.
     check(
         &["n1 a 1/8xa100 out=1"],
-        &[("1 a100", "busy: 0 of 8 devices free, 1 asked; 1 out of order")],
+        &[("1 a100", "busy: 0 of 8 GPUs free, 1 requested; 1 out of service")],
     );
 }
 
@@ -404,7 +416,7 @@ fn a_lease_that_moves_may_keep_what_its_earlier_epoch_holds() {
             ("3 a100", "n2:3"),
             (
                 "4 a100",
-                "busy: 3 of 8 devices free, 4 asked; 4 on nodes that take no work (1 not heard)",
+                "busy: 3 of 8 GPUs free, 4 requested; 4 on unschedulable nodes (1 unreachable)",
             ),
         ],
     );
@@ -418,7 +430,7 @@ fn a_part_goes_where_a_gap_is_and_a_whole_device_never_is_one_that_is_shared() {
             ("1 a100 share=300", "n2:1"),
             ("1 a100 share=600", "n2:1"),
             ("2 a100 one-node", "n1:2"),
-            ("10 a100", "busy: 9 of 10 devices free, 10 asked"),
+            ("10 a100", "busy: 9 of 10 GPUs free, 10 requested"),
         ],
     );
     let full = ["n1 a 1/1xa100 part=400 cpu=1000"];
@@ -426,11 +438,11 @@ fn a_part_goes_where_a_gap_is_and_a_whole_device_never_is_one_that_is_shared() {
         &full,
         &[
             ("1 a100 share=600", "n1:1"),
-            ("1 a100 share=601", "busy: 0 of 1 devices free, 1 asked"),
-            ("1 a100", "busy: 0 of 1 devices free, 1 asked"),
+            ("1 a100 share=601", "busy: 0 of 1 GPUs free, 1 requested"),
+            ("1 a100", "busy: 0 of 1 GPUs free, 1 requested"),
             (
                 "1 a100 share=100 cpu=1001",
-                "1 devices are free, 1 asked, but CPU and memory are left for 0",
+                "insufficient CPU or memory: enough for 0 of 1 free GPUs, 1 requested",
             ),
         ],
     );
@@ -500,7 +512,7 @@ fn two_gangs_of_one_batch_never_share_a_device() {
     let first = plan(&picture, &ask(ME)).unwrap();
     picture.grant(ME, 1000, &first);
     let reason = plan(&picture, &ask(LeaseId::from_index(3))).unwrap_err();
-    assert_eq!(reason.to_string(), "busy: 4 of 16 devices free, 12 asked");
+    assert_eq!(reason.to_string(), "busy: 4 of 16 GPUs free, 12 requested");
 }
 
 #[test]
@@ -539,14 +551,17 @@ fn devices_are_taken_by_what_they_can_do_and_of_one_island_when_they_must_be_tog
             ("8 any vram=40000 one-node", "n1:8"),
             (
                 "10 any vram=80000",
-                "busy: 9 of 16 devices free, 10 asked; 1 out of order",
+                "busy: 9 of 16 GPUs free, 10 requested; 1 out of service",
             ),
             ("4 any vram=80000 together one-node", "n2:4"),
             (
                 "5 any vram=80000 together one-node",
-                "fragmented: 6 free on 2 nodes, 5 asked on one, at most 4 there",
+                "fragmented: 6 free on 2 nodes, at most 4 on any one; 5 GPUs requested on one node",
             ),
-            ("1 any vram=90000", "no node has model a100, h100; there are none"),
+            (
+                "1 any vram=90000",
+                "no node has model a100, h100; available models: none",
+            ),
         ],
     );
 }
@@ -565,9 +580,15 @@ fn a_lease_goes_to_nodes_with_all_the_labels_that_it_asks_for_and_to_no_other() 
             ("2 a100 label:cooling=liquid", "n3:2"),
             ("2 a100 label:cooling=liquid label:interconnect=nvlink", "n2:2"),
             ("6 a100 label:cooling=liquid", "n2:4 n3:2"),
-            ("8 a100 label:cooling=liquid", "busy: 7 of 12 devices free, 8 asked"),
-            ("13 a100 label:cooling=liquid", "13 devices asked, max 12 possible"),
-            ("1 a100 label:cooling=none", "1 devices asked, max 0 possible"),
+            ("8 a100 label:cooling=liquid", "busy: 7 of 12 GPUs free, 8 requested"),
+            (
+                "13 a100 label:cooling=liquid",
+                "13 GPUs requested, but at most 12 can ever fit",
+            ),
+            (
+                "1 a100 label:cooling=none",
+                "1 GPU requested, but at most 0 can ever fit",
+            ),
         ],
     );
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_client::Client;
-use holdfast_client::history::{checkpoint_label, end_sentence, ended_how, memory_advice};
+use holdfast_client::history::{checkpoint_label, end_sentence, ended_how, memory_advice, wording};
 use holdfast_client::wire::checkpoint::CheckpointList;
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::node::GpuList;
@@ -174,7 +174,7 @@ impl Status {
                 .retries_used
                 .map(|used| format!("The workload failed; starting retry {used}")),
             Event::HealthWarned(warning) => Some(format!("Warning: {}", warning.text)),
-            Event::LeaseMigrating { reason, .. } => Some(format!("Rescheduling: {reason}")),
+            Event::LeaseMigrating { reason, .. } => Some(format!("Rescheduling: {}", wording::reason(reason))),
             Event::LeaseEnding {
                 reason: EndReason::Completed | EndReason::Failed,
                 ..

@@ -118,7 +118,7 @@ async fn a_lease_that_may_start_too_late_says_so_and_ends_at_no_cost() {
     assert!(
         refused
             .err
-            .contains("latest start is 2020-01-01T10:00:00Z; it must be after"),
+            .contains("the start deadline is 2020-01-01T10:00:00Z; it must be after"),
         "{refused:?}"
     );
     let order = "--json lease 1xh100 --for 1h --start-by 10m --yes --detach -- true";
@@ -205,7 +205,7 @@ async fn a_plan_is_refused_as_the_lease_would_be_and_names_what_can_never_be() {
             "label cooling is air and liquid; it must be one value",
         ),
         ("1xany --kind-of-device fpga", "there is no fpga here"),
-        ("900xh100", "could ever fit"),
+        ("900xh100", "can ever fit"),
         (
             "1xa100 --zone nowhere --compute-capability 9.0",
             "nothing here meets \"model a100\" and \"only devices with compute capability 9.0\"",

@@ -69,7 +69,7 @@ async fn a_card_is_shared_up_to_the_whole_and_each_part_pays_its_part_over_a_res
         shown["waits_because"].as_str().map(str::to_owned)
     })
     .await;
-    assert!(reason.contains("busy: 0 of 2 devices free"), "{reason}");
+    assert!(reason.contains("busy: 0 of 2 GPUs free"), "{reason}");
     cluster.kill_daemon(0).await;
     cluster.restart(0).await.unwrap();
     let parts = |list: &Value| {
@@ -171,11 +171,11 @@ async fn limits_are_told_when_they_are_met_and_spot_gives_way_to_who_pays_the_wh
     for (limit, told) in [
         (
             ["--model", "a100=1"],
-            "2 devices asked, 1 left of what tenant default may hold of a100",
+            "2 GPUs requested, 1 left in the quota of tenant default for a100",
         ),
         (
             ["--per-hour", "0.50"],
-            "an hour asked, 0.50 left of what tenant default may spend",
+            "per hour requested, 0.50 left in the spending limit of tenant default",
         ),
     ] {
         let set = |limit: [&'static str; 2]| [["tenant", "limit", "default"].as_slice(), &limit].concat();

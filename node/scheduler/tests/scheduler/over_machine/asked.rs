@@ -43,7 +43,7 @@ fn a_label_takes_out_the_nodes_that_lack_it_until_they_have_it() {
         (cluster.status(first), cluster.nodes_of(first)),
         (LeaseStatus::Active, vec![2])
     );
-    assert_eq!(cluster.reason(second).unwrap(), "busy: 0 of 4 devices free, 4 asked");
+    assert_eq!(cluster.reason(second).unwrap(), "busy: 0 of 4 GPUs free, 4 requested");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&second).unwrap());
     let removed = [("lack a required label", 2), ("have no matching GPU free", 1)];
     assert_eq!(explained.removed, removed);
@@ -85,7 +85,7 @@ fn a_rack_gets_no_more_work_than_it_has_power_for() {
     assert_eq!(status(&cluster), [active, pending, active]);
     let why = explain::lease(cluster.state(), cluster.state().leases.get(&second).unwrap());
     let why = why.reason.unwrap().to_string();
-    assert!(why.contains("4 in racks that have no power left for them"), "{why}");
+    assert!(why.contains("4 in racks at their power limit"), "{why}");
     // What is free now on one node is no more than its rack had left.
     for (lease, then) in [(third, pending), (first, active)] {
         cluster.apply(operator(), Command::ReleaseLease { lease }).unwrap();

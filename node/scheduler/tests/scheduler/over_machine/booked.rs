@@ -71,10 +71,7 @@ fn a_reservation_is_served_in_time_under_load_and_its_devices_are_used_until_the
     }
     assert!(used > 40, "others used its devices in {used} of 89 looks");
     let told = cluster.reason(claimant).unwrap();
-    assert!(
-        told.contains(&format!("{reservation}, which it claims, begins at")),
-        "{told}"
-    );
+    assert!(told.contains(&format!("{reservation} starts at")), "{told}");
     cluster.now_ms += 19_000;
     cluster.second(&mut scheduler);
     assert_eq!(
@@ -178,7 +175,7 @@ fn who_waits_because_of_a_reservation_is_told_so_and_from_when_there_is_room() {
     cluster.duration = Span::seconds(3_600);
     let waits = cluster.request_of("green", 2, Plan::OnDemand);
     cluster.second(&mut Scheduler::new());
-    let told = "busy: 1 of 4 devices free, 2 asked; 3 reserved before it would be over";
+    let told = "busy: 1 of 4 GPUs free, 2 requested; 3 reserved during the requested duration";
     assert_eq!(cluster.reason(waits).unwrap(), told);
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waits).unwrap());
     assert_eq!(explained.earliest, Some(ends));

@@ -146,7 +146,7 @@ fn an_elastic_lease_grows_into_what_is_free_and_gives_it_back_to_who_waits() {
         |command: &&Command| matches!(command, Command::DisplaceLease { cause, .. } if cause.by() == Some(waits));
     assert_eq!(said.iter().filter(for_it).count(), 1, "{said:?}");
     // Whoever waits is told for whom, and not that all is busy.
-    let told = format!("room is made for it: it starts when {elastic} has stopped");
+    let told = format!("preempting {elastic}; it starts when the GPUs are free");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waits).unwrap());
     assert_eq!(explained.reason.unwrap().to_string(), told);
     cluster.now_ms += 5_000;

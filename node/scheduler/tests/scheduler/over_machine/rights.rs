@@ -140,7 +140,7 @@ fn a_tenant_with_limits_is_planned_within_them_and_told_so() {
     assert_eq!(cluster.status(first), LeaseStatus::Active);
     assert_eq!(cluster.status(second), LeaseStatus::Pending);
     let told = cluster.reason(second).unwrap();
-    assert_eq!(told, "the limits of tenant blue leave 1 a100; 2 devices asked");
+    assert_eq!(told, "the limits of tenant blue leave 1 a100; 2 GPUs requested");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&second).unwrap());
     assert_eq!(explained.reason.unwrap().to_string(), told);
     // It keeps nothing from others.
