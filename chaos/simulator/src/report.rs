@@ -1,6 +1,6 @@
-//! What a run was worth: its verdict, what broke, what befell it, and how to see it again.
+//! The result of a simulation run: its verdict, violations, fault plan and replay command.
 //!
-//! The one rule: a run with too little traffic or too few faults proves nothing, and is void, not passed.
+//! A run with too little traffic or too few faults proves nothing, so it is void rather than passed.
 
 use std::fmt;
 
@@ -13,37 +13,37 @@ use crate::fault::Plan;
 use crate::net::Traffic;
 use crate::trace::{Event, Kind, RECENT_EVENTS};
 
-/// An event of the log, with the time at which the first replica applied it, in nanoseconds since the run began.
+/// A log event and the time at which a replica first applied it, in nanoseconds since the run began.
 pub type Decided = (u64, EventRecord);
 
-/// Commands that must have been committed for a run to count.
+/// A run with fewer committed commands is void.
 pub const COMMANDS_MIN: u64 = 200;
-/// Changes of the leader that must have happened for a run to count.
+/// A run with fewer leader changes is void.
 pub const LEADER_CHANGES_MIN: u64 = 2;
-/// Crashes that lost unsynced writes, of which a run that counts has at least this many.
+/// A run with fewer crashes that lost unsynced writes is void.
 pub const LOSSY_CRASHES_MIN: u64 = 1;
-/// Starts of work that a run needs to count.
+/// A run with fewer workload starts is void.
 pub const STARTS_MIN: u64 = 10;
 
-/// Violations that a failure tells of: most of what comes later follows from the first.
+/// Maximum violations to print. Later ones usually follow from the first.
 const VIOLATIONS_TOLD_MAX: usize = 5;
 
-/// How a run ended. The exit codes are public.
+/// The outcome of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// Everything held, and enough happened for that to mean something.
+    /// All invariants held under sufficient load and faults.
     Pass,
-    /// Too little happened.
+    /// The run had too little load or too few faults to prove anything.
     Void,
-    /// A checker ran out of its budget, so nothing is known.
+    /// A checker exhausted its search budget.
     Undecided,
-    /// An invariant broke.
+    /// An invariant was violated.
     Violation,
 }
 
 impl Verdict {
-    /// The exit code of a run that ended like this.
+    /// Returns the process exit code. These codes are a stable interface.
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::Pass => 0,
@@ -54,51 +54,51 @@ impl Verdict {
     }
 }
 
-/// What happened in a run.
+/// Activity counters of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
-    /// Commands that were committed.
+    /// Committed commands.
     pub commands: u64,
-    /// Those that took effect.
+    /// Commands that took effect.
     pub effects: u64,
-    /// Changes of the leader, the first one not counted.
+    /// Leader changes, excluding the first election.
     pub leader_changes: u64,
-    /// Processes that were killed, machines that lost their power included.
+    /// Process crashes, including power losses.
     pub crashes: u64,
-    /// Losses of power that took unsynced writes with them.
+    /// Power losses that dropped unsynced writes.
     pub lossy_crashes: u64,
-    /// Faults that struck.
+    /// Injected faults.
     pub faults: u64,
-    /// Requests of clients that were acknowledged.
+    /// Acknowledged client requests.
     pub acknowledged: u64,
-    /// Requests that were refused.
+    /// Rejected client requests.
     pub refused: u64,
-    /// Requests whose fate their client does not know.
+    /// Client requests with an unknown outcome.
     pub unknown: u64,
-    /// Fresh reads that were answered.
+    /// Completed linearizable reads.
     pub reads: u64,
-    /// Work that began to execute, or was let go on.
+    /// Workload starts and thaws.
     pub starts: u64,
-    /// Leases that stood because a node was not heard.
+    /// Leases frozen because a node was unreachable.
     pub freezes: u64,
-    /// Leases that had to move.
+    /// Lease migrations.
     pub moves: u64,
-    /// States of work that were committed as saved.
+    /// Committed checkpoints.
     pub saved: u64,
-    /// Work that began with a saved state.
+    /// Workloads that resumed from a checkpoint.
     pub resumed: u64,
-    /// Times that a subscriber was told that events are gone from all replicas.
+    /// Times that a subscriber skipped events that no replica retained.
     pub skips: u64,
     /// Nodes that were declared lost.
     pub losses: u64,
-    /// Snapshots that replicas took in from others.
+    /// Raft snapshots installed from another replica.
     pub snapshots_installed: u64,
-    /// What checkers judged.
+    /// Observations passed to the checkers.
     pub observations: u64,
 }
 
 impl Counts {
-    /// Why the run proves nothing, if it does not.
+    /// Returns the first minimum that the run missed, if any.
     pub fn void_reason(&self) -> Option<String> {
         let least = [
             ("committed commands", self.commands, COMMANDS_MIN),
@@ -108,47 +108,47 @@ impl Counts {
                 self.lossy_crashes,
                 LOSSY_CRASHES_MIN,
             ),
-            ("starts of work", self.starts, STARTS_MIN),
+            ("workload starts", self.starts, STARTS_MIN),
         ];
         let (what, got, wanted) = least.into_iter().find(|(_, got, wanted)| got < wanted)?;
         Some(format!("{got} {what}, at least {wanted} are needed"))
     }
 }
 
-/// One run.
+/// The result of one run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Hash over everything that happened; in sixteen hex digits when written, for many readers of JSON round large numbers.
+    /// The trace hash. Serialized as 16 hex digits, because many JSON parsers round large integers.
     #[serde(serialize_with = "hex")]
     pub trace: u64,
-    /// How many events that covers.
+    /// The number of trace events.
     pub events: u64,
     /// Virtual time, in milliseconds.
     pub simulated_ms: u64,
-    /// What happened.
+    /// Activity counters.
     pub counts: Counts,
-    /// What became of the packets.
+    /// Packet counters.
     pub traffic: Traffic,
-    /// What broke.
+    /// Invariant violations.
     pub violations: Vec<Violation>,
-    /// What a checker could not decide.
+    /// Checks that were inconclusive.
     pub undecided: Vec<String>,
-    /// What the faults met.
+    /// The cluster situations in which each kind of fault was injected.
     pub coverage: Coverage,
-    /// What befell the cluster.
+    /// The fault plan.
     pub plan: Plan,
-    /// The line that runs it again; a plan of its own comes in beside it.
+    /// The command that reproduces the run. A custom plan must be supplied separately.
     pub replay: String,
-    /// Where every replica stood in the end, one line each.
+    /// The final state of each replica, one line each.
     pub replicas: Vec<String>,
-    /// The event after which the first invariant broke, counted from 1: what `replay --until` takes.
+    /// The 1-based number of the last event before the first violation, as `replay --until` takes it.
     pub broke_after: Option<u64>,
-    /// All events when they were to be kept, or else the last before the end or before the first violation.
+    /// All events of a complete trace. Otherwise, the last ones before the first violation or the end of the run.
     #[serde(skip)]
     pub recent: Vec<Event>,
-    /// What the log was decided into and when; only of runs whose every event is kept.
+    /// The state machine's events. Recorded only with a complete trace.
     #[serde(skip)]
     pub log: Vec<Decided>,
 }
@@ -158,7 +158,7 @@ fn hex<S: Serializer>(trace: &u64, serializer: S) -> Result<S::Ok, S::Error> {
 }
 
 impl Report {
-    /// How the run ended.
+    /// Returns the most severe verdict that applies.
     pub fn verdict(&self) -> Verdict {
         if !self.violations.is_empty() {
             Verdict::Violation
@@ -171,7 +171,7 @@ impl Report {
         }
     }
 
-    /// The events that were kept, one line each, and between them what the log was decided into.
+    /// Renders the retained trace events and log events in time order, one per line.
     pub fn history(&self) -> String {
         let mut log = self.log.iter().peekable();
         let mut text = String::new();
@@ -188,28 +188,26 @@ impl Report {
         text
     }
 
-    /// The events up to the first violation, or to the end.
+    /// Returns the retained events up to the first violation, or all of them if there is none.
     pub fn before_it(&self) -> &[Event] {
         let has_all = self.recent.len() as u64 == self.events;
         self.upto(self.broke_after.filter(|_| has_all).unwrap_or(u64::MAX))
     }
 
-    /// The first events, so many of them.
+    /// Returns the first `event` retained events.
     pub fn upto(&self, event: u64) -> &[Event] {
         let length = usize::try_from(event).unwrap_or(usize::MAX).min(self.recent.len());
         &self.recent[..length]
     }
 
-    /// Everything that somebody needs who looks into a failure.
+    /// Renders a failure: violations, fault plan, replica states, recent events and commands to reproduce it.
     pub fn failure(&self) -> String {
         let mut text = String::new();
         for violation in self.violations.iter().take(VIOLATIONS_TOLD_MAX) {
             text.push_str(&format!("violation: {violation}\n"));
         }
         if let Some(more @ 1..) = self.violations.len().checked_sub(VIOLATIONS_TOLD_MAX) {
-            text.push_str(&format!(
-                "violation: and {more} more, which may well follow from these\n"
-            ));
+            text.push_str(&format!("violation: and {more} more, possibly caused by these\n"));
         }
         for undecided in &self.undecided {
             text.push_str(&format!("undecided: {undecided}\n"));
@@ -223,7 +221,7 @@ impl Report {
             let event = self
                 .broke_after
                 .map_or_else(String::new, |event| format!(", up to event {event}"));
-            text.push_str(&format!("events before it{event}:\n"));
+            text.push_str(&format!("recent events{event}:\n"));
         }
         for event in last_told(self.before_it()) {
             text.push_str(&format!("  {event}\n"));
@@ -232,21 +230,21 @@ impl Report {
             let file = self.replay.strip_prefix("holdfast-chaos replay ");
             let first = file.map_or("add --keep FILE to the next line, then ", |_| "");
             let file = file.unwrap_or("FILE");
-            text.push_str(&format!("make it smaller: {first}holdfast-chaos shrink {file}\n"));
+            text.push_str(&format!("shrink: {first}holdfast-chaos shrink {file}\n"));
         }
         text.push_str(&format!("replay: {}\n", self.replay));
         text
     }
 }
 
-/// The last of some events that say something to a reader.
+/// Returns the last [`RECENT_EVENTS`] events, excluding polls.
 pub fn last_told(events: &[Event]) -> Vec<&Event> {
     let told: Vec<&Event> = events.iter().filter(|event| event.kind != Kind::Poll).collect();
     told[told.len().saturating_sub(RECENT_EVENTS)..].to_vec()
 }
 
 impl fmt::Display for Report {
-    /// The last line of `run`: scripts read its first two words.
+    /// Formats the summary line of `run`. Scripts parse its first two words.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             trace,
@@ -258,7 +256,7 @@ impl fmt::Display for Report {
         write!(
             out,
             "trace {trace:016x} seed {seed} {:?}: {events} events, {} commands, {} leader changes, {} crashes of which \
-             {} lossy, {} starts, {} nodes lost, {} acknowledged, {} refused, {} unknown, {} reads, {}.{:03} s simulated",
+             {} lossy, {} starts, {} nodes lost, {} acknowledged, {} rejected, {} unknown, {} reads, {}.{:03} s simulated",
             self.verdict(),
             counts.commands,
             counts.leader_changes,
@@ -307,7 +305,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn run_counts_only_with_enough_commands_changes_and_losses() {
+    fn run_below_any_minimum_is_void() {
         assert_eq!(report().verdict(), Verdict::Pass);
         for short in [
             Counts {
@@ -339,7 +337,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn violation_outweighs_a_void_run() {
+    fn violation_takes_precedence_over_void() {
         let violations = vec![Violation {
             checker: "agreement",
             text: "x".to_owned(),
@@ -354,7 +352,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn events_shown_are_those_before_the_first_violation_and_no_polls() {
+    fn shown_events_end_at_the_violation_and_exclude_polls() {
         let event = |kind, number| Event {
             at_ns: number,
             host: 1,
@@ -373,12 +371,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn last_line_begins_with_the_trace_in_sixteen_digits() {
+    fn summary_starts_with_the_padded_trace_hash() {
         assert!(report().to_string().starts_with("trace 0000000000000abc seed 7 Pass"));
     }
 
     #[test]
-    fn exit_codes_are_the_public_ones() {
+    fn exit_codes_are_stable() {
         let codes = [Verdict::Pass, Verdict::Violation, Verdict::Undecided, Verdict::Void].map(Verdict::exit_code);
         assert_eq!(codes, [0, 1, 2, 3]);
     }

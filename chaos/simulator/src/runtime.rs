@@ -1,10 +1,10 @@
-//! A deterministic runtime for openraft: one thread, a seeded scheduler, virtual time, a clock per host.
+//! A deterministic runtime for openraft: one thread, a seeded scheduler, virtual time and a clock per host.
 //!
-//! Worlds run the production replica on it, unchanged: openraft takes its runtime as a type. tokio's own paused time
-//! is no substitute: its watch channel wakes in an order drawn from the operating system, so one seed gives many runs.
-//! The one rule: equal seeds give equal traces, in one process or in two.
+//! The same seed yields the same trace, even across processes. openraft is generic over its runtime, so the production
+//! replica runs here unchanged. tokio's paused time is not enough: its watch channel wakes receivers in an order seeded
+//! by the operating system.
 //!
-//! mpsc, oneshot and mutex are tokio's: they are first come, first served, and need no tokio runtime.
+//! tokio's mpsc, oneshot and mutex are reused, because they are FIFO and need no tokio runtime.
 
 mod clock;
 mod executor;
@@ -30,58 +30,58 @@ pub use self::watch::OrderedWatch;
 use crate::random::Stream;
 use crate::trace::{Event, Kind, Trace};
 
-/// The runtime type that openraft and the product's runtime-generic code take.
+/// The simulator's [`AsyncRuntime`], for openraft and runtime-generic production code.
 #[derive(Debug, Clone)]
 pub struct Simulated {
     seed: u64,
 }
 
 impl Simulated {
-    /// A runtime whose simulations run under this seed.
+    /// Creates a runtime with the given seed.
     pub const fn seeded(seed: u64) -> Self {
         Self { seed }
     }
 
-    /// Runs a future to its end, and returns what it left behind beside its output.
+    /// Runs a future to completion. Returns its output and the simulation's trace and statistics.
     ///
     /// # Panics
-    /// When the future panics, when nothing can run any more, or when a simulation already runs in this thread.
+    /// If the future panics, the simulation deadlocks, or this thread is already running a simulation.
     pub fn simulate<T>(&self, future: impl Future<Output = T>) -> (T, Finished) {
         executor::run(self.seed, Trace::default(), future)
     }
 
-    /// As [`Self::simulate`], with every event kept: to find where two runs part.
+    /// Like [`Self::simulate`], but retains every event, to find where two runs diverge.
     pub fn simulate_complete<T>(&self, future: impl Future<Output = T>) -> (T, Finished) {
         executor::run(self.seed, Trace::complete(), future)
     }
 }
 
-/// True time since the start of the simulated world's epoch, in nanoseconds; hosts see only their own clocks.
+/// Returns true (drift-free) virtual time in nanoseconds. Hosts see only their own clocks.
 pub fn true_now_ns() -> u64 {
     executor::with(|sim| sim.now_ns())
 }
 
-/// Time since the simulation began, in nanoseconds, as the trace counts it.
+/// Returns nanoseconds since the simulation began, the time base of the trace.
 pub fn elapsed_ns() -> u64 {
     executor::with(|sim| sim.elapsed_ns())
 }
 
-/// The boot clock of the current host.
+/// Reads the current host's boot clock.
 pub fn local_now() -> Instant {
     executor::with(|sim| sim.local_now(sim.host()))
 }
 
-/// The boot clock of any host.
+/// Reads the given host's boot clock.
 pub fn local_now_of(host: Host) -> Instant {
     executor::with(|sim| sim.local_now(host))
 }
 
-/// The host whose task runs.
+/// Returns the host of the running task.
 pub fn current_host() -> Host {
     executor::with(|sim| sim.host())
 }
 
-/// The host whose task runs and the time since the simulation began, in nanoseconds; none outside of a simulation.
+/// Returns the current host and [`elapsed_ns`], or `None` outside a simulation.
 pub fn speaking() -> Option<(Host, u64)> {
     executor::try_with(|sim| (sim.host(), sim.elapsed_ns()))
 }
@@ -91,12 +91,12 @@ pub fn sleep(duration: Duration) -> Sleep {
     Sleep::lasting(duration)
 }
 
-/// Waits until the current host's clock shows an instant.
+/// Waits until the current host's clock reaches `deadline`.
 pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep::until(deadline)
 }
 
-/// Waits until any host's boot clock shows this many milliseconds, whether that host runs or not.
+/// Waits until the given host's boot clock reaches `boot_ms`, even if that host is paused or down.
 pub fn sleep_until_of(host: Host, boot_ms: u64) -> Sleep {
     Sleep::of(host, Instant(boot_ms.saturating_mul(1_000_000)))
 }
@@ -114,7 +114,7 @@ pub fn spawn_on<T: Send + 'static>(host: Host, future: impl Future<Output = T> +
             executor::with(|sim| sim.note_panic(panic_text(panic.as_ref())));
             JoinError::Panicked
         });
-        // Nobody has to wait for a task.
+        // The join handle may have been dropped.
         let _ = sender.send(outcome);
     };
     executor::with(|sim| sim.spawn(host, Box::pin(body)));
@@ -124,7 +124,7 @@ pub fn spawn_on<T: Send + 'static>(host: Host, future: impl Future<Output = T> +
 fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(ToString::to_string);
     text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a panic without a text".to_owned())
+        .unwrap_or_else(|| "non-string panic payload".to_owned())
 }
 
 /// Drops every task of a host at once, as `kill -9` does; returns how many there were.
@@ -132,7 +132,7 @@ pub fn kill(host: Host) -> usize {
     executor::with(|sim| sim.kill(host))
 }
 
-/// Stops a host's tasks for a while, as SIGSTOP does; its clock goes on.
+/// Pauses a host's tasks, as SIGSTOP does. Its clock keeps running.
 pub fn pause(host: Host, duration: Duration) {
     executor::with(|sim| sim.pause(host, duration));
 }
@@ -142,12 +142,12 @@ pub fn set_rate(host: Host, rate_ppm: u64) {
     executor::with(|sim| sim.set_rate(host, rate_ppm));
 }
 
-/// The random stream of a name and numbers under the simulation's seed.
+/// Derives a random stream from the simulation's seed, a name and numbers.
 pub fn stream(name: &str, numbers: &[u64]) -> Stream {
     executor::with(|sim| sim.stream(name, numbers))
 }
 
-/// Notes an event of a host in the trace.
+/// Records a trace event.
 pub fn note(host: Host, kind: Kind, words: [u64; 3]) {
     executor::with(|sim| sim.note(host, kind, words));
 }
@@ -157,7 +157,7 @@ pub fn recent_events() -> Vec<Event> {
     executor::with(|sim| sim.trace(|trace| trace.recent().copied().collect()))
 }
 
-/// How many events the trace has so far.
+/// Returns the number of trace events so far.
 pub fn events() -> u64 {
     executor::with(|sim| sim.trace(|trace| trace.events()))
 }
@@ -178,7 +178,7 @@ pub enum JoinError {
     Panicked,
 }
 
-/// Waits for a task's output. Dropping it lets the task go on.
+/// Waits for a task's output. Dropping the handle detaches the task.
 pub struct JoinHandle<T>(tokio::sync::oneshot::Receiver<Result<T, JoinError>>);
 
 impl<T> fmt::Debug for JoinHandle<T> {
@@ -244,7 +244,7 @@ impl AsyncRuntime for Simulated {
         *error == JoinError::Panicked
     }
 
-    /// A stream seeded by the next draw of the current host's own stream.
+    /// Returns a stream seeded from the current host's random stream.
     fn thread_rng() -> Stream {
         executor::with(|sim| Stream::seeded(sim.draw(sim.host())))
     }
@@ -257,7 +257,7 @@ impl AsyncRuntime for Simulated {
         self.simulate(future).0
     }
 
-    /// Runs in line: a second thread would have an order of its own.
+    /// Runs inline, because a second thread would be nondeterministic.
     fn spawn_blocking<F, T>(body: F) -> impl Future<Output = Result<T, io::Error>> + Send
     where
         F: FnOnce() -> T + Send + 'static,

@@ -1,29 +1,29 @@
-//! Shrinking: from a case that fails to a small one that fails alike.
+//! Minimizes a failing case.
 //!
-//! Faults are left out by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input",
-//! IEEE TSE 2002), then clients, time and replicas. The one rule: a smaller case counts only when the same checker
-//! fires in it; another failure is another bug.
+//! Removes faults by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", IEEE
+//! TSE 2002), then reduces clients, duration and replicas. A smaller case is accepted only if the same checker fails,
+//! because a different failure is a different bug.
 
 use crate::case::Case;
 use crate::fault::Plan;
 
-/// Fewest replicas that are tried: with fewer a cluster has no majority to lose.
+/// The smallest cluster to try. Smaller ones tolerate no failure.
 const REPLICAS_MIN: u8 = 3;
-/// Shortest time of faults that is tried, in milliseconds.
+/// The shortest fault injection period to try.
 const SPAN_MS_MIN: u64 = 500;
 
-/// What became of a case.
+/// The result of shrinking a case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shrunk {
-    /// The smallest case found, with the trace that it makes.
+    /// The smallest failing case found, with its trace hash.
     pub case: Case,
     /// How many cases were run.
     pub runs: u64,
-    /// Whether no more runs were allowed before nothing more could be left out.
+    /// Whether the budget ran out, so the case may not be minimal.
     pub cut_short: bool,
 }
 
-/// Runs cases for as long as it may.
+/// The search state. `case` is the smallest failing case so far.
 struct Trial<'a> {
     runs: u64,
     may_go_on: &'a dyn Fn(u64) -> bool,
@@ -33,7 +33,7 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    /// Takes the change if the case still fails by the same checker with it.
+    /// Keeps the change if the same checker still fails with it.
     fn take(&mut self, change: impl FnOnce(&mut Case)) -> bool {
         let mut smaller = self.case.clone();
         change(&mut smaller);
@@ -53,7 +53,7 @@ impl Trial<'_> {
         !(self.may_go_on)(self.runs)
     }
 
-    /// Leaves out faults in ever smaller pieces, until none can go alone.
+    /// Removes faults in successively smaller chunks, until no single fault can be removed.
     fn faults(&mut self) {
         let mut pieces = 1;
         while !self.case.plan.steps.is_empty() && !self.over() {
@@ -78,7 +78,7 @@ impl Trial<'_> {
         while self.case.clients > 1 && self.take(|case| case.clients /= 2) {}
     }
 
-    /// Ends the faults sooner: those that would strike later are left out.
+    /// Repeatedly halves the fault injection period, dropping the faults after it.
     fn span(&mut self) {
         let halve = |case: &mut Case| {
             case.plan.span_ms = (case.plan.span_ms / 2).max(SPAN_MS_MIN);
@@ -101,7 +101,7 @@ impl Trial<'_> {
     }
 }
 
-/// The plan without the steps that name a replica which it has not.
+/// Drops the steps that target a replica that the plan no longer has.
 fn within(plan: &Plan) -> Plan {
     let fits = |step: &&crate::fault::Step| {
         let alone = Plan {
@@ -116,8 +116,10 @@ fn within(plan: &Plan) -> Plan {
     }
 }
 
-/// Shrinks a case. `may_go_on` is asked after so many runs whether there may be one more. `fires` runs a case and returns
-/// it with what it came to, as [`Case::again`] does; none when the case does not fail.
+/// Shrinks a case. Returns `None` if it does not fail.
+///
+/// `may_go_on` takes the number of runs so far and returns whether another is allowed. `fires` runs a case and returns
+/// it with its result, as [`Case::again`] does.
 pub fn shrink(case: &Case, may_go_on: &dyn Fn(u64) -> bool, fires: &mut dyn FnMut(&Case) -> Case) -> Option<Shrunk> {
     let first = fires(case);
     let mut trial = Trial {
@@ -127,7 +129,7 @@ pub fn shrink(case: &Case, may_go_on: &dyn Fn(u64) -> bool, fires: &mut dyn FnMu
         case: first,
         fires,
     };
-    // What is added after the plan would hide what the plan lacks.
+    // Extra faults after the plan would hide which of the planned ones are needed.
     trial.take(|case| case.make_up = false);
     loop {
         let before = trial.case.clone();
@@ -182,7 +184,7 @@ mod tests {
         move |runs| runs < runs_max
     }
 
-    /// Runs nothing: the case fails when this says so.
+    /// Returns a fake runner, in which `fails` names the failing checker.
     fn judged(fails: impl Fn(&Case) -> Option<&'static str>) -> impl FnMut(&Case) -> Case {
         move |case| Case {
             checker: fails(case).map(str::to_owned),
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn two_faults_that_fail_only_together_are_found_among_forty() {
+    fn finds_two_interacting_faults_among_forty() {
         let steps: Vec<Step> = (0..40).map(|n| kill(u8::try_from(n % 3).unwrap(), 100 * n)).collect();
         let pair = [steps[3], steps[31]];
         let both = move |case: &Case| {
@@ -201,12 +203,15 @@ mod tests {
         let shrunk = shrink(&case(steps), &upto(1_000), &mut judged(both)).unwrap();
         assert_eq!(shrunk.case.plan.steps, pair);
         assert_eq!((shrunk.case.clients, shrunk.case.plan.replicas), (1, 3));
-        assert!(shrunk.case.plan.span_ms > 3_100, "the second fault must still strike");
+        assert!(
+            shrunk.case.plan.span_ms > 3_100,
+            "the second fault must still be injected"
+        );
         assert!(!shrunk.case.make_up && !shrunk.cut_short);
     }
 
     #[test]
-    fn another_failure_is_not_taken_for_this_one() {
+    fn different_failure_is_not_accepted() {
         let steps = vec![kill(0, 1), kill(1, 2)];
         let wanted = steps.clone();
         let judge = move |case: &Case| {
@@ -218,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_without_any_fault_loses_all_of_them() {
+    fn removes_all_faults_if_none_is_needed() {
         let steps = (0..9).map(|n| kill(0, n)).collect();
         let shrunk = shrink(&case(steps), &upto(1_000), &mut judged(|_| Some("panic"))).unwrap();
         assert_eq!(shrunk.case.plan.steps, []);
@@ -226,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_go_with_the_faults_that_name_them() {
+    fn removes_replicas_with_their_faults() {
         let steps = vec![kill(4, 1), kill(0, 2)];
         let judge = |case: &Case| {
             let first = case.plan.steps.contains(&kill(0, 2));

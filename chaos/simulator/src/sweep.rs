@@ -1,7 +1,6 @@
-//! A sweep: many seeds, over several threads, until they or the time are used up.
+//! Runs a range of seeds in parallel, within a time limit.
 //!
-//! The one rule: a seed is begun or it is not; when the time is up the seeds that run are finished, so that what is
-//! reported was wholly seen.
+//! Seeds in progress at the limit run to completion, so no partial run is reported.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -12,18 +11,18 @@ use crate::coverage::Coverage;
 use crate::random::mix;
 use crate::report::{Report, Verdict};
 
-/// Many runs.
+/// Totals over the runs of a sweep.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Sweep {
-    /// Runs that were asked for.
+    /// Requested runs.
     pub asked: u64,
-    /// Runs.
+    /// Completed runs.
     pub seeds: u64,
-    /// Runs in which an invariant broke.
+    /// Runs that violated an invariant.
     pub violations: u64,
-    /// Runs that proved nothing.
+    /// Runs with too little load or too few faults to prove anything.
     pub void: u64,
-    /// Runs with a checker out of its budget.
+    /// Runs in which a checker exhausted its search budget.
     pub undecided: u64,
     /// Commands committed over all runs.
     pub commands: u64,
@@ -35,13 +34,13 @@ pub struct Sweep {
     pub simulated_per_cpu: f64,
     /// Nodes that were declared lost over all runs.
     pub losses: u64,
-    /// One hash over all runs, whatever their order: the same seeds give the same one in every process.
+    /// An order-independent hash of all traces. The same seeds yield the same hash in any process.
     pub trace: String,
-    /// Pairs of a kind of fault and a situation that were met, of all that there are.
+    /// Covered (fault kind, situation) pairs.
     pub pairs_met: usize,
-    /// See [`Self::pairs_met`].
+    /// Possible (fault kind, situation) pairs.
     pub pairs: usize,
-    /// What the faults met.
+    /// Combined fault coverage.
     pub coverage: Coverage,
     /// Seeds that did not pass, at most the first 100.
     pub failed: Vec<u64>,
@@ -68,13 +67,13 @@ impl Sweep {
         }
     }
 
-    /// Notes the CPU time that all of it took.
+    /// Records the total CPU time.
     pub fn spent(&mut self, cpu_ms: u64) {
         self.cpu_ms = cpu_ms;
         self.simulated_per_cpu = self.simulated_ms as f64 / cpu_ms.max(1) as f64;
     }
 
-    /// How the sweep ended: as its worst run, but a void run among others is a blind spot and no failure of all.
+    /// Returns the worst verdict of any run, except that the sweep is void only if every run is.
     pub fn verdict(&self) -> Verdict {
         if self.violations > 0 {
             Verdict::Violation
@@ -88,8 +87,9 @@ impl Sweep {
     }
 }
 
-/// Runs the seeds from `from` on, `count` of them, over `jobs` threads; no seed is begun after `over` says true. Each
-/// report goes to `told` as it comes, which is not in the order of the seeds.
+/// Runs `count` seeds starting at `from` on `jobs` threads, starting no more once `over` returns true.
+///
+/// Passes each report to `told` in completion order.
 pub fn run(
     from: u64,
     count: u64,
@@ -111,7 +111,7 @@ pub fn run(
             let report = world(seed);
             let mut sweep = sweep.lock().unwrap_or_else(PoisonError::into_inner);
             sweep.add(&report);
-            // Under the lock: lines of two reports are not mixed.
+            // Hold the lock so that the output of two reports does not interleave.
             told(&report);
         }
     };
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn every_seed_is_run_once_whatever_the_number_of_jobs() {
+    fn each_seed_runs_once_at_any_parallelism() {
         for jobs in [1, 3] {
             let told = Mutex::new(Vec::new());
             let note = |report: &Report| told.lock().unwrap().push(report.seed);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn no_seed_is_begun_after_the_time_is_up() {
+    fn no_seed_starts_after_the_time_limit() {
         let begun = AtomicU64::new(0);
         let world = |seed| {
             begun.fetch_add(1, Ordering::Relaxed);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn sweep_fails_with_its_worst_run_and_is_void_only_as_a_whole() {
+    fn verdict_is_the_worst_run_but_void_only_if_all_are() {
         let void = Report {
             counts: Counts::default(),
             ..report()

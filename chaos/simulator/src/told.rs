@@ -1,4 +1,4 @@
-//! What simulated parts have to say: the product's own log lines, with simulated time and the host before each.
+//! Prints the logs of simulated nodes, prefixed with virtual time and host.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use tracing_subscriber::fmt::time::FormatTime;
 
 use crate::runtime;
 
-/// Milliseconds since the simulation began, as reports and traces count them, and whose task speaks.
+/// Formats the milliseconds since the simulation began, as in reports and traces, and the current host.
 struct SimulatedTime;
 
 impl FormatTime for SimulatedTime {
@@ -21,17 +21,17 @@ impl FormatTime for SimulatedTime {
     }
 }
 
-/// Writes log lines that pass `filter` to the standard error; its words are those of `RUST_LOG`.
+/// Sends log lines that match `filter`, in `RUST_LOG` syntax, to stderr.
 ///
 /// # Errors
-/// The filter is none.
+/// If the filter is invalid.
 pub fn tell(filter: &str) -> Result<(), ParseError> {
     let told = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(filter)?)
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .with_timer(SimulatedTime);
-    // Whoever speaks already goes on.
+    // Keep the existing subscriber, if there is one.
     let _ = told.try_init();
     Ok(())
 }

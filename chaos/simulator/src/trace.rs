@@ -1,18 +1,18 @@
-//! The trace of a simulation: one hash over everything that happened, and the last events in readable form.
+//! A simulation's trace: a running hash of all events, and a buffer of the most recent ones.
 //!
-//! The runtime notes each timer and each poll, the network each message, the disk each write and sync, the fault
-//! injector each fault. The one rule: whatever two runs of one seed could do differently is noted here, so that equal
-//! hashes mean equal runs. Events are kept as words and rendered only when somebody asks, for most are never read.
+//! Everything that could differ between two runs must be recorded here (polls, timers, messages, writes, fsyncs and
+//! faults), so that equal hashes imply equal runs. Most events are never read, so they are stored as integers and
+//! formatted on demand.
 
 use std::collections::VecDeque;
 use std::fmt;
 
 use crate::random::mix;
 
-/// Events that are kept for the report of a failure, and shown.
+/// The number of events retained for a failure report.
 pub const RECENT_EVENTS: usize = 200;
 
-/// What happened. The number goes into the hash.
+/// The type of an event. Its discriminant is hashed. Each variant lists its [`Event::words`] after the colon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u64)]
 pub enum Kind {
@@ -20,41 +20,41 @@ pub enum Kind {
     Poll = 1,
     /// A timer fired: local deadline.
     Timer = 2,
-    /// A host's tasks were dropped: how many.
+    /// A host was killed: number of tasks dropped.
     Kill = 3,
-    /// A host stopped running: until when.
+    /// A host was paused: end of the pause.
     Pause = 4,
     /// A host's clock changed its rate: parts per million.
     Rate = 5,
-    /// A message left: receiver, serial, digest.
+    /// A message was sent: receiver, serial, digest.
     Send = 6,
     /// A message arrived: sender, serial, digest.
     Deliver = 7,
-    /// A message was lost, or cut off: receiver, serial, reason.
+    /// A message was dropped by packet loss or a partition: receiver, serial, reason.
     Drop = 8,
     /// Bytes were written: file, offset, digest.
     Write = 9,
     /// A file was synced: file, bytes made durable.
     Sync = 10,
-    /// A disk lost what was not synced: operations, bytes.
+    /// A disk lost unsynced writes: operations, bytes.
     Lose = 11,
-    /// A client's operation, began or ended: client, serial, outcome.
+    /// A client request finished: request ID, outcome, log index.
     Operation = 12,
-    /// A replica applied: index, state hash.
+    /// A replica applied an entry: index, entry digest, state hash.
     Apply = 13,
-    /// A fault of the plan: its number.
+    /// A fault was injected: its index in the plan.
     Fault = 14,
-    /// A replica saw itself lead: term.
+    /// A replica became leader: term.
     Lead = 15,
-    /// Anything else that a world wants in its hash: a label's digest, a value.
+    /// Any other data to include in the hash: label, value.
     Note = 16,
-    /// It was decided that a lease begins a phase: lease, phase as [`LEASE_PHASES`] counts them.
+    /// A lease entered a phase: lease, index into [`LEASE_PHASES`].
     Lease = 17,
-    /// Work begins to execute or stands still: lease, epoch and attempt, 1 or 0.
+    /// A workload started or stopped executing: lease, epoch and attempt, 1 if executing.
     Execute = 18,
 }
 
-/// Names of the phases of a lease, as [`Kind::Lease`] counts them.
+/// Names of the lease phases in [`Kind::Lease`] events.
 pub const LEASE_PHASES: [&str; 5] = ["waits", "placed", "runs", "frozen", "ended"];
 
 /// One event.
@@ -64,9 +64,9 @@ pub struct Event {
     pub at_ns: u64,
     /// The host concerned; 0 is the simulation itself.
     pub host: u64,
-    /// What happened.
+    /// The event type.
     pub kind: Kind,
-    /// Its words, as the kind tells.
+    /// The payload, whose meaning depends on [`Kind`].
     pub words: [u64; 3],
 }
 
@@ -111,7 +111,7 @@ impl Trace {
         }
     }
 
-    /// Notes one event.
+    /// Records an event.
     pub fn note(&mut self, event: Event) {
         let Event {
             at_ns,
@@ -123,7 +123,7 @@ impl Trace {
             self.hash = mix(self.hash.rotate_left(5) ^ word);
         }
         self.events += 1;
-        // Polls are nearly all of the events and say nothing to a reader; a complete trace wants them all the same.
+        // Polls would crowd out the useful events, so only a complete trace retains them.
         if kind == Kind::Poll && self.keep != usize::MAX {
             return;
         }
@@ -133,12 +133,12 @@ impl Trace {
         self.recent.push_back(event);
     }
 
-    /// The hash over everything noted so far.
+    /// Returns the hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many events were noted.
+    /// Returns the number of recorded events.
     pub fn events(&self) -> u64 {
         self.events
     }
@@ -149,7 +149,7 @@ impl Trace {
     }
 }
 
-/// A digest of bytes for the trace: not cryptographic, equal for equal bytes on every machine.
+/// Returns a portable, non-cryptographic hash of `bytes`.
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = bytes.len() as u64;
     let mut chunks = bytes.chunks_exact(8);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn hash_tells_order_host_and_words_apart() {
+    fn hash_covers_order_host_and_payload() {
         let base = hash_of(&[event(1, 1), event(1, 2)]);
         assert_eq!(base, hash_of(&[event(1, 1), event(1, 2)]));
         assert_ne!(base, hash_of(&[event(1, 2), event(1, 1)]));

@@ -1,8 +1,7 @@
-//! Workloads: what clients ask of a simulated cluster. Real commands of the product, made from a stream.
+//! Generates the commands that are sent to a simulated cluster.
 //!
-//! [`setup`] makes the cluster, [`client`] are people with tokens; values in, values out, and the world moves them. The
-//! one rule: a workload never waits and never reads a clock, so that one seed asks the same things whatever the cluster
-//! answers.
+//! [`setup`] bootstraps the cluster, and [`client`] generates random requests. Generators never wait, do IO or read a
+//! clock, so their output is reproducible from the seed.
 
 pub(crate) mod billing;
 pub mod client;

@@ -1,8 +1,8 @@
-//! Worlds: simulated clusters of production replicas, and everything around them.
+//! A simulated world: a cluster of production replicas with simulated hardware, clients and operators.
 //!
-//! [`run`] is one run: found the cluster, let a plan of faults befall it under load, heal it, and demand that it
-//! converges and serves. [`observe`] lets the checkers see what passes a replica's storage, [`judge`] tells them. The
-//! one rule: what is inside a replica is the product's code, and what is outside of it is simulated.
+//! [`run`] bootstraps the cluster, injects a plan of faults under load, heals them, and requires the cluster to
+//! converge and serve requests. [`observe`] intercepts each replica's storage operations, and [`judge`] feeds them to
+//! the checkers.
 
 pub mod assembly;
 pub mod carriage;
@@ -52,20 +52,20 @@ use crate::runtime::{self, Finished, Host, Simulated};
 use crate::trace::digest;
 use crate::workload::setup;
 
-/// How a run is set up.
+/// The configuration of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// Replicas, all of which vote.
+    /// The number of voters.
     pub replicas: u8,
-    /// Clients that send requests.
+    /// The number of clients.
     pub clients: u64,
-    /// How long faults go on.
+    /// The length of the fault injection period.
     pub span_ms: u64,
-    /// The plan; the seed's own when there is none, or that of the planted bug.
+    /// The fault plan. Defaults to the mutant's targeted plan if it has one, or else to one generated from the seed.
     pub plan: Option<Plan>,
-    /// After the plan, bring about the lossy crash or the change of the leader that a run needs to count.
+    /// After the plan, inject any lossy crash or leader change without which the run would be void.
     pub make_up: bool,
-    /// A planted bug, to prove that it is caught.
+    /// A bug to inject, to verify that a checker catches it.
     pub mutant: Option<Mutant>,
     /// Keep every event of the trace and of the log.
     pub complete_trace: bool,
@@ -85,17 +85,17 @@ impl Default for Options {
     }
 }
 
-/// Worlds with learners, and how many they have.
+/// Share of runs with Raft learners.
 const LEARNERS_PER_1000: u64 = 250;
 const LEARNERS: u8 = 2;
 
-/// How long the nodes of a new cluster may take to become voters.
+/// Timeout for the nodes of a new cluster to become voters.
 const FOUND_MS: u64 = 30_000;
 
-/// What [`Mutant::ClockBeyondRho`] makes of a clock.
+/// The clock rate under [`Mutant::ClockBeyondRho`].
 const SLOW_PPM: u64 = 700_000;
 
-/// Subscribers, and how long the slowest of each waits between two reads.
+/// Each event subscriber's number and maximum poll interval in milliseconds.
 const SUBSCRIBERS: [(u64, u64); 2] = [(1, 40), (2, 900)];
 
 /// Runs one seed.
@@ -117,7 +117,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     report(seed, options, plan, ended, &finished)
 }
 
-/// Runs one seed to tell somebody about it: once more with every event kept, when what broke was only seen later.
+/// Runs one seed. If a violation was detected too late to retain the events before it, reruns with a complete trace.
 pub fn run_and_tell(seed: u64, options: &Options) -> Report {
     let report = run(seed, options);
     if !report.recent.is_empty() {
@@ -183,25 +183,26 @@ fn replay(seed: u64, options: &Options) -> String {
     line
 }
 
-/// What is left of a world besides its trace.
+/// The result of a run, apart from its trace.
 struct Ended {
     judged: Judged,
     traffic: crate::net::Traffic,
     replicas: Vec<String>,
 }
 
-/// Worlds in 1,000 that have a commitment and a prepaid tenant.
+/// Share of runs with a commitment and a prepaid tenant.
 const RENTERS_PER_1000: u64 = 300;
-/// Worlds in 1,000 in which people sign up and pay.
+/// Share of runs in which customers sign up and pay.
 const CUSTOMERS_PER_1000: u64 = 200;
 
 async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
-    // A mutant's trap counts on the places of its voters.
+    // A mutant's targeted plan relies on fixed voter indexes.
     let has_learners = options.mutant.is_none() && runtime::stream("learners", &[]).chance(LEARNERS_PER_1000);
     let learners = if has_learners { LEARNERS } else { 0 };
     let cluster =
         Cluster::new(options.replicas, plan.spares() + learners, judge, options.mutant).with_learners(learners);
-    // Slow ones do harm only under a leader whose clock is right, and the first one to lead soon loses its power.
+    // Slow clocks are unsafe only under a leader with an accurate one. Pick that node at random, because the first
+    // leader soon loses power.
     let right = runtime::stream("right-clock", &[]).between(1, options.replicas.into());
     for machine in cluster.machines.iter() {
         match options.mutant {
@@ -209,7 +210,7 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
             Some(Mutant::LateSync) => machine.disk.let_syncs_be_late(),
             Some(Mutant::HeldUnsynced) => machine.disk.let_syncs_lie_below(carriage::STORE.as_ref()),
             Some(Mutant::ClockBeyondRho) if machine.id.0 != right => runtime::set_rate(machine.host, SLOW_PPM),
-            // The others are planted in each life.
+            // Other mutants are injected when a daemon starts.
             _ => {}
         }
     }
@@ -231,14 +232,14 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     );
     futures_util::future::join(inject::run(cluster.clone(), plan), beside).await;
     cluster.heal();
-    // What comes after a violation tells nothing more, and takes most of the time.
+    // Skip the slow recovery checks after a violation, since they would add no information.
     let sound = cluster.judge.violations() == 0;
     if sound {
         heal::make_up(&cluster, options.make_up).await;
     }
     cluster.close();
     for client in clients {
-        // A client has no reason to die; its panic is noted by the runtime.
+        // The runtime records panics, which are reported below.
         let _ = client.await;
     }
     if sound {
@@ -256,7 +257,7 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         traffic: cluster.network.traffic(),
         replicas: describe(&cluster),
     };
-    // Services hold the network that holds them.
+    // Break the reference cycle between the network and its services.
     cluster
         .machines
         .iter()
@@ -264,9 +265,9 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     ended
 }
 
-/// Starts the clients and subscribers. Returns the tasks that end when the world closes.
+/// Starts the clients and subscribers. Returns the tasks that end after [`Cluster::close`].
 fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> {
-    // The tenant with arrays replaces the last client, so that its worlds take no longer.
+    // The job array client replaces the last regular client, so that these runs take no longer.
     let has_sweeps = count > 0 && sweeps::is_drawn(cluster);
     let mut clients: Vec<_> = (1..=count - u64::from(has_sweeps))
         .map(|number| runtime::spawn_on(Host(people::CLIENTS + number), people::client(cluster.clone(), number)))
@@ -289,7 +290,7 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
     clients
 }
 
-/// Plans name the places of voters only, so each learner is struck here, once.
+/// Crashes each learner once, because fault plans target only voters.
 async fn crash_learners(cluster: &Cluster, span_ms: u64) {
     let mut draws = runtime::stream("learner-faults", &[]);
     for place in (0..cluster.machines.len()).filter(|place| cluster.is_learner(cluster.machines[*place].id)) {
@@ -298,7 +299,7 @@ async fn crash_learners(cluster: &Cluster, span_ms: u64) {
     }
 }
 
-/// Sets the health policy and starts maintenance, in the worlds that have them.
+/// Sets the health policy and starts rolling maintenance, if this run enables fleet health.
 async fn operate(cluster: &Cluster, span_ms: u64) {
     let mut draws = runtime::stream("maintenance", &[]);
     let policy = HealthPolicy {
@@ -318,14 +319,14 @@ async fn operate(cluster: &Cluster, span_ms: u64) {
             .leader()
             .map(|leader| setup::of_operator(cluster.machines[leader].id, action.into()));
         if let Some(envelope) = envelope {
-            // Whatever comes of it is seen in the state.
+            // Best effort: a fault may interrupt the request.
             let _ = runtime::timeout(Duration::from_secs(1), people::propose_there(cluster, &envelope)).await;
         }
     }
 }
 
-/// Starts all machines and makes one cluster of them, as operators do: the first node begins alone, the others join
-/// it, and the product's own membership duty makes voters of them. With `waits_for_work` they also take work then.
+/// Starts all machines and bootstraps a cluster. The first node initializes Raft alone, the others join, and the
+/// production membership task promotes them to voters. With `waits_for_work`, also waits until all are schedulable.
 pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
     (0..cluster.machines.len()).for_each(|place| cluster.start(place));
     while cluster.members().any(|machine| machine.live().is_none()) {
@@ -340,7 +341,7 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
     if let Err(error) = first.replica.raft().initialize(alone).await {
         cluster
             .judge
-            .violate("found", format!("the cluster cannot be made: {error}"));
+            .violate("found", format!("cannot initialize the cluster: {error}"));
     }
     people::propose_setup(cluster).await;
     let give_up_ns = runtime::true_now_ns() + FOUND_MS * 1_000_000;
@@ -357,9 +358,10 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
     };
     while !joined() {
         if runtime::true_now_ns() > give_up_ns {
-            return cluster
-                .judge
-                .violate("found", "the nodes do not vote and take work".to_owned());
+            return cluster.judge.violate(
+                "found",
+                "timed out waiting for nodes to become schedulable voters".to_owned(),
+            );
         }
         runtime::sleep(Duration::from_millis(20)).await;
     }
@@ -374,7 +376,7 @@ fn describe(cluster: &Cluster) -> Vec<String> {
             format!("index {} state {:016x}", state.applied.index, digest(&state.hash().0))
         });
         format!(
-            "{}: life {life}, boot {boots}, {stands}, {writes} writes, {syncs} syncs",
+            "{}: incarnation {life}, boot {boots}, {stands}, {writes} writes, {syncs} syncs",
             machine.id
         )
     };

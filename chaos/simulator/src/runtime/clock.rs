@@ -1,16 +1,14 @@
-//! The boot clock of one simulated host: it starts anywhere, and runs faster or slower than true time.
+//! A simulated host's boot clock, with an arbitrary offset from true time and adjustable drift.
 //!
-//! Timers and instants of the runtime are measured on it. The one rule: converting a local deadline to true time
-//! rounds up, because a deadline rounded down fires early, finds that it is not due, and would fire again at the same
-//! instant for ever.
+//! The runtime's timers and instants use this clock.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
 
-/// Parts per million of a clock that runs true.
+/// The rate of a clock without drift, in parts per million.
 pub const TRUE_RATE_PPM: u64 = 1_000_000;
 
-/// One host's boot clock, as a line through the last change of its rate.
+/// A boot clock, as a linear function of true time since its last rate change.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HostClock {
     rate_ppm: u64,
@@ -19,7 +17,7 @@ pub(crate) struct HostClock {
 }
 
 impl HostClock {
-    /// A clock that shows `local_ns` at true time 0 and runs true.
+    /// Creates a drift-free clock that reads `local_ns` at true time 0.
     pub(crate) const fn starting_at(local_ns: u64) -> Self {
         Self {
             rate_ppm: TRUE_RATE_PPM,
@@ -28,25 +26,24 @@ impl HostClock {
         }
     }
 
-    /// What the clock shows at a true time.
+    /// Converts true time to local time.
     pub(crate) fn local(&self, now_ns: u64) -> u64 {
-        assert!(now_ns >= self.true_ns, "true time runs forward");
+        assert!(now_ns >= self.true_ns, "true time must be monotonic");
         self.local_ns + scale(now_ns - self.true_ns, self.rate_ppm, TRUE_RATE_PPM, false)
     }
 
-    /// The first true time at which the clock shows at least `local_ns`.
+    /// Returns the earliest true time at which the clock reads at least `local_ns`.
+    ///
+    /// Rounds up. Otherwise a timer would fire early, find that it is not due, and refire at the same instant forever.
     pub(crate) fn true_at(&self, local_ns: u64) -> u64 {
         let ahead = local_ns.saturating_sub(self.local_ns);
         self.true_ns
             .saturating_add(scale(ahead, TRUE_RATE_PPM, self.rate_ppm, true))
     }
 
-    /// Changes the rate from now on; what the clock shows does not jump.
+    /// Changes the rate without stepping the clock.
     pub(crate) fn set_rate(&mut self, now_ns: u64, rate_ppm: u64) {
-        assert!(
-            rate_ppm > 0,
-            "a clock that stands still has no deadlines: pause the host instead"
-        );
+        assert!(rate_ppm > 0, "clock rate must be positive; pause the host instead");
         *self = Self {
             rate_ppm,
             local_ns: self.local(now_ns),
@@ -65,7 +62,7 @@ fn scale(value: u64, by: u64, per: u64, up: bool) -> u64 {
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
-/// A point on the boot clock of the host whose task asked for it.
+/// A reading of one host's boot clock. Instants of different hosts are not comparable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(pub(crate) u64);
 
@@ -79,7 +76,7 @@ impl Instant {
         self.0
     }
 
-    /// This instant plus a duration, at most the end of time.
+    /// Adds a duration, saturating on overflow.
     pub(crate) fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(nanos(duration)))
     }
@@ -130,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rate_changes_bend_the_clock_without_a_jump() {
+    fn rate_change_does_not_step_the_clock() {
         let mut clock = HostClock::starting_at(1_000);
         assert_eq!(clock.local(500), 1_500);
         clock.set_rate(500, 1_100_000);
@@ -141,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn deadline_has_come_at_the_true_time_it_converts_to_and_not_before() {
+    fn deadline_converts_to_the_earliest_due_time() {
         for rate in [1, 333_333, 900_000, 999_999, 1_000_000, 1_000_001, 1_100_000, 7_000_000] {
             let mut clock = HostClock::starting_at(0);
             clock.set_rate(10, rate);

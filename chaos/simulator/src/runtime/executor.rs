@@ -1,8 +1,8 @@
-//! The executor: one thread, virtual time, and a scheduler that draws the next task from the seed.
+//! A single-threaded executor with virtual time and seeded random scheduling.
 //!
-//! Tasks belong to hosts; a host has a boot clock, can be paused, and can be killed, which drops its tasks at once and
-//! in order. Time moves only when nothing can run. The one rule: no decision depends on anything but the seed. Tasks
-//! are woken only from this thread (a wake from another stops the run), and every collection that is walked is ordered.
+//! Each task belongs to a host, which has a boot clock and can be paused or killed. Time advances only when no task is
+//! runnable. Execution must depend on the seed alone, so every iterated collection is ordered, and a wakeup from
+//! another thread aborts the run.
 
 mod hosts;
 mod task;
@@ -24,22 +24,22 @@ use super::clock::Instant;
 use crate::random::Stream;
 use crate::trace::{Event, Kind, Trace};
 
-/// True time at the start of a simulation: above zero, so that "an hour before" exists.
+/// True time at the start of a simulation. Nonzero, so that subtracting up to an hour cannot underflow.
 const START_NS: u64 = 3_600_000_000_000;
 
-/// Polls at one instant of virtual time after which the run is held to be a live-lock.
+/// This many polls without virtual time advancing count as a livelock.
 const POLLS_PER_INSTANT_MAX: u64 = 2_000_000;
 
-/// A simulated machine. Host 0 is the simulation itself: its clock runs true, and no fault befalls it.
+/// A simulated machine. Host 0 is the simulator itself, which is exempt from clock drift and faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Host(pub u64);
 
 impl Host {
-    /// The simulation itself: fault injector, checkers, and whatever must not be killed.
+    /// The host of the fault injector, the checkers and other tasks that must never be killed.
     pub const WORLD: Self = Self(0);
 }
 
-/// Names one running timer.
+/// Identifies a pending timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TimerKey {
     at_ns: u64,
@@ -74,30 +74,30 @@ thread_local! {
     static STARTED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Gives the running simulation to `body`, or nothing when none runs in this thread.
+/// Calls `body` with this thread's simulation, if one is running.
 pub(crate) fn try_with<T>(body: impl FnOnce(&Simulation) -> T) -> Option<T> {
     let current = CURRENT.try_with(|current| current.borrow().clone()).ok().flatten();
     current.map(|sim| body(&sim))
 }
 
-/// Gives the running simulation to `body`.
+/// Calls `body` with this thread's simulation.
 ///
 /// # Panics
-/// When no simulation runs in this thread: the caller is code that belongs into one.
+/// If no simulation is running on this thread.
 pub(crate) fn with<T>(body: impl FnOnce(&Simulation) -> T) -> T {
     try_with(body).expect("simulated time, tasks and streams exist only inside a running simulation")
 }
 
-/// What a simulation leaves behind.
+/// The trace and statistics of a finished simulation.
 #[derive(Debug, Clone)]
 pub struct Finished {
-    /// Everything that happened.
+    /// The event trace.
     pub trace: Trace,
     /// Tasks that panicked, in order.
     pub panics: Vec<Panic>,
-    /// Virtual time that passed.
+    /// Elapsed virtual time.
     pub elapsed: Duration,
-    /// How often a task was polled.
+    /// Total task polls.
     pub polls: u64,
 }
 
@@ -185,7 +185,7 @@ impl Simulation {
         drop(cancelled);
     }
 
-    /// Starts a task on a host. A task that a dying task starts on its way out never runs.
+    /// Spawns a task on a host. Tasks spawned by the destructors of killed tasks are discarded.
     pub(crate) fn spawn(&self, host: Host, body: Body) {
         if self.dropping.get() {
             return;
@@ -225,7 +225,7 @@ impl Simulation {
         }
     }
 
-    /// Takes a ready task, drawn by the scheduler's stream.
+    /// Dequeues a random runnable task.
     fn next_ready(&self) -> Option<Arc<Task>> {
         let mut ready = self.ready.borrow_mut();
         match ready.len() {
@@ -235,7 +235,7 @@ impl Simulation {
         }
     }
 
-    /// Moves time to the next timer, and fires all that are due then: the scheduler draws their order.
+    /// Advances time to the next timer and fires all that are due. Returns false if no timer is pending.
     fn advance(&self) -> bool {
         let Some(at_ns) = self.timers.borrow().keys().next().map(|key| key.at_ns) else {
             return false;
@@ -278,7 +278,7 @@ impl Simulation {
         self.current.set(Host::WORLD);
     }
 
-    /// Runs until the root future has ended.
+    /// Runs until the root future completes.
     fn drive<T>(&self, root: impl Future<Output = T>) -> T {
         let mut root = pin!(root);
         let task = self.new_task(Host::WORLD, None);
@@ -301,42 +301,39 @@ impl Simulation {
                     }
                 }
             } else {
-                assert!(
-                    self.advance(),
-                    "dead-lock: nothing can run, and no timer will ever fire"
-                );
+                assert!(self.advance(), "deadlock: no runnable task and no pending timer");
             }
             if self.now_ns() != instant_ns {
                 (instant_ns, polls_before) = (self.now_ns(), self.polls.get());
             }
             let polls = self.polls.get() - polls_before;
-            assert!(polls < POLLS_PER_INSTANT_MAX, "live-lock: {polls} polls at one instant");
+            assert!(polls < POLLS_PER_INSTANT_MAX, "livelock: {polls} polls at one instant");
         }
     }
 }
 
-/// Ends a simulation also when its root future panics: its tasks are dropped while its time still exists.
+/// Tears a simulation down, even if its root future panics. Drops tasks first: their destructors may read virtual time.
 struct Running(Rc<Simulation>);
 
 impl Drop for Running {
     fn drop(&mut self) {
         self.0.tear_down();
         CURRENT.with(|current| current.borrow_mut().take());
-        // Whatever a queue still holds is dropped outside the simulation.
+        // Remaining queue entries are dropped outside the simulation.
         self.0.ready.borrow_mut().clear();
         self.0.timers.borrow_mut().clear();
     }
 }
 
-/// Runs a future to its end under a seed.
+/// Runs a future to completion under a seed.
 ///
 /// # Panics
-/// When a simulation already runs in this thread, when nothing can run any more, and when the future panics.
+/// If the future panics, the simulation deadlocks, or this thread is already running a simulation.
 pub(crate) fn run<T>(seed: u64, trace: Trace, root: impl Future<Output = T>) -> (T, Finished) {
     let sim = Rc::new(Simulation::new(seed, trace));
     CURRENT.with(|current| {
         let mut current = current.borrow_mut();
-        assert!(current.is_none(), "a simulation already runs in this thread");
+        assert!(current.is_none(), "this thread is already running a simulation");
         *current = Some(sim.clone());
     });
     let running = Running(sim.clone());

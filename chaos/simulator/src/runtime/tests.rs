@@ -13,7 +13,7 @@ fn passes_openrafts_runtime_suite() {
     openraft_rt::testing::Suite::<Simulated>::test_all();
 }
 
-/// A little of everything: tasks on five hosts that wait, wake each other, draw, pause, die and drift.
+/// Exercises timers, wakeups, randomness, a pause, a kill and clock drift across five hosts.
 async fn bustle() -> Vec<u64> {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let (sender, receiver) = OrderedWatch::channel(0_u64);
@@ -45,7 +45,7 @@ async fn bustle() -> Vec<u64> {
 }
 
 #[test]
-fn one_seed_gives_one_run_twice_in_a_process() {
+fn deterministic_within_a_process() {
     let (seen, first) = Simulated::seeded(7).simulate(bustle());
     let (again, second) = Simulated::seeded(7).simulate(bustle());
     let (_, other) = Simulated::seeded(8).simulate(bustle());
@@ -56,7 +56,7 @@ fn one_seed_gives_one_run_twice_in_a_process() {
 }
 
 #[test]
-fn one_seed_gives_one_run_in_every_process() {
+fn deterministic_across_processes() {
     const MARK: &str = "trace of seed 7: ";
     let (_, finished) = Simulated::seeded(7).simulate(bustle());
     let mine = format!("{MARK}{:016x}", finished.trace.hash());
@@ -64,14 +64,14 @@ fn one_seed_gives_one_run_in_every_process() {
     if std::env::var_os("HOLDFAST_CHAOS_CHILD").is_some() {
         return;
     }
-    let name = "runtime::tests::one_seed_gives_one_run_in_every_process";
+    let name = "runtime::tests::deterministic_across_processes";
     let child = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture"])
         .env("HOLDFAST_CHAOS_CHILD", "1")
         .output()
         .unwrap();
     let printed = String::from_utf8(child.stdout).unwrap();
-    assert!(printed.contains(&mine), "another process saw another run: {printed}");
+    assert!(printed.contains(&mine), "trace differs in the child process: {printed}");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn virtual_time_moves_only_when_nothing_can_run() {
 }
 
 #[test]
-fn fast_clock_makes_its_hosts_timers_early_even_those_that_already_run() {
+fn rate_change_reschedules_pending_timers() {
     Simulated::seeded(1).simulate(async {
         let host = Host(1);
         let before = true_now_ns();
@@ -100,7 +100,7 @@ fn fast_clock_makes_its_hosts_timers_early_even_those_that_already_run() {
 }
 
 #[test]
-fn paused_host_runs_nothing_and_finds_its_timers_late() {
+fn pause_delays_timers() {
     Simulated::seeded(1).simulate(async {
         let ticks = Arc::new(AtomicU64::new(0));
         let counter = ticks.clone();
@@ -121,7 +121,7 @@ fn paused_host_runs_nothing_and_finds_its_timers_late() {
 }
 
 #[test]
-fn longer_pause_wins_over_one_that_ends_within_it() {
+fn shorter_pause_does_not_end_a_longer_one() {
     Simulated::seeded(1).simulate(async {
         let before = true_now_ns();
         let waiting = spawn_on(Host(1), async { sleep(MS).await });
@@ -134,7 +134,7 @@ fn longer_pause_wins_over_one_that_ends_within_it() {
 }
 
 #[test]
-fn killed_host_drops_its_tasks_and_starts_none_from_their_destructors() {
+fn kill_drops_tasks_and_ignores_spawns_in_destructors() {
     struct Obstinate(Arc<AtomicU64>);
     impl Drop for Obstinate {
         fn drop(&mut self) {
@@ -177,18 +177,18 @@ fn task_may_kill_its_own_host() {
 }
 
 #[test]
-fn panic_ends_one_task_and_is_remembered() {
+fn panic_ends_one_task_and_is_recorded() {
     let (outcome, finished) =
-        Simulated::seeded(1).simulate(async { spawn_on(Host(3), async { assert_eq!(1, 2, "planted") }).await });
+        Simulated::seeded(1).simulate(async { spawn_on(Host(3), async { assert_eq!(1, 2, "injected") }).await });
     assert_eq!(outcome, Err(JoinError::Panicked));
     assert_eq!(finished.panics.len(), 1);
     assert_eq!(finished.panics[0].host, Host(3));
-    assert!(finished.panics[0].text.contains("planted"));
+    assert!(finished.panics[0].text.contains("injected"));
 }
 
 #[test]
-#[should_panic(expected = "dead-lock")]
-fn waiting_for_nothing_is_a_dead_lock_and_not_a_hang() {
+#[should_panic(expected = "deadlock")]
+fn deadlock_panics() {
     Simulated::seeded(1).simulate(std::future::pending::<()>());
 }
 
@@ -210,7 +210,7 @@ fn simulation_can_follow_one_that_panicked() {
     let first = std::panic::catch_unwind(|| {
         Simulated::seeded(1).simulate(async {
             spawn_on(Host(1), sleep(MS * 5));
-            panic!("planted");
+            panic!("injected");
         })
     });
     assert!(first.is_err());

@@ -1,7 +1,6 @@
-//! Sleeping and timing out in virtual time.
+//! Sleeps and timeouts in virtual time.
 //!
-//! Both are futures over one timer of the executor. The one rule: a timer is due when the *host's own* clock says so,
-//! which is asked again at each poll, so that a change of the clock's rate moves timers that already run.
+//! Each poll compares the deadline with the host's own clock, so a change of clock rate also affects pending timers.
 
 use std::fmt;
 use std::future::Future;
@@ -12,7 +11,7 @@ use std::time::Duration;
 use super::clock::Instant;
 use super::executor::{self, Host, TimerKey};
 
-/// Ends when the clock of the host that made it reaches the deadline.
+/// Completes when its host's clock reaches the deadline.
 #[must_use = "a sleep does nothing until it is awaited"]
 #[derive(Debug)]
 pub struct Sleep {
@@ -26,7 +25,7 @@ impl Sleep {
         Self::of(executor::with(|sim| sim.host()), deadline)
     }
 
-    /// By the clock of any host.
+    /// Sleeps until `deadline` on the given host's clock.
     pub(crate) const fn of(host: Host, deadline: Instant) -> Self {
         Self {
             host,
@@ -71,7 +70,7 @@ impl Drop for Sleep {
     }
 }
 
-/// A deadline passed before the future had ended.
+/// The deadline passed before the future completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Elapsed;
 

@@ -1,7 +1,7 @@
-//! A watch channel that wakes its receivers in the order in which they began to wait.
+//! A watch channel that wakes its receivers in FIFO order.
 //!
-//! tokio's wakes them in an order drawn from the operating system's random source, which alone makes two runs of one
-//! seed differ. openraft's core publishes its metrics and its flushed log positions through this channel.
+//! tokio's wakeup order is seeded by the operating system, which breaks determinism. openraft publishes its metrics and
+//! flushed log positions through this channel.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -27,11 +27,11 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        // A panicking task of one simulated host must not poison what its peers in this thread go on using.
+        // Ignore poisoning: one task's panic must not spread to the other users of the channel.
         self.value.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the value when `modify` says so, and tells everybody who waits.
+    /// Applies `modify`, and wakes all waiters if it returns true.
     fn write(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let changed = match self.value.try_write() {
             Ok(mut value) => modify(&mut value),
@@ -69,11 +69,11 @@ impl<T> Shared<T> {
     }
 }
 
-/// Sends values.
+/// The sending half of the channel.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// Sees the newest value, and waits for newer ones.
+/// Reads the latest value and waits for changes.
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
@@ -158,7 +158,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> 
     }
 }
 
-/// A place in the queue of those who wait; given up when the waiting future is dropped.
+/// A position in the wait queue, released when the waiting future is dropped.
 struct Ticket<'a, T> {
     shared: &'a Shared<T>,
     number: u64,

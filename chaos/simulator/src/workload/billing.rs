@@ -10,7 +10,7 @@ use holdfast_proto::time::{Span, Timestamp};
 
 use super::setup;
 
-/// Returns the command that a drawn number below 1,000 stands for.
+/// Maps a random number below 1,000 to a command.
 pub(super) fn command(number: u64, client_ms: u64) -> Command {
     let tenant = setup::name(setup::TENANT);
     let set = |change| Action::SetAccount {
@@ -47,7 +47,7 @@ pub(super) fn command(number: u64, client_ms: u64) -> Command {
     action.into()
 }
 
-/// Returns the commands that lift everything that can hold the tenant's leases back.
+/// Returns the commands that lift all billing restrictions on the tenant.
 pub(crate) fn reopen() -> Vec<Command> {
     let changes = [
         AccountChange::Status(Status::Active),
@@ -89,7 +89,7 @@ fn tariff(number: u64, client_ms: u64) -> TariffChange {
     }
     policy.lost_work_max = Some(Span::seconds(2));
     TariffChange {
-        // The client does not know the version in force, so many of these are rejected.
+        // The client does not know the current version, so many of these are rejected.
         tariff: setup::tariff(2 + u32::from(number.is_multiple_of(5))),
         policy,
         effective: number.is_multiple_of(4).then_some(Timestamp(client_ms + 3 * number)),

@@ -1,7 +1,7 @@
-//! A client: somebody with a token who asks for leases, renews and releases them, and often asks for nonsense.
+//! Generates a client's requests: it creates, renews and releases leases, and often sends invalid commands.
 //!
-//! Every request has an id, so that a client that heard no answer asks again and is answered, not served twice. The one
-//! rule: a client uses only what it was told; it never looks into a replica.
+//! Every request has an ID, which makes retries idempotent. A client acts only on responses and never inspects a
+//! replica.
 
 use std::collections::BTreeMap;
 
@@ -21,23 +21,23 @@ use holdfast_proto::workload::Workload;
 use super::setup;
 use crate::random::Stream;
 
-/// What a client is after. A seed has a few habits, so that each kind of trouble comes often in some seeds.
+/// A client's request mix. Each seed uses only a few, so that every pattern is frequent in some seeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Habit {
-    /// A little of everything, with the commands of operators.
+    /// All kinds of requests, including operator commands.
     Mixed,
     /// Many short leases of one device.
     Storm,
     /// Gangs over several nodes.
     Gangs,
-    /// Spot leases that save their state.
+    /// Spot leases that write checkpoints.
     Spot,
-    /// Leases of a second or two that are renewed again and again, also when it is nearly too late.
+    /// Leases of one or two seconds that are renewed repeatedly, sometimes just before they expire.
     Renewals,
-    /// Leases whose money is soon used up.
+    /// Leases that soon reach their spending cap.
     Capped,
-    /// A few leases whose work goes on, whatever befalls the cluster. No seed draws it: one client always has it, for
-    /// only work that outlives a fault shows whether it was stopped in time.
+    /// A few long-running leases. One client always has this profile, because only a workload that outlives a fault
+    /// shows whether it was stopped in time.
     Long,
 }
 
@@ -52,53 +52,56 @@ impl Habit {
     ];
 }
 
-/// Leases that a client with [`Habit::Long`] has at once: enough for each node of a small cluster to run something.
+/// Concurrent leases of a [`Habit::Long`] client: enough to occupy every node of a small cluster.
 const LONG_LEASES: usize = 5;
 
-/// Most devices of a gang that fits a large cluster.
+/// The most GPUs in a gang. Fits a large cluster.
 const GANG_MAX: u64 = 1_000;
 
 const SECRET: &str = "TOKEN";
 
-/// See the module.
+/// A seeded request generator that tracks the leases that it created.
 #[derive(Debug)]
 pub struct Client {
     number: u64,
     habit: Habit,
-    /// How many times as large as usual the nodes are.
+    /// Node size, as a multiple of the default.
     scale: u64,
-    /// It uses secrets and switches the tenant between trusted and sandboxed.
+    /// Whether to use secrets and switch the tenant between trusted and sandboxed.
     sandboxes: bool,
-    /// It changes tariffs and accounts, and asks for long grace periods and price ceilings.
+    /// Whether to change tariffs and accounts, and request long grace periods and price ceilings.
     billing: bool,
-    /// It creates, changes and deletes services.
+    /// Whether to create, update and delete services.
     services: bool,
     draws: Stream,
     serial: u64,
     leases: BTreeMap<LeaseId, ()>,
 }
 
-/// What a client learns from an acknowledgement.
+/// The effect of an acknowledged request on the client's set of leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Learnt {
-    /// A lease of its own exists from now on.
+    /// A lease was created.
     Lease(LeaseId),
-    /// A lease of its own is released.
+    /// A lease was released.
     Released(LeaseId),
-    /// Nothing that it remembers.
+    /// The set is unchanged.
     Nothing,
 }
 
 impl Client {
-    /// The client of a number, of a cluster whose nodes have so many devices each.
+    /// Creates client `number`, with requests sized for nodes of `devices_per_node` GPUs.
     pub fn new(number: u64, devices_per_node: u16, draws: Stream) -> Self {
         let scale = u64::from(devices_per_node / setup::DEVICES_PER_NODE).max(1);
-        // One is an operator with a little of everything, whatever the seed.
+        // Every seed gets an operator with mixed requests and a client with long leases.
         let habit = match number {
             1 => Habit::Mixed,
             2 => Habit::Long,
             3 if scale > 1 => Habit::Gangs,
-            _ => *draws.child("habit").pick(&Habit::DRAWN).expect("there are habits"),
+            _ => *draws
+                .child("habit")
+                .pick(&Habit::DRAWN)
+                .expect("the profile list is not empty"),
         };
         Self {
             number,
@@ -126,7 +129,7 @@ impl Client {
     }
 
     fn principal(&self) -> Principal {
-        // Clients of even numbers are tenants, the others operators who act for the tenant.
+        // Even-numbered clients are tenants. The others are operators acting for the tenant.
         let tenant = self.number.is_multiple_of(2);
         let token = if tenant { setup::TENANT_TOKEN } else { setup::OPERATOR };
         let role = if tenant { Role::Tenant } else { Role::Operator };
@@ -137,7 +140,7 @@ impl Client {
         }
     }
 
-    /// How long the client thinks before its next request.
+    /// Samples the think time before the next request.
     pub fn think_ms(&mut self) -> u64 {
         match self.habit {
             Habit::Storm => self.draws.between(5, 60),
@@ -145,14 +148,14 @@ impl Client {
         }
     }
 
-    /// How long it waits before it asks again, and the place of the replica that it asks then.
+    /// Samples a retry backoff in milliseconds and the index of the replica to try next.
     pub fn retry(&mut self, replicas: usize) -> (u64, usize) {
         let wait_ms = self.draws.between(10, 150);
         let place = self.draws.below(replicas as u64);
         (wait_ms, usize::try_from(place).unwrap_or(0))
     }
 
-    /// The next request. `client_ms` is the client's own wall clock.
+    /// Generates the next request. `client_ms` is the client's wall-clock time.
     pub fn next(&mut self, client_ms: u64) -> Envelope {
         let command = match self.billing && self.number == 1 && self.draws.chance(250) {
             true => super::billing::command(self.draws.below(1_000), client_ms),
@@ -170,7 +173,7 @@ impl Client {
         self.ask(command, client_ms)
     }
 
-    /// A request for this.
+    /// Wraps a command in an envelope with a new request ID.
     pub fn ask(&mut self, command: Command, client_ms: u64) -> Envelope {
         self.serial += 1;
         let random = (self.number << 32) | self.serial;
@@ -178,14 +181,14 @@ impl Client {
             stamp: Timestamp(0),
             principal: self.principal(),
             project: None,
-            // Set when the request is sent: the node that it enters through.
+            // Set to the receiving node when the request is sent.
             origin: NodeId(0),
             request: Some(RequestId { client_ms, random }),
             command,
         }
     }
 
-    /// Names a request as the log does.
+    /// Returns the key that identifies a request in the log.
     pub fn key(envelope: &Envelope) -> RequestKey {
         RequestKey::new(
             &envelope.principal,
@@ -193,7 +196,7 @@ impl Client {
         )
     }
 
-    /// A request was acknowledged: its command took effect at this index.
+    /// Records that a command took effect at log index `index`.
     pub fn acknowledged(&mut self, command: &Command, index: u64) -> Learnt {
         match command.split().0 {
             Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
@@ -211,6 +214,7 @@ impl Client {
 
     fn command(&mut self) -> Command {
         let own: Vec<LeaseId> = self.leases.keys().copied().collect();
+        // Cumulative thresholds, out of 20.
         let (creates, releases, renews) = match self.habit {
             Habit::Mixed => (7, 11, 14),
             Habit::Renewals => (4, 5, 16),
@@ -238,13 +242,13 @@ impl Client {
         self.other()
     }
 
-    /// What has nothing to do with a lease of one's own; tenants are refused most of it.
+    /// Generates a command outside the lease lifecycle. Most are rejected if a tenant sends them.
     fn other(&mut self) -> Command {
-        // No two alike, so that a reader can tell whose it sees.
+        // Unique, so that the linearizability checker can match a read to its write.
         let reason = format!("chaos {} {}", self.number, self.serial);
         let node = NodeId(self.draws.between(1, 3));
         match self.draws.below(10) {
-            // Nobody's lease: a refusal, remembered like any answer.
+            // Releasing a nonexistent lease is rejected, and rejections are deduplicated too.
             0 => match (self.draws.below(1 << 40), self.leases.keys().next()) {
                 (number, Some(lease)) if self.sandboxes && number.is_multiple_of(2) => Command::ChangeCheckpoints {
                     lease: *lease,
@@ -290,7 +294,7 @@ impl Client {
     }
 
     fn one_of(&mut self, leases: &[LeaseId]) -> LeaseId {
-        *self.draws.pick(leases).expect("there is one")
+        *self.draws.pick(leases).expect("the client has a lease")
     }
 
     fn create(&mut self) -> Command {
@@ -303,13 +307,13 @@ impl Client {
                 30,
             ),
             Habit::Spot => (Plan::Spot, self.draws.between(1, 8), self.draws.between(500, 6_000), 60),
-            // Without another renewal its time is up before its work is done.
+            // Expires before the workload completes, unless it is renewed.
             Habit::Renewals => (Plan::OnDemand, 1, 20_000, self.draws.between(1, 2)),
             Habit::Capped => (Plan::OnDemand, self.draws.between(1, 3), 20_000, 60),
-            // Three are a gang over three zones.
+            // Three GPUs form a gang across three zones.
             Habit::Long => (Plan::Reserved, if self.draws.chance(300) { 3 } else { 1 }, 120_000, 120),
             Habit::Mixed => {
-                // One in ten asks for more than there will ever be.
+                // One request in ten may far exceed the cluster's capacity.
                 let most = if self.draws.chance(100) { 5_000 } else { 4 };
                 let plans = [Plan::OnDemand, Plan::Reserved, Plan::Spot];
                 let plan = *self.draws.pick(&plans).expect("there are plans");
@@ -370,13 +374,13 @@ impl Client {
         Command::CreateLease(Box::new(lease)).with_fields(fields)
     }
 
-    /// Derived from earlier draws, so that recorded seeds keep their sequence.
+    /// Derives optional fields without consuming random numbers, so that recorded seeds stay reproducible.
     fn fields(&self, devices: u64, work_ms: u64, saves: bool) -> Fields {
         let mut fields = Fields::default();
         fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
         fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
         fields.retries = (work_ms % 4 == 1).then_some(1);
-        // Most runs end before the default wait of a gang does.
+        // Most runs are shorter than a gang's default failover delay.
         fields.failover_after_ms = (work_ms % 13 < 6).then_some(work_ms % 13 * 1_600);
         fields.stall_ms = (work_ms % 7 == 1).then_some(5_000);
         fields.keep_checkpoints = (saves && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
@@ -391,7 +395,7 @@ impl Client {
     }
 }
 
-/// Asks for no GPU, and for so much CPU that a node can spare it only once or twice.
+/// Makes a request CPU-only, and so large that a node fits only one or two.
 fn drop_gpus(request: &mut ResourceRequest, work_ms: u64) {
     (request.devices_min, request.devices_max, request.models) = (0, 0, Vec::new());
     request.cpu_milli_per_device = if work_ms % 4 == 1 { 3_000 } else { 7_777 };
@@ -412,7 +416,7 @@ fn set_secret(number: u64) -> Command {
     }
 }
 
-/// A request for devices, on which a program executes for a while and ends with a code.
+/// Builds a lease request whose program runs for `work_ms` and exits with `code`.
 pub fn lease(devices: u32, work_ms: u64, code: u64, saves: bool) -> CreateLease {
     let request = ResourceRequest {
         devices_min: devices,
@@ -466,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn one_stream_asks_the_same_things() {
+    fn same_seed_generates_same_requests() {
         let (mut first, mut second) = (client(2), client(2));
         for client_ms in 0..100 {
             assert_eq!(first.next(client_ms), second.next(client_ms));
@@ -474,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_never_share_an_id_and_reach_every_kind_of_command() {
+    fn requests_have_unique_ids_and_cover_all_command_kinds() {
         let (mut keys, mut tags) = (BTreeSet::new(), BTreeSet::new());
         for number in 1..=12 {
             let mut client = client(number);

@@ -1,4 +1,5 @@
-//! Commands of cluster versions 12 and 14: tokens for many nodes, the metrics role, overlapping webhook secrets and own tokens.
+//! Commands of cluster versions 12 and 14: reusable join tokens, the metrics role, overlapping webhook secrets and
+//! self-service tokens.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
@@ -15,7 +16,7 @@ use super::setup;
 /// Far from the ids that the setup and its nodes use.
 const TOKENS_FROM: u64 = 1 << 50;
 
-/// Returns the command that a drawn number stands for.
+/// Maps a random number to a command.
 pub(super) fn command(number: u64) -> Command {
     let (token, secret) = (TokenId(TOKENS_FROM + number), Digest([number.to_le_bytes()[0]; 32]));
     let key = SubscriptionKey {

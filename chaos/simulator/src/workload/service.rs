@@ -11,7 +11,7 @@ use super::setup;
 /// Far from the ids of access tokens.
 const KEYS_FROM: u64 = 1 << 55;
 
-/// Returns the command that a drawn number stands for.
+/// Maps a random number to a command.
 pub(super) fn command(number: u64, mut lease: CreateLease) -> Command {
     let digit = |place: u32| number / 10_u64.pow(place) % 10;
     (lease.kind, lease.terms.duration) = (LeaseKind::Service, TERM_MIN);

@@ -1,6 +1,6 @@
-//! The first commands of a simulated cluster: its identity, its nodes, its tenant.
+//! Bootstrap commands and fixtures for a simulated cluster: its identity, nodes and tenant.
 //!
-//! The one rule: everything here is a function of the node's place, so that a restarted world names things as before.
+//! A node's names and keys derive from its ID, so they are stable across restarts.
 
 use holdfast_device::DeviceProbe as _;
 use holdfast_device::script::Script;
@@ -16,39 +16,39 @@ use holdfast_storage::machine::LEVEL_MAX;
 
 use crate::runtime;
 
-/// Devices of each simulated node.
+/// The default number of GPUs per node.
 pub const DEVICES_PER_NODE: u16 = 8;
 
-/// Devices of each node in a large world, where a gang has up to a thousand.
+/// GPUs per node in a large cluster, where a gang has up to 1,000.
 const DEVICES_PER_LARGE_NODE: u16 = 340;
-/// How many of 1,000 worlds are large.
+/// Share of runs with a large cluster.
 const LARGE_PER_1000: u64 = 10;
 
-/// How many of 1,000 worlds have sandboxes.
+/// Share of runs with sandboxes.
 const SANDBOXES_PER_1000: u64 = 150;
 
-/// How many of 1,000 worlds have fees and limits.
+/// Share of runs with fees and credit limits.
 const BILLING_PER_1000: u64 = 250;
 const SERVICES_PER_1000: u64 = 300;
 
-/// The one tenant.
+/// The main tenant.
 pub const TENANT: &str = "blue";
 
-/// What the tenant may hold: more than there is.
+/// The tenant's initial quota, large enough not to limit it.
 pub const QUOTA: Quota = Quota { devices_max: 2_000 };
 
-/// The operator's token, which [`InitCluster`] makes.
+/// The operator's token, created by [`InitCluster`].
 pub const OPERATOR: TokenId = TokenId(1);
 
 /// The token that all clients of the tenant share.
 pub const TENANT_TOKEN: TokenId = TokenId(2);
 
-/// A name that is known to be one.
+/// Parses a hard-coded name.
 ///
 /// # Panics
-/// When it is none.
+/// If the name is invalid.
 pub fn name(text: &str) -> Name {
-    text.parse().expect("a name written down here is a name")
+    text.parse().expect("hard-coded name is valid")
 }
 
 /// The join token that admits a node.
@@ -56,7 +56,7 @@ pub fn join_token(node: NodeId) -> (TokenId, Digest) {
     (TokenId(1_000 + node.0), Digest([7; 32]))
 }
 
-/// A node as it joins.
+/// Returns the spec with which a node joins.
 pub fn spec(node: NodeId) -> NodeSpec {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&node.0.to_be_bytes());
@@ -71,7 +71,7 @@ pub fn spec(node: NodeId) -> NodeSpec {
     }
 }
 
-/// Where a node is reached; the simulated network knows it by its id alone.
+/// Returns a placeholder address. The simulated network routes by node ID.
 pub fn address(node: NodeId) -> NodeAddress {
     NodeAddress {
         host: format!("n{}", node.0),
@@ -81,7 +81,7 @@ pub fn address(node: NodeId) -> NodeAddress {
     }
 }
 
-/// Devices of each node of the world that this runs in.
+/// Returns the number of GPUs per node in this run.
 pub fn devices_per_node() -> u16 {
     match runtime::stream("size", &[]).chance(LARGE_PER_1000) {
         true => DEVICES_PER_LARGE_NODE,
@@ -89,34 +89,34 @@ pub fn devices_per_node() -> u16 {
     }
 }
 
-/// Whether the nodes of this world can sandbox, and its operators switch the tenant between trusted and sandboxed.
+/// Whether nodes support sandboxes in this run, and operators switch the tenant between trusted and sandboxed.
 pub(crate) fn has_sandboxes() -> bool {
     runtime::stream("sandboxes", &[]).chance(SANDBOXES_PER_1000)
 }
 
-/// Whether the operators of this world set fees and limits.
+/// Whether operators set fees and credit limits in this run.
 pub(crate) fn has_billing() -> bool {
     runtime::stream("billing", &[]).chance(BILLING_PER_1000)
 }
 
-/// Whether the tenant of this world runs services.
+/// Whether the tenant has services in this run.
 pub(crate) fn has_services() -> bool {
     runtime::stream("services", &[]).chance(SERVICES_PER_1000)
 }
 
-/// Whether this world has GPU risks, idle leases and maintenance.
+/// Whether this run has GPU risks, idle leases and maintenance.
 pub(crate) fn has_fleet_health() -> bool {
     runtime::stream("fleet-health", &[]).chance(250)
 }
 
-/// The cards of a node: those that the product simulates.
+/// Creates a node's simulated GPUs.
 pub fn cards(node: NodeId, devices: u16) -> SimDevices {
     let spec = format!("{devices}xh100");
-    let spec = spec.parse().expect("a specification written down here is one");
+    let spec = spec.parse().expect("hard-coded GPU spec is valid");
     SimDevices::new(node, &spec, Script::default())
 }
 
-/// What a node of so many devices can hold.
+/// Returns the inventory of a node with `devices` GPUs.
 pub fn inventory(node: NodeId, devices: u16) -> Inventory {
     Inventory {
         devices: cards(node, devices).inventory(0),
@@ -133,7 +133,7 @@ pub fn device(node: NodeId, number: u8) -> DeviceId {
     cards(node, DEVICES_PER_NODE).inventory(0)[usize::from(number)].id
 }
 
-/// Proof of the boot that a life of a node runs on. Lives of one machine share a boot; a loss of power makes a new one.
+/// Returns the proof of a node's boot number `boots`. The boot ID survives daemon restarts, but not a power loss.
 pub fn boot(node: NodeId, boots: u32, boot_ms: u64) -> BootProof {
     let mut id = [0; 16];
     id[..8].copy_from_slice(&node.0.to_be_bytes());
@@ -144,12 +144,12 @@ pub fn boot(node: NodeId, boots: u32, boot_ms: u64) -> BootProof {
     }
 }
 
-/// The daemon start of one life of a node.
+/// Returns the incarnation of a node's daemon after the given number of restarts.
 pub fn incarnation(node: NodeId, life: u32) -> Incarnation {
     Incarnation((node.0 << 32) | u64::from(life) | (1 << 63))
 }
 
-/// The operator.
+/// Returns the operator's principal.
 pub fn operator() -> Principal {
     Principal::Bearer {
         token: OPERATOR,
@@ -158,7 +158,7 @@ pub fn operator() -> Principal {
     }
 }
 
-/// An envelope of the operator, without a request id.
+/// Wraps a command sent by the operator, without a request ID.
 pub fn of_operator(origin: NodeId, command: Command) -> Envelope {
     Envelope {
         stamp: Timestamp(0),
@@ -170,7 +170,7 @@ pub fn of_operator(origin: NodeId, command: Command) -> Envelope {
     }
 }
 
-/// What a node says on its own account.
+/// Wraps a command sent by a node itself.
 pub fn of_node(node: NodeId, command: Command) -> Envelope {
     let principal = Principal::Node(node);
     Envelope {
@@ -183,7 +183,7 @@ pub fn of_node(node: NodeId, command: Command) -> Envelope {
     }
 }
 
-/// The commands that make the cluster, in order; the first node of `nodes` is its first. Each may be repeated.
+/// Returns the commands that bootstrap a cluster from `nodes[0]`, in order. Each is safe to retry.
 pub fn commands(nodes: &[NodeId]) -> Vec<Envelope> {
     let first = *nodes.first().expect("a cluster has a node");
     let operator_token = AccessToken {
@@ -224,7 +224,7 @@ pub fn commands(nodes: &[NodeId]) -> Vec<Envelope> {
     commands
 }
 
-/// The commands by which a member lets another node in. Each may be repeated.
+/// Returns the commands with which `member` admits `node`. Each is safe to retry.
 pub fn admission(member: NodeId, node: NodeId) -> [Envelope; 2] {
     let (token, secret) = join_token(node);
     let create = Command::CreateJoinToken {
@@ -241,7 +241,7 @@ pub fn admission(member: NodeId, node: NodeId) -> [Envelope; 2] {
     [of_operator(member, create), of_node(member, admit)]
 }
 
-/// The prices of a version.
+/// Returns a fixed tariff with the given version.
 pub fn tariff(version: u32) -> Tariff {
     let price = |plan, micros_per_device_hour| Price {
         model: name("h100"),

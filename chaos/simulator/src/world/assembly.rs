@@ -1,7 +1,7 @@
-//! One life of one production replica: log, machine, consensus and network, put together as `boot.rs` does.
+//! Assembles a production replica from its log, state machine, consensus and network, as the daemon does at startup.
 //!
-//! The one rule: nothing here replaces a part of the product. Only the seams below it (runtime, disk, transport, clock)
-//! are simulated, and only probes are put between, and a planted bug when one is wanted.
+//! Only the runtime, disk, transport and clock are simulated. Storage is wrapped with probes and an optional injected
+//! bug.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,10 +40,10 @@ use crate::runtime::{self, Host, Simulated};
 use crate::trace::digest;
 use crate::workload::setup;
 
-/// Segments of simulated logs: small, so that a run crosses many of their ends.
+/// The log segment size. Small, so that a run rolls over many segments.
 const SEGMENT_BYTES: u32 = 64 * 1_024;
 
-/// Segments of the world that this runs in: what one node tells of hundreds of devices has to fit into half of one.
+/// Returns this run's segment size. A large node's inventory of hundreds of GPUs must fit in half a segment.
 fn segment_bytes() -> u32 {
     match setup::devices_per_node() {
         setup::DEVICES_PER_NODE => SEGMENT_BYTES,
@@ -51,45 +51,45 @@ fn segment_bytes() -> u32 {
     }
 }
 
-/// Entries between two snapshots: so few that a follower that is away for a second or two needs one.
+/// Entries between snapshots. So few that a follower needs a snapshot after a second or two of downtime.
 const SNAPSHOT_EVERY: u64 = 40;
 
-/// The replica that worlds run.
+/// A production replica on the simulated runtime.
 pub type SimulatedReplica = Replica<Simulated, ObservedMachine<PlantedMachine<Adapter<Simulated>>>>;
 
-/// A replica that runs.
+/// A handle to a running replica.
 #[derive(Clone)]
 pub struct Live {
-    /// The product's replica.
+    /// The production replica.
     pub replica: Arc<SimulatedReplica>,
-    /// What it has committed and applied.
+    /// Its applied state and events.
     pub source: Arc<dyn CommittedSource>,
     /// Its event log.
     pub events: EventLog,
-    /// The bug that is planted in it.
+    /// The injected bug, if any.
     mutant: Option<Mutant>,
 }
 
 impl Live {
-    /// The state that the replica has reached.
+    /// Returns the applied state.
     pub fn state(&self) -> Arc<State> {
         self.source.state()
     }
 
-    /// Reports whether the replica has stopped over an error of its disk; its process is to end then.
+    /// Whether Raft has stopped on a disk error, in which case the process must exit.
     pub fn has_stopped(&self) -> bool {
         self.replica.raft().metrics().borrow_watched().running_state.is_err()
     }
 
-    /// Events strictly after a position.
+    /// Returns up to `limit` events strictly after a cursor.
     ///
     /// # Errors
-    /// They are gone from this replica up to the position given.
+    /// If this replica has discarded them, returns the cursor up to which events are missing.
     pub fn events_after(&self, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, Cursor> {
         let events = match self.source.events(after, limit) {
             Ok(events) => events,
             Err(EventsError::Compacted { gone } | EventsError::Reset { gone }) => return Err(gone),
-            // The disk is about to be found out.
+            // The replica is about to detect the disk failure itself.
             Err(EventsError::Read(_) | EventsError::Decode { .. }) => Vec::new(),
         };
         if self.mutant.is_none() {
@@ -116,9 +116,9 @@ impl Witness for Applied {
     }
 }
 
-/// What a life is put together from.
+/// The dependencies of a replica process.
 pub struct Parts {
-    /// Which life of which replica.
+    /// The replica and its incarnation.
     pub seen: Seen,
     /// Its disk.
     pub disk: SimulatedDisk,
@@ -126,16 +126,16 @@ pub struct Parts {
     pub clock: SimulatedClock,
     /// The network.
     pub network: Network,
-    /// Who hears what passes.
+    /// The receiver of its observations.
     pub judge: Judge,
-    /// The bug that is planted in it.
+    /// The injected bug, if any.
     pub mutant: Option<Mutant>,
 }
 
-/// Starts one life. Runs on the host that it is for.
+/// Starts a replica. Must be called on the replica's host.
 ///
 /// # Errors
-/// The text of what did not start.
+/// If a component fails to start, returns its error message.
 pub async fn start(parts: Parts) -> Result<Live, String> {
     let Parts {
         seen,
@@ -186,9 +186,9 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         may_vote: Arc::new(|_| true),
         authority_key: Arc::new(|| None),
         hashes: Arc::new(holdfast_consensus::agreement::Applied(source.clone())),
-        on_diverged: Arc::new(move |reason| diverged.violate("agreement", format!("{seen} was told: {reason}"))),
+        on_diverged: Arc::new(move |reason| diverged.violate("agreement", format!("{seen} diverged: {reason}"))),
         on_forgot: Arc::new(move |by| {
-            forgotten.forgot(id, &format!("{by} found it out in {seen}"));
+            forgotten.forgot(id, &format!("detected by {by} in {seen}"));
         }),
     };
     let Started { replica, questions, .. } = consensus::start(parts).await.map_err(|error| text(&error))?;
@@ -209,7 +209,7 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
     })
 }
 
-/// Opens the Raft log; `draws` say how long its syncs take.
+/// Opens the Raft log, with fsync latencies sampled from `draws`.
 fn open_log(host: Host, disk: SimulatedDisk, mut draws: Stream) -> Result<RaftLog<Simulated>, String> {
     let options = raft_log::Options {
         segment_bytes: segment_bytes(),
@@ -221,8 +221,7 @@ fn open_log(host: Host, disk: SimulatedDisk, mut draws: Stream) -> Result<RaftLo
     Ok(log)
 }
 
-/// The product's settings, but for the sizes that a short run would never reach: snapshots are taken often, so that
-/// followers that were away need one.
+/// Returns the production Raft config, with snapshots frequent enough that lagging followers need one in a short run.
 fn settings(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
     let product = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| text(&error))?;
     let config = Config {
@@ -237,7 +236,7 @@ fn settings(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
     config.validate().map(Arc::new).map_err(|error| text(&error))
 }
 
-/// An error and its causes in one line.
+/// Formats an error and its causes on one line.
 fn text(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,6 +1,6 @@
-//! How saved work travels in a world: the product's store, courier, receiver and watchers, on the simulated disk and network.
+//! Runs the production checkpoint store, replicator, receiver and watchers on the simulated disk and network.
 //!
-//! Each life of a node opens its store anew. The one rule: nothing here decides anything; only planted bugs are put between.
+//! The store is reopened whenever the daemon starts. This module adds only wiring and injected bugs.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,20 +28,20 @@ use crate::mutant::Mutant;
 use crate::net::Network;
 use crate::runtime::{self, Simulated};
 
-/// Where a node's store lies on its disk.
+/// The directory of a node's checkpoint store.
 pub const STORE: &str = "/checkpoints";
 
-/// Bytes a second that checkpoints may take, as in production.
+/// The bandwidth limit for checkpoint transfers, as in production.
 const BULK_BYTES_PER_S: u64 = 1 << 30;
 
-/// The disk of a simulation takes no time, so that work on it is done at once.
+/// Simulated disk IO takes no time, so blocking calls run inline.
 impl Threads for Simulated {
     async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         Some(work())
     }
 }
 
-/// Starts the transfers of one life; gives what the executor needs of them, and what answers other nodes.
+/// Starts a daemon's checkpoint transfers. Returns the executor's handle and the service for peer requests.
 ///
 /// # Errors
 /// When the store cannot be opened.
@@ -71,10 +71,10 @@ pub fn start(
     Ok((Starts::new(courier, known, spawn), answers))
 }
 
-/// Prepares the folder of a start as the product does: the coming fence is shown, then the saved state brought.
+/// Prepares a run's directory as in production: publishes the new fence, then restores the checkpoint.
 ///
 /// # Errors
-/// The text of what failed.
+/// If a step fails, returns its error message.
 pub async fn prepare(
     preparing: &Preparing<Simulated>,
     disk: &SimulatedDisk,
@@ -91,7 +91,7 @@ pub async fn prepare(
     Ok(())
 }
 
-/// The planted bug "held by a store that was never sent it".
+/// Injected bug: reports a checkpoint as replicated without sending it.
 struct Unsent;
 
 impl Transport for Unsent {
@@ -109,7 +109,7 @@ impl Transport for Unsent {
     }
 }
 
-/// The planted bug "damaged on the way, and told as held".
+/// Injected bug: corrupts a checkpoint in transit, but reports it as stored.
 struct Credulous(Arc<Receiver<Simulated>>);
 
 impl Service for Credulous {

@@ -1,4 +1,4 @@
-//! Runs the product's checkpoint engine on the simulated disk and network, with the injected bugs in between.
+//! Runs the production checkpoint engine on the simulated disk and network, with optional injected bugs.
 
 use std::io;
 use std::path::Path;

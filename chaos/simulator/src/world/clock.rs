@@ -1,6 +1,7 @@
-//! The clocks of a simulated host behind node's seam: the boot clock is the runtime's, the wall clock adds steps to it.
+//! Simulated [`Clock`] and [`Entropy`] implementations.
 //!
-//! The one rule: a step moves the wall clock alone, as an operator or a broken time server does.
+//! The boot clock is the runtime's. The wall clock follows it, but can be stepped, as by an operator or a faulty NTP
+//! server.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -11,7 +12,7 @@ use holdfast_base::env::{Clock, Entropy};
 use crate::random::Stream;
 use crate::runtime::{self, Host};
 
-/// True wall-clock time when a simulation starts: 12 s before February 2027, so that a month is closed amid the faults.
+/// Wall-clock time at the start of a run: 12 s before February 2027, so that a billing month closes during the faults.
 const EPOCH_MS: u64 = 1_801_440_000_000 - 12_000;
 
 /// One host's clocks; clones share them.
@@ -23,7 +24,7 @@ pub struct SimulatedClock {
 }
 
 impl SimulatedClock {
-    /// The clocks of a host, right at this moment.
+    /// Creates a host's clocks, with the wall clock set to true time.
     pub fn new(host: Host) -> Self {
         let booted_wall_ms = true_wall_ms() - local_ms(host);
         Self {
@@ -33,12 +34,12 @@ impl SimulatedClock {
         }
     }
 
-    /// Moves the wall clock.
+    /// Steps the wall clock.
     pub fn step(&self, by_ms: i64) {
         self.stepped_ms.fetch_add(by_ms, SeqCst);
     }
 
-    /// Sets the wall clock right again.
+    /// Resets the wall clock to true time.
     pub fn set_right(&self) {
         let shown_ms = self.booted_wall_ms + local_ms(self.host);
         let off_ms = i128::from(true_wall_ms()) - i128::from(shown_ms);
@@ -65,11 +66,11 @@ impl Clock for SimulatedClock {
     }
 }
 
-/// Randomness of one life of a host, from the seed.
+/// Seeded randomness for one daemon process.
 pub struct SimulatedEntropy(std::sync::Mutex<Stream>);
 
 impl SimulatedEntropy {
-    /// Draws from a stream.
+    /// Wraps a random stream.
     pub fn new(draws: Stream) -> Self {
         Self(std::sync::Mutex::new(draws))
     }

@@ -1,7 +1,7 @@
-//! The machines of a world: starting, killing and restarting replicas, and what outlives their lives.
+//! The machines of a simulated cluster, and starting, crashing and restarting their daemons.
 //!
-//! A machine keeps its disk and its clocks; a life of its replica keeps nothing. The one rule: a machine that is down
-//! is started again only by the fault that brought it down, or by the healing at the end.
+//! Disks and clocks survive a restart; process memory does not. A machine that is down is restarted only by the fault
+//! that stopped it, or by [`Cluster::heal`].
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -31,51 +31,49 @@ use crate::net::{Network, Weather};
 use crate::runtime::{self, Host, TRUE_RATE_PPM};
 use crate::workload::setup;
 
-/// Wait until a process that ended by itself is started again.
+/// Delay before restarting a daemon that exited by itself.
 const AGAIN_MS: u64 = 500;
 
-/// Worlds in 1,000 that have workspaces and volumes.
+/// Share of runs with workspaces and volumes.
 const VOLUMES_PER_1000: u64 = 350;
 
-/// One machine.
+/// A simulated machine, which outlives its daemon processes.
 pub struct Machine {
-    /// Its node.
+    /// Its node ID.
     pub id: NodeId,
-    /// Where its tasks run.
+    /// The runtime host of its tasks.
     pub host: Host,
     /// Its disk.
     pub disk: SimulatedDisk,
     /// Its clocks.
     pub clock: SimulatedClock,
-    /// The work that runs on it.
+    /// Its workload supervisors.
     pub supervisors: Supervisors,
-    /// Its cards.
+    /// Its GPUs.
     pub cards: SimDevices,
     state: Mutex<MachineState>,
 }
 
-/// Whether a machine is one of the cluster's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
-    /// Not yet: it waits to take the place of another.
+    /// Available to replace a lost machine.
     Spare,
-    /// It is.
+    /// Part of the cluster.
     Member,
-    /// No more, and its disk is gone.
+    /// Permanently lost, along with its disk.
     Gone,
 }
 
 struct MachineState {
     part: Part,
-    /// Lives begun; the present one is one less.
+    /// Daemon starts so far. The current incarnation number is one less.
     lives: u32,
-    /// Boots of the machine: a process that is killed shares its boot with its successor.
+    /// Boots so far. A daemon restart is not a reboot.
     boots: u32,
     up: bool,
     live: Option<Live>,
-    /// What the node does beside its replica.
     running: Option<Running>,
-    /// How long the machine stays down when the power goes that is armed to go.
+    /// Downtime after the armed power loss triggers.
     down_ms: u64,
 }
 
@@ -89,63 +87,63 @@ impl Machine {
         self.state().live.clone()
     }
 
-    /// What the node does beside its replica, while it does.
+    /// Returns the handle to the node's background tasks, if they are running.
     pub fn running(&self) -> Option<Running> {
         self.state().running.clone()
     }
 
-    /// Reports whether it is one of the cluster's.
+    /// Whether the machine is a cluster member.
     pub fn is_member(&self) -> bool {
         self.state().part == Part::Member
     }
 
-    /// The power goes while the node's process is down already.
+    /// Cuts the power of a machine whose daemon is already down.
     fn lose_power(&self) {
         self.state().boots += 1;
         self.supervisors.lose_power();
         self.disk.lose_power();
     }
 
-    /// The number of the present life, and of the boot that it runs on.
+    /// Returns the daemon's incarnation number (from 0) and the machine's boot number (from 1).
     pub fn life(&self) -> (u32, u32) {
         let state = self.state();
         (state.lives.saturating_sub(1), state.boots)
     }
 }
 
-/// What a node does beside its replica: started for each life of each machine.
+/// Starts a node's background tasks whenever its replica starts. The `usize` is the machine's index.
 pub type Duties = Arc<dyn Fn(&Cluster, usize, &Live) -> Option<Running> + Send + Sync>;
 
-/// All machines of a world; clones are the same cluster.
+/// A shared handle to all simulated machines.
 #[derive(Clone)]
 pub struct Cluster {
-    /// The machines, by place.
+    /// The machines, in node ID order.
     pub machines: Arc<Vec<Machine>>,
-    /// What they talk over.
+    /// The network between them.
     pub network: Network,
-    /// Who judges them.
+    /// Collects observations for the checkers.
     pub judge: Judge,
-    /// The gate of a store outside of the cluster, to which work uploads.
+    /// The fencing check of an external store that workloads upload to.
     pub gates: Gates,
-    /// The bug that is planted in each replica.
+    /// The bug injected into every replica, if any.
     pub mutant: Option<Mutant>,
     duties: Duties,
     learners: usize,
     quiet: Arc<AtomicBool>,
     closed: Arc<AtomicBool>,
-    /// A copy of the log is in doubt, and no other may be.
+    /// Set while one replica's log may be damaged. No other may be damaged meanwhile.
     in_doubt: Arc<AtomicBool>,
 }
 
 impl Cluster {
-    /// Machines with empty disks, all down, whose nodes do what the product's do. Node ids count from 1; the last
-    /// `spares` machines are no members yet.
+    /// Creates stopped machines with empty disks, which will run the production node tasks. Node IDs start at 1. The
+    /// last `spares` machines are not yet members.
     pub fn new(replicas: u8, spares: u8, judge: Judge, mutant: Option<Mutant>) -> Self {
         let duties = |cluster: &Self, place: usize, live: &Live| Some(node::start(cluster, place, live));
         Self::with_duties(replicas, spares, judge, mutant, Arc::new(duties))
     }
 
-    /// Makes the last spares members that never vote.
+    /// Turns the last `learners` spares into non-voting members.
     pub(super) fn with_learners(mut self, learners: u8) -> Self {
         self.learners = learners.into();
         self.machines
@@ -169,7 +167,7 @@ impl Cluster {
             .any(|machine| machine.id == node)
     }
 
-    /// The same, with other duties.
+    /// Like [`Self::new`], but with custom node tasks.
     pub fn with_duties(replicas: u8, spares: u8, judge: Judge, mutant: Option<Mutant>, duties: Duties) -> Self {
         let (power_lost, alarms) = mpsc::unbounded_channel();
         let gates = Gates::default();
@@ -216,22 +214,22 @@ impl Cluster {
         cluster
     }
 
-    /// Lets the nodes propose nothing more, so that the cluster can come to stand still.
+    /// Stops the nodes' proposals, so that the replicas can converge.
     pub fn quieten(&self) {
         self.quiet.store(true, SeqCst);
     }
 
-    /// Lets clients end with the request that they are at.
+    /// Makes clients stop after their current request.
     pub fn close(&self) {
         self.closed.store(true, SeqCst);
     }
 
-    /// Reports whether clients have ended.
+    /// Whether [`Self::close`] was called.
     pub fn is_closed(&self) -> bool {
         self.closed.load(SeqCst)
     }
 
-    /// Reports whether nodes propose nothing more.
+    /// Whether [`Self::quieten`] was called.
     pub fn is_quiet(&self) -> bool {
         self.quiet.load(SeqCst)
     }
@@ -241,13 +239,13 @@ impl Cluster {
         self.machines.iter().filter(|machine| machine.is_member())
     }
 
-    /// The ids of the cluster's nodes, by place.
+    /// Returns the members' node IDs, in order.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.members().map(|machine| machine.id).collect()
     }
 
-    /// Takes the right to damage one copy of the log, which is given back when it is whole again, or another one in its
-    /// place: whoever damages a majority of the copies proves nothing.
+    /// Tries to take the single permit to damage a replica's log. It is held until that replica recovers or is
+    /// replaced, because Raft cannot survive data loss on a quorum.
     pub fn may_damage(&self) -> bool {
         // Drains may have left a single voter, or be about to.
         let is_tolerant = |live: Live| {
@@ -263,23 +261,23 @@ impl Cluster {
         (!super::demote::moves_votes(self.mutant) || views.min() == Some(true)) && !self.in_doubt.swap(true, SeqCst)
     }
 
-    /// Gives back the right of [`Self::may_damage`].
+    /// Releases the permit taken by [`Self::may_damage`].
     pub fn is_whole(&self) {
         self.in_doubt.store(false, SeqCst);
     }
 
-    /// Reports whether machines were lost for good.
+    /// Whether any machine was permanently lost.
     pub fn has_lost_machines(&self) -> bool {
         self.machines.iter().any(|machine| machine.state().part == Part::Gone)
     }
 
-    /// A machine that can take the place of another.
+    /// Returns the index of an unused spare machine.
     pub fn spare(&self) -> Option<usize> {
         let is_spare = |machine: &Machine| machine.state().part == Part::Spare;
         self.machines.iter().position(is_spare)
     }
 
-    /// Loses a machine for ever, with its disk, and starts a spare one with an empty disk.
+    /// Destroys a machine and its disk, and starts a spare with an empty disk.
     pub fn swap(&self, gone: usize, spare: usize) {
         self.crash(gone, true, 0);
         // Its daemon may have been down already.
@@ -291,7 +289,7 @@ impl Cluster {
         self.start(spare);
     }
 
-    /// The machine whose replica leads, as far as those that run know: the one of the highest term.
+    /// Returns the index of the running replica that claims leadership in the highest term.
     pub fn leader(&self) -> Option<usize> {
         let leading = self.machines.iter().enumerate().filter_map(|(place, machine)| {
             let leadership = machine.live()?.replica.leadership();
@@ -300,7 +298,7 @@ impl Cluster {
         leading.max().map(|(_, _, place)| place)
     }
 
-    /// Starts the next life of a machine's replica.
+    /// Starts a machine's daemon, unless it is already up or not a member.
     pub fn start(&self, place: usize) {
         let machine = &self.machines[place];
         let life = {
@@ -314,7 +312,7 @@ impl Cluster {
         runtime::spawn_on(machine.host, self.clone().live(place, life));
     }
 
-    /// One life, from its start until it is killed.
+    /// Runs a daemon process until it is killed.
     async fn live(self, place: usize, life: u32) {
         let machine = &self.machines[place];
         let seen = Seen {
@@ -332,7 +330,7 @@ impl Cluster {
         machine.disk.begin_life();
         let live = match assembly::start(parts).await {
             Ok(live) => live,
-            // The power may go while it starts; the alarm brings it back.
+            // Power was lost during startup. `watch_power` restarts the machine.
             Err(_) if machine.disk.is_off() => return,
             Err(error) if error.contains(FORGOT) || self.judge.expects_forgetting(machine.id) => {
                 return self.judge.forgot(machine.id, &error);
@@ -359,14 +357,14 @@ impl Cluster {
         }
     }
 
-    /// The process of a machine ends by itself, and is started again as systemd does it.
+    /// Simulates a daemon exiting and being restarted by systemd.
     pub fn end(&self, place: usize) {
         let cluster = self.clone();
-        // Not by a task of its own: it ends with the process.
+        // The caller's task dies with the process, so crash it from outside.
         runtime::spawn_on(Host::WORLD, async move { cluster.crash(place, false, AGAIN_MS) });
     }
 
-    /// Ends a machine's life at once, and starts the next one later. Does nothing when it is down already.
+    /// Kills a machine's daemon and restarts it after `down_ms`. Does nothing if it is already down.
     pub fn crash(&self, place: usize, loses_power: bool, down_ms: u64) {
         let machine = &self.machines[place];
         {
@@ -378,7 +376,7 @@ impl Cluster {
         }
         self.network.forget(machine.host);
         runtime::kill(machine.host);
-        // Dropped outside of the lock: what they own may look at the machine.
+        // Drop these outside the lock, because their destructors may access the machine.
         let (live, running) = {
             let mut state = machine.state();
             (state.live.take(), state.running.take())
@@ -401,21 +399,21 @@ impl Cluster {
         });
     }
 
-    /// Stops a machine's process as for an upgrade: its silence is announced first.
+    /// Restarts a daemon gracefully, as for an upgrade, announcing the downtime first.
     pub fn restart(&self, place: usize, down_ms: u64) {
         let (cluster, (life, _)) = (self.clone(), self.machines[place].life());
         runtime::spawn_on(Host::WORLD, async move {
             if let Some(running) = cluster.machines[place].running() {
                 running.take_quiet().await;
             }
-            // Unless a fault has been faster.
+            // A fault may have restarted it in the meantime.
             if cluster.machines[place].life().0 == life {
                 cluster.crash(place, false, down_ms);
             }
         });
     }
 
-    /// Lets the power go in the middle of a write to come.
+    /// Schedules a power loss during a future write or fsync.
     pub fn arm_power_loss(&self, place: usize, calls: u64, at_sync: bool, down_ms: u64) {
         let machine = &self.machines[place];
         machine.state().down_ms = down_ms;
@@ -427,7 +425,8 @@ impl Cluster {
             if let Some(place) = self.machines.iter().position(|machine| machine.host == host) {
                 let down_ms = self.machines[place].state().down_ms;
                 self.crash(place, true, down_ms);
-                // Work writes while its daemon is down, too: then there is nothing to kill, and somebody starts it later.
+                // A workload's write can trigger the power loss while the daemon is down. `crash` then does nothing,
+                // and a restart is already scheduled.
                 if self.machines[place].disk.is_off() {
                     self.machines[place].lose_power();
                 }
@@ -435,7 +434,7 @@ impl Cluster {
         }
     }
 
-    /// Undoes every fault, and starts whatever is down.
+    /// Clears all faults and starts every member that is down.
     pub fn heal(&self) {
         self.network.mend_all();
         self.network.set_weather(Weather::FAIR);

@@ -1,4 +1,4 @@
-//! An operator who drains a voter and takes its vote away. The healing uncordons it, so the voters shrink and grow again.
+//! An operator who drains and demotes a voter. Recovery uncordons it, so the voter set shrinks and grows again.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::workload::setup;
 
 const WORLDS_PER_1000: u64 = 150;
 
-/// Lets drains move votes, in the worlds with this operator or with maintenance.
+/// Lets drains demote voters, in runs with this operator or with maintenance.
 ///
-/// Clients drain so often that every world would otherwise shrink to one voter, which tests little of consensus.
+/// Clients drain so often that every cluster would otherwise shrink to one voter, which tests little of consensus.
 pub(super) fn follow(replica: &SimulatedReplica, source: Arc<dyn CommittedSource>, mutant: Option<Mutant>) {
     if moves_votes(mutant) {
         replica.follow_departures(move || departures(&source.state()));
@@ -31,14 +31,14 @@ pub(super) fn moves_votes(mutant: Option<Mutant>) -> bool {
 }
 
 pub(super) async fn run(cluster: &Cluster, span_ms: u64) {
-    let mut draws = runtime::stream("demotion", &[]);
-    if cluster.mutant.is_some() || !draws.chance(WORLDS_PER_1000) {
+    let mut rng = runtime::stream("demotion", &[]);
+    if cluster.mutant.is_some() || !rng.chance(WORLDS_PER_1000) {
         return;
     }
     let end_ns = runtime::true_now_ns() + span_ms * 1_000_000;
     let voters = Vec::from_iter(cluster.nodes().into_iter().filter(|node| !cluster.is_learner(*node)));
-    let node = *draws.pick(&voters).expect("a cluster has a voter");
-    // Clients uncordon nodes now and then, which starts it again.
+    let node = *rng.pick(&voters).expect("a cluster has a voter");
+    // Clients uncordon nodes occasionally, which restarts the demotion.
     while runtime::true_now_ns() < end_ns {
         let command = if shows(cluster, |state| state.drains.contains_key(&node)) {
             let accept_data_loss = true;

@@ -1,7 +1,6 @@
-//! The cards of a machine, watched by the product's telemetry: what it finds wrong goes through the log.
+//! Runs production telemetry over a machine's simulated GPUs, which outlive the daemon.
 //!
-//! The cards are those that the product simulates; they outlive their daemon. The one rule: what a fault does to a card
-//! reaches the cluster only as it would from a real one, by samples, announced faults and the inventory.
+//! As with real hardware, a GPU fault reaches the log only through samples, driver events and the inventory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +28,7 @@ use super::cluster::Machine;
 use crate::runtime::{self, Simulated};
 use crate::workload::setup;
 
-/// Starts to watch a machine's cards, for one life of its node.
+/// Starts a daemon's GPU monitoring tasks.
 pub(super) fn start(
     machine: &Machine,
     incarnation: Incarnation,
@@ -69,7 +68,7 @@ pub(super) fn start(
     runtime::spawn_on(host, task.run::<Simulated>(here, live.source.applied()));
 }
 
-/// What the sampling thread does in production.
+/// Stands in for the production sampling thread.
 async fn sample(mut cards: SimDevices, telemetry: SharedTelemetry, found: watch::Sender<Vec<Device>>) {
     for round in 1.. {
         look(&mut cards, &telemetry, &found, round);

@@ -1,4 +1,4 @@
-//! Stands in for a node's health watch, its download cache, its shutdowns and its maintenance commands, with drawn findings.
+//! Stands in for a node's health monitor, download cache, shutdowns and maintenance commands, with random results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::assembly::Live;
 use crate::random::Stream;
 use crate::runtime;
 
-const LOOK_EVERY: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Moves one of the node's leases, for each cause in turn.
 fn move_away(state: &State, node: NodeId) -> Option<Command> {
@@ -33,7 +33,7 @@ fn move_away(state: &State, node: NodeId) -> Option<Command> {
     Some(Command::ChangeCheckpoints { lease, change })
 }
 
-/// All nodes find the same leases quiet, so that gangs stall too.
+/// All nodes report the same leases as inactive, so that gangs stall too.
 fn quiet_ranks(state: &State, node: NodeId) -> Option<QuietRanks> {
     let turn = state.applied.index / 64;
     let quiet = state
@@ -48,9 +48,9 @@ fn quiet_ranks(state: &State, node: NodeId) -> Option<QuietRanks> {
     ))
 }
 
-pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut draws: Stream) {
+pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut rng: Stream) {
     loop {
-        runtime::sleep(LOOK_EVERY).await;
+        runtime::sleep(POLL_INTERVAL).await;
         let state = live.source.state();
         let running = state.maintenance().filter(|run| {
             run.steps
@@ -58,13 +58,9 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
                 .any(|step| step.node == node && step.phase == StepPhase::Running)
         });
         let action = match running {
-            Some(run) => FleetAction::Finish(
-                node,
-                run.run,
-                draws.chance(100).then(|| "the command failed".to_owned()),
-            ),
+            Some(run) => FleetAction::Finish(node, run.run, rng.chance(100).then(|| "the command failed".to_owned())),
             None if state.cluster.level >= version::FLEET_HEALTH
-                && (state.health_of(node).is_none() || draws.chance(150)) =>
+                && (state.health_of(node).is_none() || rng.chance(150)) =>
             {
                 let risk = |device| Risk {
                     device,
@@ -74,14 +70,10 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
                 };
                 let risks = state
                     .devices_of(node)
-                    .filter(|_| draws.chance(200))
+                    .filter(|_| rng.chance(200))
                     .map(|slot| risk(slot.device.id))
                     .collect();
-                let idle = state
-                    .leases_on(node)
-                    .into_iter()
-                    .filter(|_| draws.chance(300))
-                    .collect();
+                let idle = state.leases_on(node).into_iter().filter(|_| rng.chance(300)).collect();
                 FleetAction::Report(
                     node,
                     NodeHealth {

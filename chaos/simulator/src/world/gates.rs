@@ -1,24 +1,24 @@
-//! The gate of a store outside of the log: it remembers the highest fence that it was shown for each lease.
+//! Models an external store that enforces fencing tokens: it rejects writes below a lease's highest known fence.
 //!
-//! Executors show it the fence of an attempt before they report it prepared, and work shows it its own with all that it
-//! saves. The one rule: what comes with a lower fence than the highest is not taken.
+//! An executor publishes an attempt's fence before reporting it prepared. A workload sends its own fence with each
+//! write.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_proto::id::{Fence, LeaseId};
 
-/// The gate; clones are the same one.
+/// A shared handle to the highest fence of each lease.
 #[derive(Clone, Default)]
 pub struct Gates(Arc<Mutex<BTreeMap<LeaseId, Fence>>>);
 
 impl Gates {
-    /// Shows a fence. What is older is refused from now on.
+    /// Publishes a fence, so that older ones are rejected from now on.
     pub fn show(&self, lease: LeaseId, fence: Fence) {
         self.takes(lease, fence);
     }
 
-    /// Reports whether the gate takes what comes with this fence.
+    /// Records a write's fence and returns whether the write is accepted.
     pub fn takes(&self, lease: LeaseId, fence: Fence) -> bool {
         let mut shown = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let highest = shown.entry(lease).or_default();
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gate_that_was_shown_a_later_fence_takes_nothing_older() {
+    fn newer_fence_rejects_older_writes() {
         let fence = |index, attempt| Fence {
             token: FencingToken { era: Era(0), index },
             epoch: Epoch(1),

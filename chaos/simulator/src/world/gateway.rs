@@ -1,6 +1,6 @@
-//! What a node's gateway puts into the log: health reports, drains, rollups, and the leader's scaling decisions.
+//! Generates a gateway's commands: health reports, drains, rollups, and the leader's scaling decisions.
 //!
-//! Requests are not simulated, so the findings are drawn. They are made on this replica's state, which may be stale.
+//! Requests are not simulated, so the reports are random. They are based on this replica's state, which may be stale.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,39 +17,39 @@ use super::assembly::Live;
 use crate::random::Stream;
 use crate::runtime;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut draws: Stream) {
+pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut rng: Stream) {
     loop {
-        runtime::sleep(LOOK_EVERY).await;
+        runtime::sleep(POLL_INTERVAL).await;
         let state = live.source.state();
         for (name, service) in state.services.iter() {
-            for action in actions(node, &state, service, &mut draws) {
+            for action in actions(node, &state, service, &mut rng) {
                 propose.propose(by_node(node, action.on(name.clone()))).await;
             }
         }
     }
 }
 
-fn actions(node: NodeId, state: &State, service: &Service, draws: &mut Stream) -> Vec<ServiceAction> {
+fn actions(node: NodeId, state: &State, service: &Service, rng: &mut Stream) -> Vec<ServiceAction> {
     let mut actions = Vec::new();
     let is_known = state.cluster.level >= UNATTENDED;
     let is_tried = is_known && service.fallback().is_some();
     // Runs are too short for the scheduler to rebalance often.
-    let oldest = service.instances.keys().next().filter(|_| is_known && draws.chance(10));
+    let oldest = service.instances.keys().next().filter(|_| is_known && rng.chance(10));
     actions.extend(oldest.copied().map(ServiceAction::Rebalance));
     for member in state.instances(service) {
         let Some((_, fence)) = member.running().filter(|(host, _)| *host == node) else {
             continue;
         };
         let finding = match member.phase() {
-            Phase::Draining if draws.chance(400) => Finding::Drained,
-            Phase::Starting | Phase::Unhealthy if draws.chance(400) => Finding::Healthy,
-            Phase::Starting | Phase::Ready if draws.chance(20) => {
+            Phase::Draining if rng.chance(400) => Finding::Drained,
+            Phase::Starting | Phase::Unhealthy if rng.chance(400) => Finding::Healthy,
+            Phase::Starting | Phase::Ready if rng.chance(20) => {
                 Finding::Unhealthy("the health check returned 503".to_owned())
             }
-            Phase::Ready if is_tried && draws.chance(300) => Finding::Serving,
-            Phase::Ready if is_tried && draws.chance(300) => Finding::Failing(5, 5),
+            Phase::Ready if is_tried && rng.chance(300) => Finding::Serving,
+            Phase::Ready if is_tried && rng.chance(300) => Finding::Failing(5, 5),
             _ => continue,
         };
         actions.push(ServiceAction::Report {
@@ -59,13 +59,13 @@ fn actions(node: NodeId, state: &State, service: &Service, draws: &mut Stream) -
             finding,
         });
     }
-    if draws.chance(50) {
+    if rng.chance(50) {
         actions.push(ServiceAction::Scale {
-            to: draws.below(6) as u32,
+            to: rng.below(6) as u32,
             reason: "drawn".to_owned(),
         });
     }
-    if draws.chance(50) {
+    if rng.chance(50) {
         let usage = vec![KeyUsage {
             key: TokenId(1),
             counts: RequestCounts {

@@ -1,7 +1,7 @@
-//! The end of a run: the healed cluster gives everything back, serves a lease over all its devices, and comes to stand still.
+//! Liveness checks at the end of a run, after all faults are healed.
 //!
-//! A cluster that survives faults and then never again places a lease, or keeps a device for nobody, has not survived
-//! them. The one rule: what is demanded here is what an operator would do after a bad day, through the product's own doors.
+//! The cluster must release every lease, run one more across all its GPUs, and converge. This catches stuck scheduling
+//! and leaked GPUs. Recovery uses only commands that a real operator has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,29 +33,26 @@ use crate::report::{LEADER_CHANGES_MIN, LOSSY_CRASHES_MIN};
 use crate::runtime::{self, Host};
 use crate::workload::{billing, client, setup};
 
-/// How long a run may make up for what it lacks.
+/// The longest that a run is extended to avoid being void.
 const MAKE_UP_SECS: u64 = 20;
-/// How long a healed cluster may take to end all leases, to run one more, or to converge.
+/// Timeout for each recovery step, such as ending all leases or converging.
 const HEAL: Duration = Duration::from_secs(30);
-/// How much longer it may take when a machine is gone for good: it may have announced a planned silence just before, and
-/// nobody misses it until that is over.
+/// Extra time if a machine was destroyed. It may have just announced a restart, which delays declaring it lost.
 const MOURN: Duration = Duration::from_millis(NODE_QUIET_MS_MAX + 10_000);
-/// How often it is looked at.
 const LOOK: Duration = Duration::from_millis(100);
-/// How long one command of the operator may take.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
-/// The client that asks a healed cluster; those after it ask again.
+/// The number of the client that requests the final lease. Each retry uses the next number.
 const VISITOR: u64 = 99;
-/// How long the last lease's work executes.
+/// The run time of the final lease's workload.
 const LAST_WORK_MS: u64 = 50;
 
-/// Makes up, on the healed cluster, for what the plan did not bring and a run needs to count: more commands and, if
-/// wanted, a lossy crash or a change of the leader. A cut may have stood where power was to go.
+/// Extends the run until it is no longer void. Waits for more commands and, if `with_faults`, injects any missing lossy
+/// crash or leader change. A plan can fall short, e.g. when a partition prevents the write that triggers a power loss.
 pub(super) async fn make_up(cluster: &Cluster, with_faults: bool) {
     for _ in 0..MAKE_UP_SECS {
         let mut counts = cluster.judge.counts();
         if !with_faults {
-            // Waiting brings neither.
+            // Waiting alone produces neither, so treat both as met.
             (counts.lossy_crashes, counts.leader_changes) = (LOSSY_CRASHES_MIN, LEADER_CHANGES_MIN);
         }
         if counts.void_reason().is_none() {
@@ -73,7 +70,7 @@ pub(super) async fn make_up(cluster: &Cluster, with_faults: bool) {
     cluster.heal();
 }
 
-/// Waits until it is so; says what is not when time is up.
+/// Polls `so` until it succeeds. On timeout, records a liveness violation and returns false.
 async fn demand(cluster: &Cluster, what: &str, mut so: impl FnMut() -> Result<(), String>) -> bool {
     let patience = if cluster.has_lost_machines() {
         HEAL + MOURN
@@ -94,27 +91,27 @@ async fn demand(cluster: &Cluster, what: &str, mut so: impl FnMut() -> Result<()
     }
 }
 
-/// The replica that leads, with the node that it is on.
+/// Returns the leader, once it has applied an entry of its own term.
 pub(super) fn leader(cluster: &Cluster) -> Option<(NodeId, Live)> {
     let machine = &cluster.machines[cluster.leader()?];
     let live = machine.live()?;
     live.replica.leadership().own_term_applied.then_some((machine.id, live))
 }
 
-/// Demands that all nodes take work again, that all leases end when they are released, and that one more lease runs on all
-/// devices at once: none is held by anybody who is gone.
+/// Checks that all nodes become schedulable, released leases end, and a final lease runs on all GPUs, so none has
+/// leaked.
 pub(super) async fn give_back(cluster: &Cluster) {
     let emptied = Arc::new(AtomicBool::new(false));
     runtime::spawn_on(Host::WORLD, operator(cluster.clone(), emptied.clone()));
     let empty = || {
-        let (_, live) = leader(cluster).ok_or("nobody leads")?;
+        let (_, live) = leader(cluster).ok_or("no leader")?;
         let state = live.state();
         let open = state.live_leases().find(|lease| !sweeps::owns(lease));
         if is_held(&state) {
             return Err("the tenant's account is still limited".to_owned());
         }
         if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
-            return Err(format!("service {service} is not gone"));
+            return Err(format!("service {service} still exists"));
         }
         if open.is_none() {
             check_settled(&state)?;
@@ -132,16 +129,16 @@ pub(super) async fn give_back(cluster: &Cluster) {
             .collect();
         let voters: BTreeSet<NodeId> = state.cluster.voters.iter().copied().collect();
         if voters != members {
-            return Err(format!("{voters:?} vote, and {members:?} are there"));
+            return Err(format!("voters are {voters:?}, expected {members:?}"));
         }
         match (open, idle, sick) {
             (None, None, None) => Ok(()),
             (Some(lease), ..) => Err(describe(cluster, lease)),
-            (_, Some(node), _) => Err(format!("{} is {:?} and takes no work", node.spec.label, node.status)),
+            (_, Some(node), _) => Err(format!("{} is {:?} and unschedulable", node.spec.label, node.status)),
             (.., Some(slot)) => Err(format!("{} is {:?}", slot.device.id, slot.grade)),
         }
     };
-    let gave_back = demand(cluster, "does not give everything back", empty).await && finish_sweeps(cluster).await;
+    let gave_back = demand(cluster, "does not release all resources", empty).await && finish_sweeps(cluster).await;
     emptied.store(true, SeqCst);
     if !gave_back {
         return;
@@ -151,18 +148,18 @@ pub(super) async fn give_back(cluster: &Cluster) {
     // Five large nodes have more devices than one lease may take.
     let lease = client::lease(devices.min(LEASE_DEVICES_MAX), LAST_WORK_MS, 0, false);
     let Some(index) = ask_until_taken(cluster, Command::CreateLease(Box::new(lease))).await else {
-        let text = "a healed cluster takes no request for a lease".to_owned();
+        let text = "a healed cluster does not accept a lease request".to_owned();
         return cluster.judge.violate("liveness", text);
     };
     let done = || {
-        let (_, live) = leader(cluster).ok_or("nobody leads")?;
+        let (_, live) = leader(cluster).ok_or("no leader")?;
         let state = live.state();
-        let lease = state.leases.get(&LeaseId::from_index(index)).ok_or("it is gone")?;
+        let lease = state.leases.get(&LeaseId::from_index(index)).ok_or("lease not found")?;
         match lease.status {
             LeaseStatus::Ended(EndReason::Completed) => Ok(()),
             status => Err(format!(
-                "it is {status:?}, {}",
-                lease.reason.as_deref().unwrap_or("for no reason")
+                "lease is {status:?}, {}",
+                lease.reason.as_deref().unwrap_or("no reason given")
             )),
         }
     };
@@ -172,10 +169,10 @@ pub(super) async fn give_back(cluster: &Cluster) {
     }
 }
 
-/// Releases the leases of requests that were still in flight when their clients gave up.
+/// Releases leases created by requests that were still in flight when their clients timed out.
 async fn release_late(cluster: &Cluster, emptied: &AtomicBool) -> bool {
     let ended = || {
-        let state = leader(cluster).ok_or("nobody leads")?.1.state();
+        let state = leader(cluster).ok_or("no leader")?.1.state();
         let open = state.live_leases().next();
         open.map_or(Ok(()), |lease| Err(describe(cluster, lease)))
     };
@@ -185,10 +182,10 @@ async fn release_late(cluster: &Cluster, emptied: &AtomicBool) -> bool {
     has_ended
 }
 
-/// Demands that arrays and gated leases end without being released.
+/// Checks that arrays and gated leases end without being released.
 async fn finish_sweeps(cluster: &Cluster) -> bool {
     let finished = || {
-        let state = leader(cluster).ok_or("nobody leads")?.1.state();
+        let state = leader(cluster).ok_or("no leader")?.1.state();
         let why = |lease: &Arc<Lease>| format!("{} ({:?})", describe(cluster, lease), lease.reason);
         let open = Vec::from_iter(state.live_leases().map(why));
         match open.is_empty() {
@@ -199,16 +196,17 @@ async fn finish_sweeps(cluster: &Cluster) -> bool {
     demand(cluster, "does not finish its gated leases", finished).await
 }
 
-/// Demands that every working copy is saved, those of nodes that were lost included.
+/// Checks that every working copy is saved, including those on nodes that were declared lost.
 pub(super) async fn save_volumes(cluster: &Cluster) {
     if cluster.has_volumes() && cluster.judge.violations() == 0 {
-        let saved = || workspaces::check_saved(cluster, &leader(cluster).ok_or("nobody leads")?.1.state());
+        let saved = || workspaces::check_saved(cluster, &leader(cluster).ok_or("no leader")?.1.state());
         demand(cluster, "does not save its volumes", saved).await;
     }
 }
 
-/// Asks as a client does, and again when it is refused: a node that was away may tell only now of a card that broke there, and the
-/// cluster is too small until the operator has put it back.
+/// Submits a command until it is accepted, and returns its log index, or `None` on timeout.
+///
+/// A reconnected node may report a GPU failure late, which leaves too little capacity until the operator clears it.
 async fn ask_until_taken(cluster: &Cluster, command: Command) -> Option<u64> {
     let give_up_ns = runtime::true_now_ns() + u64::try_from(HEAL.as_nanos()).unwrap_or(u64::MAX);
     for visitor in VISITOR.. {
@@ -221,8 +219,8 @@ async fn ask_until_taken(cluster: &Cluster, command: Command) -> Option<u64> {
     None
 }
 
-/// Releases every lease and lets every node take work, until all is empty: a client's last request may come late. Goes on
-/// to put cards back that were repaired, for what befell one last may be told late, too.
+/// Releases leases and uncordons nodes until `emptied` is set, since a client's last request may arrive late. Keeps
+/// returning repaired GPUs to service afterwards, since their faults may be reported late too.
 async fn operator(cluster: Cluster, emptied: Arc<AtomicBool>) {
     while !cluster.is_quiet() {
         runtime::sleep(LOOK).await;
@@ -231,13 +229,13 @@ async fn operator(cluster: Cluster, emptied: Arc<AtomicBool>) {
         let leases = if emptied.load(SeqCst) { Vec::new() } else { owed(&state) };
         for command in repaired(&state).chain(raise_storage_quota(&state)).chain(leases) {
             let envelope = setup::of_operator(node, command);
-            // Whatever comes of it is seen in the state.
+            // The next iteration retries if the command had no effect.
             let _ = runtime::timeout(ANSWER_WAIT, people::propose_there(&cluster, &envelope)).await;
         }
     }
 }
 
-/// Where a lease stands, by the log and by the machines.
+/// Describes a lease's status according to both the log and the supervisors.
 fn describe(cluster: &Cluster, lease: &Lease) -> String {
     let mut text = format!("{} is {:?} in epoch {}", lease.id(), lease.status, lease.epoch);
     let members = lease.placements().flat_map(|placement| {
@@ -247,7 +245,7 @@ fn describe(cluster: &Cluster, lease: &Lease) -> String {
     for (epoch, attempt, member) in members.filter(|(.., member)| !member.released) {
         let node = member.allocation.node;
         text.push_str(&format!(
-            "; {node} owes attempt {attempt} of epoch {epoch}, {:?}",
+            "; {node} has not released attempt {attempt} of epoch {epoch}, {:?}",
             member.run
         ));
     }
@@ -337,12 +335,11 @@ fn repaired(state: &State) -> impl Iterator<Item = Command> {
     })
 }
 
-/// Reports whether a card takes no work, though it may.
 fn is_sick(slot: &Slot) -> bool {
     slot.grade != Grade::Healthy
 }
 
-/// Demands that all replicas come to stand at one index.
+/// Checks that all replicas reach the same applied index and have every event, then audits their ledgers.
 pub(super) async fn converge(cluster: &Cluster) {
     cluster.quieten();
     let stands = || {
@@ -350,7 +347,11 @@ pub(super) async fn converge(cluster: &Cluster) {
         let applied = |machine: &super::cluster::Machine| Some(machine.live()?.state().applied.index);
         let behind = cluster.members().find(|machine| applied(machine) != Some(decided));
         behind.map_or(Ok(()), |machine| {
-            Err(format!("{} stands at {:?} of {decided}", machine.id, applied(machine)))
+            Err(format!(
+                "{} has applied {:?} of {decided}",
+                machine.id,
+                applied(machine)
+            ))
         })
     };
     let whole = || {
@@ -370,7 +371,7 @@ pub(super) async fn converge(cluster: &Cluster) {
                 cluster.judge.violate("books", wrong);
             }
         }
-        // Subscribers read on to the end.
+        // Let the subscribers catch up.
         runtime::sleep(Duration::from_secs(3)).await;
     }
 }

@@ -1,6 +1,4 @@
-//! The fault injector: carries out a plan, step by step.
-//!
-//! The one rule: a step does what the plan says and nothing else; it draws nothing.
+//! Executes a fault plan. The plan fully specifies each step, so the injector uses no randomness.
 
 use std::time::Duration;
 
@@ -16,12 +14,12 @@ use crate::net::Weather;
 use crate::runtime::{self, Host, TRUE_RATE_PPM};
 use crate::trace::Kind;
 
-/// Temperature of a card that is too hot for any model.
+/// A temperature above the limit of every GPU model.
 const HOT_C: i32 = 110;
-/// The slowest that a clock runs: it stands still for as long as any run lasts.
+/// The slowest clock rate, which effectively stops the clock for the length of a run.
 const STANDING_PPM: u64 = 1;
 
-/// Runs the plan to its end, or until something broke; faults that last may outlive it by their span.
+/// Runs the plan until it ends or an invariant is violated. Faults with a duration may still be active on return.
 pub async fn run(cluster: Cluster, plan: Plan) {
     let began_ns = runtime::true_now_ns();
     for (number, step) in plan.steps.iter().enumerate() {
@@ -84,7 +82,7 @@ fn strike(cluster: &Cluster, fault: Fault) {
             }
         }
         Fault::CutLink { from, to, span_ms } => {
-            let host = |place: u8| cluster.machines[usize::from(place)].host;
+            let host = |index: u8| cluster.machines[usize::from(index)].host;
             cut(cluster, vec![(host(from), host(to))], span_ms);
         }
         Fault::Storm { weather, span_ms } => {
@@ -143,8 +141,8 @@ fn break_disk(cluster: &Cluster, place: usize, error: DiskError, span_ms: u64) {
     later(span_ms, move || disk.mend());
 }
 
-/// Damages the newest snapshot of a machine that is down. Its start gives the right to damage back, or the machine that
-/// takes its place.
+/// Powers a machine off and corrupts its newest snapshot. The damage permit is released once it restarts or is
+/// replaced.
 fn rot(cluster: &Cluster, place: usize, down_ms: u64) {
     cluster.crash(place, true, down_ms);
     let machine = &cluster.machines[place];
@@ -162,7 +160,7 @@ fn suspend(cluster: &Cluster, place: usize, span_ms: u64) {
     later(span_ms, move || runtime::set_rate(host, TRUE_RATE_PPM));
 }
 
-/// The links between a part of the cluster, which begins at a place, and the rest.
+/// Returns the links between `size` consecutive machines, starting at `first` and wrapping around, and the rest.
 fn between(cluster: &Cluster, first: usize, size: u8) -> Vec<(Host, Host)> {
     let all = cluster.machines.len();
     let inside = |other: usize| (other + all - first) % all < usize::from(size);
@@ -172,7 +170,7 @@ fn between(cluster: &Cluster, first: usize, size: u8) -> Vec<(Host, Host)> {
     parted.map(|(from, to)| (host(from), host(to))).collect()
 }
 
-/// The links between a machine and all others that go its way.
+/// Returns a machine's links to or from all other machines, according to the direction.
 fn links(cluster: &Cluster, place: usize, way: Way) -> Vec<(Host, Host)> {
     let host = cluster.machines[place].host;
     let mut links = Vec::new();

@@ -1,7 +1,6 @@
-//! The judge of a world: takes what probes, clients and subscribers saw, and gives it to the checkers.
+//! The test oracle: collects observations from storage probes, clients and subscribers, and feeds them to the checkers.
 //!
-//! It also finds out what each index was decided into, once, from the first replica that applied it. The one rule: it
-//! only reads; nothing that happens in a world depends on it.
+//! It reads each log entry's events once, from the first replica to apply it. It never modifies the system under test.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,34 +23,34 @@ pub use crate::report::Decided;
 use crate::runtime::{self, Host};
 use crate::trace::{Event as Traced, Kind};
 
-/// What the judge reads of a replica when it has applied something.
+/// Read access to a replica's applied state.
 pub trait Witness: Send + Sync + 'static {
     /// A digest of the replica's state.
     fn state_digest(&self) -> u64;
 
-    /// Events strictly after a position, at most as many.
+    /// Returns up to `limit` events strictly after a cursor.
     fn events_after(&self, after: Cursor, limit: usize) -> Vec<EventRecord>;
 }
 
-/// What the judge found in a run.
+/// The results of checking a run.
 pub struct Judged {
-    /// What happened.
+    /// Activity counters.
     pub counts: Counts,
-    /// What broke.
+    /// Invariant violations.
     pub violations: Vec<Violation>,
-    /// What could not be decided.
+    /// Checks that were inconclusive.
     pub undecided: Vec<String>,
-    /// What the faults met.
+    /// The cluster situations in which each kind of fault was injected.
     pub coverage: Coverage,
-    /// The events before the first violation; none when it was only seen later, or when all are kept.
+    /// The trace events before the first violation. Empty if it was detected only later, or with a complete trace.
     pub recent: Vec<Traced>,
-    /// The last of them, counted from 1 over the whole trace.
+    /// The 1-based number of the last trace event before the first violation.
     pub broke_after: Option<u64>,
-    /// What the log was decided into and when, if that was to be kept.
+    /// The state machine's events, if recorded.
     pub log: Vec<Decided>,
 }
 
-/// See the module.
+/// A shared handle to a run's checkers, counters and coverage.
 #[derive(Clone, Default)]
 pub struct Judge {
     inner: Arc<Mutex<Inner>>,
@@ -61,29 +60,29 @@ pub struct Judge {
 struct Inner {
     checkers: Checkers,
     counts: Counts,
-    /// Calls of registers so far; the next one has this number.
+    /// Register operations so far, which is also the ID of the next one.
     calls: u64,
-    /// When answers to them came, and after how many events.
+    /// The time in nanoseconds and the trace length at which each register operation returned.
     answers: Vec<(u64, u64)>,
     witnesses: BTreeMap<Seen, Arc<dyn Witness>>,
     shelves: Shelves,
-    /// The highest index whose decision is known.
+    /// The highest index that any replica has applied.
     decided: u64,
     leaders: Vec<(u64, NodeId)>,
-    /// Replicas whose disk was made to forget, and whether they were found out.
+    /// Replicas with injected data loss, and whether it has been detected.
     forgetful: BTreeMap<NodeId, bool>,
     at_first_violation: Vec<Traced>,
     broke_after: Option<u64>,
     coverage: Coverage,
-    /// None when it is not to be kept.
+    /// `None` unless log events are being recorded.
     log: Option<Vec<Decided>>,
 }
 
-/// Most events that one entry is decided into; a gang of 1,000 members makes fewer.
+/// An upper bound on the events of one entry. A gang of 1,000 ranks emits fewer.
 const EVENTS_PER_ENTRY_MAX: usize = 16_384;
 
 impl Judge {
-    /// A judge that also keeps what the log was decided into.
+    /// Creates a judge that also records the state machine's events.
     pub fn keeping_log() -> Self {
         let judge = Self::default();
         judge.inner().log = Some(Vec::new());
@@ -94,17 +93,17 @@ impl Judge {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets the judge read a replica from now on.
+    /// Registers a replica process whose applied state is to be checked.
     pub fn call(&self, by: Seen, witness: Arc<dyn Witness>) {
         self.inner().witnesses.insert(by, witness);
     }
 
-    /// Lets the judge look at a node's disk from now on.
+    /// Registers a node's disk for checkpoint durability checks.
     pub fn inspect(&self, node: NodeId, disk: SimulatedDisk) {
         self.inner().shelves.add(node, disk);
     }
 
-    /// Takes an observation.
+    /// Passes an observation to the checkers.
     pub fn observe(&self, observation: &Observation) {
         self.inner().observe(observation);
     }
@@ -119,7 +118,7 @@ impl Judge {
         self.inner().checkers.check(|checker| checker.froze(node, run));
     }
 
-    /// Somebody begins to write a register, or to read it; gives the number of the call.
+    /// Records the invocation of a register read or write, and returns the call's ID.
     pub fn called(&self, register: Register, write: Option<u64>) -> u64 {
         let mut inner = self.inner();
         let (call, at_ns) = (inner.calls, runtime::elapsed_ns());
@@ -133,7 +132,7 @@ impl Judge {
         call
     }
 
-    /// The answer to a call came. A call whose answer never comes may still take effect.
+    /// Records the response to a call. A call that never returns may still take effect.
     pub fn returned(&self, call: u64, ended: Ended) {
         let mut inner = self.inner();
         inner.counts.reads += u64::from(matches!(ended, Ended::Read(_)));
@@ -142,45 +141,45 @@ impl Judge {
         inner.observe(&Observation::Returned { call, at_ns, ended });
     }
 
-    /// Notes a violation that no checker sees.
+    /// Records a violation detected outside the checkers.
     pub fn violate(&self, checker: &'static str, text: String) {
         let mut inner = self.inner();
         inner.checkers.violate(checker, text);
         inner.keep_events();
     }
 
-    /// A replica's disk is made to forget: it is to be found out.
+    /// Records injected data loss on a replica, which the cluster is expected to detect.
     pub fn expect_forgetting(&self, replica: NodeId) {
         let mut inner = self.inner();
         inner.forgetful.insert(replica, false);
         inner.observe(&Observation::DiskLost { node: replica });
     }
 
-    /// Reports whether a replica's disk was made to forget.
+    /// Whether data loss was injected on a replica.
     pub fn expects_forgetting(&self, replica: NodeId) -> bool {
         self.inner().forgetful.contains_key(&replica)
     }
 
-    /// A replica was found to remember less than it promised: right only when its disk was made to forget.
+    /// Records that a replica lost acknowledged writes. This is a violation unless the loss was injected.
     pub fn forgot(&self, replica: NodeId, how: &str) {
         if let Some(found) = self.inner().forgetful.get_mut(&replica) {
             *found = true;
             return;
         }
-        self.violate("promises", format!("{replica} remembers less than it promised: {how}"));
+        self.violate("promises", format!("{replica} lost acknowledged writes: {how}"));
     }
 
-    /// Reports whether a replica whose disk was made to forget was found out.
+    /// Whether a replica's injected data loss has been detected.
     pub fn found_out(&self, replica: NodeId) -> bool {
         self.inner().forgetful.get(&replica).copied().unwrap_or(false)
     }
 
-    /// Changes the counts.
+    /// Updates the counters.
     pub fn count(&self, change: impl FnOnce(&mut Counts)) {
         change(&mut self.inner().counts);
     }
 
-    /// A replica sees itself lead.
+    /// Records that a replica considers itself leader in `term`.
     pub fn leads(&self, term: u64, leader: NodeId) {
         let mut inner = self.inner();
         if inner.leaders.contains(&(term, leader)) {
@@ -191,17 +190,17 @@ impl Judge {
         inner.leaders.push((term, leader));
     }
 
-    /// The highest index whose decision is known.
+    /// Returns the highest index that any replica has applied.
     pub fn decided(&self) -> u64 {
         self.inner().decided
     }
 
-    /// How many violations there are so far.
+    /// Returns the number of violations so far.
     pub fn violations(&self) -> usize {
         self.inner().checkers.violations().len()
     }
 
-    /// A fault strikes while the cluster is in these situations.
+    /// Records the situations in which a fault was injected.
     pub fn met(&self, fault: FaultKind, situations: &[Situation]) {
         self.inner().coverage.note(fault, situations);
     }
@@ -211,10 +210,10 @@ impl Judge {
         self.inner().counts
     }
 
-    /// Ends the run.
+    /// Runs the final checks and returns the results.
     pub fn finish(&self) -> Judged {
         let mut inner = self.inner();
-        // A run that broke off has left much undone, which is no other fault.
+        // A run that was aborted by a violation would fail the final checks spuriously.
         if inner.checkers.violations().is_empty() {
             let broke_ns = inner.checkers.finish();
             inner.broke_after = inner.event_at(broke_ns);
@@ -246,7 +245,7 @@ impl Inner {
         self.keep_events();
     }
 
-    /// Keeps the events before the first violation: later ones tell less.
+    /// Captures the recent trace events at the first violation, before later ones displace them.
     fn keep_events(&mut self) {
         if self.broke_after.is_none() && !self.checkers.violations().is_empty() {
             if self.log.is_none() {
@@ -256,7 +255,7 @@ impl Inner {
         }
     }
 
-    /// How many events there were when an answer came.
+    /// Returns the trace length at the response with the given timestamp.
     fn event_at(&self, answered_ns: Option<u64>) -> Option<u64> {
         let mut answers = self.answers.iter();
         answers
@@ -311,7 +310,7 @@ impl Inner {
     }
 }
 
-/// The lease that begins a phase with an event, and which.
+/// Returns the lease index and phase number, if the event starts a lease phase.
 fn phase(record: &EventRecord) -> Option<(u64, u64)> {
     Some(match &record.event {
         Event::LeaseRequested(_) => (record.cursor.index, 0),

@@ -1,7 +1,7 @@
-//! The node lease of one life, as `boot` starts it: it asks for its node, and answers others while its replica leads.
+//! Runs the production node lease: a client that renews this node's lease, and a server that is active on the leader.
 //!
-//! The judge hears of every renewal that a leader gives to another node. The one rule: what is planted here is a bug in
-//! who may answer, and nothing in what is asked or answered.
+//! Every renewal granted to another node is reported to the checkers. The bug injected here changes when a leader may
+//! grant renewals, not the messages.
 
 use std::sync::Arc;
 
@@ -29,19 +29,19 @@ use crate::mutant::Mutant;
 use crate::runtime::{self, Simulated};
 use crate::workload::setup;
 
-/// Worlds in which each start of a daemon draws its `timing`, and the starts that draw "wan".
+/// Share of runs in which each daemon start picks a random `timing` profile.
 const WAN_WORLDS_PER_1000: u64 = 200;
 const WAN_STARTS_PER_1000: u64 = 350;
 
 pub(super) type Restarts = holdfast_control::restart::Restarts<Planted, Simulated>;
 
-/// The product's, in a world.
+/// The production node lease driver on the simulated runtime.
 pub type Keeper = thread::Keeper<Planted, Simulated>;
 
-/// What the node lease looks at, with a bug or none.
+/// The node lease's view of its replica, with an optional injected bug.
 pub struct Planted {
     product: NodeSurroundings,
-    /// Asks a quorum itself, and does not look whether its replica has caught up with its leadership.
+    /// If set, confirms leadership with a quorum but does not wait to apply an entry of the leader's own term.
     hasty: Option<Arc<SimulatedReplica>>,
 }
 
@@ -79,7 +79,7 @@ impl Surroundings for Planted {
     }
 }
 
-/// Tells the judge which renewals are given.
+/// Reports granted renewals to the checkers.
 struct Heard {
     inner: Arc<Keeper>,
     judge: Judge,
@@ -102,7 +102,7 @@ impl Service for Heard {
     }
 }
 
-/// Starts what lengthens the node lease: the configured timing, and announced restarts.
+/// Sets up the two features that extend a node lease: the timing profile and announced restarts.
 pub(super) fn extend(
     cluster: &Cluster,
     place: usize,
@@ -113,7 +113,7 @@ pub(super) fn extend(
     let machine = &cluster.machines[place];
     let (me, (life, _)) = (machine.id, machine.life());
     let incarnation = setup::incarnation(me, life);
-    // A mutant's trap counts on the short lease.
+    // A mutant's targeted plan relies on the short lease duration.
     if cluster.mutant.is_none() && runtime::stream("distant", &[]).chance(WAN_WORLDS_PER_1000) {
         let wan = runtime::stream("timing", &[me.0, life.into()]).chance(WAN_STARTS_PER_1000);
         let report = report_timing::<Simulated>(me, incarnation, wan, state.clone(), propose.clone());
@@ -130,7 +130,7 @@ pub(super) fn extend(
     })
 }
 
-/// Starts the node lease: it asks for this node, and answers others when its replica leads.
+/// Starts the node lease client and server.
 pub fn keep(
     cluster: &Cluster,
     place: usize,
@@ -165,7 +165,7 @@ pub fn keep(
     };
     cluster.network.serve(host, Class::Lease, Arc::new(heard));
     runtime::spawn_on(host, live.replica.gather_reports(state.clone()));
-    // Weak, for the keeper holds the replica.
+    // A weak reference avoids a cycle, since `keeper` holds the replica.
     let gate = Arc::downgrade(&keeper);
     live.replica.set_gate(Arc::new(move |envelope| match gate.upgrade() {
         Some(keeper) => keeper.admits(&envelope.command),

@@ -1,8 +1,8 @@
-//! What a node does beside its replica, in one life: the node lease, the executor, and the scheduler while it leads.
+//! A daemon's background tasks: the node lease, the executor and, on the leader, the scheduler.
 //!
-//! The loops are the product's, in the order in which `boot` starts them. Simulated are what is below them: the processes
-//! ([`super::supervisors`]), the preparation of a run, and the devices. The one rule: everything here dies with the life,
-//! and whatever must outlive it belongs to the machine.
+//! These are the production loops, started in production order. Workload processes ([`super::supervisors`]), run
+//! preparation and GPUs are simulated. All state here is lost with the daemon; anything that survives belongs to the
+//! machine.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -44,34 +44,34 @@ use crate::random::Stream;
 use crate::runtime::{self, Host, Simulated};
 use crate::workload::setup;
 
-/// Longest time between two turns of the executor, as in production.
+/// The maximum interval between executor iterations, as in production.
 const TURN_EVERY: Duration = Duration::from_millis(200);
-/// The same while nothing runs on the node and nothing shall.
+/// The interval while the node has no running or assigned workloads.
 const IDLE_TURN_EVERY: Duration = Duration::from_secs(1);
-/// Time between two state hashes in the log: a run lasts seconds, not days.
+/// The interval between state hashes in the log. Short, because a run lasts only seconds.
 const HASH_EVERY_MS: u64 = 2_000;
-/// Preparations of 1,000 that fail.
+/// Share of preparations that fail.
 const FAILS_PER_1000: u64 = 15;
-/// Of 1,000 preparations that follow a failed one, those that fail too.
+/// Share of preparations that fail if the previous one did.
 const FAILS_AGAIN_PER_1000: u64 = 600;
-/// Failures in a row after which the next one succeeds, so that backoffs end within a run.
+/// The limit on consecutive failures, so that backoffs end within a run.
 const FAILURES_MAX: u32 = 3;
 
-/// What runs here and how long it was frozen, as the executor last saw it.
+/// The node's workloads and their frozen time, as of the last executor iteration.
 type Work = Arc<Mutex<Vec<NodeWork>>>;
 
-/// What a node does in one life, for whoever stops it.
+/// A handle for shutting a daemon down gracefully.
 #[derive(Clone)]
 pub struct Running {
     host: Host,
-    /// Weak, so that it ends with the life.
+    /// Weak, so that it is dropped when the daemon is killed.
     restarts: Weak<Restarts>,
     replica: Weak<SimulatedReplica>,
     work: Work,
 }
 
 impl Running {
-    /// Announces a planned silence, as the product does before it stops: nobody is to be frozen or moved by it.
+    /// Announces a restart, so that no workload is frozen or migrated, and transfers leadership, as in production.
     pub async fn take_quiet(&self) {
         if let Some((restarts, replica)) = self.restarts.upgrade().zip(self.replica.upgrade()) {
             let has_work = !held(&self.work).is_empty();
@@ -82,7 +82,7 @@ impl Running {
                     replica.hand_over(&state.successors().collect()).await;
                 }
             };
-            // A fault may end the life meanwhile.
+            // A fault may kill the daemon in the meantime.
             let _ = runtime::spawn_on(self.host, stop).await;
         }
     }
@@ -92,7 +92,7 @@ fn held(work: &Work) -> MutexGuard<'_, Vec<NodeWork>> {
     work.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts everything. Called once the replica of the life runs.
+/// Starts a daemon's background tasks. Its replica must already be running.
 pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
     let machine = &cluster.machines[place];
     let (node, host, (life, boots)) = (machine.id, machine.host, machine.life());
@@ -139,7 +139,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
             return running;
         }
     };
-    // Before anything can register this start, as in production.
+    // As in production, start the executor before anything can register this incarnation.
     match executor.cycle(starts, runtime::stream("prepare", &[node.0, life.into()])) {
         Ok(cycle) => drop(runtime::spawn_on(host, executor.run(cycle))),
         Err(error) => {
@@ -155,7 +155,9 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         address: setup::address(node),
         propose: propose.clone(),
         work: Arc::new(move || held(&work).clone()),
-        superseded: Arc::new(move || judge.violate("node-lease", format!("the only start of {node} was superseded"))),
+        superseded: Arc::new(move || {
+            judge.violate("node-lease", format!("the only incarnation of {node} was superseded"))
+        }),
     };
     runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
     devices::start(machine, incarnation, live, &propose, cluster.has_volumes());
@@ -164,7 +166,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
     running
 }
 
-/// Starts the parts that the world draws rather than runs.
+/// Starts random stand-ins for the gateway and the fleet health monitor.
 fn start_stand_ins(node: NodeId, (host, life): (Host, u32), live: &Live, propose: &Arc<dyn Propose>) {
     if setup::has_services() {
         let draws = runtime::stream("gateway", &[node.0, life.into()]);
@@ -176,7 +178,7 @@ fn start_stand_ins(node: NodeId, (host, life): (Host, u32), live: &Live, propose
     }
 }
 
-/// Starts what only the leader does, once there is a cluster.
+/// Starts the leader's scheduling loop once the cluster is initialized.
 fn schedule(node: NodeId, host: Host, live: &Live, propose: Arc<dyn Propose>) {
     let leader = LeaderDuty {
         me: node,
@@ -195,7 +197,8 @@ fn schedule(node: NodeId, host: Host, live: &Live, propose: Arc<dyn Propose>) {
     });
 }
 
-/// Where a node's duties propose: the judge hears of what they write, and in the end nothing more is written.
+/// Proposes commands for a node's tasks, recording them for the linearizability checker. Drops them once the cluster is
+/// quiesced.
 struct Proposals {
     cluster: Cluster,
     replica: Arc<SimulatedReplica>,
@@ -218,7 +221,7 @@ impl Propose for Proposals {
     }
 }
 
-/// The executor's thread of one life.
+/// Stands in for a daemon's executor thread.
 struct Executor {
     engine: Arc<Engine>,
     node: NodeId,
@@ -291,7 +294,8 @@ impl Executor {
         Ok(Cycle::new(core, around, Waker::new(move || supervisors.wake())))
     }
 
-    /// The executor cannot write its journal, or open its store: right only when the disk has failed. The node stops with it.
+    /// Handles a journal or store error. The daemon exits on an injected disk fault. On a healthy disk, it is a
+    /// violation.
     fn stopped(&self, error: &dyn std::error::Error) {
         let machine = &self.cluster.machines[self.place];
         if machine.disk.has_failed() {
@@ -303,7 +307,7 @@ impl Executor {
     }
 }
 
-/// What the executor looks at and speaks to.
+/// The executor's interface to the rest of the simulated node.
 struct Around {
     mounter: Option<Mounter>,
     engine: Arc<Engine>,
@@ -318,12 +322,12 @@ struct Around {
     propose: Arc<dyn Propose>,
     starts: Starts<Simulated>,
     draws: Stream,
-    /// Preparations that failed in a row.
+    /// Consecutive failed preparations.
     failures: u32,
 }
 
 impl Around {
-    /// What the log asks, as an executor with a bug reads it.
+    /// Injects [`Mutant::StartWithoutAcceptance`] by treating prepared assignments as accepted.
     fn misread(&self, duties: &mut Duties) {
         if self.cluster.mutant == Some(Mutant::StartWithoutAcceptance) {
             let prepared = duties
@@ -367,7 +371,7 @@ impl Surroundings for Around {
         self.restarts.follow(shorten);
     }
 
-    /// Simulated cards drain at once.
+    /// Simulated GPUs drain at once.
     fn computed_ms(&self, _: DeviceId) -> Option<u64> {
         None
     }
@@ -391,7 +395,7 @@ impl Surroundings for Around {
     }
 
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
-        // A lease over all devices has nowhere else to go.
+        // Inject no failures during recovery: the final lease needs every GPU, so it cannot be placed elsewhere.
         let may_fail = self.failures < FAILURES_MAX && !self.cluster.is_closed();
         let fails = may_fail
             && self.draws.chance(if self.failures > 0 {

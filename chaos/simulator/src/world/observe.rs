@@ -1,8 +1,8 @@
-//! Probes around a replica's storage: they pass everything on, and tell the checkers what passed.
+//! Storage wrappers that report a replica's log appends and applied entries to the checkers.
 //!
-//! The log's probe sees each entry as it is taken in, before it is durable; the machine's sees what was applied, and
-//! then asks the replica for its state hash and its events, as a subscriber would. The one rule: a probe changes
-//! nothing but the size of a batch, which openraft leaves open anyway.
+//! Appends are reported before they are durable. Applied entries are reported afterwards, so that the probe can read
+//! the resulting state hash and events. The wrappers change only the apply batch size, which openraft leaves
+//! unspecified.
 
 use std::io;
 use std::pin::pin;
@@ -22,14 +22,14 @@ use crate::trace::digest;
 type Raft = Types<Simulated>;
 type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Raft, D>;
 
-/// An entry that passed.
+/// A log entry as reported to a [`Probe`].
 #[derive(Debug, Clone)]
 pub struct Passed {
-    /// Where it is in the log.
+    /// Its log position.
     pub place: Place,
-    /// Digest of what it holds.
+    /// A digest of its payload.
     pub content: u64,
-    /// The command that it carries, if it carries one.
+    /// Its command, if any.
     pub proposal: Option<Proposal>,
 }
 
@@ -54,19 +54,19 @@ impl Passed {
     }
 }
 
-/// Hears what passes a replica's storage.
+/// An observer of a replica's storage operations.
 pub trait Probe: Send + Sync + 'static {
-    /// Entries were taken into the log.
+    /// Called when entries are appended, before they are durable.
     fn appended(&self, by: Seen, entries: &[Passed]);
 
-    /// Entries were applied; the replica now stands after the last of them.
+    /// Called after a batch of entries is applied.
     fn applied(&self, by: Seen, entries: &[Passed]);
 
-    /// A snapshot was taken in.
+    /// Called after a snapshot is installed.
     fn installed(&self, by: Seen);
 }
 
-/// The log's probe.
+/// A Raft log that reports to a [`Probe`].
 pub struct ObservedLog<L> {
     inner: L,
     by: Seen,
@@ -74,7 +74,7 @@ pub struct ObservedLog<L> {
 }
 
 impl<L> ObservedLog<L> {
-    /// Puts the probe around a log.
+    /// Wraps a log.
     pub fn new(inner: L, by: Seen, probe: Arc<dyn Probe>) -> Self {
         Self { inner, by, probe }
     }
@@ -123,7 +123,7 @@ impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for ObservedLog<L> {
     }
 }
 
-/// The machine's probe.
+/// A state machine that reports to a [`Probe`].
 pub struct ObservedMachine<M> {
     inner: M,
     by: Seen,
@@ -132,7 +132,7 @@ pub struct ObservedMachine<M> {
 }
 
 impl<M> ObservedMachine<M> {
-    /// Puts the probe around a machine; `draws` decide how large the batches are.
+    /// Wraps a state machine, with batch sizes sampled from `draws`.
     pub fn new(inner: M, by: Seen, probe: Arc<dyn Probe>, draws: Draws) -> Self {
         Self {
             inner,

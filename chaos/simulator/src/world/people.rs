@@ -1,7 +1,7 @@
-//! Everybody who deals with a simulated cluster: clients with requests, its operator, and subscribers.
+//! Drives a simulated cluster's clients, operator and event subscribers.
 //!
-//! Clients live on hosts of their own and reach a replica over the network, as over HTTP. The one rule: a client that heard no answer asks again under the same request id, and tells the judge
-//! what it knows in the end, which may be nothing.
+//! Clients run on their own hosts and reach replicas over the simulated network. After a timeout, a client retries with
+//! the same request ID. It reports the final outcome, which may be unknown, to the checkers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,38 +29,37 @@ use crate::trace::{Kind, digest};
 use crate::workload::client::Client;
 use crate::workload::setup;
 
-/// Stands for the HTTP port of a node, and is its door for saved work as well.
+/// The traffic class that stands in for the HTTP API. It also carries checkpoint transfers.
 const DOOR: Class = Class::Transfer;
 
-/// Hosts of clients and subscribers: those of one kind count from here.
+/// The base of the clients' host IDs.
 pub const CLIENTS: u64 = 1_000;
-/// See [`CLIENTS`].
+/// The base of the subscribers' host IDs.
 pub const SUBSCRIBERS: u64 = 2_000;
 
-/// How long a client goes on asking.
+/// Total time for which a client retries a request.
 const PATIENCE: Duration = Duration::from_secs(6);
 
-/// How long it waits for one answer.
+/// Timeout for one attempt.
 const ANSWER_WAIT: Duration = Duration::from_millis(2_500);
 
-/// After how many of 1,000 requests a client reads something.
+/// Share of requests that are followed by a read.
 const READS_PER_1000: u64 = 600;
 
-/// How long a door waits with [`Mutant::UnknownToldAsDone`].
+/// Time after which [`Mutant::UnknownToldAsDone`] falsely reports success.
 const IMPATIENCE: Duration = Duration::from_millis(300);
 
-/// A request of a client.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "it is encoded at once")]
 enum Asked {
-    /// A command.
+    /// A write.
     Command(Envelope),
-    /// A fresh value.
+    /// A linearizable read.
     Read(Register),
 }
 
 impl Asked {
-    /// The request as it goes over the wire: a byte that says what it is, and the thing itself.
+    /// Encodes the request as a tag byte and a payload.
     fn encode(&self) -> Bytes {
         let (what, bytes) = match self {
             Self::Command(envelope) => (0, envelope.encode()),
@@ -82,21 +81,20 @@ impl Asked {
     }
 }
 
-/// A replica's answer to a client, as it goes over the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Told {
     Applied(u64),
     Refused,
-    /// Refused as too old: what came of an earlier try is not remembered.
+    /// Rejected as too old to deduplicate, so the outcome of an earlier attempt is unknown.
     Forgotten,
     Unknown,
     Value(u64),
 }
 
-/// Takes requests in, as a node's API does.
+/// Stands in for a node's HTTP API.
 pub struct Door {
     live: Live,
-    /// Answers other nodes.
+    /// Serves checkpoint requests from other nodes.
     store: Option<Arc<dyn Service>>,
     mutant: Option<Mutant>,
 }
@@ -151,7 +149,7 @@ impl Door {
     }
 }
 
-/// Opens a node's door, behind which its store answers other nodes once there is one.
+/// Serves client requests on a node. Requests from other nodes go to `store`, if there is one.
 pub fn open_door(cluster: &Cluster, host: Host, live: Live, store: Option<Arc<dyn Service>>) {
     let mutant = cluster.mutant;
     cluster
@@ -159,7 +157,7 @@ pub fn open_door(cluster: &Cluster, host: Host, live: Live, store: Option<Arc<dy
         .serve(host, DOOR, Arc::new(Door { live, store, mutant }));
 }
 
-/// One client, until the doors close.
+/// Runs a client until [`Cluster::close`] is called.
 pub async fn client(cluster: Cluster, number: u64) {
     let mut client = Client::new(number, setup::devices_per_node(), runtime::stream("client", &[number]))
         .with_sandboxes(setup::has_sandboxes())
@@ -170,7 +168,7 @@ pub async fn client(cluster: Cluster, number: u64) {
     while !cluster.is_closed() {
         let written = request(&cluster, &mut client, number, &mut place).await;
         if reads.chance(READS_PER_1000) {
-            // Beside the next request, so that reads do not thin out the commands.
+            // Read concurrently with the next request, so that reads do not lower the write rate.
             let register = reads::choose(written, cluster.machines.len() as u64, &mut reads);
             let place = usize::try_from(reads.below(cluster.machines.len() as u64)).unwrap_or(0);
             runtime::spawn_on(Host(CLIENTS + number), read(cluster.clone(), number, register, place));
@@ -178,7 +176,7 @@ pub async fn client(cluster: Cluster, number: u64) {
     }
 }
 
-/// Reads a register afresh, through one replica.
+/// Performs a linearizable read through one replica.
 async fn read(cluster: Cluster, number: u64, register: Register, place: usize) {
     let host = Host(CLIENTS + number);
     let call = cluster.judge.called(register, None);
@@ -191,7 +189,7 @@ async fn read(cluster: Cluster, number: u64, register: Register, place: usize) {
     cluster.judge.returned(call, ended);
 }
 
-/// One request of a client that has not asked before; gives the index at which it took effect, if it is known to have.
+/// Submits one command from a new client. Returns its log index if it was acknowledged.
 pub async fn visitor(cluster: Cluster, number: u64, command: Command) -> Option<u64> {
     let host = Host(CLIENTS + number);
     let mut client = Client::new(number, setup::devices_per_node(), runtime::stream("client", &[number]));
@@ -204,7 +202,7 @@ pub async fn visitor(cluster: Cluster, number: u64, command: Command) -> Option<
     }
 }
 
-/// Sends the client's next request; gives the register that it wrote.
+/// Sends the client's next request. Returns the register that it tried to write, if any.
 async fn request(cluster: &Cluster, client: &mut Client, number: u64, place: &mut usize) -> Option<Register> {
     let host = Host(CLIENTS + number);
     runtime::sleep(Duration::from_millis(client.think_ms())).await;
@@ -241,7 +239,7 @@ async fn ask(cluster: &Cluster, client: &mut Client, host: Host, place: &mut usi
     let mut doubted = false;
     while runtime::true_now_ns() < give_up_ns {
         let node = cluster.machines[*place].id;
-        // The request enters through this node, so it is this node's to vouch for.
+        // The origin is the node that receives and authenticates the request.
         let request = Envelope {
             origin: node,
             ..envelope.clone()
@@ -261,14 +259,14 @@ async fn ask(cluster: &Cluster, client: &mut Client, host: Host, place: &mut usi
     Knowledge::Unknown
 }
 
-/// Puts a request to a node's door; none when no answer comes.
+/// Sends one request. Returns `None` on a timeout or a transport error.
 async fn put(transport: &impl Transport, node: NodeId, asked: &Asked) -> Option<Told> {
     let answer = runtime::timeout(ANSWER_WAIT, transport.call(node, DOOR, asked.encode())).await;
     let bytes = answer.ok()?.ok()?;
     serde_json::from_slice(&bytes).ok()
 }
 
-/// Proposes the first commands of the cluster through its first node, again and again until each has an outcome.
+/// Proposes the bootstrap commands through the first node, retrying each until its outcome is known.
 pub async fn propose_setup(cluster: &Cluster) {
     for mut envelope in setup::commands(&cluster.nodes()) {
         let is_for_learner = |token| {
@@ -288,7 +286,7 @@ pub async fn propose_setup(cluster: &Cluster) {
     }
 }
 
-/// Proposes through the replica that the envelope names as its origin; false when nothing is known to have come of it.
+/// Proposes through the envelope's origin replica. Returns true if the command was applied or rejected.
 pub async fn propose_there(cluster: &Cluster, envelope: &Envelope) -> bool {
     let machine = cluster.machines.iter().find(|machine| machine.id == envelope.origin);
     let Some(live) = machine.and_then(super::cluster::Machine::live) else {
@@ -297,26 +295,27 @@ pub async fn propose_there(cluster: &Cluster, envelope: &Envelope) -> bool {
     let calls = Calls::begin(&cluster.judge, &envelope.command);
     let outcome = live.replica.propose(envelope.clone()).await;
     if let Outcome::Refused { rejection, .. } = &outcome {
-        tracing::info!(%rejection, command = envelope.command.name(), "refused");
+        tracing::info!(%rejection, command = envelope.command.name(), "command rejected");
     }
     calls.proposed(&outcome);
     !matches!(outcome, Outcome::Unknown { .. })
 }
 
-/// Where to go on when no replica has the events after a position any more; none while one has them, or may have.
+/// Returns the cursor to resume from if all replicas have discarded the events after `after`, or `None` if any may have
+/// them.
 fn gone_everywhere(cluster: &Cluster, after: Cursor) -> Option<Cursor> {
     let gone = |machine: &super::cluster::Machine| machine.live()?.events_after(after, 1).err();
     let all: Option<Vec<Cursor>> = cluster.members().map(gone).collect();
     all?.into_iter().min()
 }
 
-/// A subscriber: reads the events of one replica or another, from where it stands.
+/// Runs a subscriber that follows the event log, switching replicas at random.
 pub async fn subscriber(cluster: Cluster, number: u64, speed_ms: u64) {
     let mut draws = runtime::stream("subscriber", &[number]);
     let mut at = Cursor::default();
     let mut place = 0;
     loop {
-        // In the end even a slow one reads all that there is.
+        // Speed up at the end of the run, so that even a slow subscriber catches up.
         let (pause_ms, limit_max) = if cluster.is_quiet() {
             (10, 1_000)
         } else {
@@ -344,7 +343,7 @@ pub async fn subscriber(cluster: Cluster, number: u64, speed_ms: u64) {
             }
         };
         for record in events {
-            // What is being applied right now is judged in a moment.
+            // The checkers have not seen this entry yet, so leave it for the next poll.
             if record.cursor.index > decided {
                 break;
             }

@@ -1,7 +1,7 @@
-//! Bugs that are planted around a replica's storage and its events.
+//! Injects mutants (deliberate bugs) into a replica's storage and events.
 //!
-//! Each wrapper passes everything on unless its bug is planted. The one rule: a bug breaks its promise and no other, so
-//! that what catches it says what would be caught.
+//! Each wrapper is transparent unless its mutant is enabled. A mutant breaks exactly one guarantee, so catching it
+//! shows that this guarantee is checked.
 
 use std::io;
 use std::path::Path;
@@ -32,15 +32,15 @@ use crate::workload::setup;
 type Raft = Types<Simulated>;
 type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Raft, D>;
 
-/// How often a bug strikes that strikes now and then, in a thousand.
+/// The trigger rate of intermittent mutants.
 const NOW_AND_THEN: u64 = 20;
-/// Entries that [`Mutant::PurgeTooFar`] takes with it.
+/// Extra entries that [`Mutant::PurgeTooFar`] purges.
 const TOO_FAR: u64 = 50;
 
-/// Where [`Mutant::VoteInOwnFile`] keeps the vote.
+/// The file in which [`Mutant::VoteInOwnFile`] stores the vote.
 const VOTE: &str = "/vote";
 
-/// A log with a bug, or none.
+/// A Raft log with an optional injected bug.
 pub struct PlantedLog<L> {
     inner: L,
     mutant: Option<Mutant>,
@@ -48,10 +48,10 @@ pub struct PlantedLog<L> {
 }
 
 impl<L: RaftLogStorage<Raft>> PlantedLog<L> {
-    /// Plants the bug in a log that is on this disk.
+    /// Wraps a log stored on `disk`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// If the vote file cannot be read or its vote cannot be saved.
     pub async fn new(inner: L, mutant: Option<Mutant>, disk: Arc<dyn Disk>) -> io::Result<Self> {
         let mut planted = Self { inner, mutant, disk };
         if planted.has(Mutant::VoteInOwnFile)
@@ -67,7 +67,6 @@ impl<L: RaftLogStorage<Raft>> PlantedLog<L> {
     }
 }
 
-/// Reads the vote that is in a file of its own.
 fn own_vote(disk: &dyn Disk) -> io::Result<Option<Vote>> {
     let file = match disk.open(Path::new(VOTE), Open::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -82,7 +81,7 @@ fn own_vote(disk: &dyn Disk) -> io::Result<Option<Vote>> {
     }))
 }
 
-/// Writes it there, durably and at once.
+/// Writes and fsyncs the vote, without waiting for earlier log appends.
 fn keep_own_vote(disk: &dyn Disk, vote: &Vote) -> io::Result<()> {
     let Vote { leader_id, committed } = vote;
     let bytes = [leader_id.term, leader_id.node_id, (*committed).into()].map(u64::to_le_bytes);
@@ -152,7 +151,7 @@ impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for PlantedLog<L> {
     }
 }
 
-/// A machine with a bug, or none.
+/// A state machine with an optional injected bug.
 pub struct PlantedMachine<M> {
     inner: M,
     mutant: Option<Mutant>,
@@ -161,7 +160,7 @@ pub struct PlantedMachine<M> {
 }
 
 impl<M> PlantedMachine<M> {
-    /// Plants the bug in the machine of a node.
+    /// Wraps a node's state machine.
     pub fn new(inner: M, mutant: Option<Mutant>, node: NodeId, draws: Draws) -> Self {
         Self {
             inner,
@@ -183,7 +182,7 @@ impl<M> PlantedMachine<M> {
         if self.mutant == Some(Mutant::DedupForgotten) {
             entries.iter_mut().for_each(|(entry, _)| forget(entry));
         }
-        // Who waits for an answer would get that of another entry; that is another bug.
+        // Skip batches with a waiting proposer. It would get another entry's response, which is a different bug.
         let follows = entries.iter().all(|(_, responder)| responder.is_none());
         if !follows {
             return;
@@ -202,7 +201,6 @@ impl<M> PlantedMachine<M> {
     }
 }
 
-/// Takes the request's id from an entry.
 fn forget(entry: &mut Entry) {
     if let Payload::Normal(proposal) = &entry.payload
         && let Ok(mut envelope) = proposal.envelope()
@@ -212,7 +210,6 @@ fn forget(entry: &mut Entry) {
     }
 }
 
-/// Moves the time of an entry.
 fn late(entry: &mut Entry, by_ms: u64) {
     if let Payload::Normal(proposal) = &entry.payload
         && let Ok(mut envelope) = proposal.envelope()
@@ -263,7 +260,7 @@ impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for PlantedMachine<M> {
     }
 }
 
-/// What an entry is decided into with a bug in the rules: the same on every replica; none when the event is left out.
+/// Rewrites an event as a buggy state machine would emit it, identically on every replica. `None` drops the event.
 pub fn decided(record: &EventRecord, mutant: Option<Mutant>) -> Option<EventRecord> {
     let mut record = record.clone();
     match (mutant, &mut record.event) {
@@ -341,7 +338,7 @@ pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) 
     state.funds_of(tenant, state.applied.stamp).balance_micros + errors.sum::<i64>()
 }
 
-/// Plants the bug in what a reader gets.
+/// Occasionally drops, duplicates or reorders a subscriber's events, depending on the mutant.
 pub fn events(mut events: Vec<Arc<EventRecord>>, mutant: Option<Mutant>, draws: &mut Draws) -> Vec<Arc<EventRecord>> {
     let strikes = mutant.is_some() && draws.chance(NOW_AND_THEN);
     if !strikes || events.len() < 2 {

@@ -1,7 +1,7 @@
-//! What clients and nodes read and write, as registers: which registers a command writes, and what a state holds.
+//! Models commands and reads as register operations, for the linearizability checker.
 //!
-//! The judge is told when each call begins and how it ends, so that the checker of linearizability has the histories of
-//! those who asked. The one rule: a call whose caller dies, or gives up, never ends; it may still take effect.
+//! The history records each call's invocation and response. If the caller crashes or times out, the call stays pending
+//! and may still take effect.
 
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::{Linearize, Outcome};
@@ -18,17 +18,17 @@ use crate::random::Stream;
 use crate::trace::digest;
 use crate::workload::setup;
 
-/// The value of a text that a register holds; never that of an empty one.
+/// Maps a string to a register value. Never returns 0, which means unset.
 fn of_text(text: &str) -> u64 {
     digest(text.as_bytes()) | 1
 }
 
-/// The value of a device that a lease holds. Log indexes of one cell tell leases apart.
+/// Maps a GPU's lease to a register value. Log indexes identify leases within a cell.
 fn of_lease(lease: LeaseId) -> u64 {
     lease.index
 }
 
-/// What a command writes when it takes effect.
+/// Returns the register writes that a command makes if it takes effect.
 fn writes(command: &Command) -> Vec<(Register, u64)> {
     match command.split().0 {
         Command::CordonNode { node, cordoned, reason } => {
@@ -49,7 +49,7 @@ fn writes(command: &Command) -> Vec<(Register, u64)> {
     }
 }
 
-/// What a register holds in a state.
+/// Returns a register's value in `state`.
 pub fn value(state: &State, register: Register) -> u64 {
     match register {
         Register::Cordon(node) => {
@@ -67,7 +67,7 @@ pub fn value(state: &State, register: Register) -> u64 {
     }
 }
 
-/// Reads a register as the product's API does by default; none when the read cannot be made sure to be fresh.
+/// Performs a linearizable read, as the API does by default. Returns `None` if the read barrier fails.
 pub async fn fresh(live: &Live, mutant: Option<Mutant>, register: Register) -> Option<u64> {
     let sure = match mutant {
         Some(Mutant::StaleRead) => true,
@@ -77,7 +77,7 @@ pub async fn fresh(live: &Live, mutant: Option<Mutant>, register: Register) -> O
     sure.then(|| value(&live.state(), register))
 }
 
-/// Draws what a client reads next: what it wrote last, or any register.
+/// Picks the register to read next: the one last written, or a random one.
 pub fn choose(written: Option<Register>, replicas: u64, draws: &mut Stream) -> Register {
     if let Some(register) = written.filter(|_| draws.chance(500)) {
         return register;
@@ -94,7 +94,7 @@ pub fn choose(written: Option<Register>, replicas: u64, draws: &mut Stream) -> R
     }
 }
 
-/// The calls that one command is.
+/// The pending register writes of one command.
 pub struct Calls {
     judge: Judge,
     calls: Vec<u64>,
@@ -103,7 +103,7 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// A command is about to be sent.
+    /// Records the invocations. Call this before sending the command.
     pub fn begin(judge: &Judge, command: &Command) -> Self {
         let writes = writes(command);
         let call = |(register, value): &(Register, u64)| judge.called(*register, Some(*value));
@@ -118,7 +118,7 @@ impl Calls {
         self.calls.iter().for_each(|call| self.judge.returned(*call, ended));
     }
 
-    /// Its client knows this of it.
+    /// Records the outcome that the client saw.
     pub fn known(&self, knowledge: Knowledge) {
         match knowledge {
             Knowledge::Acknowledged(_) => self.end(Ended::Wrote),
@@ -127,7 +127,7 @@ impl Calls {
         }
     }
 
-    /// The replica that it was proposed through says this of it.
+    /// Records the outcome that the proposing replica returned.
     pub fn proposed(&self, outcome: &Outcome) {
         match outcome {
             Outcome::Applied { .. } => self.end(Ended::Wrote),

@@ -29,12 +29,12 @@ use crate::workload::{client, setup};
 pub(super) const RENTER: &str = "renter";
 /// The label of the gang that is released while it starts.
 const IMPATIENT: &str = "impatient";
-/// The node that the billing mutants' traps fail.
+/// The node on which the billing mutants' targeted plans inject faults.
 const NODE: NodeId = NodeId(3);
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
 /// Often enough to see a gang between the starts of two ranks.
 const WATCH: Duration = Duration::from_millis(2);
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Opens both accounts and makes the commitment, before other tenants take the GPUs.
 pub(super) async fn open(cluster: &Cluster) {
@@ -53,14 +53,14 @@ pub(super) async fn open(cluster: &Cluster) {
             }
             return;
         }
-        runtime::sleep(LOOK).await;
+        runtime::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Replaces the leases that end, until the world closes.
+/// Replaces the leases that end, until the clients are stopped.
 pub(super) async fn run(cluster: Cluster) {
     while !cluster.is_closed() {
-        let mut wait = LOOK;
+        let mut wait = POLL_INTERVAL;
         if let Some(state) = heal::leader(&cluster).map(|(_, live)| live.state()) {
             let mut commands = missing(&state);
             let gang = state
@@ -182,19 +182,19 @@ pub(super) async fn rewind(cluster: &Cluster) {
     if !state.tenants.contains_key(&setup::name(RENTER)) || state.books.is_importing() {
         return;
     }
-    if let Some(place) = cluster
+    if let Some(index) = cluster
         .machines
         .iter()
         .position(|machine| machine.is_member() && machine.id != leader)
     {
-        cluster.crash(place, false, 300);
+        cluster.crash(index, false, 300);
     }
     let time = began.plus(Span::seconds(70 * 86_400));
     propose_to_leader(cluster, Command::SetTime { time }).await;
     let (subject, text) = (setup::name("clock"), "the new time applies from this entry".to_owned());
     propose_to_leader(cluster, Command::Annotate { subject, text }).await;
     for _ in 0..100 {
-        runtime::sleep(LOOK).await;
+        runtime::sleep(POLL_INTERVAL).await;
         let Some(state) = heal::leader(cluster).map(|(_, live)| live.state()) else {
             continue;
         };

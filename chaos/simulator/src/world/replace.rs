@@ -1,8 +1,8 @@
-//! Machines that are lost for good, and the ones that take their place, as an operator does it.
+//! Replaces permanently lost machines, as an operator would.
 //!
-//! The new machine starts with an empty disk, is admitted, and gets a vote from the product's own membership duty; the old
-//! node is taken out once nobody counts on it. The one rule: one machine at a time ([`Cluster::may_damage`]), for no
-//! cluster survives the loss of most of its disks.
+//! A spare starts with an empty disk, is admitted, and is promoted by the production membership task. The old node is
+//! removed once the cluster allows it. Only one machine is lost at a time ([`Cluster::may_damage`]), because Raft
+//! cannot survive data loss on a quorum.
 
 use std::time::Duration;
 
@@ -20,25 +20,23 @@ use crate::mutant::Mutant;
 use crate::runtime::{self, Host};
 use crate::workload::setup;
 
-/// How often the operator looks whether a step can be taken.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long one command may take.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
-/// How long a machine is down whose disk is wiped, with [`Mutant::WipedDiskComesBack`].
+/// The downtime of a machine that [`Mutant::WipedDiskComesBack`] wipes.
 const WIPED_DOWN_MS: u64 = 300;
 
-/// A machine burns down. Does nothing while another copy of the log is in doubt, or when no machine is left to buy.
+/// Destroys and replaces a machine. Does nothing if the damage permit is unavailable or no spare is left.
 pub(super) fn burn(cluster: &Cluster, place: usize) {
     if cluster.may_damage() && !take_over(cluster, place) {
         cluster.is_whole();
     }
 }
 
-/// A machine found its disk damaged beyond repair, and said so: the right to damage it is still held.
+/// Replaces a machine that reported unrecoverable disk corruption. The damage permit must still be held.
 pub(super) fn after_damage(cluster: &Cluster, place: usize) {
     if !take_over(cluster, place) {
         let id = cluster.machines[place].id;
-        let text = format!("{id} has to join anew, and no machine is left");
+        let text = format!("{id} must be replaced, but no spare machine is left");
         cluster.judge.violate("start", text);
     }
 }
@@ -53,11 +51,11 @@ fn take_over(cluster: &Cluster, place: usize) -> bool {
         });
         return true;
     }
-    // Not by a task of the machine that goes.
+    // The caller may be running on the machine that is about to be killed.
     runtime::spawn_on(Host::WORLD, async move {
         cluster.swap(place, spare);
         let (old, new) = (cluster.machines[place].id, cluster.machines[spare].id);
-        // Whatever comes of a command is seen in the state.
+        // Retry until the leader's state shows the node.
         while !shows(&cluster, |state| state.nodes.contains_key(&new)) {
             for number in 0..2 {
                 let mut fields = Fields::default();
@@ -92,17 +90,17 @@ fn take_over(cluster: &Cluster, place: usize) -> bool {
     true
 }
 
-/// Proposes through whoever leads.
+/// Waits one poll interval, then proposes through the leader, if there is one.
 pub(super) async fn ask(cluster: &Cluster, command: impl Fn(NodeId) -> Envelope) {
     runtime::sleep(LOOK).await;
     if let Some(leader) = cluster.leader() {
         let envelope = command(cluster.machines[leader].id);
-        // A leader that dies over it answers nothing.
+        // A leader that crashes meanwhile never responds.
         let _ = runtime::timeout(ANSWER_WAIT, people::propose_there(cluster, &envelope)).await;
     }
 }
 
-/// Reports whether the state of whoever leads is so.
+/// Whether there is a caught-up leader whose state satisfies the predicate.
 pub(super) fn shows(cluster: &Cluster, so: impl Fn(&State) -> bool) -> bool {
     let leading = cluster.leader().and_then(|place| cluster.machines[place].live());
     leading.is_some_and(|live| live.replica.leadership().own_term_applied && so(&live.state()))

@@ -1,7 +1,7 @@
-//! How simulated work saves itself, and finds its saved state again: by the contract that any tenant's program follows.
+//! Writes and finds a simulated workload's checkpoints, following the same contract as a tenant's program.
 //!
-//! A state is a few KiB: some of it is new each time, some stays the same, as weights and a vocabulary do. The one rule: work
-//! does what the trainer does, in the same order, and believes nothing that does not match its manifest.
+//! A checkpoint is a few KiB, of which the weights change at each step and the vocabulary does not. Operations occur in
+//! the same order as in the trainer, and a checkpoint is used only if it matches its manifest.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,23 +13,23 @@ use holdfast_storage::disk::{Disk, Open};
 use holdfast_transfer::manifest;
 use holdfast_transfer::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_of, step_name};
 
-/// Where the executor keeps what it runs.
+/// The executor's data directory.
 pub const EXECUTOR: &str = "/executor";
 
-/// States that are kept; older ones are removed after a newer one is complete.
+/// Older checkpoints are removed only after a new one is complete.
 const KEPT: usize = 2;
 
-/// The folder of a run.
+/// Returns a run's directory.
 pub fn folder_of(run: RunKey) -> PathBuf {
     Path::new(EXECUTOR).join(format!("lease-{run}"))
 }
 
-/// The folder in which a run saves itself.
+/// Returns a run's checkpoint directory.
 pub fn place_of(run: RunKey) -> PathBuf {
     folder_of(run).join(CHECKPOINTS_DIR)
 }
 
-/// Saves the state of a step, as the member of a gang that this is. Durable when it returns.
+/// Writes one rank's checkpoint of `step`, atomically and durably.
 ///
 /// # Errors
 /// When the disk fails.
@@ -74,7 +74,7 @@ pub(super) fn write(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<
     file.sync_data()
 }
 
-/// The newest state that a run finds in its folder: the step, and the digest of its manifest.
+/// Returns the step and manifest digest of a run's newest valid checkpoint.
 pub fn newest(disk: &dyn Disk, run: RunKey) -> Option<(u64, Digest)> {
     let found = manifest::newest_verified(disk, &place_of(run)).ok()??;
     Some((found.1.manifest.step, found.1.digest))

@@ -1,6 +1,6 @@
 //! The checkpoints of simulated workloads. In most gangs every rank writes a shard; in some only rank 0 writes.
 //!
-//! Content follows from the step and the rank, so a resumed rank can tell whether it was given the whole step.
+//! Content follows from the step and the rank, so a resumed rank can verify that it received the whole step.
 
 use std::io;
 
@@ -27,7 +27,7 @@ fn files(rank: u32, writers: u32, step: u64) -> Vec<(String, Vec<u8>)> {
         .map(|(name, data)| json!({ "name": name, "bytes": data.len(), "blake3": digest_of(data) }))
         .collect();
     let mut manifest = json!({ "step": step, "files": listed });
-    // These ranks share no barrier, so one may be late by more than the product waits for a first step.
+    // These ranks share no barrier, so one may be late by more than the engine waits for a first step.
     if writers > 1 {
         manifest["holdfast_ranks"] = writers.into();
     }
@@ -37,8 +37,8 @@ fn files(rank: u32, writers: u32, step: u64) -> Vec<(String, Vec<u8>)> {
 
 pub(super) fn save(disk: &dyn Disk, run: RunKey, rank: u32, ranks: u32, step: u64) -> io::Result<()> {
     let writers = if run.lease.index.is_multiple_of(4) { 1 } else { ranks };
-    let place = place_of(run);
-    let directory = place.join(step_name(step));
+    let parent = place_of(run);
+    let directory = parent.join(step_name(step));
     if rank >= writers || disk.list(&directory).is_ok() {
         return Ok(());
     }
@@ -48,7 +48,7 @@ pub(super) fn save(disk: &dyn Disk, run: RunKey, rank: u32, ranks: u32, step: u6
         saves::write(disk, &temporary.join(name), &data)?;
     }
     disk.rename(&temporary, &directory)?;
-    manifest::steps_in(disk, &place)?
+    manifest::steps_in(disk, &parent)?
         .into_iter()
         .skip(KEPT)
         .try_for_each(|(_, old)| disk.remove_all(&old))

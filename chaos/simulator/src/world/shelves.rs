@@ -1,7 +1,7 @@
-//! What lies in the stores of checkpoints, as a loss of power would leave it.
+//! Checks which checkpoint replicas would survive a power loss.
 //!
-//! The judge looks there when the log commits a saved state, and when it has work go on from one. The one rule: it is the
-//! disk that is looked at, never what a store says of itself.
+//! The check runs when the log commits a checkpoint or a placement that restores one. It reads the disk's durable
+//! contents instead of trusting the running store.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,7 @@ use super::checkpoints::STORES;
 use crate::check::Observation;
 use crate::disk::SimulatedDisk;
 
-/// The disks of all nodes.
+/// Inspects the checkpoint stores on all nodes' disks.
 #[derive(Default)]
 pub struct Shelves {
     disks: BTreeMap<NodeId, SimulatedDisk>,
@@ -28,12 +28,12 @@ pub struct Shelves {
 }
 
 impl Shelves {
-    /// Looks at a node's disk from now on.
+    /// Registers a node's disk.
     pub fn add(&mut self, node: NodeId, disk: SimulatedDisk) {
         self.disks.insert(node, disk);
     }
 
-    /// What the holders hold of each saved state that these events speak of.
+    /// Reports whether each holder has an intact, durable copy of the checkpoints that `events` refer to.
     pub fn look(&self, events: &[EventRecord]) -> Vec<Observation> {
         let mut sets = self.sets.lock().unwrap_or_else(PoisonError::into_inner);
         for record in events {

@@ -8,7 +8,7 @@ use holdfast_storage::machine::State;
 use crate::coverage::Situation;
 use crate::world::cluster::Cluster;
 
-/// The situations that a cluster is in now, as its leader sees them, or whoever runs when nobody leads.
+/// Returns the cluster's current situations, based on the running replica with the highest applied index.
 pub fn situations(cluster: &Cluster) -> Vec<Situation> {
     let lives: Vec<_> = cluster.machines.iter().filter_map(|machine| machine.live()).collect();
     let mut found = Vec::new();

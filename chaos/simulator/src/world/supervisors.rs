@@ -1,8 +1,8 @@
-//! The supervised work of one machine, as a model: the product's rules of a run, over programs that only take time.
+//! Models one machine's workload supervisors, running programs that only consume time.
 //!
-//! A supervisor outlives its daemon and ends with the machine's power, so this belongs to a machine and not to a life of
-//! its node. What is done when is decided by the product's [`Course`]; how long a signal takes to work is drawn, up to the
-//! bound that the product promises. The one rule: who executes is told to the judge at the moment at which it changes.
+//! Supervisors survive a daemon restart but not a power loss. The production [`Course`] decides every transition.
+//! Signal latency is random, up to the guaranteed bound. Each start and stop of execution is reported to the checkers
+//! immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -33,27 +33,27 @@ use crate::random::Stream;
 use crate::runtime::{self, Host, Simulated};
 use crate::trace::Kind;
 
-/// Execution between two states that work saves.
+/// Execution time between checkpoints.
 const SAVE_EVERY_MS: u64 = 700;
-/// How long a supervisor that hangs does not answer.
+/// How long a hung supervisor is unresponsive.
 const SILENT_MS: u64 = 900;
-/// Renewals of 1,000 that find their supervisor hanging.
+/// Share of renewals at which the supervisor hangs.
 const SILENT_PER_1000: u64 = 2;
-/// Longest time that work takes to leave after SIGTERM; it may be more than its grace.
+/// The longest that a workload takes to exit once it handles SIGTERM. This may overrun its grace period.
 const LEAVE_MS_MAX: u64 = 1_500;
-/// Exit code of work that left because of SIGTERM, as shells tell it.
+/// 128 + SIGTERM, as shells report it.
 const LEFT: i32 = 143;
 /// A program exits with 0 if this variable is `true`, so that the tasks of one array can differ.
 pub(super) const SUCCEEDS: &str = "SUCCEEDS";
 
-/// What a program is, as its arguments and its environment say.
+/// A simulated program, parsed from its arguments and environment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Program {
-    /// How long it executes until it ends by itself.
+    /// Execution time until it exits by itself.
     work_ms: u64,
-    /// With which exit code.
+    /// Its exit code.
     code: i32,
-    /// Whether it saves its state, and goes on from it.
+    /// Whether it writes checkpoints.
     saves: bool,
     fence: Fence,
     rank: u32,
@@ -88,15 +88,15 @@ struct Run {
     program: Program,
     keeps: bool,
     started_ms: u64,
-    /// From the record of its end or of its progress, and when that was written.
+    /// The run time in its exit or progress record, and when that was written.
     lasted: Option<(RunTime, u64)>,
-    /// How long it has executed, up to `since_ms` where that is set.
+    /// Accumulated execution time, up to `since_ms` if that is set.
     worked_ms: u64,
-    /// Since when it executes.
+    /// When it last started or thawed. `None` while it is not executing.
     since_ms: Option<u64>,
-    /// When a freeze or a kill that is under way takes hold.
+    /// When a pending freeze or kill takes effect.
     still_ms: Option<u64>,
-    /// When it leaves because of SIGTERM.
+    /// When it will exit in response to SIGTERM.
     leaves_ms: Option<u64>,
     /// How long it ignores SIGTERM: all but the last second of its grace period.
     lingers_ms: u64,
@@ -105,7 +105,7 @@ struct Run {
     code: Option<i32>,
     launch_error: Option<String>,
     exit: Option<Exit>,
-    /// Its daemon knows how it ended.
+    /// Whether the exit has been reported to the daemon.
     told: bool,
     /// The machine has lost power since its start.
     rebooted: bool,
@@ -129,7 +129,7 @@ impl Run {
         own.into_iter().flatten().min()
     }
 
-    /// How long it has executed by now; none while it does not.
+    /// Returns the total execution time at `now_ms`, or `None` while it is not executing.
     fn worked_until(&self, now_ms: u64) -> Option<u64> {
         Some(self.worked_ms + now_ms.saturating_sub(self.since_ms?))
     }
@@ -142,7 +142,7 @@ impl Run {
         }
     }
 
-    /// How its end is recorded, once nothing of it is left.
+    /// Records the exit, if the run has ended.
     fn record(&mut self, run: RunKey, now_ms: u64) {
         let Phase::Ended { cause } = self.course.phase() else {
             return;
@@ -178,18 +178,18 @@ struct Shared {
     copies: WorkingCopies,
     gates: Gates,
     inner: Mutex<Inner>,
-    /// Something is due sooner than was known.
+    /// Wakes the timer loop when the next deadline may have moved earlier.
     sooner: Notify,
-    /// Something ended, and the daemon is to look.
+    /// Wakes the daemon's executor, e.g. after an exit.
     news: Notify,
 }
 
-/// The supervisors of one machine; clones are the same ones.
+/// A shared handle to one machine's supervisors.
 #[derive(Clone)]
 pub struct Supervisors(Arc<Shared>);
 
 impl Supervisors {
-    /// A machine on which nothing runs.
+    /// Creates the model with no runs.
     pub fn new(node: NodeId, host: Host, disk: SimulatedDisk, judge: Judge, gates: Gates) -> Self {
         let inner = Inner {
             runs: BTreeMap::new(),
@@ -216,7 +216,7 @@ impl Supervisors {
         runtime::local_now_of(self.0.host).since_boot_ns() / 1_000_000
     }
 
-    /// Lets time pass for the work, whoever else sleeps or is dead. Never ends.
+    /// Drives the runs' timers forever, even while the daemon is paused or down.
     pub async fn keep_time(self) {
         loop {
             let next_ms = self.inner().runs.values().filter_map(Run::next_ms).min();
@@ -231,26 +231,22 @@ impl Supervisors {
         }
     }
 
-    /// Makes the daemon look.
+    /// Wakes the daemon's executor.
     pub fn wake(&self) {
         self.0.news.notify_one();
     }
 
-    /// Waits until the daemon is to look.
+    /// Waits for a run to exit or for [`Self::wake`].
     pub async fn news(&self) {
         self.0.news.notified().await;
     }
 
-    /// What became of a lease's runs here, for a report.
+    /// Describes a lease's runs on this machine, for a failure report.
     pub fn describe(&self, lease: LeaseId) -> String {
         let inner = self.inner();
         let runs = inner.runs.iter().filter(|(key, _)| key.lease == lease);
         let told = runs.map(|(key, run)| {
-            let knows = if run.told {
-                "its daemon knows"
-            } else {
-                "its daemon does not know"
-            };
+            let knows = if run.told { "exit reported" } else { "no exit reported" };
             format!(
                 "; {key} on {} is {:?}, {:?}, {knows}",
                 self.0.node,
@@ -278,7 +274,7 @@ impl Supervisors {
         self.inner().runs.get(&key).is_some_and(|run| run.exit.is_none())
     }
 
-    /// The power goes: nothing runs any more, and records of ends are on disk.
+    /// Simulates a power loss: all runs stop, and existing exit records survive.
     pub fn lose_power(&self) {
         let mut inner = self.inner();
         for (key, run) in &mut inner.runs {
@@ -296,7 +292,7 @@ impl Supervisors {
         self.copies().lose_power();
     }
 
-    /// Lets everything happen that is due.
+    /// Processes all timers that are due.
     fn advance(&self) {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
@@ -312,7 +308,7 @@ impl Supervisors {
         }
     }
 
-    /// What is due at one moment for one run.
+    /// Processes one run's timers that are due at `at_ms`.
     fn happen(&self, key: RunKey, run: &mut Run, at_ms: u64, draws: &mut Stream) {
         if run.still_ms.take_if(|still| *still <= at_ms).is_some() {
             self.halt(key, run, at_ms);
@@ -329,7 +325,7 @@ impl Supervisors {
             run.code = Some(if done { run.program.code } else { LEFT });
             self.halt(key, run, at_ms);
             match run.course.main_ended(EndCause::Exited, at_ms) {
-                // A kill was under way already, and has nothing left to do.
+                // A kill was already pending, and no process is left.
                 None => self.empty(key, run, at_ms),
                 act => self.carry_out(key, run, act, at_ms, draws),
             }
@@ -341,7 +337,7 @@ impl Supervisors {
         self.carry_out(key, run, act, at_ms, draws);
     }
 
-    /// Uploads to a store outside of the cluster, which has a gate, and saves the state of work that does so.
+    /// Uploads to the fenced external store. If that is accepted and the program uses checkpoints, writes one.
     fn save(&self, key: RunKey, run: &mut Run, at_ms: u64) {
         let Some(step) = run.worked_until(at_ms) else { return };
         run.save_ms = Some(at_ms + SAVE_EVERY_MS);
@@ -351,7 +347,7 @@ impl Supervisors {
         }
         self.0.judge.observe(&Observation::Took { run: key });
         if run.program.saves {
-            // Work on a disk that fails goes on, and saves itself when it can.
+            // The workload survives a disk error and retries at its next checkpoint.
             let _ = shards::save(
                 &self.0.disk,
                 key,
@@ -362,7 +358,7 @@ impl Supervisors {
         }
     }
 
-    /// Looks for the state that a run goes on from; gives for how long that had executed.
+    /// Finds the checkpoint to resume from. Returns its execution time, or 0 if there is none.
     fn resume(&self, key: RunKey, rank: u32) -> u64 {
         let restored = shards::resume(&self.0.disk, key);
         let found = restored.as_ref().map(|(step, digest, _)| (*step, *digest));
@@ -381,7 +377,7 @@ impl Supervisors {
     fn carry_out(&self, key: RunKey, run: &mut Run, act: Option<Act>, at_ms: u64, draws: &mut Stream) {
         match act {
             Some(Act::Freeze | Act::Kill) if run.since_ms.is_some() => {
-                // What is under way is not put off by the next order.
+                // A second request must not delay a pending freeze or kill.
                 let still_ms = at_ms + draws.between(0, STOP_BOUND_MS);
                 run.still_ms = Some(run.still_ms.map_or(still_ms, |before| before.min(still_ms)));
             }
@@ -395,7 +391,7 @@ impl Supervisors {
         }
     }
 
-    /// Nothing of a run executes: if it was to be killed, nothing of it is left.
+    /// Handles a run that has stopped executing. If it was being killed, records the exit and wakes the daemon.
     fn empty(&self, key: RunKey, run: &mut Run, at_ms: u64) {
         run.course.emptied();
         run.record(key, at_ms);
@@ -447,7 +443,7 @@ impl Processes for Supervisors {
     }
 
     fn launch(&mut self, key: RunKey, spec: &Spec) -> Observed {
-        assert_eq!(spec.validate(), Ok(()), "the product makes specs that can be run");
+        assert_eq!(spec.validate(), Ok(()), "the executor must produce valid specs");
         let now_ms = self.now_ms();
         let mut inner = self.inner();
         let Inner { runs, draws } = &mut *inner;
@@ -502,7 +498,7 @@ impl Processes for Supervisors {
             run.silent_until_ms = Some(now_ms + SILENT_MS);
         }
         if run.exit.is_none() && (ends || run.observed(now_ms) != Observed::Silent) {
-            // The deadline comes first: an order that arrives with it does not overtake it.
+            // A deadline takes precedence over a request that arrives at the same instant.
             self.catch_up(key, run, now_ms, draws);
             if let Ok(act) = run.course.order(order, now_ms) {
                 self.carry_out(key, run, act, now_ms, draws);
@@ -511,7 +507,7 @@ impl Processes for Supervisors {
         run.told = run.exit.is_some();
         let observed = run.observed(now_ms);
         drop(inner);
-        // Work that is thawed has a deadline again, long before anything that was due while it was frozen.
+        // A thaw sets a new deadline, well before any timer that was pending during the freeze.
         if ends || matches!(order, Order::Thaw { .. }) {
             self.0.sooner.notify_one();
         }
@@ -567,7 +563,7 @@ impl Processes for Supervisors {
 
     fn discard(&mut self, run: RunKey) {
         self.inner().runs.remove(&run);
-        // A disk that fails keeps the folder, as a real one does.
+        // A disk error leaves the directory behind, as in production.
         let _ = self.0.disk.remove_all(&saves::folder_of(run));
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the product's [`Volumes`] over modelled working copies, wired as the job service does.
+//! Runs the production [`Volumes`] over modelled working copies, wired as the job service does.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::random::Stream;
 use crate::runtime;
 
 const SNAPSHOT_INTERVAL_MS: u64 = 1_000;
-/// The time in which a directory is incomplete.
+/// The duration of a restore, during which the directory is incomplete.
 const RESTORE: Duration = Duration::from_millis(30);
 const EVICT_EVERY: Duration = Duration::from_millis(100);
 /// Rare enough that warm starts and stale directories occur too.
@@ -45,18 +45,18 @@ impl Mounter {
             SNAPSHOT_INTERVAL_MS,
         );
         let mounter = Self { volumes, supervisors };
-        let draws = runtime::stream("evictions", &[machine.id.0, machine.life().0.into()]);
-        runtime::spawn_on(machine.host, mounter.clone().evict(draws));
+        let rng = runtime::stream("evictions", &[machine.id.0, machine.life().0.into()]);
+        runtime::spawn_on(machine.host, mounter.clone().evict(rng));
         mounter
     }
 
-    async fn evict(self, mut draws: Stream) {
+    async fn evict(self, mut rng: Stream) {
         loop {
             runtime::sleep(EVICT_EVERY).await;
             let mut files = self.supervisors.copies().files();
             files
                 .directories
-                .retain(|id, _| !draws.chance(EVICTIONS_PER_1000) || self.volumes.lock_unused(*id).is_none());
+                .retain(|id, _| !rng.chance(EVICTIONS_PER_1000) || self.volumes.lock_unused(*id).is_none());
         }
     }
 

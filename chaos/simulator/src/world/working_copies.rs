@@ -11,7 +11,7 @@ use crate::check::volumes::Access;
 
 pub(super) struct Directory {
     pub(super) version: u64,
-    /// What a power loss leaves. Until its first capture, that is nothing.
+    /// The version that survives a power loss. Nothing does before the first capture.
     pub(super) durable: Option<u64>,
 }
 

@@ -1,6 +1,6 @@
 //! Clients that create, start, stop, fork, restore, read and delete workspaces and volumes.
 //!
-//! They act on the state of any replica, however stale, and now and then regardless of it.
+//! They act on the state of any replica, however stale, and occasionally ignore it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::random::Stream;
 use crate::runtime;
 use crate::workload::{client, setup};
 
-/// A tenant without a backlog. The usual one also meets quotas, suspensions and exhausted funds.
+/// A tenant without a backlog. The main tenant is also subject to quotas, suspensions and exhausted funds.
 const STUDIO: &str = "studio";
 const VOLUMES: [(&str, VolumeKind, &str); 4] = [
     (STUDIO, VolumeKind::Workspace, "dev"),
@@ -33,29 +33,29 @@ const VOLUMES: [(&str, VolumeKind, &str); 4] = [
 ];
 const RESPONSE_WAIT: Duration = Duration::from_secs(1);
 
-/// Runs one client for each volume, until the world closes.
+/// Runs one client for each volume, until the clients are stopped.
 pub(super) async fn run(cluster: Cluster) {
     let mut clients = Vec::new();
     for (tenant, kind, name) in VOLUMES {
-        let draws = runtime::stream("workspaces", &[]).child(name);
+        let rng = runtime::stream("workspaces", &[]).child(name);
         clients.push(operate(
             &cluster,
             VolumeName::new(&setup::name(tenant), kind, &setup::name(name)),
-            draws,
+            rng,
         ));
     }
     join_all(clients).await;
 }
 
-async fn operate(cluster: &Cluster, name: VolumeName, mut draws: Stream) {
+async fn operate(cluster: &Cluster, name: VolumeName, mut rng: Stream) {
     while !cluster.is_closed() {
-        let state = draws
+        let state = rng
             .pick(&cluster.machines[..])
             .and_then(Machine::live)
             .map(|live| live.state());
         let mut requests = Vec::new();
-        for command in state.map(|state| choose(&state, &name, &mut draws)).unwrap_or_default() {
-            let origin = *draws.pick(&cluster.nodes()).expect("a cluster has a node");
+        for command in state.map(|state| choose(&state, &name, &mut rng)).unwrap_or_default() {
+            let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
             requests.push(async move {
                 runtime::timeout(RESPONSE_WAIT, people::propose_there(cluster, &envelope))
@@ -65,11 +65,11 @@ async fn operate(cluster: &Cluster, name: VolumeName, mut draws: Stream) {
         }
         // The outcomes show in the state.
         join_all(requests).await;
-        runtime::sleep(Duration::from_millis(draws.between(20, 300))).await;
+        runtime::sleep(Duration::from_millis(rng.between(20, 300))).await;
     }
 }
 
-fn choose(state: &State, name: &VolumeName, draws: &mut Stream) -> Vec<Command> {
+fn choose(state: &State, name: &VolumeName, rng: &mut Stream) -> Vec<Command> {
     if !state.tenants.contains_key(&name.tenant) {
         let (tenant, quota) = (name.tenant.clone(), setup::QUOTA);
         return vec![Command::SetTenant { tenant, quota }];
@@ -96,11 +96,11 @@ fn choose(state: &State, name: &VolumeName, draws: &mut Stream) -> Vec<Command> 
     };
     let writer = state
         .writer_of(volume)
-        .filter(|_| draws.chance(900))
+        .filter(|_| rng.chance(900))
         .map(|lease| lease.id());
-    let snapshot = draws.pick(&volume.files.list).map(|snapshot| snapshot.id);
-    match (writer, draws.below(100)) {
-        (_, 0..5) => vec![start(name, false, draws)],
+    let snapshot = rng.pick(&volume.files.list).map(|snapshot| snapshot.id);
+    match (writer, rng.below(100)) {
+        (_, 0..5) => vec![start(name, false, rng)],
         (_, 5..8) => act(VolumeAction::DeleteSnapshots(snapshot)),
         (Some(lease), 8..18) => vec![Command::ReleaseLease { lease }],
         (Some(lease), 18..21) => vec![Command::MigrateLease { lease, from: None }],
@@ -108,22 +108,22 @@ fn choose(state: &State, name: &VolumeName, draws: &mut Stream) -> Vec<Command> 
         (Some(_), _) => Vec::new(),
         (None, 8..15) => act(VolumeAction::Delete),
         (None, 15..35) if let Some(snapshot) = snapshot => act(VolumeAction::Restore(snapshot)),
-        (None, 35..60) => vec![start(name, true, draws), start(name, true, draws)],
-        (None, _) => vec![start(name, true, draws)],
+        (None, 35..60) => vec![start(name, true, rng), start(name, true, rng)],
+        (None, _) => vec![start(name, true, rng)],
     }
 }
 
 /// Returns a lease that ends by itself, fails or expires, unless it is stopped.
-fn start(name: &VolumeName, writable: bool, draws: &mut Stream) -> Command {
-    let work_ms = if writable && draws.chance(600) {
+fn start(name: &VolumeName, writable: bool, rng: &mut Stream) -> Command {
+    let work_ms = if writable && rng.chance(600) {
         600_000
     } else {
-        draws.between(50, 1_500)
+        rng.between(50, 1_500)
     };
-    let mut lease = client::lease(1, work_ms, draws.below(2), false);
-    (lease.tenant, lease.terms.duration) = (name.tenant.clone(), Span::seconds(draws.between(2, 20)));
+    let mut lease = client::lease(1, work_ms, rng.below(2), false);
+    (lease.tenant, lease.terms.duration) = (name.tenant.clone(), Span::seconds(rng.between(2, 20)));
     lease.terms.plan = Plan::OnDemand;
-    match draws.below(10) {
+    match rng.below(10) {
         0 => lease.terms.plan = Plan::Spot,
         // These start however busy the GPUs are.
         1..5 => {
@@ -139,7 +139,7 @@ fn start(name: &VolumeName, writable: bool, draws: &mut Stream) -> Command {
     lease
         .request
         .zones
-        .extend(draws.chance(500).then(|| setup::spec(NodeId(draws.below(3))).zone));
+        .extend(rng.chance(500).then(|| setup::spec(NodeId(rng.below(3))).zone));
     let target = if name.kind == VolumeKind::Volume { "/data" } else { "" };
     if writable && target.is_empty() {
         lease.kind = LeaseKind::Session;
@@ -162,7 +162,7 @@ pub(super) fn check_saved(cluster: &Cluster, state: &State) -> Result<(), String
         if let Some(copy) = cluster.members().find_map(|machine| volume.unsaved_on(machine.id)) {
             return Err(format!("{name} is unsaved on {}: {:?}", copy.node, volume.status));
         }
-        // A machine can burn down with a snapshot that had no second replica at that moment.
+        // A machine can be destroyed with a snapshot that had no second replica at that moment.
         let is_stored = volume.status.head.is_none() || volume.head().is_some_and(|shard| state.is_stored(shard));
         if !is_stored && !cluster.has_lost_machines() {
             return Err(format!("{name} has lost its current snapshot"));

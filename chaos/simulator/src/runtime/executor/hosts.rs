@@ -1,7 +1,6 @@
-//! What the executor does with whole hosts: their clocks, their pauses, and their deaths.
+//! Per-host executor state: clocks, pausing and killing.
 //!
-//! The one rule: a host that dies takes all of its tasks with it at one instant, and none of them starts another on
-//! its way out.
+//! Killing a host drops all its tasks atomically, in spawn order. Their destructors cannot spawn new tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +26,7 @@ impl Simulation {
         let mut hosts = self.hosts.borrow_mut();
         let state = hosts.entry(host).or_insert_with(|| {
             let mut draws = self.root.numbered("host", &[host.0]);
-            // Hosts boot minutes to a day before the simulation starts, so that an instant of one host means nothing
-            // on another, and code that mixes them up shows.
+            // Random uptimes, from ten minutes to a day, expose code that compares instants of different hosts.
             let booted_ns = if host == Host::WORLD {
                 0
             } else {
@@ -68,7 +66,7 @@ impl Simulation {
     }
 
     fn drop_tasks(&self, host: Host, tasks: &BTreeMap<u64, Arc<Task>>) {
-        // All are dead before the first is dropped, for dropping one wakes others.
+        // Mark all tasks dead first, because dropping one can wake others.
         tasks.values().for_each(|task| task.dead.store(true, SeqCst));
         let (current, dropping) = (self.current.replace(host), self.dropping.replace(true));
         tasks.values().for_each(|task| drop(task.take_body()));
@@ -76,7 +74,7 @@ impl Simulation {
         self.dropping.set(dropping);
     }
 
-    /// Stops a host for a while, as SIGSTOP does: its clock goes on, and its timers are late.
+    /// Pauses a host, as SIGSTOP does. Its clock keeps running, so its timers fire late.
     pub(crate) fn pause(&self, host: Host, duration: Duration) {
         assert!(host != Host::WORLD, "the simulation cannot pause itself");
         let pause_ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
@@ -92,11 +90,11 @@ impl Simulation {
         self.note(host, Kind::Pause, [until_ns, 0, 0]);
     }
 
-    /// Changes the rate of a host's clock, and lets its timers count by the new one.
+    /// Changes the rate of a host's clock, including for pending timers.
     pub(crate) fn set_rate(&self, host: Host, rate_ppm: u64) {
         assert!(
             host != Host::WORLD || rate_ppm == TRUE_RATE_PPM,
-            "the simulation's own clock runs true"
+            "the simulator's own clock cannot drift"
         );
         let now_ns = self.now_ns();
         self.with_host(host, |state| state.clock.set_rate(now_ns, rate_ppm));
@@ -108,6 +106,7 @@ impl Simulation {
         *timers = kept;
         drop(timers);
         let moved: BTreeMap<TimerKey, Due> = moved;
+        // A sleep that is woken early rearms its timer at the new rate.
         moved.into_values().for_each(|due| self.fire(due));
     }
 

@@ -1,7 +1,7 @@
-//! A task: a future that belongs to a host, and its waker.
+//! Tasks and their wakers.
 //!
-//! The one rule: a wake only queues. It never polls, drops or decides anything, and one from another thread is held to
-//! be a bug of what runs in the simulation, because its place in the order comes from no seed.
+//! Waking a task only enqueues it. A wakeup from another thread is a bug in the simulated code, because its timing does
+//! not depend on the seed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,12 +12,12 @@ use std::thread::ThreadId;
 
 use super::{Host, try_with};
 
-/// A task's panic, caught so that it ends only the task. A world treats it as a violation.
+/// A caught panic. It ends only its task, but a cluster simulation reports it as a violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Panic {
-    /// The host whose task it was.
+    /// The task's host.
     pub host: Host,
-    /// The text of the panic.
+    /// The panic message.
     pub text: String,
 }
 
@@ -52,7 +52,7 @@ impl Wake for Task {
             return;
         }
         try_with(|sim| {
-            // A waker may outlive its simulation; it then wakes nobody.
+            // A waker that outlives its simulation does nothing.
             let alive = sim.serial == self.simulation && !self.dead.load(SeqCst);
             if alive && !self.queued.swap(true, SeqCst) {
                 sim.ready.borrow_mut().push(self.clone());
