@@ -1,9 +1,8 @@
-//! Which voters still follow this leader, by their answers to its heartbeats.
+//! Confirms leadership from a quorum of heartbeat responses.
 //!
-//! Owns what the last answers said; [`crate::network`] notes them, rounds of confirmation wait for a quorum of them. openraft counts as
-//! well, but takes an acknowledged log position for the answer to every append up to it, also to those that left later: a deposed
-//! leader whose old answers come late thinks itself confirmed, and serves old state. The one rule: a voter counts only when it has
-//! accepted this leadership in answer to a heartbeat that left after the round had begun.
+//! A voter counts only if it accepted this leader in response to a heartbeat sent after the round began. openraft's own
+//! check is not enough: it treats an acknowledged log position as the response to every append up to it, even those
+//! sent later. Delayed responses could then confirm a deposed leader, which would serve stale reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,17 +16,17 @@ use crate::learners::Learners;
 type Answers<RT> = BTreeMap<u64, Answer<RT>>;
 type Sender<RT> = <<RT as AsyncRuntime>::Watch as Watch>::Sender<Answers<RT>>;
 
-/// The answer of one node to the newest heartbeat that it has answered.
+/// A node's latest heartbeat response.
 struct Answer<RT: AsyncRuntime> {
     leader: LeaderId,
     sent: RT::Instant,
     follows: bool,
 }
 
-/// What heartbeats were answered with.
+/// Tracks each node's latest heartbeat response.
 pub struct Heartbeats<RT: AsyncRuntime> {
     answers: Mutex<Sender<RT>>,
-    /// Those whose answers count for nothing.
+    /// Learners, whose responses do not count towards a quorum.
     pub(crate) learners: Arc<Learners<RT>>,
 }
 
@@ -42,7 +41,7 @@ impl<RT: AsyncRuntime> Default for Heartbeats<RT> {
 }
 
 impl<RT: AsyncRuntime> Heartbeats<RT> {
-    /// Notes the answer to a heartbeat of `leader` that left at `sent`.
+    /// Records the response to a heartbeat that `leader` sent at time `sent`.
     pub(crate) fn note(&self, node: u64, leader: LeaderId, sent: RT::Instant, follows: bool) {
         let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         answers.send_if_modified(|answers| {
@@ -51,8 +50,8 @@ impl<RT: AsyncRuntime> Heartbeats<RT> {
         });
     }
 
-    /// Waits until a quorum has answered heartbeats that left after `begun`; false when one of them follows another leader.
-    /// `voters` is one set, or two while they change: most of each must answer.
+    /// Waits until a quorum has acknowledged heartbeats sent since `begun`. Returns false if any node rejects `leader`.
+    /// During joint consensus, `voters` holds two sets and each needs a quorum.
     pub(crate) async fn confirm(&self, leader: LeaderId, begun: RT::Instant, voters: &[BTreeSet<u64>]) -> bool {
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner).subscribe();
         loop {
@@ -69,7 +68,7 @@ impl<RT: AsyncRuntime> Heartbeats<RT> {
     }
 }
 
-/// Who follows the leader, itself included; none when somebody does not any more.
+/// Returns the leader and the nodes that accepted it since `begun`, or `None` if any node has rejected it.
 fn followers<RT: AsyncRuntime>(answers: &Answers<RT>, leader: LeaderId, begun: RT::Instant) -> Option<BTreeSet<u64>> {
     let mut followers = BTreeSet::from([leader.node_id]);
     for (node, answer) in answers.iter().filter(|(_, answer)| answer.leader == leader) {
@@ -106,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn most_of_each_set_of_voters_must_follow() {
+    fn each_voter_set_needs_a_quorum() {
         type Row<'a> = (&'a [&'a [u64]], &'a [u64], bool);
         let table: [Row<'_>; 7] = [
             (&[&[1]], &[1], true),
@@ -115,7 +114,7 @@ mod tests {
             (&[&[1, 2, 3, 4]], &[1, 2], false),
             (&[&[1, 2, 3], &[3, 4, 5]], &[1, 2], false),
             (&[&[1, 2, 3], &[3, 4, 5]], &[1, 3, 4], true),
-            // A learner's word counts for nothing.
+            // A learner does not count.
             (&[&[1, 2, 3]], &[1, 9], false),
         ];
         for (voters, followers, enough) in table {
@@ -125,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_answers_to_what_left_after_the_round_began_confirm_it() {
+    fn only_heartbeats_sent_during_a_round_confirm_it() {
         let heartbeats = Heartbeats::<Rt>::default();
         let begun = <Rt as AsyncRuntime>::Instant::now();
         let before = begun - Duration::from_millis(1);

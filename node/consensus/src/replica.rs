@@ -1,8 +1,7 @@
-//! One replica as the rest of the node sees it: propose, read fresh, know who leads.
+//! A Raft replica: wraps openraft to implement [`Propose`], [`Linearize`] and [`Lead`].
 //!
-//! Owns openraft's handle and the tasks around it. `boot.rs` starts one per node, the simulator one per simulated node; everything else
-//! holds it as [`Propose`], [`Linearize`] or [`Lead`]. The one rule: a command is sent again only while it is certain, by its request id or by
-//! its content, that a second entry changes nothing; what stays uncertain when time is up is told as unknown.
+//! Retries rely on commands being idempotent, by request ID or by content. An outcome that is still uncertain at the
+//! timeout is reported as unknown.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -37,20 +36,21 @@ use crate::voters::Departures;
 use crate::wire::{Answer, Question, kind};
 use crate::{Linearize, Outcome, Propose, ReadError};
 
-/// How long a proposal or a read is tried before its outcome is told as unknown.
+/// Timeout for a proposal or read, including retries.
 const PATIENCE_MS: u64 = 10_000;
-/// How long one try at one leader may take. A leader that changes ends a try at once.
+/// Timeout for one attempt. A leader change ends the attempt early.
 const TRY_WAIT: Duration = Duration::from_secs(5);
-/// How long one try may take at a leader that only another node names. A new leader is known to others a moment before it
-/// knows itself, and names the one before it, which may be dead: no change of leader would end that try.
+/// Timeout for an attempt that follows a redirect. Others learn of a new leader just before it does, so it can redirect
+/// to its dead predecessor. No leader change would end that attempt.
 const NAMED_WAIT: Duration = Duration::from_millis(500);
-/// Why a leader's own proposal is not answered in time.
+/// The reason reported when a proposal times out on the leader.
 const NO_QUORUM: &str = "leader cannot reach a quorum";
-/// The backoff between two tries doubles from the first value to the second, so that an overloaded leader can recover.
+/// Bounds of the exponential retry backoff, which lets an overloaded leader recover.
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(400);
 
-/// Judges, on the leader, a node's command that only this leader's memory can judge. The error says what is wrong with it.
+/// Admission check for commands whose validity depends on the leader's in-memory state. The error is the reason for
+/// rejection.
 pub type Gate = Arc<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
 
 /// Reads the departures from applied state; `None` in a cluster version that has none.
@@ -69,7 +69,7 @@ where
     pub(crate) me: NodeId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Arc<ClusterClock>,
-    /// When a leader was last heard.
+    /// Time of the last message from a leader.
     pub(crate) pulse: Arc<Pulse>,
     queue: Sender<RT>,
     rounds: Rounds,
@@ -87,7 +87,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// Starts the tasks around an openraft that runs.
+    /// Wraps a running openraft instance and spawns its proposer and clock tasks.
     pub fn start(
         raft: Raft<Types<RT>, SM>,
         me: NodeId,
@@ -107,7 +107,7 @@ where
             led: None,
             rewinds: Arc::default(),
         };
-        // A dropped handle leaves its task running: these end with the queue and with openraft.
+        // Detach the tasks. They exit when the queue closes and when openraft stops, respectively.
         drop(RT::spawn(proposer.run(waiting)));
         drop(RT::spawn(follow_time(raft.clone(), clock.clone())));
         Arc::new(Self {
@@ -128,12 +128,12 @@ where
         })
     }
 
-    /// openraft's own handle, for those who start and stop it.
+    /// The openraft handle, for initialization and shutdown.
     pub fn raft(&self) -> &Raft<Types<RT>, SM> {
         &self.raft
     }
 
-    /// The cluster's time here.
+    /// This replica's estimate of cluster time.
     pub fn clock(&self) -> &Arc<ClusterClock> {
         &self.clock
     }
@@ -146,14 +146,14 @@ where
         walls.median(&voters).await.map(Timestamp)
     }
 
-    /// Milliseconds since this replica last heard its leader; on the leader, since a quorum last answered it.
+    /// Milliseconds since the last message from the leader or, on the leader, since the last quorum acknowledgement.
     pub fn heard_ms_ago(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if !Leadership::of(&metrics).is_self {
             return self.pulse.silent_ms(self.clock.boot_ms());
         }
-        // A sole voter is a quorum: nobody has to answer it.
+        // A single voter is its own quorum.
         if metrics.membership_config.voter_ids().eq([self.me.0]) {
             return Some(0);
         }
@@ -161,12 +161,9 @@ where
         Some(u64::try_from(acknowledged.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Sets the gate, once. Without one every command passes.
+    /// Sets the admission check. Without one, every command is admitted. Panics if called twice.
     pub fn set_gate(&self, gate: Gate) {
-        assert!(
-            self.gate.set(gate).is_ok(),
-            "the gate is set once, while the node boots"
-        );
+        assert!(self.gate.set(gate).is_ok(), "admission check is already set");
     }
 
     /// Gathers gangs' reports whenever this replica leads. The caller spawns the returned task.
@@ -177,7 +174,7 @@ where
         Box::pin(task)
     }
 
-    /// Asks the gate while this replica leads. A follower proposes nothing, so it judges nothing.
+    /// Runs the admission check if this replica is the leader. Followers leave it to the leader.
     pub(crate) fn admits(&self, envelope: &Envelope) -> Result<(), String> {
         match self.gate.get().filter(|_| self.leadership().is_self) {
             Some(gate) => gate(envelope),
@@ -185,7 +182,7 @@ where
         }
     }
 
-    /// Hands a command of so many bytes to this replica's own openraft, once.
+    /// Submits a command of size `bytes` to the local openraft, without retries.
     pub(crate) async fn submit(&self, envelope: Envelope, bytes: usize) -> Submitted {
         if let Some(gatherer) = self.gatherer.get().filter(|_| self.leadership().own_term_applied)
             && let Some(submitted) = gatherer.submit(&envelope).await
@@ -196,8 +193,8 @@ where
         returned.map_or_else(|| Submitted::Unknown(STOPPED.into()), |(submitted, _)| submitted)
     }
 
-    /// Hands commands of about so many bytes to this replica's own openraft, once; the answers are in their order. None
-    /// come when the replica shuts down.
+    /// Submits a batch of roughly `bytes` bytes to the local openraft, without retries. Returns the results in order,
+    /// or none if the replica shuts down.
     async fn submit_many(&self, envelopes: Vec<Envelope>, bytes: usize) -> Returned {
         let (answer, decided) = RT::Oneshot::channel();
         let pending = Pending {
@@ -211,7 +208,8 @@ where
         decided.await.unwrap_or_default()
     }
 
-    /// On the leader, one batch; whatever that leaves open, and everything on another node, is proposed by itself.
+    /// Proposes the commands as one batch, then retries unresolved ones individually. A follower forwards each
+    /// individually.
     async fn propose_group(&self, envelopes: Vec<Envelope>, bytes: usize, events: bool) -> Vec<Outcome> {
         if self.leadership().leader != Some(self.me) {
             return join_all(
@@ -258,7 +256,8 @@ where
         outcomes
     }
 
-    /// `doubted` says that an earlier try may have had an effect.
+    /// Proposes through the current leader, retrying until the timeout. `doubted` means that an earlier attempt may
+    /// have taken effect.
     async fn propose_anywhere(&self, envelope: Envelope, mut doubted: bool) -> Outcome {
         let bytes = envelope.encode();
         if bytes.len() > COMMAND_BYTES_MAX {
@@ -303,7 +302,7 @@ where
         }
     }
 
-    /// A leader that is cut off keeps its entry until it hears of another leader, so the wait has an end.
+    /// Needs a deadline because a partitioned leader keeps the entry pending until it learns of a new leader.
     async fn propose_here(&self, envelope: Envelope, bytes: usize, give_up: u64) -> (Tried, Option<String>) {
         if let Err(why) = self.admits(&envelope) {
             return (Tried::Done(refused(why)), None);
@@ -330,7 +329,7 @@ where
         }
     }
 
-    /// Asks the leader. Ends early when somebody else leads.
+    /// Sends a control request to `leader`. Fails early if another node becomes leader.
     pub(crate) async fn ask(&self, leader: NodeId, question: &Question) -> Result<Answer, NetError> {
         self.ask_within(TRY_WAIT, leader, question).await
     }
@@ -388,8 +387,8 @@ where
         }
     }
 
-    /// Fetches the authority's key from one of these nodes; voters are given it. Any voter may be the only one that holds it, and the leader
-    /// may be one that lacks it.
+    /// Fetches the CA key, which only voters may do. Tries each of `holders`, because any voter may have the only copy
+    /// and the leader may have none.
     pub async fn fetch_authority_key(&self, holders: impl IntoIterator<Item = NodeId>) -> Option<Secret<String>> {
         for holder in holders {
             if let Ok(Answer::AuthorityKey(key)) = self.ask(holder, &Question::AuthorityKey).await {
@@ -400,7 +399,7 @@ where
     }
 }
 
-/// Asks a quorum, once, whether this replica still leads.
+/// Runs one quorum round to confirm that this replica is still the leader.
 async fn confirm_once<RT, SM>(raft: Raft<Types<RT>, SM>, answered: Arc<Heartbeats<RT>>) -> Result<Confirmed, ReadError>
 where
     RT: AsyncRuntime,
@@ -410,7 +409,7 @@ where
         reason: error.to_string(),
     };
     let begun = RT::Instant::now();
-    // One look: a leadership that began in between would have applied nothing yet.
+    // Read the metrics once: a term that began between two reads would have no entry applied yet.
     let led = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -425,7 +424,7 @@ where
         ));
     };
     let round = async {
-        // It sends the heartbeats, and knows what is committed.
+        // openraft sends the heartbeats and supplies the read index.
         let round = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let index = round.map_err(|error| failed(&error))?.read_log_id().index();
         let voters = raft.metrics().borrow_watched().membership_config.clone();
@@ -446,25 +445,25 @@ where
     Ok(Confirmed { index, leadership })
 }
 
-/// Reports whether the refusal of a repeated command says that no earlier try took effect either. Only a request id makes the
-/// tries one, for as long as the cluster remembers it: a second placement is refused because of the first.
+/// Whether the rejection of a retry proves that no earlier attempt took effect. That needs a request ID that the
+/// cluster still deduplicates. Otherwise, a repeated placement may be rejected because the first succeeded.
 fn settles(envelope: &Envelope, rejection: &Rejection) -> bool {
     envelope.request.is_some() && !matches!(rejection, Rejection::RequestTooOld { .. })
 }
 
-/// The outcome when time runs out before a quorum has answered.
+/// The outcome of a timeout while waiting for a quorum.
 fn unreached() -> Outcome {
     Outcome::Unknown {
         reason: NO_QUORUM.into(),
     }
 }
 
-/// Where a proposal stands after one try.
+/// The result of one proposal attempt.
 enum Tried {
     Done(Outcome),
-    /// It certainly had no effect; another node leads, or none.
+    /// The attempt had no effect. Holds the leader, if known.
     Elsewhere(Option<NodeId>),
-    /// It may have had an effect.
+    /// The attempt may have taken effect.
     Unsure,
 }
 
@@ -491,7 +490,7 @@ where
         Box::pin(async move {
             let index = self.read_index().await?;
             let wait = self.raft.wait(Some(Duration::from_millis(PATIENCE_MS)));
-            let applied = wait.applied_index_at_least(Some(index), "a fresh read").await;
+            let applied = wait.applied_index_at_least(Some(index), "linearizable read").await;
             applied.map_err(|error| ReadError {
                 reason: error.to_string(),
             })?;
@@ -517,13 +516,13 @@ where
                 if now != seen {
                     return now;
                 }
-                // openraft sends all metrics at each turn of its loop, a hundred times a second; those of the server
-                // change with the leader. They are sent first, so the others are waited for as well. Only the first
-                // entry of an own term shows in the others alone.
+                // The full metrics change on every iteration of openraft's loop, 100 times a second, so wait on the
+                // server metrics, which change with the leader. Those are published first, hence the second wait.
+                // Applying the term's first entry shows only in the full metrics.
                 let awaits_entry = now.is_self && !now.own_term_applied;
                 let heard = awaits_entry || server.changed().await.is_ok();
                 if !heard || metrics.changed().await.is_err() {
-                    // openraft has stopped: this replica will never hear of another leader.
+                    // openraft has stopped, so leadership will never change again.
                     std::future::pending::<()>().await;
                 }
             }
@@ -540,7 +539,7 @@ where
     }
 }
 
-/// Keeps the clock at the stamps that are applied.
+/// Advances the cluster clock as entries are applied.
 async fn follow_time<RT, SM>(raft: Raft<Types<RT>, SM>, clock: Arc<ClusterClock>)
 where
     RT: AsyncRuntime,
@@ -559,7 +558,7 @@ where
     }
 }
 
-/// An answer of the state machine as an outcome, with its events if somebody asks for them.
+/// Converts a state machine reply to an outcome. Includes the events only if `events` is set.
 pub(crate) fn outcome(reply: Reply, events: bool) -> Outcome {
     match reply.outcome {
         Ok(told) => Outcome::Applied {
@@ -573,7 +572,7 @@ pub(crate) fn outcome(reply: Reply, events: bool) -> Outcome {
     }
 }
 
-/// The outcome of a command that is larger than any may be.
+/// Rejects a command that exceeds the size limit.
 pub(crate) fn oversize(bytes: usize) -> Outcome {
     let rejection = Rejection::OutOfRange {
         field: "size of the command".into(),
@@ -583,7 +582,7 @@ pub(crate) fn oversize(bytes: usize) -> Outcome {
     Outcome::Refused { rejection, index: 0 }
 }
 
-/// The outcome of a command that was not even proposed.
+/// Rejects a command that failed admission and never reached the log.
 fn refused(why: String) -> Outcome {
     let rejection = Rejection::OriginNotAllowed {
         who: why,

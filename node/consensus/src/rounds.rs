@@ -1,8 +1,8 @@
-//! Rounds of confirmation that callers share: one question to the quorum answers everybody who came before it was asked.
+//! Batches leadership confirmations, so that concurrent linearizable reads and node lease renewals share one quorum
+//! round.
 //!
-//! Owns the round under way and the one that forms behind it. Fresh reads and the node lease come through here, on the leader. The one
-//! rule: a caller is answered only by a round that began after it came; a round that hangs holds the next one back for a moment, not
-//! until it ends.
+//! A caller may only use a round that began after it arrived. While one round is in flight, new callers join the next.
+//! A stuck round delays the next only briefly.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use openraft::AsyncRuntime;
 use crate::ReadError;
 use crate::leadership::Confirmed;
 
-/// How long a round that does not end holds the next one back.
+/// The longest that an unfinished round delays the next.
 const HOLD: Duration = Duration::from_millis(20);
 
 type Ended = Result<Confirmed, ReadError>;
@@ -27,14 +27,15 @@ struct Round {
     begun: Arc<AtomicBool>,
 }
 
-/// The newest round: it forms, is under way, or has ended.
+/// Holds the newest round, which is pending, in flight or finished.
 #[derive(Default)]
 pub(crate) struct Rounds {
     newest: Mutex<Option<Round>>,
 }
 
 impl Rounds {
-    /// Joins the round that forms, or begins to form one, and waits for its end. Whoever still waits drives it on.
+    /// Joins the pending round, creating one if needed. Any waiter can drive the shared future, so dropping one does
+    /// not cancel the round.
     pub(crate) fn join<RT, F>(&self, ask: impl FnOnce() -> F + Send + 'static) -> Shared<BoxFuture<'static, Ended>>
     where
         RT: AsyncRuntime,
@@ -83,14 +84,14 @@ mod tests {
         })
     }
 
-    /// A round that says its number, when it is let go.
+    /// A round that returns its sequence number as the read index.
     fn numbered(asked: &Arc<AtomicU64>) -> impl FnOnce() -> std::future::Ready<Ended> + Send + 'static {
         let asked = asked.clone();
         move || std::future::ready(confirmed(asked.fetch_add(1, Ordering::SeqCst) + 1))
     }
 
     #[tokio::test]
-    async fn callers_share_the_round_that_forms_and_never_one_that_has_begun() {
+    async fn callers_join_the_pending_round_not_one_in_flight() {
         let (rounds, asked) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
         let (end, ends) = oneshot::channel();
         let first = rounds.join::<Rt, _>(move || async move {
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_round_that_hangs_or_whose_callers_left_holds_nobody_up() {
+    async fn stuck_round_or_dropped_caller_does_not_block_others() {
         let (rounds, asked) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
         let hung = tokio::spawn(rounds.join::<Rt, _>(std::future::pending));
         tokio::task::yield_now().await;

@@ -1,4 +1,5 @@
-//! A leader without a quorum still sends heartbeats. What a follower reports must not rely on them alone.
+//! Accounts for a leader that has lost its quorum. It still sends heartbeats, so they do not prove that the cluster is
+//! healthy.
 
 use std::sync::atomic::Ordering;
 
@@ -20,7 +21,7 @@ where
             .store(since_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Like [`Self::heard_ms_ago`], but a stalled leader counts as silent.
+    /// Like [`Self::heard_ms_ago`], but ignores heartbeats from a stalled leader.
     #[doc(hidden)]
     pub fn quorum_ms_ago(&self) -> Option<u64> {
         let since_ms = self.stalled_since_ms.load(Ordering::Relaxed);

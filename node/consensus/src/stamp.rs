@@ -1,28 +1,28 @@
-//! The cluster's time: which stamp the next entry gets.
+//! Estimates cluster time and assigns timestamps to log entries.
 //!
-//! Owns a running estimate of the time that the log has reached. Sans-io: readings of the boot and wall clocks are parameters. A
-//! follower feeds it the stamps that it applies; the leader takes stamps from it. The one rule: time goes on at the boot clock's rate,
-//! bent towards the wall clock by at most 500 ppm, and never goes back. So a wall clock that steps an hour moves no expiry by more than
-//! a second and no bill at all: an untrusted wall clock is not followed.
+//! Followers track the timestamps that they apply, and the leader issues new ones. Clock readings are parameters, so
+//! there is no IO. Time is monotonic: it advances with the boot clock and slews towards the wall clock by at most 500
+//! ppm. An untrusted wall clock is ignored, so a one-hour step moves no expiry by more than a second and changes no
+//! bill.
 //!
-//! After a stop of the whole cluster, only wall clocks know how long it lasted. Time jumps to them if the gap is plausible. Otherwise
-//! it runs on from the last stamp until the clocks are corrected or an operator sets it.
+//! Only wall clocks can measure an outage of the whole cluster. Time jumps to them if the gap is plausible. Otherwise
+//! it resumes from the last timestamp until the clocks are corrected or an operator sets it.
 
 use holdfast_proto::time::Timestamp;
 
-/// Most that a second may be stretched or shortened, in microseconds per millisecond times two: 500 ppm is half a microsecond.
+/// Maximum slew rate, 500 ppm, in half-microseconds per millisecond.
 const SLEW_HALF_US_PER_MS: u64 = 1;
 
 /// How far two boot clocks may drift apart: 1 % each way.
 const DRIFT_US_PER_MS: u64 = 20;
 
-/// A wall clock further than this from the voters' median, or one that has stepped by more than this, is not followed.
+/// A wall clock is untrusted if it differs from the voters' median, or has stepped, by more than this.
 pub const TRUST_MS: u64 = 2_000;
 
-/// Longest stop that is believed of any wall clock: enough for a slow reboot, and less than a wrong time zone.
+/// Largest jump to an unsynchronized wall clock: enough for a slow reboot, and less than a time zone error.
 pub const JUMP_MS_MAX: u64 = 25 * 60_000;
 
-/// Longest stop that is believed of a synchronized wall clock. A time server can be wrong too.
+/// Largest jump to a synchronized wall clock. A time server can be wrong too.
 const SYNCHRONIZED_JUMP_MS_MAX: u64 = 7 * 86_400_000;
 
 /// The best wall clock that cluster time has agreed with since the daemon started. Time jumps only to a better one.
@@ -33,7 +33,7 @@ enum Quality {
     Synchronized,
 }
 
-/// Readings of both clocks of this machine, taken together.
+/// Simultaneous readings of the local boot and wall clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reading {
     /// The boot clock.
@@ -42,34 +42,34 @@ pub struct Reading {
     pub wall_ms: u64,
 }
 
-/// Estimates the cluster's time and gives out stamps.
+/// Estimates cluster time and issues timestamps.
 #[derive(Debug, Clone)]
 pub struct Stamper {
     /// The time at `at_boot_ms`, in microseconds, so that slewing over short spans is not lost.
     time_us: u64,
     at_boot_ms: u64,
-    /// Greatest stamp given out or applied.
+    /// Highest timestamp issued or applied.
     floor_ms: u64,
-    /// Wall less boot, in milliseconds, when the wall clock was last trusted.
+    /// Wall clock minus boot clock, in milliseconds, when the wall clock was last trusted.
     trusted_offset: i128,
-    /// Whether the voters' median agrees with the wall clock of this machine.
+    /// Whether the local wall clock agrees with the voters' median.
     agrees: bool,
-    /// Whether the estimate rests on a stamp of a living leader, and not on what the disk remembers.
+    /// Whether the estimate comes from a live leader rather than from log replay.
     live: bool,
-    /// Whether it rests on a stamp of the leader whose entries are being applied.
+    /// Whether the estimate comes from the leader whose entries are being applied.
     tracks: bool,
     /// Whether a running cluster's time must not jump now.
     defers_jump: bool,
     leading: bool,
-    /// Whether NTP keeps the wall clock of this machine.
+    /// Whether NTP synchronizes the local wall clock.
     synchronized: bool,
     checked_against: Quality,
-    /// Cluster time less the boot clock, if that is known from before the daemon started.
+    /// Cluster time minus the boot clock, if known from before the daemon started.
     anchor_ms: Option<u64>,
 }
 
 impl Stamper {
-    /// Begins from the last stamp on disk, or 0.
+    /// Starts from the last timestamp on disk, or 0.
     pub fn new(last: Timestamp, now: Reading) -> Self {
         Self {
             time_us: last.0.saturating_mul(1_000),
@@ -95,12 +95,12 @@ impl Stamper {
         self.anchor_ms = Some(anchor_ms);
     }
 
-    /// Whether time runs on from before a stop, and would jump if the voters' clocks were confirmed.
+    /// Whether time has resumed from before an outage, and would jump if the voters' clocks were confirmed.
     pub(crate) fn awaits_jump(&self, now: Reading) -> bool {
         self.checked_against == Quality::None && self.agrees && now.wall_ms > self.time(now).0 + JUMP_MS_MAX
     }
 
-    /// Takes the next stamp as it is, because it comes from another leader's clock.
+    /// Accepts the next timestamp without the drift bound, because it comes from another leader's clock.
     pub(crate) fn change_leader(&mut self) {
         self.tracks = false;
     }
@@ -113,8 +113,7 @@ impl Stamper {
         self.live
     }
 
-    /// Takes over the stamp of an entry that was just applied. `live` tells an entry of a living leader from one that the disk held
-    /// when the daemon started.
+    /// Updates the estimate from an applied entry. `live` is false for entries replayed from disk at startup.
     pub fn applied(&mut self, stamp: Timestamp, live: bool, now: Reading) {
         self.floor_ms = self.floor_ms.max(stamp.0);
         self.live |= live;
@@ -140,7 +139,7 @@ impl Stamper {
         }
     }
 
-    /// Begins to lead. `median_wall_ms` is the median of the voters' wall clocks, when a quorum told it.
+    /// Becomes the leader. `median_wall_ms` is the median of the voters' wall clocks, if a quorum responded.
     pub fn lead(&mut self, median_wall_ms: Option<u64>, now: Reading) {
         if self.leading {
             return;
@@ -150,7 +149,8 @@ impl Stamper {
         }
         self.time_us = self.at(now.boot_ms);
         self.at_boot_ms = now.boot_ms;
-        // Not as the leader yet: a running cluster jumps only once it is known whether a node is restarting.
+        // Compare before setting `leading`: a running cluster must not jump until it is known whether a node is
+        // restarting.
         self.judge(median_wall_ms, now);
         self.leading = true;
         self.live = true;
@@ -161,16 +161,16 @@ impl Stamper {
         (self.floor_ms, self.time_us, self.at_boot_ms) = (to.0, to.0.saturating_mul(1_000), now.boot_ms);
     }
 
-    /// Ends to lead: from now on others' stamps are followed.
+    /// Steps down and tracks other leaders' timestamps.
     pub fn follow(&mut self) {
         self.leading = false;
     }
 
-    /// Compares the wall clock of this machine with the voters' median.
+    /// Compares the local wall clock with the voters' median. A leader may also jump to the median.
     pub fn judge(&mut self, median_wall_ms: Option<u64>, now: Reading) {
         self.agrees = median_wall_ms.is_none_or(|median| median.abs_diff(now.wall_ms) <= TRUST_MS);
         if median_wall_ms.is_some() && self.agrees {
-            // A quorum agrees with the wall clock as it stands, whatever it did before.
+            // The median vouches for the current reading, so forget any earlier step.
             self.trusted_offset = offset(now);
         }
         if let Some(median) = median_wall_ms.filter(|_| self.leading && !self.defers_jump) {
@@ -178,7 +178,7 @@ impl Stamper {
         }
     }
 
-    /// Jumps forward to the voters' wall clock, as far as that is believed.
+    /// Jumps forward to the voters' wall clock if the gap is plausible, or else as far as the anchor allows.
     fn catch_up(&mut self, wall_ms: u64, now: Reading) {
         let (quality, time_ms) = (self.quality(wall_ms, now), self.time(now).0);
         if quality <= self.checked_against {
@@ -188,6 +188,7 @@ impl Stamper {
         let anchored_ms = self.anchor_ms.map_or(0, |anchor| anchor.saturating_add(now.boot_ms));
         let known_ms = time_ms.max(anchored_ms.min(wall_ms));
         let most_ms = match quality {
+            // A new cluster has no earlier time to compare with.
             _ if self.floor_ms == 0 && !self.live => u64::MAX,
             Quality::Synchronized => SYNCHRONIZED_JUMP_MS_MAX,
             _ => JUMP_MS_MAX,
@@ -203,7 +204,7 @@ impl Stamper {
         }
     }
 
-    /// This machine's NTP status speaks for a wall clock only if its own agrees.
+    /// The local NTP status applies to `wall_ms` only if the local wall clock agrees with it.
     fn quality(&self, wall_ms: u64, now: Reading) -> Quality {
         match self.synchronized && wall_ms.abs_diff(now.wall_ms) <= TRUST_MS {
             true => Quality::Synchronized,
@@ -211,12 +212,12 @@ impl Stamper {
         }
     }
 
-    /// Whether the wall clock of this machine is followed.
+    /// Whether cluster time slews towards the local wall clock.
     pub fn trusts(&self, now: Reading) -> bool {
         self.agrees && (offset(now) - self.trusted_offset).unsigned_abs() <= u128::from(TRUST_MS)
     }
 
-    /// The stamp of the next entry.
+    /// Issues the timestamp for the next entry.
     pub fn take(&mut self, now: Reading) -> Timestamp {
         let free_us = self.at(now.boot_ms);
         let elapsed_ms = now.boot_ms.saturating_sub(self.at_boot_ms);
@@ -226,7 +227,7 @@ impl Stamper {
                 .saturating_mul(1_000)
                 .clamp(free_us - most_us.min(free_us), free_us.saturating_add(most_us))
         } else if most_us == 0 {
-            // Too short a span to bend: leave it on the account, or frequent stamps would never slew.
+            // The slew rounds to zero. Let the interval accumulate, or frequent calls would never slew.
             self.floor_ms = self.floor_ms.max(free_us / 1_000);
             return Timestamp(self.floor_ms);
         } else {
@@ -237,7 +238,7 @@ impl Stamper {
         Timestamp(self.floor_ms)
     }
 
-    /// The cluster's time as this replica believes it, without giving out a stamp.
+    /// Returns this replica's estimate of cluster time, without issuing a timestamp.
     pub fn time(&self, now: Reading) -> Timestamp {
         Timestamp(self.floor_ms.max(self.at(now.boot_ms) / 1_000))
     }
@@ -248,7 +249,7 @@ impl Stamper {
     }
 }
 
-/// The median of wall clocks that were read at one moment; of an even number the lower of the middle two.
+/// Returns the median of simultaneous wall clock readings, or the lower median of an even number.
 pub fn median(mut walls: Vec<u64>) -> Option<u64> {
     walls.sort_unstable();
     let middle = walls.len().checked_sub(1)? / 2;
@@ -277,12 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn the_first_stamp_of_a_cluster_is_the_wall_clocks() {
+    fn first_stamp_comes_from_the_wall_clock() {
         assert_eq!(leader().take(at(0, NOON)), Timestamp(NOON));
     }
 
     #[test]
-    fn time_goes_on_at_the_boot_clocks_rate() {
+    fn time_advances_with_the_boot_clock() {
         let mut stamper = leader();
         assert_eq!(stamper.take(at(60_000, NOON + 60_000)), Timestamp(NOON + 60_000));
     }
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hours_step_of_the_wall_clock_either_way_moves_no_stamp() {
+    fn one_hour_wall_clock_step_is_ignored() {
         for wall in [NOON + HOUR, NOON - HOUR] {
             let mut stamper = leader();
             for second in 1..=86_400_u64 {
@@ -309,13 +310,13 @@ mod tests {
     fn a_small_error_is_slewed_away_at_no_more_than_500_ppm() {
         let mut stamper = leader();
         let mut last = NOON;
-        // The wall clock shows a second more than time has reached.
+        // The wall clock is one second ahead of cluster time.
         for tenth in 1..=30_000_u64 {
             let stamp = stamper.take(at(tenth * 100, NOON + 1_000 + tenth * 100)).0;
             assert!(stamp - last <= 101);
             last = stamp;
         }
-        // 3,000 s at 500 ppm is 1.5 s: all of the second is gained.
+        // 3,000 s at 500 ppm allows 1.5 s, enough to close the gap.
         assert_eq!(last, NOON + 1_000 + 3_000_000);
     }
 
@@ -330,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_off_the_voters_median_is_not_followed_until_it_agrees() {
+    fn wall_clock_is_untrusted_until_it_matches_the_median() {
         let mut stamper = leader();
         stamper.judge(Some(NOON + 10_000), at(1_000, NOON + 1_000));
         assert!(!stamper.trusts(at(1_000, NOON + 1_000)));
@@ -339,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_the_last_stamp_and_its_own_boot_clock() {
+    fn new_leader_continues_from_the_last_stamp() {
         // This machine's wall clock is an hour ahead, and always was.
         let mut stamper = Stamper::new(Timestamp(0), at(500, NOON + HOUR));
         stamper.applied(Timestamp(NOON), true, at(1_000, NOON + HOUR));
@@ -365,19 +366,19 @@ mod tests {
     }
 
     #[test]
-    fn after_a_stop_of_the_whole_cluster_time_goes_on_from_the_voters_median() {
+    fn time_jumps_to_the_median_after_a_full_outage() {
         let mut stamper = Stamper::new(Timestamp(NOON), at(5, NOON + 24 * HOUR));
         stamper.applied(Timestamp(NOON), false, at(6, NOON + 24 * HOUR));
         stamper.lead(Some(NOON + HOUR / 4), at(1_000, NOON + 24 * HOUR));
         assert_eq!(stamper.take(at(1_000, NOON + 24 * HOUR)), Timestamp(NOON + HOUR / 4));
-        // And never back, when all wall clocks are behind the log.
+        // Time does not jump back, even if all wall clocks are behind the log.
         let mut stamper = Stamper::new(Timestamp(NOON), at(5, NOON - HOUR));
         stamper.lead(Some(NOON - HOUR), at(1_000, NOON - HOUR));
         assert!(stamper.take(at(1_005, NOON - HOUR)) >= Timestamp(NOON));
     }
 
     #[test]
-    fn a_set_time_is_followed_by_the_leader_when_it_is_applied() {
+    fn leader_adopts_an_applied_set_time() {
         let mut stamper = leader();
         stamper.applied(Timestamp(NOON + HOUR), true, at(1_000, NOON + 1_000));
         assert!(stamper.take(at(2_000, NOON + 2_000)).0 >= NOON + HOUR + 1_000 - 1);
@@ -425,7 +426,7 @@ mod tests {
 
     const DAY: u64 = 24 * HOUR;
 
-    /// The first leader after a stop at noon.
+    /// The first leader after an outage that began at noon.
     fn restarted(wall_ms: u64, synchronized: bool, anchor_ms: Option<u64>) -> Stamper {
         let mut stamper = Stamper::new(Timestamp(NOON), at(0, wall_ms));
         (stamper.synchronized, stamper.anchor_ms) = (synchronized, anchor_ms);
@@ -433,7 +434,7 @@ mod tests {
         stamper
     }
 
-    /// The stamp after the voters were found to show `wall_ms`.
+    /// Returns the next timestamp after a skew check with median `wall_ms`.
     fn judged(stamper: &mut Stamper, wall_ms: u64, synchronized: bool) -> u64 {
         stamper.set_synchronized(synchronized);
         stamper.judge(Some(wall_ms), at(0, wall_ms));
@@ -458,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrected_clock_ends_the_wait_and_later_steps_are_ignored() {
+    fn time_jumps_once_to_a_corrected_clock() {
         for wrong in [NOON + 200 * DAY, NOON - 200 * DAY] {
             let mut stamper = restarted(wrong, false, None);
             assert_eq!(judged(&mut stamper, NOON + 60_000, false), NOON + 60_000);
@@ -467,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weekend_passes_when_ntp_synchronizes_after_the_start() {
+    fn time_jumps_when_ntp_synchronizes_after_startup() {
         // With a working hardware clock, with a dead one, and with the time that was saved at shutdown.
         for booted in [NOON + 3 * DAY, 0, NOON] {
             let mut stamper = restarted(booted, false, None);
@@ -478,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_continues_the_wait_but_starts_none() {
+    fn new_leader_jumps_only_if_a_jump_was_pending() {
         for (wall_ms, then_ms) in [(NOON + 2 * DAY, NOON + 60_000), (NOON, NOON)] {
             let mut stamper = Stamper::new(Timestamp(NOON - 1), at(0, wall_ms));
             stamper.applied(Timestamp(NOON), true, at(0, wall_ms));

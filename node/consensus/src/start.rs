@@ -1,7 +1,6 @@
-//! How a replica is put together.
+//! Starts a replica: openraft, its network, its services and its background tasks.
 //!
-//! Owns the order in which openraft, its network, its services and its duties are made. `boot.rs` calls it with real parts, the
-//! simulator with its own. The one rule: what differs between the two comes in as a part; nothing here asks which world it is in.
+//! Production and the simulator share this code. Everything that differs between them is injected through [`Parts`].
 
 use std::sync::Arc;
 
@@ -33,7 +32,7 @@ use crate::replica::Replica;
 use crate::ticker::Signs;
 use crate::{acknowledged, agreement, compaction, ticker};
 
-/// What a replica is made of.
+/// A replica's dependencies.
 pub struct Parts<RT, SM, LS>
 where
     RT: AsyncRuntime,
@@ -47,39 +46,39 @@ where
     pub log: LS,
     /// The state machine.
     pub machine: SM,
-    /// What the state machine has decided so far; where some of it is missing, it is fetched from others.
+    /// The event log. Gaps are backfilled from other replicas.
     pub events: EventLog,
     /// Where snapshots are read and received.
     pub files: Arc<dyn SnapshotFiles<SM::SnapshotData>>,
-    /// What the storage says about its own size and reach.
+    /// Reports log size and snapshot coverage, for compaction.
     pub kept: Arc<dyn Kept>,
-    /// Where it is written down what replicas have promised.
+    /// Persists the log index that each replica has acknowledged.
     pub promises: PromiseFile,
     /// This replica's hashes of its state.
     pub hashes: Arc<dyn Hashes>,
-    /// How others are reached.
+    /// The transport to other nodes.
     pub transport: Arc<dyn Transport>,
     /// Where this replica's Raft and snapshot services are registered.
     pub router: Arc<Router>,
     /// This machine's clocks.
     pub clock: Arc<dyn Clock>,
-    /// Tells the stamp of the last applied entry.
+    /// Returns the timestamp of the last applied entry.
     pub applied_stamp: AppliedStamp,
-    /// Tells whether every replica reads trimmed frames, by the level of the rules.
+    /// Returns whether the cluster version allows frames with their trailing zeros trimmed.
     pub trims: Trims,
-    /// Tells what applied state says of the members.
+    /// Returns the cluster view: the members according to applied state.
     pub picture: ReadPicture,
-    /// Tells whose role votes.
+    /// Returns whether a node's role allows it to vote.
     pub may_vote: MayVote,
-    /// Gives the authority's key, where it is held.
+    /// Returns the CA key, if this node has it.
     pub authority_key: AuthorityKey,
-    /// Called when this node's disk has forgotten what it promised.
+    /// Called when this node's disk has lost acknowledged entries.
     pub on_forgot: OnForgot,
-    /// Called when this node's state was found to differ from that of the other voters.
+    /// Called when this node's state has diverged from the other voters'.
     pub on_diverged: OnDiverged,
 }
 
-/// A replica that runs.
+/// Handles to a running replica.
 pub struct Started<RT, SM>
 where
     RT: AsyncRuntime,
@@ -87,13 +86,14 @@ where
 {
     /// The replica.
     pub replica: Arc<Replica<RT, SM>>,
-    /// Answers frames of kind [`crate::wire::kind::QUESTION`]; to be registered in the control class, among others.
+    /// Serves control requests. The caller registers it for [`crate::wire::kind::QUESTION`] in the control class.
     pub questions: Arc<QuestionService<RT, SM>>,
-    /// What followers have acknowledged.
+    /// The log index that each replica has acknowledged.
     pub promises: Arc<Promises>,
 }
 
-/// What a replica says that lacks entries between its newest whole snapshot and its log: its machine has to join anew.
+/// Identifies the error for a gap between the latest intact snapshot and the log. The machine must rejoin as a new
+/// node.
 pub const GONE_FROM_DISK: &str = "entries between them are gone from this disk";
 
 /// Why a replica could not be started.
@@ -102,13 +102,13 @@ pub enum StartError {
     /// The Raft log cannot be read.
     #[error("cannot read the end of the raft log")]
     Log(#[source] std::io::Error),
-    /// The state cannot be told.
+    /// The last applied index cannot be read.
     #[error("cannot read the last applied index")]
     State(#[source] std::io::Error),
-    /// The promises cannot be read.
+    /// The acknowledged indexes cannot be read.
     #[error("cannot read this node's acknowledged index")]
     Promises(#[source] PromiseError),
-    /// The log ends before what this node has acknowledged.
+    /// The log has lost entries that this node acknowledged.
     #[error(
         "{FORGOT}: the raft log ends at entry {end}, but this node has acknowledged entry {promised}; move the data \
          directory away and rejoin this machine as a new node, or restore the original directory"
@@ -119,30 +119,31 @@ pub enum StartError {
         /// The last entry that was acknowledged.
         promised: u64,
     },
-    /// No snapshot reaches the beginning of the log.
+    /// There is a gap between the latest snapshot and the start of the log.
     #[error(
         "the raft log starts after entry {purged}, but the latest intact snapshot ends at entry {state}: \
          {GONE_FROM_DISK}; move the data directory away and rejoin this machine as a new node; the other voters have \
          the entries"
     )]
     Unreached {
-        /// The last entry that is gone from the log.
+        /// The last purged entry.
         purged: u64,
-        /// The last entry in the state.
+        /// The last applied entry.
         state: u64,
     },
-    /// openraft refused its parts.
+    /// openraft failed to start.
     #[error("cannot start consensus: {reason}")]
     Raft {
-        /// What openraft says.
+        /// openraft's error message.
         reason: String,
     },
 }
 
-/// Starts a replica. A new cluster is made by `replica.raft().initialize(…)`, once, on one node, and never by itself.
+/// Starts a replica. To bootstrap a new cluster, the caller then calls `replica.raft().initialize(…)` once, on one
+/// node.
 ///
 /// # Errors
-/// [`StartError`] when the log cannot be read or openraft refuses a part.
+/// [`StartError`] if storage is unreadable or has lost entries, or if openraft fails to start.
 pub async fn start<RT, SM, LS>(mut parts: Parts<RT, SM, LS>) -> Result<Started<RT, SM>, StartError>
 where
     RT: AsyncRuntime,
@@ -152,7 +153,7 @@ where
 {
     let promises = parts.promises.load().map_err(StartError::Promises)?;
     let promises = Arc::new(Promises::from_kept(promises));
-    // What the disk held at this moment says nothing about the present time.
+    // Replayed entries say nothing about the current time.
     let replayed_to = check_log(&mut parts, &promises).await?;
     let (departures, answered) = (Arc::new(Departures::default()), Arc::new(Heartbeats::default()));
     let network = Network::<RT, SM::SnapshotData>::new(
@@ -182,7 +183,7 @@ where
         answered,
         parts.trims,
     );
-    // It ends with openraft.
+    // The task exits when openraft stops.
     drop(RT::spawn(ticker::keep(raft.clone(), signs.clone(), election_ms)));
 
     let (pulse, beats) = (replica.pulse.clone(), replica.clock.clone());
@@ -224,7 +225,7 @@ where
     })
 }
 
-/// Registers what other nodes ask a replica for.
+/// Registers the services that other nodes call.
 fn serve<RT: AsyncRuntime>(router: &Router, raft: impl Service, snapshots: impl Service, events: EventLog) {
     let fresh = router.register(Class::Raft, Arc::new(raft))
         && router.register(Class::Snapshot, Arc::new(snapshots))
@@ -232,8 +233,8 @@ fn serve<RT: AsyncRuntime>(router: &Router, raft: impl Service, snapshots: impl 
     debug_assert!(fresh, "a router serves one replica");
 }
 
-/// Refuses a disk that lacks what the node has acknowledged, or entries between its state and its log; brings the log to a
-/// state that is ahead of it. Gives the end that the log had.
+/// Checks that the log has every acknowledged entry and leaves no gap after the applied state. Aligns the log if the
+/// state is ahead of it. Returns the last log index before alignment.
 async fn check_log<RT, SM, LS>(parts: &mut Parts<RT, SM, LS>, promises: &Promises) -> Result<u64, StartError>
 where
     RT: AsyncRuntime,

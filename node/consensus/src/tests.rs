@@ -45,14 +45,14 @@ use super::{Linearize, Outcome, Propose, compaction};
 
 type Rt = openraft_rt_tokio::TokioRuntime;
 
-/// Far beyond what any of this takes, for machines that are very busy.
+/// Generous, for heavily loaded machines.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 fn name(text: &str) -> holdfast_proto::id::Name {
     text.parse().unwrap()
 }
 
-/// A machine's clocks, of which the one on the wall can be stepped.
+/// The OS clock, with an adjustable wall clock offset.
 #[derive(Default)]
 struct SteppedClock(AtomicI64);
 
@@ -73,16 +73,16 @@ struct Node {
     _thread: LogThread,
 }
 
-/// The only node that holds the authority's key.
+/// The only node that holds the CA key.
 const LAST_HOLDER: u64 = 3;
 
-/// What a sound state hashes to, everywhere.
+/// The state hash of every healthy replica.
 const SOUND: Digest = Digest([7; 32]);
 
-/// What some nodes' states hash to instead.
+/// State hashes of diverged nodes.
 type OtherHashes = Arc<Mutex<BTreeMap<u64, Digest>>>;
 
-/// One hash at every position.
+/// Reports the same hash at every log position.
 struct FixedHash {
     node: u64,
     other: OtherHashes,
@@ -100,25 +100,24 @@ impl Hashes for FixedHash {
     }
 }
 
-/// A cluster, with what all of its nodes would read from applied state.
+/// A test cluster. Shared fields stand in for applied state.
 struct Cluster {
     network: Network,
     picture: Arc<Mutex<Picture>>,
     disks: BTreeMap<u64, Arc<MemoryDisk>>,
     nodes: BTreeMap<u64, Node>,
     config: Config,
-    /// Whether proposals may go into the log without the zeros at their ends.
+    /// Whether proposals are logged with their trailing zeros trimmed.
     trims: Arc<AtomicBool>,
-    /// What nodes' states hash to, where it is not what the others have.
     hashes: OtherHashes,
-    /// The last hash that came through the log.
+    /// The last state hash published in the log.
     claim: Arc<Mutex<Option<StateClaim>>>,
-    /// Who was told that its state is not the others'.
+    /// Nodes notified that they have diverged, with the reason.
     diverged: Arc<Mutex<Vec<(u64, String)>>>,
 }
 
 impl Cluster {
-    /// Starts `nodes` nodes, of which the first founds the cluster.
+    /// Starts `nodes` nodes. The first bootstraps the cluster.
     async fn of(nodes: u64, adjust: impl FnOnce(&mut Config)) -> Self {
         let mut options = (*config(ClusterId([1; 16]), Profile::Metro).unwrap()).clone();
         adjust(&mut options);
@@ -182,7 +181,7 @@ impl Cluster {
             .start_thread::<Rt>(None)
             .unwrap();
         let store = SnapshotStore::open(disk.clone(), Path::new("/snapshots")).unwrap();
-        // The tape decides nothing that anybody could miss.
+        // The test state machine emits no events.
         let small = event_log::Options {
             segment_bytes: 1 << 16,
             ..event_log::Options::default()
@@ -239,7 +238,7 @@ impl Cluster {
         );
     }
 
-    /// Stops a node as a crash would: its network first.
+    /// Simulates a crash: disconnects the node before stopping it.
     async fn stop(&mut self, node: u64) {
         self.network.remove(NodeId(node));
         let stopped = self.nodes.remove(&node).unwrap();
@@ -265,7 +264,7 @@ impl Cluster {
         self.nodes[&through].started.replica.propose(envelope).await
     }
 
-    /// Proposes until it is applied.
+    /// Retries a proposal until it is applied, and returns its index.
     async fn insist(&self, through: u64, text: &str) -> u64 {
         let applied = async {
             loop {
@@ -289,14 +288,14 @@ impl Cluster {
         };
         tokio::time::timeout(PATIENCE, wait)
             .await
-            .unwrap_or_else(|_| panic!("never: {what}"));
+            .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
     }
 
     fn voters(&self, seen_by: u64) -> BTreeSet<u64> {
         self.nodes[&seen_by].started.replica.raft().voter_ids().collect()
     }
 
-    /// Waits until every node knows these voters to be committed: while a membership is joint, the old voters still count.
+    /// Waits until every node has committed exactly these voters. During joint consensus, the old voters still count.
     async fn until_voters(&self, voters: &[u64]) {
         let wanted: BTreeSet<u64> = voters.iter().copied().collect();
         let settled = |node: &Node| {
@@ -308,7 +307,7 @@ impl Cluster {
                 .clone();
             members.get_joint_config().len() == 1 && members.voter_ids().collect::<BTreeSet<_>>() == wanted
         };
-        self.until("these voters", |cluster| cluster.nodes.values().all(settled))
+        self.until("the expected voters", |cluster| cluster.nodes.values().all(settled))
             .await;
     }
 
@@ -326,7 +325,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn joined_nodes_become_voters_and_every_node_takes_commands_and_fresh_reads() {
+async fn joined_nodes_become_voters_and_serve_writes_and_linearizable_reads() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     for node in 1..=3 {
@@ -343,7 +342,7 @@ async fn joined_nodes_become_voters_and_every_node_takes_commands_and_fresh_read
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_lacks_the_authoritys_key_is_given_it_by_the_voter_that_has_it() {
+async fn leader_fetches_the_ca_key_from_another_voter() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let lacking = cluster.until_leader().await;
@@ -358,7 +357,7 @@ async fn a_leader_that_lacks_the_authoritys_key_is_given_it_by_the_voter_that_ha
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_in_another_nodes_name_is_refused() {
+async fn command_with_a_forged_origin_is_rejected() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
@@ -369,7 +368,7 @@ async fn a_command_in_another_nodes_name_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_go_on_when_the_leader_dies_and_nothing_acknowledged_is_lost() {
+async fn leader_failover_keeps_acknowledged_commands() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
@@ -390,9 +389,9 @@ async fn commands_go_on_when_the_leader_dies_and_nothing_acknowledged_is_lost() 
         .await;
 }
 
-/// Seen in other systems: a leader that was cut off answered from what it knew, though another one led by then.
+/// A known bug in other systems: a partitioned leader serves stale reads after it has been replaced.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_cut_off_gives_no_fresh_read_and_proposes_nothing() {
+async fn partitioned_leader_serves_no_linearizable_reads_or_writes() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let old = cluster.until_leader().await;
@@ -400,7 +399,7 @@ async fn a_leader_that_is_cut_off_gives_no_fresh_read_and_proposes_nothing() {
     let others: Vec<u64> = (1..=3).filter(|node| *node != old).collect();
     cluster.insist(others[0], "on the other side").await;
 
-    // It has everything that it knows of applied; that alone makes no read fresh.
+    // Having applied all known entries does not make a read linearizable.
     assert!(cluster.nodes[&old].started.replica.confirm().await.is_err());
     assert!(cluster.nodes[&old].started.replica.linearize().await.is_err());
     assert!(matches!(
@@ -427,7 +426,7 @@ async fn a_command_for_an_unreachable_leader_is_retried_with_backoff() {
     let calls = || cluster.network.calls(NodeId(2), Class::Control);
     let before = calls();
     assert!(matches!(cluster.propose(2, "lost").await, Outcome::Unknown { .. }));
-    // Ten seconds hold 29 tries, and 400 without backoff.
+    // Ten seconds allow 29 attempts with backoff, and 400 without.
     assert!((2..=40).contains(&(calls() - before)), "{}", calls() - before);
 }
 
@@ -441,7 +440,7 @@ async fn a_follower_that_flaps_does_not_unseat_the_leader() {
     let before = term(&cluster);
     for round in 0..3 {
         cluster.network.partition(NodeId(follower));
-        // Long enough for several elections that a node without pre-vote would begin.
+        // Without pre-vote, the follower would start several elections in this time.
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         cluster.network.heal(NodeId(follower));
         cluster.insist(leader, &format!("round {round}")).await;
@@ -455,11 +454,11 @@ async fn a_follower_that_flaps_does_not_unseat_the_leader() {
     assert!(term(&cluster) <= before + 3, "{} to {}", before, term(&cluster));
     assert!(
         cluster.network.calls_of_kind(super::wire::kind::PRE_VOTE) > 0,
-        "the cut follower asked first"
+        "the partitioned follower must use pre-vote"
     );
 }
 
-/// Three nodes whose log begins after entry 100, and their leader: whoever joins needs a snapshot.
+/// Returns a three-node cluster and its leader. The log is purged past entry 100, so a new node needs a snapshot.
 async fn purged() -> (Cluster, u64) {
     let cluster = Cluster::of(3, |config| {
         config.snapshot_policy = SnapshotPolicy::LogsSinceLast(50);
@@ -483,12 +482,12 @@ async fn purged() -> (Cluster, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_node_is_brought_up_by_a_snapshot() {
+async fn new_node_catches_up_from_a_snapshot() {
     let (mut cluster, leader) = purged().await;
     cluster.join(4);
     cluster.start(4).await;
     cluster
-        .until("the late node has everything", |cluster| {
+        .until("the new node has caught up", |cluster| {
             cluster.tape(4).contains(&"199".to_owned())
         })
         .await;
@@ -496,15 +495,15 @@ async fn a_late_node_is_brought_up_by_a_snapshot() {
     assert!(cluster.network.opened(Class::Snapshot) > 0);
 }
 
-/// Seen in other systems: a follower that was being sent a snapshot was sent no heartbeats.
+/// A known bug in other systems: a follower gets no heartbeats while it receives a snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_gets_nowhere_holds_up_no_heartbeat() {
+async fn stalled_snapshot_does_not_block_heartbeats() {
     let (mut cluster, leader) = purged().await;
     cluster.network.pause(Class::Snapshot);
     cluster.join(4);
     cluster.start(4).await;
     cluster
-        .until("a snapshot is on its way", |cluster| {
+        .until("a snapshot transfer has started", |cluster| {
             cluster.network.opened(Class::Snapshot) > 0
         })
         .await;
@@ -512,9 +511,9 @@ async fn a_snapshot_that_gets_nowhere_holds_up_no_heartbeat() {
     for number in 200..300 {
         cluster.insist(leader, &number.to_string()).await;
     }
-    // Longer than any election would wait; whoever leads by then must have heard it.
+    // Expect an acknowledgement over 5 s into the stall, beyond any election timeout. The leader may have changed.
     cluster
-        .until("the late node is heard all the while", |cluster| {
+        .until("the new node still acknowledges heartbeats", |cluster| {
             let Some(leader) = cluster.leader() else { return false };
             let metrics = cluster.nodes[&leader].started.replica.raft().metrics();
             let heard = metrics.borrow_watched().heartbeat.clone();
@@ -526,28 +525,28 @@ async fn a_snapshot_that_gets_nowhere_holds_up_no_heartbeat() {
     assert!(!cluster.tape(4).contains(&"0".to_owned()));
     cluster.network.resume(Class::Snapshot);
     cluster
-        .until("the late node has everything", |cluster| {
+        .until("the new node has caught up", |cluster| {
             cluster.tape(4).contains(&"299".to_owned())
         })
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_whose_disk_is_wiped_again_and_again_never_makes_the_quorum_larger() {
+async fn repeated_disk_wipes_do_not_grow_the_quorum() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     for next in 4..9 {
         let leader = cluster.until_leader().await;
         let wiped = *cluster.voters(leader).iter().find(|node| **node != leader).unwrap();
         cluster.stop(wiped).await;
-        // The same machine, with an empty folder: another node.
+        // With an empty data directory, the machine rejoins as a new node.
         for known in &mut cluster.picture.lock().unwrap().nodes {
             known.removed |= known.node == NodeId(wiped);
         }
         cluster.join(next);
         cluster.start(next).await;
         cluster
-            .until("it votes in the place of what it was", |cluster| {
+            .until("the new node has replaced the wiped voter", |cluster| {
                 let Some(leader) = cluster.leader() else { return false };
                 let voters = cluster.voters(leader);
                 assert!(voters.len() <= 3 || voters.contains(&wiped), "{voters:?}");
@@ -600,7 +599,7 @@ async fn a_node_that_never_comes_up_does_not_become_a_voter() {
         cluster.insist(leader, &number.to_string()).await;
     }
     assert_eq!(cluster.voters(leader), BTreeSet::from([1, 2, 3]));
-    // Nor do they count when one that votes is gone too: the other two go on.
+    // The dead learners do not count towards the quorum, so two of the three voters still suffice.
     let stopped = (1..=3).find(|node| *node != leader).unwrap();
     cluster.stop(stopped).await;
     let index = cluster.insist(leader, "with two of three").await;
@@ -609,7 +608,7 @@ async fn a_node_that_never_comes_up_does_not_become_a_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_voter_is_replaced_and_taken_out() {
+async fn removed_voter_is_replaced_and_leaves_the_membership() {
     let cluster = Cluster::of(4, |_| {}).await;
     cluster
         .until("three voters of four", |cluster| cluster.voters(1).len() == 3)
@@ -630,14 +629,14 @@ async fn a_removed_voter_is_replaced_and_taken_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_and_a_removal_at_once_end_in_one_configuration() {
+async fn concurrent_join_and_removal_converge() {
     let mut cluster = Cluster::of(4, |_| {}).await;
     cluster
         .until("three voters of four", |cluster| cluster.voters(1).len() == 3)
         .await;
     let leader = cluster.until_leader().await;
     let gone = *cluster.voters(leader).iter().find(|node| **node != leader).unwrap();
-    // Both are asked for in one breath, so that neither change has begun when the other is wanted.
+    // Make both changes under one lock, so that the leader sees them together.
     let added = Known {
         node: NodeId(5),
         zone: name("z5"),
@@ -673,11 +672,11 @@ async fn a_join_and_a_removal_at_once_end_in_one_configuration() {
         .await;
     let index = cluster.insist(5, "through the one that joined").await;
     assert!(cluster.nodes[&5].started.replica.linearize().await.unwrap() >= index);
-    assert!(settled(&cluster), "it is not left half changed afterwards");
+    assert!(settled(&cluster), "membership must stay converged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wall_clock_that_steps_an_hour_either_way_changes_no_read_and_no_stamp() {
+async fn wall_clock_steps_do_not_affect_reads_or_stamps() {
     const HOUR: i64 = 3_600_000;
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
@@ -695,7 +694,7 @@ async fn a_wall_clock_that_steps_an_hour_either_way_changes_no_read_and_no_stamp
             assert!(read >= index && cluster.tape(reader).contains(&text), "{text}");
         }
         let after = *cluster.nodes[&leader].tape.stamps().last().unwrap();
-        // The stamps went on by what passed, give or take the slewing of both clocks; far less than the step.
+        // Timestamps advance by the elapsed time. The margin for slewing is far smaller than the step.
         let passed = OsClock.boot_ms() - begun;
         assert!(
             before <= after && after.0 - before.0 <= passed + 2_000,
@@ -706,7 +705,7 @@ async fn a_wall_clock_that_steps_an_hour_either_way_changes_no_read_and_no_stamp
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vote_or_an_append_in_another_nodes_name_reaches_nobody() {
+async fn vote_request_from_a_forged_or_ineligible_node_is_rejected() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
@@ -737,18 +736,18 @@ async fn a_vote_or_an_append_in_another_nodes_name_reaches_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_for_a_vote_that_comes_late_accuses_nobody() {
+async fn delayed_vote_request_is_not_mistaken_for_data_loss() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
     let late = leader % 3 + 1;
     let promises = &cluster.nodes[&leader].started.promises;
     cluster
-        .until("the follower has promised something", |_| {
+        .until("the follower has acknowledged entries", |_| {
             promises.of(NodeId(late)) > Some(1)
         })
         .await;
-    // As it was sent before the first entry came, delivered only now.
+    // A delayed request, sent while the follower's log was still empty.
     let asked = super::wire::VoteAsked {
         vote: super::wire::WireVote {
             term: 0,
@@ -768,7 +767,7 @@ async fn a_request_for_a_vote_that_comes_late_accuses_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_whose_state_differs_from_most_is_told_to_stop_also_when_it_leads() {
+async fn diverged_follower_or_leader_is_notified() {
     for wrong_leads in [false, true] {
         let cluster = Cluster::of(3, |_| {}).await;
         cluster.until_voters(&[1, 2, 3]).await;
@@ -778,7 +777,7 @@ async fn a_replica_whose_state_differs_from_most_is_told_to_stop_also_when_it_le
         cluster.hashes.lock().unwrap().insert(wrong, other);
         let claim = StateClaim {
             at: Cursor { index: 5, sub: 0 },
-            // The leader proposes what its own state hashes to.
+            // The leader proposes its own state hash.
             hash: if wrong_leads { other } else { SOUND },
         };
         *cluster.claim.lock().unwrap() = Some(claim);
@@ -792,7 +791,7 @@ async fn a_replica_whose_state_differs_from_most_is_told_to_stop_also_when_it_le
                 .collect::<Vec<_>>()
         };
         cluster
-            .until("the wrong one was told", |cluster| !told(cluster).is_empty())
+            .until("the diverged node is notified", |cluster| !told(cluster).is_empty())
             .await;
         assert_eq!(told(&cluster), [wrong]);
         assert!(
@@ -803,9 +802,9 @@ async fn a_replica_whose_state_differs_from_most_is_told_to_stop_also_when_it_le
     }
 }
 
-/// A node of the build before reads whole proposals only, and is a full member until the level is raised.
+/// An older release cannot read trimmed proposals, and can be a full member until the cluster version is raised.
 #[tokio::test(flavor = "multi_thread")]
-async fn proposals_go_into_the_log_without_their_zeros_once_every_build_reads_them_so() {
+async fn proposals_are_trimmed_once_the_cluster_version_allows() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let whole = cluster.insist(1, "some words").await;
@@ -821,11 +820,11 @@ async fn proposals_go_into_the_log_without_their_zeros_once_every_build_reads_th
         for index in [whole, trimmed] {
             let entries = node.log.clone().try_get_log_entries(index..=index).await.unwrap();
             let Payload::Normal(proposal) = &entries[0].payload else {
-                panic!("entry {index} is no proposal")
+                panic!("entry {index} is not a proposal")
             };
             assert_eq!(Envelope::decode(&proposal.0).is_ok(), index == whole);
             let Command::Annotate { text, .. } = proposal.envelope().unwrap().command else {
-                panic!("entry {index} is another command")
+                panic!("entry {index} is not an annotation")
             };
             assert_eq!(text, "some words");
             sizes.push(proposal.0.len());

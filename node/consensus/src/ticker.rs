@@ -1,9 +1,8 @@
-//! When this replica last knew of a living leader, and openraft's ticker, which sleeps while it does.
+//! Pauses openraft's ticker while the leader is known to be alive.
 //!
-//! Owns the switch of openraft's ticker. The answering side of the Raft class and the rounds of confirmation note the signs;
-//! [`crate::start`] starts [`keep`]. openraft would wake 41 times a second to look whether an election or a heartbeat is due; on an idle node that is
-//! most of what it does. The one rule: only what proves a living leadership is a sign (a leader's message that openraft accepted, a
-//! quorum that confirmed this leader), so the ticker is awake, at the latest, as soon as openraft may begin to think of an election.
+//! The ticker wakes 41 times a second to check for due elections and heartbeats, which dominates an idle node's
+//! activity. Only two things prove liveness: a leader's message that openraft accepted, and a quorum confirming this
+//! leader. The ticker therefore resumes before an election can be due.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,7 +13,7 @@ use openraft::{AsyncRuntime, Raft};
 use openraft_rt::Instant;
 use openraft_rt::watch::WatchReceiver;
 
-/// Signs of a living leadership; the last one is remembered.
+/// Tracks when the leader was last known to be alive.
 pub struct Signs<RT: AsyncRuntime> {
     last: Mutex<Option<RT::Instant>>,
 }
@@ -26,21 +25,23 @@ impl<RT: AsyncRuntime> Default for Signs<RT> {
 }
 
 impl<RT: AsyncRuntime> Signs<RT> {
-    /// Notes a sign.
+    /// Records that the leader is alive now.
     pub fn note(&self) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(RT::Instant::now());
     }
 
-    /// How long there was none.
+    /// Time since the last proof of liveness, or `Duration::MAX` if there was none.
     fn silence(&self) -> Duration {
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.map_or(Duration::MAX, |last| last.elapsed())
     }
 }
 
-/// Lets openraft's ticker sleep while there are signs, until openraft stops. `election_ms` is openraft's longest random election time:
-/// an election begins after that and a random time more, so a ticker that is woken then is early enough. A leader whose rounds stay
-/// away sends openraft's own heartbeats from then on, before its followers stand for election.
+/// Pauses and resumes the ticker until openraft stops.
+///
+/// The ticker resumes after `election_ms`, the maximum election timeout, without proof of liveness. That is early
+/// enough, because an election starts only after a further random delay. A leader whose quorum rounds stop falls back
+/// to openraft's heartbeats before its followers campaign.
 pub(crate) async fn keep<RT, SM>(raft: Raft<Types<RT>, SM>, signs: Arc<Signs<RT>>, election_ms: u64)
 where
     RT: AsyncRuntime,
@@ -58,7 +59,7 @@ where
                 .learner_ids()
                 .any(|node| node == metrics.id)
         };
-        // A learner stands for no election, and its heartbeats are further apart than a voter's patience.
+        // A learner never campaigns, and its heartbeat interval can exceed the election timeout.
         let left = if is_learner {
             2 * patience
         } else {
@@ -80,7 +81,7 @@ mod tests {
     type Rt = openraft_rt_tokio::TokioRuntime;
 
     #[test]
-    fn without_a_sign_the_silence_has_no_end() {
+    fn elapsed_time_is_unbounded_until_liveness_is_recorded() {
         let signs = Signs::<Rt>::default();
         assert_eq!(signs.silence(), Duration::MAX);
         signs.note();

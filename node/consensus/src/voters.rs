@@ -1,12 +1,11 @@
-//! Who should vote.
+//! Chooses the voter set, as a pure function of the cluster view.
 //!
-//! Owns the choice of voters: a pure function from a picture of the nodes to the set that should vote, or to no change. Called by the
-//! leader's membership duty. The one rule: a set never gets worse. A node becomes a voter only after it has caught up; a voter leaves only
-//! for one that is better placed, because it is lost and another can stand in, or because it was removed. Drains and removals
-//! have their own plan in `departure`.
+//! A change never makes the set worse. A node is promoted only once it has caught up. A voter is demoted only if it was
+//! removed, if it is down and can be replaced, or to improve the spread over zones. `departure` plans drains and
+//! pending removals.
 //!
-//! One voter up to two nodes (two voters would stop when either does), then three, five from five on, and seven only where there are
-//! seven zones or more to gain from it.
+//! One or two nodes have one voter, since two voters would stop if either failed. Three or four nodes have three, and
+//! larger clusters five. Seven voters need at least seven zones.
 
 mod departure;
 
@@ -17,7 +16,7 @@ use holdfast_proto::id::{NodeId, ZoneId};
 #[doc(hidden)]
 pub use self::departure::Departures;
 
-/// What the choice needs to know of a node.
+/// A node considered for the voter set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The node.
@@ -26,24 +25,24 @@ pub struct Candidate {
     pub zone: ZoneId,
     /// Whether its role lets it vote.
     pub may_vote: bool,
-    /// Whether it was taken out by an operator.
+    /// Whether an operator removed it.
     pub removed: bool,
-    /// Whether it is heard.
+    /// Whether it is reachable.
     pub alive: bool,
     /// Whether its log has caught up with the leader's.
     pub caught_up: bool,
-    /// A node without devices: preferred, because voters get tenant work last.
+    /// Whether it has no GPUs. Such nodes are preferred, because the scheduler uses voters last.
     pub witness: bool,
 }
 
-/// Gives the voters that there should be, or `None` when those that there are will do.
+/// Returns the new voter set, or `None` if no change is needed.
 pub fn plan(candidates: &[Candidate], voters: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
     let known: BTreeMap<NodeId, &Candidate> = candidates.iter().map(|candidate| (candidate.node, candidate)).collect();
     let fit =
         |candidate: &&Candidate| candidate.may_vote && !candidate.removed && candidate.alive && candidate.caught_up;
     let ready: Vec<&Candidate> = candidates.iter().filter(fit).collect();
 
-    // Voters that cannot be replaced stay, even unheard: fewer voters would not make the rest any safer.
+    // Keep unreachable voters that cannot be replaced: a smaller set would be no safer.
     let staying: BTreeSet<NodeId> = voters
         .iter()
         .copied()
@@ -84,11 +83,12 @@ fn wanted(ready: &[&Candidate], staying: &BTreeSet<NodeId>) -> usize {
         _ if zones >= 7 => 7,
         _ => 5,
     };
-    // Voting nodes are not dismissed because others went away; an even set from a removal waits for its replacement.
+    // Never demote a voter because others left. After a removal, the set stays even until there is a replacement.
     grown.max(staying.len())
 }
 
-/// Picks `size` voters: after `first`, each from the zone that has the fewest so far; heard ones first, then present voters, then witnesses.
+/// Picks `size` voters, starting with `first`. Prefers reachable nodes, then the zone with the fewest voters so far,
+/// then current voters, then witnesses.
 fn choose(
     ready: &[&Candidate],
     staying: &BTreeSet<NodeId>,
@@ -107,7 +107,7 @@ fn choose(
     while chosen.len() < size {
         let best = pool.values().min_by_key(|candidate| {
             let stays = staying.contains(&candidate.node);
-            // A present voter that lags for a moment is no worse than others; one that is not heard is.
+            // A current voter is penalized for being unreachable, but not for lagging.
             let heard = candidate.alive;
             (
                 first != Some(candidate.node),
@@ -126,7 +126,7 @@ fn choose(
     chosen
 }
 
-/// How bad a set is; less is better. Compared in order: votes missing or unheard, then the most votes in one zone.
+/// Scores a voter set by reachability, then by the most voters in one zone. Lower is better.
 fn score(set: &BTreeSet<NodeId>, known: &BTreeMap<NodeId, &Candidate>) -> (usize, usize) {
     let members = || set.iter().filter_map(|node| known.get(node).copied());
     let heard = members().filter(|candidate| candidate.alive).count();
@@ -135,7 +135,7 @@ fn score(set: &BTreeSet<NodeId>, known: &BTreeMap<NodeId, &Candidate>) -> (usize
         *in_zone.entry(&candidate.zone).or_default() += 1;
     }
     let unheard = set.len() - heard;
-    // More heard voters first, then fewer that only count against the majority.
+    // An unreachable voter only enlarges the quorum, so it cancels out a reachable one.
     (
         usize::MAX - heard + unheard,
         in_zone.values().copied().max().unwrap_or(0),
@@ -147,8 +147,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Reads `1a 2b* 3c! 4d- 5ew 6ft 7gx`: node and zone, then `*` votes, `!` unheard, `-` not caught up, `w` witness, `t` worker
-    /// (never votes), `x` removed.
+    /// Parses `1a 2b* 3c! 4d- 5ew 6ft 7gx`: node and zone, then `*` voter, `!` unreachable, `-` lagging, `w` witness,
+    /// `t` worker (never votes), `x` removed.
     pub(super) fn parse(picture: &str) -> (Vec<Candidate>, BTreeSet<NodeId>) {
         let mut voters = BTreeSet::new();
         let mut candidates = Vec::new();
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_not_caught_up_or_cannot_be_reached_is_not_made_a_voter() {
+    fn lagging_or_unreachable_node_is_not_promoted() {
         check("1a* 2b 3c-", "same");
         check("1a* 2b 3c!", "same");
         check("1a* 2b* 3c* 4a! 5b!", "same");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unheard_voter_is_replaced_as_soon_as_another_can_stand_in() {
+    fn unreachable_voter_is_replaced_when_a_spare_is_ready() {
         check("1a* 2b* 3c*!", "same");
         check("1a* 2b* 3c*! 4c-", "same");
         check("1a* 2b* 3c*! 4c", "1 2 4");
@@ -235,12 +235,12 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_lags_for_a_moment_keeps_its_vote() {
+    fn lagging_voter_is_not_demoted() {
         check("1a* 2b* 3c*- 4c", "same");
     }
 
     #[test]
-    fn a_removed_voter_leaves_at_once_and_two_go_on_until_a_third_comes() {
+    fn removed_voter_leaves_even_without_a_replacement() {
         check("1a* 2b* 3c*x", "1 2");
         check("1a* 2b* 3c*x 4c", "1 2 4");
         check("1a* 2b*", "same");
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_voter_is_never_dismissed() {
+    fn last_voter_is_never_demoted() {
         check("1a*x", "same");
         check("1a*!", "same");
     }

@@ -1,10 +1,9 @@
-//! What replicas say to each other: the bytes of votes, appends, snapshots and questions to the leader.
+//! Wire formats for Raft messages, snapshot transfers and control requests.
 //!
-//! Owns the wire forms and their conversion from and to openraft's types, which never go over the wire themselves: theirs change from
-//! release to release, these do not. Kinds are written down here and never reused. The one rule: what cannot be decoded is refused, and
-//! nothing in a message says who sent it; that is the transport's to say.
+//! openraft's types change between releases, so they are converted to these stable ones. Frame kinds are never reused,
+//! and undecodable messages are rejected. The sender's identity comes from the transport, never from the message.
 
-// The archived twins that rkyv derives have no texts of their own.
+// rkyv's derived archive types have no documentation.
 #![allow(missing_docs)]
 
 use bytes::Bytes;
@@ -21,13 +20,13 @@ use openraft::raft::{
 };
 use rkyv::Archived;
 
-/// Kinds of frames between nodes; 0x20 and above belong to other files.
+/// Frame kinds for node-to-node messages. Offsets from 0x20 are defined elsewhere.
 pub mod kind {
     use holdfast_proto::frame::kind::NODE;
 
     /// [`super::VoteAsked`].
     pub const VOTE: u16 = NODE + 0x01;
-    /// [`super::VoteAsked`], for a vote that is only considered.
+    /// [`super::VoteAsked`], as a pre-vote.
     pub const PRE_VOTE: u16 = NODE + 0x02;
     /// [`super::VoteGiven`].
     pub const VOTED: u16 = NODE + 0x03;
@@ -57,21 +56,21 @@ pub mod kind {
     pub const ANSWER: u16 = NODE + 0x11;
 }
 
-/// Why a message was not understood.
+/// Why a message could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// Not a frame of the kind expected.
+    /// The frame is malformed or of the wrong kind.
     #[error("cannot decode a Raft message")]
     Frame(#[from] FrameError),
-    /// A membership that is none.
+    /// The membership is invalid.
     #[error("Raft message has an invalid membership")]
     Members(#[from] MembersError),
-    /// Entries that leave others out: appended, they would stand where others belong.
+    /// The entries are not consecutive, so they would be appended at the wrong indexes.
     #[error("append request has entry {found}, expected entry {wanted}")]
     Gap {
-        /// The entry that came.
+        /// The index received.
         found: u64,
-        /// The one that should have.
+        /// The index expected.
         wanted: u64,
     },
 }
@@ -109,21 +108,21 @@ impl From<WireVote> for Vote {
     }
 }
 
-/// Asks for a vote.
+/// A vote or pre-vote request.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct VoteAsked {
-    /// The vote wanted.
+    /// The candidate and its term.
     pub vote: WireVote,
     /// End of the candidate's log.
     pub last: Option<EntryId>,
-    /// Whether the present leader asked the candidate to stand.
+    /// Whether the election is part of a leadership transfer.
     pub transfer: bool,
 }
 
-/// Answers a request for a vote.
+/// The response to a [`VoteAsked`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct VoteGiven {
-    /// The voter's present vote.
+    /// The voter's current vote.
     pub vote: WireVote,
     /// Whether it was granted.
     pub granted: bool,
@@ -138,67 +137,67 @@ pub struct Append {
     pub vote: WireVote,
     /// The entry before the first.
     pub prev: Option<EntryId>,
-    /// What is committed.
+    /// The last committed entry.
     pub commit: Option<EntryId>,
     /// The entries.
     pub entries: Vec<WireEntry>,
 }
 
-/// One entry.
+/// A log entry.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct WireEntry {
     /// Its id.
     pub id: EntryId,
-    /// What it holds.
+    /// Its payload.
     pub payload: WirePayload,
 }
 
-/// What an entry holds.
+/// A log entry's payload.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum WirePayload {
-    /// Nothing: the first entry of a leader.
+    /// The no-op that starts a leader's term.
     Blank,
     /// An encoded envelope.
     Proposal(Bytes),
-    /// Members.
+    /// A membership change.
     Members(Members),
 }
 
-/// Answers an append.
+/// The response to an [`Append`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Appended {
-    /// The log agrees up to here, durably.
+    /// The log matches the leader's, and is durable, up to this entry.
     Matching(Option<EntryId>),
-    /// The log does not hold the entry before the first.
+    /// The log does not contain the request's `prev` entry.
     Conflict(EntryId),
-    /// Another leader or candidate is known.
+    /// The follower knows a newer leader or candidate.
     HigherVote(WireVote),
 }
 
-/// Asks a node to stand for election at once.
+/// A leadership transfer: makes the target start an election immediately.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Transfer {
-    /// The leader that asks.
+    /// The current leader.
     pub from: WireVote,
-    /// The node that is to stand.
+    /// The target node.
     pub to: u64,
-    /// What its log must hold first.
+    /// The entry that the target's log must contain first.
     pub last: Option<EntryId>,
 }
 
-/// Answers a transfer.
+/// The response to a [`Transfer`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Transferred {
-    /// It stands.
+    /// The target starts an election.
     Accepted,
-    /// Its vote has changed meanwhile.
+    /// The target's vote has changed.
     VoteChanged {
         /// The vote expected.
         expected: WireVote,
         /// The vote found.
         actual: WireVote,
     },
-    /// Its log is not durable that far.
+    /// The target has not flushed the required entry.
     LogNotFlushed {
         /// The entry expected.
         expected: Option<EntryId>,
@@ -207,7 +206,7 @@ pub enum Transferred {
     },
 }
 
-/// Offers a snapshot; chunks follow once the other side has said from where.
+/// Starts a snapshot transfer. Chunks follow once the receiver has returned an offset.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct SnapshotOffer {
     /// The leader's vote.
@@ -218,114 +217,115 @@ pub struct SnapshotOffer {
     pub members: MembersAt,
     /// Its length.
     pub bytes: u64,
-    /// BLAKE3 of all of it.
+    /// BLAKE3 hash of the whole snapshot.
     pub digest: [u8; 32],
 }
 
-/// Answers an offer.
+/// The response to a [`SnapshotOffer`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum SnapshotWanted {
-    /// Send from this offset: what is before it is there from an earlier try.
+    /// Resume from this offset. An earlier attempt delivered the bytes before it.
     From(u64),
-    /// Another leader or candidate is known.
+    /// The follower knows a newer leader or candidate.
     HigherVote(WireVote),
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct SnapshotChunk {
-    /// Where it belongs; checked, so that a lost piece cannot shift the rest.
+    /// Byte offset. The receiver checks it, so that a lost chunk cannot shift the rest.
     pub offset: u64,
-    /// The piece.
+    /// The data.
     pub bytes: Bytes,
 }
 
-/// Ends a snapshot.
+/// The result of a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum SnapshotTaken {
-    /// Installed; the vote of the follower.
+    /// The snapshot is installed. Carries the follower's vote.
     Installed(WireVote),
-    /// What arrived is not what was offered; the next try begins anew.
+    /// The data does not match the offer. The next attempt starts from the beginning.
     Damaged,
 }
 
-/// Asks another replica for events.
+/// Requests events from another replica, for backfill.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct EventsWanted {
-    /// The last one that is there.
+    /// The last event that the requester has.
     pub after: Cursor,
 }
 
-/// Answers it.
+/// The response to an [`EventsWanted`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum EventsGiven {
-    /// The frames of those that follow, always of whole entries; none where the log ends.
+    /// The next event frames, never splitting a log entry. Empty at the end of the log.
     Events(Vec<Bytes>),
-    /// Some of those that follow are not there, up to this one.
+    /// This replica lacks some of the requested events, up to this position.
     Gone(Cursor),
     /// As `Events`, but telemetry up to this position has expired. From cluster version 24 on.
     WithoutTelemetry(Vec<Bytes>, Cursor),
 }
 
-/// A question to the leader.
+/// A request between replicas outside the Raft protocol.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Question {
-    /// Propose this encoded envelope.
+    /// Forwards an encoded envelope for the leader to propose.
     Propose(Bytes),
-    /// Which index must a fresh read have applied?
+    /// Requests the read index for a linearizable read.
     ReadIndex,
-    /// What does your wall clock show?
+    /// Requests the receiver's wall clock time.
     Wall,
-    /// I have become a voter; give me the authority's key.
+    /// Requests the CA key for a new voter.
     AuthorityKey,
-    /// Your disk holds less than you acknowledged: stop.
+    /// Notifies the receiver that it has lost acknowledged entries and must stop.
     Forgot,
-    /// These nodes have acknowledged the committed log up to these entries. Answered with [`Answer::Noted`].
+    /// Shares how much of the committed log each node has acknowledged, as (node, index) pairs. The response is
+    /// [`Answer::Noted`].
     Promised(Vec<(u64, u64)>),
-    /// What did your state hash to at this position? It differs between replicas, so look at yours too.
+    /// Requests the state hash at a position where replicas disagree. Also prompts the receiver to check its own.
     StateHash(Cursor),
-    /// Where did your log end when your process started? Nodes of earlier releases reject this.
+    /// Requests the receiver's last log entry at startup. Earlier releases reject this.
     StartedWith,
     /// Requests the CA key from before a restore. The [`Answer::AuthorityKey`] is empty if the node has none.
     PreviousKey,
 }
 
-/// The answer.
+/// The response to a [`Question`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Answer {
     /// The command took effect.
     Applied {
         /// Log index.
         index: u64,
-        /// What it was decided into.
+        /// The events that it produced.
         events: Vec<Event>,
     },
-    /// The command was refused.
+    /// The command was rejected.
     Refused {
-        /// Why.
+        /// The reason.
         rejection: Rejection,
         /// Log index.
         index: u64,
     },
-    /// Nothing was proposed or confirmed: this node does not lead.
+    /// This node is not the leader. Nothing was proposed or confirmed.
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<u64>,
     },
     /// The command may or may not take effect.
     Unknown {
-        /// What stood in the way.
+        /// Why the outcome is unknown.
         reason: String,
     },
-    /// A fresh read must have applied this index.
+    /// A linearizable read must wait until this index is applied.
     ReadIndex(u64),
-    /// Milliseconds of UTC.
+    /// Wall clock time, in milliseconds since the Unix epoch.
     Wall(u64),
-    /// The authority's key in PEM form.
+    /// The CA key, PEM-encoded.
     AuthorityKey(String),
-    /// Understood; there is nothing to say.
+    /// An empty acknowledgement.
     Noted,
-    /// What the state hashed to; `None` when it is not known any more.
+    /// The state hash, or `None` if it is no longer available.
     StateHash(Option<Digest>),
     /// The last entry of the log when the process started.
     StartedWith(Option<EntryId>),
@@ -347,7 +347,7 @@ pub fn append<RT: AsyncRuntime>(request: &AppendEntriesRequest<Types<RT>>) -> By
     frame::encode_sized(kind::APPEND, &append, bytes)
 }
 
-/// What an entry takes in an append beside its proposal, about.
+/// Approximate encoded size of an entry, excluding its proposal.
 const APPEND_ENTRY_BYTES: usize = 128;
 
 /// Decodes entries to append.
@@ -403,7 +403,8 @@ fn log_id(id: &Archived<EntryId>) -> LogId {
     }
 }
 
-/// What an entry holds. Proposals stay in the memory that came with them: the log keeps the entries of an append for about as long.
+/// Decodes a payload without copying proposals. Sharing the frame's buffer wastes little, because the log keeps all
+/// entries of an append for about the same time.
 fn payload(held: &Bytes, wire: &Archived<WirePayload>) -> Result<Payload, WireError> {
     Ok(match wire {
         ArchivedWirePayload::Blank => Payload::Blank,
@@ -412,7 +413,7 @@ fn payload(held: &Bytes, wire: &Archived<WirePayload>) -> Result<Payload, WireEr
     })
 }
 
-/// Encodes the answer to an append.
+/// Encodes an append response.
 pub fn appended<RT: AsyncRuntime>(result: &StreamAppendResult<Types<RT>>) -> Bytes {
     let appended = match result {
         Ok(matching) => Appended::Matching(matching.map(EntryId::from)),
@@ -422,7 +423,7 @@ pub fn appended<RT: AsyncRuntime>(result: &StreamAppendResult<Types<RT>>) -> Byt
     frame::encode(kind::APPENDED, &appended)
 }
 
-/// Decodes the answer to an append.
+/// Decodes an append response.
 pub fn read_appended<RT: AsyncRuntime>(bytes: &[u8]) -> Result<StreamAppendResult<Types<RT>>, WireError> {
     Ok(match frame::decode(kind::APPENDED, bytes)? {
         Appended::Matching(matching) => Ok(matching.map(LogId::from)),
@@ -431,7 +432,7 @@ pub fn read_appended<RT: AsyncRuntime>(bytes: &[u8]) -> Result<StreamAppendResul
     })
 }
 
-/// Encodes a request for a vote, or for one that is only considered.
+/// Encodes a vote or pre-vote request, depending on `kind`.
 pub fn vote<RT: AsyncRuntime>(request: &VoteRequest<Types<RT>>, kind: u16) -> Bytes {
     let asked = VoteAsked {
         vote: (&request.vote).into(),
@@ -441,7 +442,7 @@ pub fn vote<RT: AsyncRuntime>(request: &VoteRequest<Types<RT>>, kind: u16) -> By
     frame::encode(kind, &asked)
 }
 
-/// Decodes a request for a vote.
+/// Decodes a vote or pre-vote request.
 pub fn read_vote<RT: AsyncRuntime>(bytes: &[u8], kind: u16) -> Result<VoteRequest<Types<RT>>, WireError> {
     let asked: VoteAsked = frame::decode(kind, bytes)?;
     let mut request = VoteRequest::new(asked.vote.into(), asked.last.map(LogId::from));
@@ -449,7 +450,7 @@ pub fn read_vote<RT: AsyncRuntime>(bytes: &[u8], kind: u16) -> Result<VoteReques
     Ok(request)
 }
 
-/// Encodes the answer to a request for a vote.
+/// Encodes a vote response.
 pub fn voted<RT: AsyncRuntime>(response: &VoteResponse<Types<RT>>) -> Bytes {
     let given = VoteGiven {
         vote: (&response.vote).into(),
@@ -459,7 +460,7 @@ pub fn voted<RT: AsyncRuntime>(response: &VoteResponse<Types<RT>>) -> Bytes {
     frame::encode(kind::VOTED, &given)
 }
 
-/// Decodes the answer to a request for a vote.
+/// Decodes a vote response.
 pub fn read_voted<RT: AsyncRuntime>(bytes: &[u8]) -> Result<VoteResponse<Types<RT>>, WireError> {
     let given: VoteGiven = frame::decode(kind::VOTED, bytes)?;
     Ok(VoteResponse::new(
@@ -469,7 +470,7 @@ pub fn read_voted<RT: AsyncRuntime>(bytes: &[u8]) -> Result<VoteResponse<Types<R
     ))
 }
 
-/// Encodes a transfer of leadership.
+/// Encodes a leadership transfer request.
 pub fn transfer<RT: AsyncRuntime>(request: &TransferLeaderRequest<Types<RT>>) -> Bytes {
     let transfer = Transfer {
         from: request.from_leader().into(),
@@ -479,7 +480,7 @@ pub fn transfer<RT: AsyncRuntime>(request: &TransferLeaderRequest<Types<RT>>) ->
     frame::encode(kind::TRANSFER, &transfer)
 }
 
-/// Decodes a transfer of leadership.
+/// Decodes a leadership transfer request.
 pub fn read_transfer<RT: AsyncRuntime>(bytes: &[u8]) -> Result<TransferLeaderRequest<Types<RT>>, WireError> {
     let transfer: Transfer = frame::decode(kind::TRANSFER, bytes)?;
     Ok(TransferLeaderRequest::new(
@@ -489,7 +490,7 @@ pub fn read_transfer<RT: AsyncRuntime>(bytes: &[u8]) -> Result<TransferLeaderReq
     ))
 }
 
-/// Encodes the answer to a transfer.
+/// Encodes a leadership transfer response.
 pub fn transferred<RT: AsyncRuntime>(response: &TransferLeaderResponse<Types<RT>>) -> Bytes {
     let transferred = match response {
         Ok(()) => Transferred::Accepted,
@@ -505,7 +506,7 @@ pub fn transferred<RT: AsyncRuntime>(response: &TransferLeaderResponse<Types<RT>
     frame::encode(kind::TRANSFERRED, &transferred)
 }
 
-/// Decodes the answer to a transfer.
+/// Decodes a leadership transfer response.
 pub fn read_transferred<RT: AsyncRuntime>(bytes: &[u8]) -> Result<TransferLeaderResponse<Types<RT>>, WireError> {
     Ok(match frame::decode(kind::TRANSFERRED, bytes)? {
         Transferred::Accepted => Ok(()),
@@ -520,7 +521,7 @@ pub fn read_transferred<RT: AsyncRuntime>(bytes: &[u8]) -> Result<TransferLeader
     })
 }
 
-/// Puts an offer of a snapshot together.
+/// Builds a snapshot offer.
 pub fn snapshot_offer(vote: &Vote, meta: &SnapshotMeta, bytes: u64, digest: [u8; 32]) -> SnapshotOffer {
     SnapshotOffer {
         vote: vote.into(),
@@ -531,7 +532,7 @@ pub fn snapshot_offer(vote: &Vote, meta: &SnapshotMeta, bytes: u64, digest: [u8;
     }
 }
 
-/// Reads what an offered snapshot covers.
+/// Extracts the snapshot metadata from an offer.
 pub fn snapshot_meta(offer: &SnapshotOffer) -> Result<SnapshotMeta, WireError> {
     Ok(SnapshotMeta {
         last_log_id: offer.last.map(LogId::from),
@@ -561,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_of_every_kind_of_entry_reads_back() {
+    fn append_round_trips_every_entry_kind() {
         let members = Members {
             voters: vec![vec![1, 2], vec![2, 3]],
             peers: (1..=4).map(|id| (id, format!("h{id}:1"))).collect(),
@@ -597,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_that_leaves_entries_out_is_not_read() {
+    fn append_with_a_gap_is_rejected() {
         let entry = |index| Entry {
             log_id: id(index),
             payload: Payload::Blank,
@@ -618,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_read_back() {
+    fn append_responses_and_transfers_round_trip() {
         for result in [
             Ok(None),
             Ok(Some(id(1))),
@@ -645,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pre_vote_is_not_taken_for_a_vote() {
+    fn pre_vote_does_not_decode_as_a_vote() {
         let mut request = VoteRequest::<Types<Rt>>::new(leader(), Some(id(1)));
         request.leadership_transfer = true;
         let bytes = vote(&request, kind::PRE_VOTE);
@@ -656,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_bytes_are_refused_and_never_panic() {
+    fn corrupt_or_truncated_frames_are_rejected() {
         let request = AppendEntriesRequest::<Types<Rt>> {
             vote: leader(),
             prev_log_id: None,
@@ -672,7 +673,10 @@ mod tests {
             changed[place] ^= 0x41;
             // The reserved bytes of the header are covered by the checksum too.
             assert!(read_append::<Rt>(&changed.into()).is_err(), "byte {place}");
-            assert!(read_append::<Rt>(&bytes.slice(..place)).is_err(), "cut at {place}");
+            assert!(
+                read_append::<Rt>(&bytes.slice(..place)).is_err(),
+                "truncated at {place}"
+            );
         }
     }
 }

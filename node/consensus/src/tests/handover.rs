@@ -1,4 +1,4 @@
-//! Leadership and votes that move off a departing node.
+//! Tests for moving leadership and votes off a departing node.
 
 use super::*;
 use crate::voters::Departures;
@@ -27,7 +27,9 @@ async fn the_only_holder_of_the_ca_key_keeps_its_vote() {
         });
     }
     cluster
-        .until("the duty has had its turns", |_| *reads.lock().unwrap() > 4)
+        .until("the membership task has run several times", |_| {
+            *reads.lock().unwrap() > 4
+        })
         .await;
     assert_eq!(cluster.voters(LAST_HOLDER), [1, 2, 3].into());
 }

@@ -1,4 +1,4 @@
-//! A state machine that writes down what is applied, with snapshots in the real store.
+//! A state machine that records applied commands and uses the real snapshot store.
 
 use std::io;
 use std::sync::{Arc, Mutex};

@@ -6,12 +6,12 @@ use holdfast_proto::id::NodeId;
 
 use super::{Candidate, choose, wanted};
 
-/// What applied state says about drains and removals.
+/// Pending drains and removals, according to applied state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Departures {
     /// Nodes that are drained or being removed. They hand over leadership, and are promoted only as `reserves`.
     pub departing: BTreeSet<NodeId>,
-    /// Those of them that must give up their vote.
+    /// Departing nodes that must be demoted.
     pub yielding: BTreeSet<NodeId>,
     /// The other nodes that may vote and are up.
     pub successors: BTreeSet<NodeId>,

@@ -1,4 +1,4 @@
-//! Rules that the asker keeps by itself, each with and without its switch.
+//! Tests the lease client in isolation.
 
 use holdfast_consensus::nodelease::client::{Applied, Asker, AskerSetup, Standing};
 use holdfast_consensus::nodelease::wire::{Refusal, Renew, Renewed, Reply, RunFor};
@@ -92,7 +92,7 @@ fn a_renewal_of_another_generation_permits_nothing() {
 }
 
 #[test]
-fn any_renewal_in_force_will_do_so_that_a_lagging_replica_is_not_starved() {
+fn lagging_replica_can_use_an_older_unexpired_renewal() {
     let mut asker = standing_asker(Rules::ALL, false);
     for (now_ms, barrier) in [(0, 9), (500, 11), (1_000, 12)] {
         let question = question_of(&asker.tick(now_ms));
@@ -103,14 +103,14 @@ fn any_renewal_in_force_will_do_so_that_a_lagging_replica_is_not_starved() {
     assert_eq!(
         asker.permit(T.node_ttl_ms),
         None,
-        "the barrier of the later ones is not applied"
+        "the later renewals' barriers are not applied"
     );
     asker.applied(applied(11, 1));
     assert!(asker.permit(T.node_ttl_ms).is_some());
 }
 
 #[test]
-fn an_unanswered_question_goes_to_each_voter_in_turn() {
+fn retries_rotate_through_the_voters() {
     let mut asker = standing_asker(Rules::ALL, false);
     asker.cluster(vec![NodeId(7), NodeId(8), NodeId(9)], Some(NodeId(8)));
     let asked: Vec<(u64, NodeId)> = (0..700)
@@ -126,7 +126,7 @@ fn an_unanswered_question_goes_to_each_voter_in_turn() {
 }
 
 #[test]
-fn without_a_leader_a_node_asks_ten_times_a_second_and_follows_a_hint_at_once() {
+fn leaderless_client_retries_every_100_ms_and_follows_redirects() {
     let mut asker = standing_asker(Rules::ALL, false);
     let first = question_of(&asker.tick(0));
     assert!(asker.tick(90).is_empty());
@@ -145,7 +145,7 @@ fn without_a_leader_a_node_asks_ten_times_a_second_and_follows_a_hint_at_once() 
 }
 
 #[test]
-fn an_answered_round_rests_for_as_long_as_the_answer_says() {
+fn response_sets_the_next_renewal_time() {
     let mut asker = standing_asker(Rules::ALL, false);
     let mut asked = Vec::new();
     for now_ms in (0..2_000).step_by(10) {
@@ -160,11 +160,11 @@ fn an_answered_round_rests_for_as_long_as_the_answer_says() {
 }
 
 #[test]
-fn no_answer_makes_a_node_ask_in_a_storm_or_forget_to_ask() {
+fn renewal_interval_is_clamped() {
     for (again_ms, waits_ms) in [(0, 125), (u64::MAX, 625)] {
         let mut asker = standing_asker(Rules::ALL, false);
         let Reply::Renewed(mut renewed) = yes(question_of(&asker.tick(0)), 5, Vec::new()) else {
-            panic!("a yes")
+            panic!("expected a renewal")
         };
         renewed.again_ms = again_ms;
         asker.reply(10, NodeId(7), &Reply::Renewed(renewed));
@@ -173,7 +173,7 @@ fn no_answer_makes_a_node_ask_in_a_storm_or_forget_to_ask() {
 }
 
 #[test]
-fn after_a_reboot_nothing_starts_until_a_copy_of_the_machine_has_surely_stopped() {
+fn rebooted_node_waits_out_the_lease_of_a_possible_clone() {
     let mut asker = standing_asker(Rules::ALL, true);
     let mut first_permit = None;
     for now_ms in (0..10_000).step_by(100) {
@@ -187,7 +187,7 @@ fn after_a_reboot_nothing_starts_until_a_copy_of_the_machine_has_surely_stopped(
 }
 
 #[test]
-fn a_start_that_was_replaced_stops() {
+fn superseded_incarnation_stops() {
     let mut asker = standing_asker(Rules::ALL, false);
     let standing = Standing {
         incarnation: Some(Incarnation(2)),
@@ -204,7 +204,7 @@ fn a_start_that_was_replaced_stops() {
 }
 
 #[test]
-fn registration_and_return_are_repeated_until_the_state_shows_them() {
+fn registration_and_return_are_retried_until_applied() {
     let setup = AskerSetup {
         node: NodeId(1),
         incarnation: Incarnation(5),
@@ -260,7 +260,7 @@ fn registration_and_return_are_repeated_until_the_state_shows_them() {
     assert!(!asker.tick(2_100).contains(&needed[0]));
 }
 
-/// When and whom a node asks in its first two seconds, if node 8 leads and nobody responds.
+/// Returns the time and target of each request in the first two seconds, if node 8 leads and no voter responds.
 fn retries(nodes: u64, new_leader_ms: Option<u64>) -> Vec<(u64, u64)> {
     let (mut asker, voters) = (standing_asker(Rules::ALL, false), vec![NodeId(7), NodeId(8), NodeId(9)]);
     asker.set_nodes(nodes);
@@ -288,7 +288,7 @@ fn retries_in_a_large_cluster_are_no_more_frequent_than_renewals() {
 }
 
 #[test]
-fn a_node_of_a_large_cluster_asks_a_new_leader_at_once() {
+fn a_node_of_a_large_cluster_contacts_a_new_leader_at_once() {
     assert_eq!(retries(125, Some(620))[..4], [(0, 8), (500, 8), (620, 7), (1_120, 7)]);
 }
 
@@ -302,7 +302,7 @@ fn a_node_of_a_large_cluster_stays_with_a_leader_that_responds_late() {
         let next = asker.tick(now_ms);
         assert_eq!(target_of(&next), Some(NodeId(8)), "at {now_ms}");
         let late = std::mem::replace(&mut pending, question_of(&next));
-        // The first response is confirmed at once; that request is left unanswered.
+        // The first response triggers an immediate follow-up request, which gets no response.
         let confirmed = asker.reply(now_ms, NodeId(8), &yes(late, 5, Vec::new()));
         assert_eq!(confirmed.len(), usize::from(now_ms == 500));
     }

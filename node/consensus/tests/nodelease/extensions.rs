@@ -1,4 +1,4 @@
-//! Scenarios for long node leases and for quiet times that end early.
+//! Scenarios for long node leases and for quiet periods that end early.
 
 use holdfast_consensus::nodelease::Rules;
 use holdfast_proto::node::NodeStatus;
@@ -8,9 +8,9 @@ use crate::machine::{ModelRules, VOTERS};
 use crate::scenarios::{EVEN, SLOW_NODES, lost, needs_model, play};
 use crate::world::{Letter, World};
 
-fn holds(story: fn(&mut World)) {
+fn holds(scenario: fn(&mut World)) {
     for rates in [EVEN, SLOW_NODES] {
-        let world = play(Rules::ALL, ModelRules::ALL, false, rates, story);
+        let world = play(Rules::ALL, ModelRules::ALL, false, rates, scenario);
         assert_eq!(world.violations, Vec::<String>::new());
     }
 }
@@ -29,7 +29,7 @@ fn restart(world: &mut World) {
     assert_eq!(world.counted("freeze"), 0);
 }
 
-/// Cuts node 0 off, and returns how long its loss takes.
+/// Partitions node 0 and returns the milliseconds until it is declared lost.
 fn lose(world: &mut World) -> u64 {
     let cut_ms = world.now_ms;
     world.cut(0);
@@ -55,26 +55,26 @@ fn a_long_lease_outlasts_a_slow_election_and_switching_freezes_nothing() {
 
 #[test]
 fn long_leases_are_waited_out_before_the_timing_is_short_again() {
-    let story = |world: &mut World| {
+    let scenario = |world: &mut World| {
         lengthen(world);
         world.wan = false;
         lose(world);
     };
-    holds(story);
-    needs_model(|model| model.shortening_wait = false, false, "L", story);
+    holds(scenario);
+    needs_model(|model| model.shortening_wait = false, false, "L", scenario);
 }
 
 #[test]
 fn a_new_leader_waits_out_the_long_leases_of_one_that_had_not_applied_the_change() {
-    let story = |world: &mut World| {
+    let scenario = |world: &mut World| {
         lengthen(world);
         (world.wan, world.voters[0].applies) = (false, false);
         world.advance(15_000);
         world.elect(1, 2);
         lose(world);
     };
-    holds(story);
-    needs_model(|model| model.shortening_wait = false, false, "L", story);
+    holds(scenario);
+    needs_model(|model| model.shortening_wait = false, false, "L", scenario);
 }
 
 #[test]
@@ -88,14 +88,14 @@ fn a_lagging_replica_does_not_lengthen_its_lease() {
 }
 
 #[test]
-fn deadlines_are_shortened_before_a_quiet_time_ends() {
-    let story = |world: &mut World| {
+fn deadlines_are_shortened_before_a_quiet_period_ends() {
+    let scenario = |world: &mut World| {
         restart(world);
         world.end_quiet(0);
         assert!(lose(world) < 6_000, "it fails over in the usual time");
     };
-    holds(story);
-    needs_model(|model| model.shorten_first = false, false, "L", story);
+    holds(scenario);
+    needs_model(|model| model.shorten_first = false, false, "L", scenario);
 }
 
 #[test]
@@ -111,8 +111,8 @@ fn a_node_that_fails_before_it_has_shortened_is_unreachable_at_once_and_lost_lat
 }
 
 #[test]
-fn a_delayed_command_does_not_end_a_later_quiet_time() {
-    let story = |world: &mut World| {
+fn a_delayed_command_does_not_end_a_later_quiet_period() {
+    let scenario = |world: &mut World| {
         world.take_quiet(0);
         world.end_quiet(0);
         world.advance(1_000);
@@ -120,6 +120,6 @@ fn a_delayed_command_does_not_end_a_later_quiet_time() {
         world.release(|letter| matches!(letter, Letter::Proposal { .. }));
         lose(world);
     };
-    holds(story);
-    needs_model(|model| model.named_quiet = false, false, "L", story);
+    holds(scenario);
+    needs_model(|model| model.named_quiet = false, false, "L", scenario);
 }

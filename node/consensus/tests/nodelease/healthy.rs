@@ -1,4 +1,4 @@
-//! A thousand healthy nodes and a control plane that changes its leader five times: nobody is given up, nobody is frozen.
+//! Checks that 1,000 healthy nodes survive five leader changes without being marked unreachable or frozen.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,9 @@ use crate::mix;
 const NODES: u64 = 1_000;
 const VOTERS: usize = 3;
 const STEP_MS: u64 = 10;
-/// Longest leaderless time of one change: two split votes in a row.
+/// Worst-case leaderless time per change: two split votes in a row.
 const GAP_MS: u64 = 1_600;
-/// QUIC's first probe timeout on such a network: a round trip, its variance and the peer's delay of acknowledgements.
+/// QUIC's first probe timeout on this network: RTT, RTT variance and the peer's ACK delay.
 const RETRANSMIT_MS: u64 = 50;
 
 struct Healthy;
@@ -58,12 +58,12 @@ enum Event {
     },
 }
 
-/// One question in thirty and one reply in thirty is lost; the others take 1 to 8 ms.
+/// Drops one in 30 requests and replies, and delays the rest by 1 to 8 ms.
 struct Wire {
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
     seed: u64,
-    /// A lost message is sent again after a timeout that doubles, as on a QUIC stream.
+    /// Whether lost messages are retransmitted with exponential backoff, as on a QUIC stream.
     retransmits: bool,
 }
 
@@ -145,7 +145,7 @@ impl Run {
         self.answerers[voter].own_term_applied(self.now_ms);
     }
 
-    /// The leader dies: what is on its way from and to it is lost.
+    /// Kills the leader and drops messages in flight to and from it.
     fn kill(&mut self) {
         if let Some(dead) = self.leader.take() {
             self.answerers.iter_mut().for_each(|answerer| answerer.follow(None));
@@ -188,7 +188,7 @@ impl Run {
     fn ask(&mut self, outputs: Vec<client::Output>, from: NodeId) {
         for output in outputs {
             let client::Output::Send { to, renew } = output else {
-                panic!("a healthy node has only questions: {output:?}")
+                panic!("a healthy node sends only renewal requests: {output:?}")
             };
             self.wire.send(
                 self.now_ms,
@@ -209,14 +209,14 @@ impl Run {
         match event {
             Event::Question { voter, frame, from } => {
                 let Message::Question(renew) = decode(&frame).unwrap() else {
-                    panic!("a question")
+                    panic!("expected a request")
                 };
                 let outputs = self.answerers[voter].question(now, from, renew, &Healthy);
                 self.outputs(voter, outputs);
             }
             Event::Reply { frame, from, to } => {
                 let Message::Reply(reply) = decode(&frame).unwrap() else {
-                    panic!("a reply")
+                    panic!("expected a reply")
                 };
                 let outputs = self.askers[(to.0 - 100) as usize].reply(self.now_ms, from, &reply);
                 self.ask(outputs, to);
@@ -290,5 +290,5 @@ fn outlive_five_leader_changes(mut run: Run) {
     }
     assert_eq!(run.given_up, []);
     assert!(run.askers.iter().all(|asker| asker.in_force(run.now_ms)));
-    assert!(run.least_left_ms > 0, "somebody's renewal ran out");
+    assert!(run.least_left_ms > 0, "a node lease expired");
 }

@@ -1,6 +1,6 @@
-//! A small model of the replicated machine: the nodes' leases and one lease of work, single or a gang of two.
+//! A small model of the state machine: node leases and one workload, with one or two ranks.
 //!
-//! It is what the world's voters and nodes apply. Node indexes are places in the world, not ids.
+//! Nodes are identified by their index in the simulation, not by node ID.
 
 use std::collections::BTreeSet;
 
@@ -23,30 +23,30 @@ pub(crate) fn voter_id(place: usize) -> NodeId {
     NodeId(1 + place as u64)
 }
 
-/// Rules of the machine and of the executor that the model can go without.
+/// Safety rules of the state machine and executor that tests can disable.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ModelRules {
-    /// `NodeLost` is rejected when the generation has moved on.
+    /// `NodeLost` is rejected for a stale generation.
     pub(crate) lost_for_generation: bool,
-    /// Work starts only by a start in the log, not by its placement.
+    /// A workload needs a `Start` entry to run. Placement is not enough.
     pub(crate) start_command: bool,
-    /// An attempt starts only when every earlier epoch has ended with proof or sits on a lost generation.
+    /// An attempt starts only when every rank of earlier epochs is confirmed ended or is on a lost generation.
     pub(crate) earlier_ended: bool,
-    /// `NodeReturned` takes back lost allocations that nothing has replaced.
+    /// `NodeReturned` restores lost allocations that have not been replaced.
     pub(crate) revive: bool,
-    /// `Prepared` names the attempt that it follows, and an attempt starts only after all members of the last one ended.
+    /// `Prepared` names the previous attempt, and an attempt starts only after all ranks of that one have ended.
     pub(crate) attempts_follow: bool,
     /// An accepted attempt is spawned only by the incarnation that prepared it.
     pub(crate) bound: bool,
-    /// The supervisor keeps the deadline while the daemon is down.
+    /// The supervisor enforces the deadline while the daemon is down.
     pub(crate) supervisor: bool,
-    /// The store is shown a token before its work starts.
+    /// The store receives the fencing token before the workload starts.
     pub(crate) fence_first: bool,
     /// A leader waits out the long leases before it proposes the short timing.
     pub(crate) shortening_wait: bool,
     /// A node shortens its supervisor's deadline before it proposes `EndQuiet`.
     pub(crate) shorten_first: bool,
-    /// `EndQuiet` ends only the quiet time that it names.
+    /// `EndQuiet` ends only the quiet period that it names.
     pub(crate) named_quiet: bool,
 }
 
@@ -69,9 +69,9 @@ impl ModelRules {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
     Blank,
-    /// From one timing to the next.
+    /// Changes the lease timing from the first value to the second.
     Retime(LeaseTiming, LeaseTiming),
-    /// Node, incarnation, and the end of the quiet time.
+    /// Starts a quiet period, in which a restarting node need not renew. Holds the node, incarnation and end time.
     Quiet(usize, u64, u64),
     EndQuiet(usize, u64, u64),
     Register {
@@ -122,18 +122,18 @@ pub(crate) struct NodeState {
     pub(crate) generation: u64,
     pub(crate) incarnation: u64,
     pub(crate) status: NodeStatus,
-    /// The end of its quiet time, until the node ends that.
+    /// End time of its quiet period, until `EndQuiet` clears it.
     pub(crate) quiet: Option<u64>,
-    /// It has not registered or returned since it took the quiet time.
+    /// It has not registered or returned since its quiet period began.
     is_away: bool,
 }
 
-/// A member of a placement.
+/// One rank of a placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) epoch: u32,
     pub(crate) node: usize,
-    /// Its work may still run there.
+    /// Whether the rank may still be running.
     pub(crate) open: bool,
     pub(crate) lost: bool,
     /// The accepted attempt; 0 when none, or when it has ended.
@@ -152,7 +152,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Epoch 1 of the lease runs its first attempt on node 0, of a gang also on node 1.
+    /// Starts with epoch 1, attempt 1 running on node 0, and for a gang also on node 1.
     pub(crate) fn new(gang: bool) -> Self {
         let member = |node| Member {
             epoch: 1,
@@ -182,21 +182,21 @@ impl Machine {
         self.members.iter().filter(|member| member.epoch == self.epoch)
     }
 
-    /// This attempt on this node is what ought to run now.
+    /// Whether this attempt should be running on `node`.
     pub(crate) fn current(&self, node: usize, epoch: u32, attempt: u32) -> bool {
         (epoch, attempt) == (self.epoch, self.attempt)
             && self.present().all(|member| member.open && member.attempt == attempt)
             && self.present().any(|member| member.node == node)
     }
 
-    /// This attempt will never be wanted again: a newer one is in the log, or a member of it has ended.
+    /// Whether this attempt is obsolete: a newer one is in the log, or one of its ranks has ended.
     pub(crate) fn superseded(&self, epoch: u32, attempt: u32) -> bool {
         epoch < self.epoch
             || (epoch == self.epoch
                 && (attempt < self.attempt || self.present().any(|member| member.attempt != attempt)))
     }
 
-    /// The node's own member of the epoch is still its own, and this is its newest attempt.
+    /// Whether `node` still holds its rank in `epoch`, with `attempt` as the accepted attempt.
     pub(crate) fn owns(&self, node: usize, epoch: u32, attempt: u32) -> bool {
         self.members
             .iter()
@@ -362,7 +362,7 @@ impl ClusterView for Machine {
 
     fn node(&self, node: NodeId) -> Option<NodeView> {
         let state = self.state_of(node)?;
-        // Voters take their notes after each entry, when all of it is left.
+        // Voters observe each entry as it is applied, when the whole quiet period remains.
         let quiet = state.quiet.map(|until| Quiet {
             until: Timestamp(until),
             left_ms: QUIET_MS,

@@ -1,7 +1,8 @@
-//! The node lease against a hostile world: three voters, three nodes, one lease, and every clock, wire and daemon as unreliable as the design allows.
+//! Tests the node lease protocol under clock drift, network faults and crashes.
 //!
-//! `world` drives the production asker and answerer over a model of Raft, of the machine and of the executor, and checks after every step what must
-//! always hold. `scenarios` replays each rule's counterexample, with the rule (clean) and without it (caught). `walk` plays at random.
+//! `world` runs the production lease client and server against models of Raft, the state machine and the executor, and
+//! checks safety invariants. `scenarios` replays a counterexample for each safety rule, with and without the rule.
+//! `walk` injects random faults.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +16,7 @@ mod thread;
 mod walk;
 mod world;
 
-/// Turns a counter into values that do not look alike (splitmix64's finisher): the seeds of everything here.
+/// One splitmix64 step, from which these tests derive their seeds.
 fn mix(mut z: u64) -> u64 {
     z = z.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,4 +1,4 @@
-//! Rules that the answerer keeps by itself, each with and without its switch.
+//! Tests the lease server in isolation.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ impl ClusterView for View {
     }
 }
 
-/// A ready leader whose rounds end within their tick.
+/// A leader that has applied an entry of its term, and whose quorum rounds finish within a tick.
 struct Leader {
     answerer: Answerer,
     now_ms: u64,
@@ -99,7 +99,7 @@ impl Leader {
         }
     }
 
-    /// The round for what waits begins as soon as it may.
+    /// Starts the round for pending requests at the earliest allowed time.
     fn take_round(&mut self) {
         if let Some(at_ms) = self.answerer.wake_ms() {
             self.now_ms = self.now_ms.max(at_ms);
@@ -114,7 +114,7 @@ impl Leader {
         self.take(outputs);
     }
 
-    /// So much time passes in good ticks.
+    /// Advances time in punctual ticks, finishing each one's quorum round.
     fn pass(&mut self, ms: u64, view: &View) {
         self.ticks(ms / T.tick_ms, view);
     }
@@ -162,7 +162,7 @@ impl Leader {
 }
 
 #[test]
-fn the_wait_outlasts_the_slowest_node_by_the_fastest_leader() {
+fn loss_wait_covers_worst_case_clock_drift() {
     for rho_permille in 0..200 {
         for (node_ttl_ms, stop_bound_ms) in [(4_000, 250), (10_000, 250), (46, 20), (1, 1), (4_000, 3_000)] {
             let timing = Timing {
@@ -171,24 +171,25 @@ fn the_wait_outlasts_the_slowest_node_by_the_fastest_leader() {
                 stop_bound_ms,
                 ..T
             };
-            // True time, in units that need no division: the leader's wait by a fast clock against the node's hold by a slow one.
+            // Compare a fast leader's wait with a slow node's lease in real time, cross-multiplied to avoid division.
             let least_waited = timing.lost_wait_ms() * (1_000 - rho_permille);
             let longest_held = (node_ttl_ms + stop_bound_ms) * (1_000 + rho_permille);
             assert!(least_waited >= longest_held);
         }
     }
     assert_eq!(T.lost_wait_ms(), 4_336);
-    // The stop itself runs on the node's clock: a wait that adds it afterwards is short.
+    // The stop bound also runs on the node's clock, so adding it after the drift correction is not enough.
     let stop_added = (T.node_ttl_ms * (1_000 + T.rho_permille)).div_ceil(1_000 - T.rho_permille) + T.stop_bound_ms;
     assert!(stop_added * (1_000 - T.rho_permille) < (T.node_ttl_ms + T.stop_bound_ms) * (1_000 + T.rho_permille));
 }
 
 #[test]
-fn a_question_is_judged_when_its_answer_leaves() {
+fn request_is_validated_when_the_response_is_sent() {
     let answered_after_giving_up = |rules: Rules| {
         let view = View::of(1);
         let mut leader = Leader::new(rules, &view);
-        // A node that does not hear asks in every tick; each question waits for the round after the one that is out.
+        // A node that gets no responses retries on every tick. Each request waits for the round after the one in
+        // flight.
         while leader.given_up() == 0 {
             leader.ask(1, 6, false, &view);
             let out = std::mem::take(&mut leader.open);
@@ -199,7 +200,7 @@ fn a_question_is_judged_when_its_answer_leaves() {
                 leader.take(outputs);
             }
         }
-        // The tick that gave the node up came between the last question and the end of its round.
+        // The node was marked unreachable between its last request and the end of that round.
         leader.said.iter().any(|(_, reply)| matches!(reply, Reply::Renewed(_)))
     };
     assert!(!answered_after_giving_up(Rules::ALL));
@@ -258,11 +259,15 @@ fn the_cap_on_losses_outlives_a_leader_change() {
     leader.answerer.lead(leader.now_ms, 3);
     leader.answerer.own_term_applied(leader.now_ms);
     leader.pass(10_000, &view);
-    assert_eq!(leader.lost(), 0, "another leader has used this minute's losses up");
+    assert_eq!(
+        leader.lost(),
+        0,
+        "the previous leader exhausted this minute's loss limit"
+    );
 }
 
 #[test]
-fn a_quiet_time_is_respected_and_ends() {
+fn node_is_not_marked_unreachable_during_a_quiet_period() {
     let play = |rules: Rules| {
         let mut view = View::of(1);
         let mut leader = Leader::new(rules, &view);
@@ -288,7 +293,7 @@ fn a_quiet_time_is_respected_and_ends() {
 }
 
 #[test]
-fn a_quiet_time_that_ends_early_counts_silence_again_but_no_loss_before_its_end() {
+fn cleared_quiet_period_allows_unreachable_but_still_delays_loss() {
     let mut view = View::of(1);
     let mut leader = Leader::new(Rules::ALL, &view);
     view.edit(1).quiet = Some(Quiet {
@@ -307,26 +312,26 @@ fn a_quiet_time_that_ends_early_counts_silence_again_but_no_loss_before_its_end(
     assert_eq!(
         (leader.now_ms, leader.lost()),
         (30_000, 0),
-        "its supervisors hold out so long"
+        "the supervisors' extended deadline has not passed"
     );
     leader.pass(1_500, &view);
     assert_eq!(leader.lost(), 1);
 }
 
 #[test]
-fn a_verdict_that_never_shows_is_proposed_again() {
+fn unapplied_verdict_is_proposed_again() {
     let view = View::of(1);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.ticks(19, &view);
     assert_eq!(
         leader.given_up(),
         4,
-        "after six good ticks, and every four ticks from then on"
+        "expected a proposal after six ticks, then every four"
     );
 }
 
 #[test]
-fn ticks_without_a_round_count_for_nothing() {
+fn ticks_without_a_quorum_round_do_not_count() {
     let view = View::of(1);
     let mut leader = Leader::new(Rules::ALL, &view);
     for _ in 0..100 {
@@ -366,7 +371,7 @@ fn an_unreachable_node_has_time_to_find_a_new_leader() {
 }
 
 #[test]
-fn a_failed_round_answers_nobody_and_its_questions_ride_on_the_next() {
+fn requests_of_a_failed_round_move_to_the_next() {
     let view = View::of(2);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.now_ms = 50;
@@ -383,14 +388,14 @@ fn a_failed_round_answers_nobody_and_its_questions_ride_on_the_next() {
 }
 
 #[test]
-fn questions_that_come_together_share_one_round() {
+fn concurrent_requests_share_a_round() {
     let view = View::of(1_000);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.now_ms = 50;
     (1..=1_000).for_each(|id| leader.ask(id, id, true, &view));
     assert_eq!(leader.open.len(), 1);
     leader.finish(&view);
-    assert_eq!(leader.said.len(), 1, "the round began with the first question alone");
+    assert_eq!(leader.said.len(), 1, "the first round covers only the first request");
     leader.now_ms += T.round_gap_ms;
     let begun = leader.answerer.poll(leader.now_ms);
     leader.take(begun.into_iter().collect());
@@ -399,7 +404,7 @@ fn questions_that_come_together_share_one_round() {
 }
 
 #[test]
-fn another_nodes_renewal_is_not_even_refused() {
+fn request_for_another_node_is_ignored() {
     let view = View::of(2);
     let mut leader = Leader::new(Rules::ALL, &view);
     let renew = Renew {
@@ -415,11 +420,15 @@ fn another_nodes_renewal_is_not_even_refused() {
     );
     leader.pass(2_000, &view);
     assert!(leader.said.is_empty());
-    assert_eq!(leader.given_up(), 2, "it ended nobody's silence either");
+    assert_eq!(
+        leader.given_up(),
+        2,
+        "the request must not count as contact from either node"
+    );
 }
 
 #[test]
-fn an_older_incarnation_is_refused() {
+fn stale_incarnation_is_rejected() {
     let mut view = View::of(1);
     view.edit(1).incarnation = Some(Incarnation(2));
     let mut leader = Leader::new(Rules::ALL, &view);
@@ -461,7 +470,7 @@ fn a_node_with_many_leases_gets_every_limit() {
     assert_eq!(asker.run_until().count(), 3);
 }
 
-/// When each node that asks now is told to ask again, on the leader's clock.
+/// Renews each node and returns its next renewal time, on the leader's clock.
 fn told_to_ask_at(leader: &mut Leader, ids: &[u64], view: &View) -> Vec<u64> {
     ids.iter()
         .for_each(|id| leader.ask(*id, leader.now_ms + *id, true, view));
@@ -476,12 +485,12 @@ fn told_to_ask_at(leader: &mut Leader, ids: &[u64], view: &View) -> Vec<u64> {
 }
 
 #[test]
-fn few_nodes_are_brought_to_ask_at_one_moment_before_a_tick() {
+fn small_cluster_renewals_align_just_before_a_tick() {
     let view = View::of(3);
     let mut leader = Leader::new(Rules::ALL, &view);
     let mut told = Vec::new();
     for id in 1..=3 {
-        // At any time, also in different halves of the period.
+        // Send requests at different offsets, in both halves of the renewal interval.
         leader.ticks(id, &view);
         leader.now_ms += 60 * id;
         told.extend(told_to_ask_at(&mut leader, &[id], &view));
@@ -493,12 +502,12 @@ fn few_nodes_are_brought_to_ask_at_one_moment_before_a_tick() {
     let before_tick = T.tick_ms - told[0] % T.tick_ms;
     assert!(
         before_tick < T.tick_ms / 2,
-        "{before_tick} ms before a tick: its round would not do for it"
+        "{before_tick} ms before a tick is too early to share its quorum round"
     );
 }
 
 #[test]
-fn many_nodes_are_spread_over_the_period() {
+fn large_cluster_renewals_spread_over_the_interval() {
     let view = View::of(1_000);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.ticks(4, &view);

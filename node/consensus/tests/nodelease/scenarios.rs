@@ -1,4 +1,5 @@
-//! Each rule's counterexample as a small story: clean with all rules, caught by a checker when its rule is missing.
+//! A counterexample for each safety rule: it passes with all rules, and violates an invariant when that rule is
+//! disabled. `world` lists the invariant codes.
 
 use holdfast_consensus::nodelease::Rules;
 use holdfast_consensus::nodelease::wire::Reply;
@@ -17,10 +18,11 @@ pub(crate) fn play(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6],
 }
 
 pub(crate) const EVEN: [u64; VOTERS + NODES] = [1_000; 6];
-/// Fast voters, slow nodes: the least margin.
+/// Clock rates in thousandths. Fast voters and slow nodes leave the smallest safety margin.
 pub(crate) const SLOW_NODES: [u64; VOTERS + NODES] = [1_100, 1_100, 1_100, 900, 900, 900];
 
-/// Clean with the rule, a violation of that kind without it.
+/// Asserts that the scenario passes with all rules, and violates one of the invariants in `kind` after `off` disables
+/// one.
 fn needs(off: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, kind: &str, story: Story) {
     let clean = play(Rules::ALL, ModelRules::ALL, gang, rates, story);
     assert_eq!(clean.violations, Vec::<String>::new(), "with all rules");
@@ -44,7 +46,7 @@ fn caught(world: &World, kind: &str) {
         .any(|violation| kind.split(' ').any(|kind| violation.starts_with(kind)));
     assert!(
         hit,
-        "nothing of {kind} was caught: {:?}, counts {:?}",
+        "expected a violation of {kind}: {:?}, counts {:?}",
         world.violations, world.counts
     );
 }
@@ -54,14 +56,14 @@ pub(crate) fn lost(node: usize) -> impl Fn(&World) -> bool {
 }
 
 #[test]
-fn an_old_leader_without_a_quorum_answers_nobody() {
+fn deposed_leader_grants_no_renewals() {
     needs(
         |rules| rules.quorum_round = false,
         SLOW_NODES,
         false,
         "L P6",
         |world| {
-            // Node 0 hears only voter 0, which does not know that voter 1 was elected.
+            // Node 0 can reach only voter 0, which does not know that voter 1 was elected.
             world.hears[0] = [true, false, false];
             world.tells[0] = [true, false, false];
             world.nodes[0].follows = false;
@@ -74,7 +76,7 @@ fn an_old_leader_without_a_quorum_answers_nobody() {
 }
 
 #[test]
-fn a_deadline_counts_from_the_asking() {
+fn deadline_counts_from_the_request_time() {
     needs(
         |rules| rules.deadline_from_asking = false,
         SLOW_NODES,
@@ -85,7 +87,7 @@ fn a_deadline_counts_from_the_asking() {
             world.tells[0] = [false; VOTERS];
             world.advance(1_000);
             world.cut(0);
-            // The last answer lies in the network almost until its question is forgotten.
+            // Delay the last response until just before the client forgets the request.
             world.advance(3_100);
             let newest = world.held.iter().rposition(|letter| {
                 matches!(
@@ -104,7 +106,7 @@ fn a_deadline_counts_from_the_asking() {
 }
 
 #[test]
-fn an_answer_to_a_forgotten_question_counts_for_nothing() {
+fn response_to_a_forgotten_request_is_ignored() {
     needs(
         |rules| rules.only_remembered = false,
         SLOW_NODES,
@@ -123,7 +125,7 @@ fn an_answer_to_a_forgotten_question_counts_for_nothing() {
 }
 
 #[test]
-fn a_lapsed_renewal_permits_no_step() {
+fn expired_lease_permits_no_executor_step() {
     needs(
         |rules| rules.step_in_force = false,
         EVEN,
@@ -139,7 +141,7 @@ fn a_lapsed_renewal_permits_no_step() {
 }
 
 #[test]
-fn a_restarted_daemon_with_an_old_replica_waits_for_the_barrier() {
+fn restarted_daemon_with_a_stale_replica_waits_for_the_barrier() {
     needs(
         |rules| rules.step_barrier = false,
         EVEN,
@@ -161,14 +163,14 @@ fn a_restarted_daemon_with_an_old_replica_waits_for_the_barrier() {
 }
 
 #[test]
-fn a_new_leader_answers_only_after_its_own_entry_is_applied() {
+fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
     needs(
         |rules| rules.own_term = false,
         EVEN,
         false,
         "L P6",
         |world| {
-            // Node 0 is lost by the word of voter 0; voter 1 holds that entry, but does not know that it is committed.
+            // Voter 0 declares node 0 lost. Voter 1 has that entry, but does not know that it is committed.
             world.schedules = false;
             world.voters[1].applies = false;
             world.cut(0);
@@ -184,7 +186,7 @@ fn a_new_leader_answers_only_after_its_own_entry_is_applied() {
             assert!(lost(0)(world));
             world.isolate(0);
             world.elect(1, 2);
-            // The question is covered by the new leader's first round, whose commit index is older than the loss.
+            // The request joins the new leader's first round, whose commit index predates the loss.
             world.tells[0] = [false, true, false];
             let newest = world
                 .held
@@ -197,7 +199,7 @@ fn a_new_leader_answers_only_after_its_own_entry_is_applied() {
     );
 }
 
-/// Node 0's question arrives in the moment after its loss was proposed.
+/// Node 0's request arrives just after its loss is proposed.
 fn question_and_loss_cross(world: &mut World) {
     world.nodes[0].follows = false;
     world.cut(0);
@@ -220,7 +222,7 @@ fn question_and_loss_cross(world: &mut World) {
 }
 
 #[test]
-fn a_generation_given_up_is_never_answered_again() {
+fn unreachable_generation_is_never_renewed() {
     needs(
         |rules| rules.refuse_after_unreachable = false,
         EVEN,
@@ -231,7 +233,7 @@ fn a_generation_given_up_is_never_answered_again() {
 }
 
 #[test]
-fn an_answer_is_for_the_generation_in_the_state() {
+fn renewal_requires_the_current_generation() {
     needs(
         |rules| rules.generation = false,
         EVEN,
@@ -242,7 +244,7 @@ fn an_answer_is_for_the_generation_in_the_state() {
 }
 
 #[test]
-fn a_loss_waits_until_every_renewal_has_run_out() {
+fn loss_waits_for_every_renewal_to_expire() {
     needs(
         |rules| rules.lost_wait = false,
         EVEN,
@@ -257,14 +259,14 @@ fn a_loss_waits_until_every_renewal_has_run_out() {
 }
 
 #[test]
-fn a_leaders_memory_begins_empty_with_its_term() {
+fn leader_resets_its_renewal_times_each_term() {
     needs(
         |rules| rules.empty_with_term = false,
         EVEN,
         false,
         "L",
         |world| {
-            // Voter 0 answered long ago, voter 1 until just now: voter 0, elected again, must not count from its own old answer.
+            // Voter 1 granted the latest renewal. Once re-elected, voter 0 must not count from its own older one.
             world.nodes[0].follows = false;
             world.elect(1, 2);
             world.advance(6_000);
@@ -300,7 +302,7 @@ fn a_loss_of_an_older_generation_is_rejected() {
 }
 
 #[test]
-fn the_supervisor_keeps_the_deadline_of_a_dead_daemon() {
+fn supervisor_enforces_the_deadline_without_the_daemon() {
     needs_model(
         |model| model.supervisor = false,
         false,
@@ -320,7 +322,7 @@ fn a_gangs_next_epoch_starts_only_after_the_earlier_one_has_ended_everywhere() {
         true,
         "P1",
         |world| {
-            // Node 0 is lost, node 1 goes on with epoch 1 because its replica lags.
+            // Node 0 is lost. Node 1 keeps running epoch 1 because its replica lags.
             world.cut(0);
             world.nodes[1].follows = false;
             world.advance_until(|world| world.truth().epoch == 2);
@@ -330,7 +332,7 @@ fn a_gangs_next_epoch_starts_only_after_the_earlier_one_has_ended_everywhere() {
 }
 
 #[test]
-fn the_store_is_fenced_before_the_work_starts() {
+fn store_is_fenced_before_the_workload_starts() {
     needs_model(
         |model| model.fence_first = false,
         false,
@@ -346,7 +348,7 @@ fn the_store_is_fenced_before_the_work_starts() {
 }
 
 #[test]
-fn a_lost_node_that_nothing_replaced_keeps_its_work() {
+fn lost_node_keeps_its_workload_unless_replaced() {
     needs_model(
         |model| model.revive = false,
         false,
@@ -370,7 +372,7 @@ fn a_lost_node_that_nothing_replaced_keeps_its_work() {
 
 #[test]
 fn a_late_duplicate_of_prepared_starts_no_second_attempt() {
-    // Both halves of the rule stand in one switch here: either alone suffices in the model.
+    // `attempts_follow` disables both of its checks, because either alone suffices in the model.
     needs_model(
         |model| (model.attempts_follow, model.earlier_ended) = (false, false),
         true,
@@ -393,8 +395,8 @@ fn a_late_duplicate_of_prepared_starts_no_second_attempt() {
 }
 
 #[test]
-fn an_accepted_attempt_is_spawned_only_by_the_start_that_prepared_it() {
-    // Attempt 2 is accepted, ran and ended; the daemon restarts with a journal that forgot it, before its report is in.
+fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
+    // Attempt 2 runs and exits. Before the exit is reported, the daemon restarts with a journal that lacks the attempt.
     needs_model(
         |model| model.bound = false,
         false,
@@ -430,7 +432,7 @@ fn an_accepted_attempt_is_spawned_only_by_the_start_that_prepared_it() {
 }
 
 #[test]
-fn a_leader_that_slept_declares_nobody_dead() {
+fn paused_leader_marks_no_node_unreachable() {
     let story: Story = |world| {
         world.voters[0].asleep = true;
         world.advance(3_050);
@@ -449,14 +451,14 @@ fn a_leader_that_slept_declares_nobody_dead() {
     );
 }
 
-/// Node 0's questions arrive, the answers to it are lost for ever.
+/// Node 0's requests arrive, but all responses are lost.
 fn deaf(world: &mut World) {
     world.tells[0] = [false; VOTERS];
     world.advance(30_000);
 }
 
 #[test]
-fn a_node_that_is_heard_but_does_not_hear_loses_its_work_to_another() {
+fn one_way_partition_causes_failover() {
     let clean = play(Rules::ALL, ModelRules::ALL, false, EVEN, deaf);
     assert_eq!(clean.violations, Vec::<String>::new());
     assert!(clean.whole() && clean.truth().epoch == 2, "the lease runs elsewhere");
@@ -467,12 +469,12 @@ fn a_node_that_is_heard_but_does_not_hear_loses_its_work_to_another() {
     let hung = play(mute, ModelRules::ALL, false, EVEN, deaf);
     assert!(
         !hung.whole() && hung.truth().epoch == 1,
-        "without the rule it stays frozen for ever"
+        "without the rule, the workload stays frozen"
     );
 }
 
 #[test]
-fn a_deaf_node_cannot_return_without_the_nonce_of_a_refusal() {
+fn return_requires_the_nonce_from_a_rejection() {
     let believed = Rules {
         return_nonce: false,
         ..Rules::ALL
@@ -480,12 +482,12 @@ fn a_deaf_node_cannot_return_without_the_nonce_of_a_refusal() {
     let hung = play(believed, ModelRules::ALL, false, EVEN, deaf);
     assert!(
         hung.truth().nodes[0].generation > 2 && hung.truth().epoch == 1,
-        "without the rule it returns and freezes for ever"
+        "without the rule, the node keeps returning and its workload stays frozen"
     );
 }
 
 #[test]
-fn a_node_that_was_cut_off_returns_thaws_and_is_renewed() {
+fn partitioned_node_returns_renews_and_thaws() {
     let world = play(Rules::ALL, ModelRules::ALL, false, EVEN, |world| {
         world.cut(0);
         world.advance(4_500);
@@ -502,19 +504,19 @@ fn a_node_that_was_cut_off_returns_thaws_and_is_renewed() {
 }
 
 #[test]
-fn a_dead_nodes_work_runs_elsewhere_within_the_failover_budget() {
+fn workload_on_a_dead_node_fails_over_in_time() {
     let mut world = World::new(Rules::ALL, ModelRules::ALL, false, EVEN);
     world.advance(1_000);
     world.reboot(0);
     world.advance_until(|world| world.truth().epoch == 2);
-    // 5.195 s of waiting with clocks ten times worse than production's, and a tick.
+    // The loss wait is 5.195 s at ten times production's clock drift. The rest is tick slack.
     assert!(world.now_ms <= 1_000 + 5_195 + 500, "placed at {} ms", world.now_ms);
     world.advance_until(World::whole);
     assert_eq!(world.violations, Vec::<String>::new());
 }
 
 #[test]
-fn a_clean_leader_change_freezes_nobody_and_gives_nobody_up() {
+fn clean_leader_change_causes_no_freeze_or_unreachable_node() {
     let mut world = World::new(Rules::ALL, ModelRules::ALL, true, SLOW_NODES);
     world.advance(1_000);
     for change in 0..10 {

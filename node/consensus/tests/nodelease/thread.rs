@@ -1,4 +1,4 @@
-//! The node lease on its real thread: three nodes, one leader, calls that go through the transport seam.
+//! Runs the node lease on its production thread, with three nodes and an in-process transport.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -113,7 +113,7 @@ fn rig() -> Rig {
     rig_with_cut(Vec::new())
 }
 
-/// The nodes in `cut` see the log but cannot renew.
+/// The given nodes see the log but cannot renew.
 fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
     let node = |id| NodeView {
         node: NodeId(id),
@@ -169,13 +169,13 @@ fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
 fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what} never came");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn every_node_is_renewed_the_leaders_own_too_and_a_cut_one_is_given_up_and_returns() {
+fn all_nodes_renew_and_a_partitioned_node_returns() {
     let rig = rig();
     until("a permit on every node", || {
         rig.keepers.iter().all(|keeper| keeper.permit().is_some())
@@ -190,21 +190,21 @@ fn every_node_is_renewed_the_leaders_own_too_and_a_cut_one_is_given_up_and_retur
 
     let lone = NodeId(3);
     rig.cluster.network.partition(lone);
-    // On a very busy machine others may fall silent in the same tick.
+    // On a heavily loaded machine, other nodes may time out in the same tick.
     let given_up = |duty: &(NodeId, Duty)| matches!(&duty.1, Duty::Verdict(Verdict::Unreachable(nodes)) if nodes.contains(&(lone, Generation(1))));
-    until("the giving up", || rig.cluster.saw(given_up).is_some());
+    until("the unreachable verdict", || rig.cluster.saw(given_up).is_some());
     rig.cluster.set_status(lone, 1, NodeStatus::Unreachable);
     rig.cluster.network.heal(lone);
     let returns = |duty: &(NodeId, Duty)| duty.0 == lone && matches!(duty.1, Duty::Return { .. });
-    until("the wish to return", || rig.cluster.saw(returns).is_some());
+    until("the return request", || rig.cluster.saw(returns).is_some());
     let Some((_, Duty::Return { generation, nonce })) = rig.cluster.saw(returns) else {
-        panic!("seen above")
+        panic!("expected a return request")
     };
     assert!(rig.keepers[0].admits_return(lone, generation, nonce));
     assert!(!rig.keepers[0].admits_return(lone, generation, Nonce(nonce.0 ^ 1)));
     assert!(
         !rig.keepers[1].admits_return(lone, generation, nonce),
-        "a follower admits nobody"
+        "a follower must not admit a return"
     );
 
     rig.cluster.set_status(lone, 2, NodeStatus::Ready);
@@ -217,7 +217,7 @@ fn every_node_is_renewed_the_leaders_own_too_and_a_cut_one_is_given_up_and_retur
 }
 
 #[test]
-fn a_new_leader_is_found_and_a_false_name_is_refused() {
+fn new_leader_is_discovered_and_a_forged_sender_is_rejected() {
     let rig = rig();
     until("a permit on every node", || {
         rig.keepers.iter().all(|keeper| keeper.permit().is_some())
@@ -262,7 +262,7 @@ fn a_new_leader_is_found_and_a_false_name_is_refused() {
 }
 
 #[test]
-fn a_node_that_leads_before_its_first_renewal_dates_the_old_leader_to_its_own_registration() {
+fn registration_counts_as_contact_with_the_old_leader() {
     let (old, new) = (NodeId(1), NodeId(2));
     let rig = rig_with_cut(vec![new]);
     until("a contact with the leader", || rig.keepers[1].last_heard(old).is_some());
@@ -271,7 +271,7 @@ fn a_node_that_leads_before_its_first_renewal_dates_the_old_leader_to_its_own_re
     assert_eq!(
         rig.keepers[0].last_heard(new),
         None,
-        "registering oneself is no contact"
+        "the leader's own registration is not a contact"
     );
 
     *rig.cluster.leader.lock().unwrap() = Some(new);

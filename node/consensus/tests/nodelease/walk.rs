@@ -1,5 +1,5 @@
-//! Random walks: elections, crashes, cuts, sleeping leaders, lagging replicas, letters held, doubled and late. Nothing may be violated, and when the
-//! faults stop the lease must run again.
+//! Random walks through elections, crashes, partitions, paused leaders, lagging replicas, and dropped, duplicated or
+//! delayed packets. Every invariant must hold, and the workload must run again once the faults stop.
 
 use holdfast_consensus::nodelease::Rules;
 
@@ -25,7 +25,7 @@ impl Random {
     }
 }
 
-/// One hostile act, or a little time.
+/// Injects or repairs one fault, or advances time.
 fn act(world: &mut World, random: &mut Random) {
     let (node, voter, other) = (random.place(), random.place(), random.place());
     match random.below(26) {
@@ -60,7 +60,7 @@ fn act(world: &mut World, random: &mut Random) {
             world.advance(ms);
         }
     }
-    // A leaderless minute teaches nothing: mostly somebody is soon elected.
+    // Long leaderless periods test little, so usually elect a leader soon.
     if world.voters.iter().all(|voter| !voter.leads) && random.chance(60) {
         let by_log = |&voter: &usize| {
             world.voters[voter]
@@ -73,7 +73,7 @@ fn act(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Changes the timing, or takes or ends a quiet time.
+/// Changes the lease timing, or starts or ends a quiet period.
 fn extend(world: &mut World, random: &mut Random) {
     let node = random.place();
     match random.below(40) {
@@ -104,7 +104,7 @@ fn walk(rules: Rules, model: ModelRules, seed: u64, acts: usize) -> World {
     world
 }
 
-/// The faults stop; `dead` stays dead.
+/// Repairs all faults, except that node `dead` stays down, and waits for recovery.
 fn settle(world: &mut World, dead: Option<usize>) {
     world.peers = [[true; VOTERS]; VOTERS];
     world
@@ -135,11 +135,11 @@ fn settle(world: &mut World, dead: Option<usize>) {
     world.advance(30_000 + QUIET_MS * world.counted("quiet").min(1));
 }
 
-/// Enough for every kind of event to show many times; the wide sweep belongs to the simulator.
+/// Enough for every kind of event to occur many times. The simulator covers more seeds.
 const WALKS: u64 = 160;
 
 #[test]
-fn nothing_is_violated_on_random_walks_and_the_lease_runs_again_when_the_faults_stop() {
+fn random_walks_keep_invariants_and_recover() {
     let mut counts = std::collections::BTreeMap::<&str, u64>::new();
     for seed in 0..WALKS + WALKS / 2 {
         let mut world = walk(Rules::ALL, ModelRules::ALL, seed, 120);
@@ -186,10 +186,10 @@ fn walks_find_a_lease_that_is_shortened_too_early() {
 }
 
 #[test]
-fn walks_find_the_rules_that_break_often() {
+fn walks_detect_disabled_safety_rules() {
     let broken: [(&str, Rules, ModelRules); 4] = [
         (
-            "the wait",
+            "lost_wait",
             Rules {
                 lost_wait: false,
                 ..Rules::ALL
@@ -197,7 +197,7 @@ fn walks_find_the_rules_that_break_often() {
             ModelRules::ALL,
         ),
         (
-            "the renewal in force",
+            "step_in_force",
             Rules {
                 step_in_force: false,
                 ..Rules::ALL
@@ -205,7 +205,7 @@ fn walks_find_the_rules_that_break_often() {
             ModelRules::ALL,
         ),
         (
-            "only remembered questions",
+            "only_remembered",
             Rules {
                 only_remembered: false,
                 ..Rules::ALL
@@ -213,7 +213,7 @@ fn walks_find_the_rules_that_break_often() {
             ModelRules::ALL,
         ),
         (
-            "the supervisor",
+            "supervisor",
             Rules::ALL,
             ModelRules {
                 supervisor: false,
@@ -223,6 +223,6 @@ fn walks_find_the_rules_that_break_often() {
     ];
     for (name, rules, model) in broken {
         let caught = (0..WALKS).any(|seed| !walk(rules, model, seed, 120).violations.is_empty());
-        assert!(caught, "{name} can be taken away unseen");
+        assert!(caught, "disabling {name} caused no violation");
     }
 }

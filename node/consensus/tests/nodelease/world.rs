@@ -1,10 +1,17 @@
-//! Three voters, three nodes, one lease: the production asker and answerer over a model of everything around them.
+//! Simulates three voters, three nodes and one workload around the production lease client and server.
 //!
-//! A step is 50 ms of true time; every process has its own clock rate. A letter whose way is open arrives within the step; else it is held, and the test
-//! may let it through later, twice, or never. Raft exchanges between voters are whole, but happen only where the way is open.
+//! A step is 50 ms of real time, and every process has its own clock rate. A packet on an open link arrives within the
+//! step. Otherwise it is held, and a test may deliver it late, twice or never. Raft replication is atomic, but needs an
+//! open link.
 //!
-//! The checks: P1 two attempts execute, L work of a lost or ended member executes, P2 an old effect is accepted after a newer start, P5 current work is
-//! killed, Q5 work is killed though nothing replaced it, P6 a start or a thaw that the log has already overruled, A an answer after the giving up.
+//! Violations have these codes:
+//! - P1: two attempts run at once.
+//! - L: a lost or ended rank is running.
+//! - P2: the store accepts a stale write after a newer attempt has started.
+//! - P5: the current workload is killed.
+//! - Q5: a workload is killed without having been replaced.
+//! - P6: a start or thaw contradicts the committed log.
+//! - A: a leader renews a generation that it has marked unreachable.
 
 pub(crate) mod extensions;
 
@@ -25,10 +32,10 @@ use crate::mix;
 pub(crate) const STEP_MS: u64 = 50;
 const HELD_MAX: usize = 200;
 
-/// Clock rates of up to ten per cent off, ten times worse than production allows for: margins show sooner.
+/// Allows 10 % clock drift, ten times the production bound, to expose thin margins.
 pub(crate) const TIMING: Timing = Timing {
     rho_permille: 100,
-    // A leader of this model ticks at each step.
+    // The model's leader ticks every second step.
     tick_ms: 2 * STEP_MS,
     silence_ticks: 15,
     losses_per_minute_min: 1_000,
@@ -71,9 +78,9 @@ pub(crate) struct Voter {
     own: usize,
     rounds: Vec<(u64, u64)>,
     given_up: Vec<(usize, u64)>,
-    /// The renewal thread does not run; its queue fills.
+    /// The renewal thread is paused, so requests queue up.
     pub(crate) asleep: bool,
-    /// It applies what is committed.
+    /// Whether it applies committed entries.
     pub(crate) applies: bool,
     queue: Vec<Letter>,
     /// The term and timing under which it last led, and since when.
@@ -99,15 +106,15 @@ pub(crate) struct Node {
     /// The executor's journal: the newest attempt that was ever spawned here.
     pub(crate) journal: (u32, u32),
     outbox: Vec<Command>,
-    /// What was reported last, and when.
+    /// The reports last sent, at `reported_ms`.
     reported: Vec<Command>,
     reported_ms: u64,
     prepared_ms: u64,
-    /// The end of the last quiet time that it asked for; no two are the same.
+    /// End time of the last requested quiet period. End times are unique.
     asked_quiet: u64,
-    /// Its replica follows the log.
+    /// Whether its replica applies new entries.
     pub(crate) follows: bool,
-    /// Its executor takes the steps that it may take.
+    /// Whether its executor is running.
     pub(crate) acts: bool,
 }
 
@@ -118,16 +125,16 @@ pub(crate) struct World {
     pub(crate) voters: Vec<Voter>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) held: VecDeque<Letter>,
-    /// Questions and proposals from node to voter pass.
+    /// Open links from node to voter, for requests and proposals.
     pub(crate) hears: [[bool; VOTERS]; NODES],
-    /// Replies from voter to node pass.
+    /// Open links from voter to node, for replies.
     pub(crate) tells: [[bool; VOTERS]; NODES],
     pub(crate) peers: [[bool; VOTERS]; VOTERS],
-    /// Effects (uploads) reach the store at once.
+    /// Whether uploads reach the store immediately.
     pub(crate) store_open: bool,
-    /// Leaders place and start.
+    /// Whether leaders place and start the workload.
     pub(crate) schedules: bool,
-    /// The configured timing.
+    /// Whether WAN lease timing is configured.
     pub(crate) wan: bool,
     truth: Machine,
     truth_applied: usize,
@@ -227,9 +234,9 @@ impl World {
         world
     }
 
-    // ---- what a test does to the world ----
+    // ---- Test controls ----
 
-    /// Lets time pass, in steps.
+    /// Advances time step by step.
     pub(crate) fn advance(&mut self, ms: u64) {
         for _ in 0..ms / STEP_MS {
             self.pass_time();
@@ -240,7 +247,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until the condition holds; panics when it does not within a minute.
+    /// Advances time until the condition holds. Panics after a simulated minute.
     pub(crate) fn advance_until(&mut self, condition: impl Fn(&World) -> bool) {
         for _ in 0..60_000 / STEP_MS {
             if condition(self) {
@@ -248,7 +255,7 @@ impl World {
             }
             self.advance(STEP_MS);
         }
-        panic!("the world never came to the point that the scenario waits for");
+        panic!("condition not met within a simulated minute");
     }
 
     pub(crate) fn cut(&mut self, node: usize) {
@@ -261,7 +268,7 @@ impl World {
         self.tells[node] = [true; VOTERS];
     }
 
-    /// Cuts a voter off from the other voters.
+    /// Partitions a voter from the other voters.
     pub(crate) fn isolate(&mut self, voter: usize) {
         for other in 0..VOTERS {
             self.peers[voter][other] = false;
@@ -269,7 +276,7 @@ impl World {
         }
     }
 
-    /// `voter` is elected with the vote of `elector`, if that one's log is not ahead.
+    /// Elects `voter` with the vote of `elector`, unless the elector's log is ahead.
     pub(crate) fn elect(&mut self, voter: usize, elector: usize) {
         let last = |voter: &Voter| (voter.log.last().map(|entry| entry.0), voter.log.len());
         if last(&self.voters[voter]) < last(&self.voters[elector]) {
@@ -296,7 +303,7 @@ impl World {
         self.nodes[node].asker = None;
     }
 
-    /// A new daemon starts with an old replica: it remembers nothing of the log but its beginning.
+    /// Starts a new daemon whose replica has applied only the first entry.
     pub(crate) fn start_daemon(&mut self, node: usize) {
         self.seed += 1;
         let fresh = Machine::new(self.gang);
@@ -311,14 +318,14 @@ impl World {
         self.count("daemon start");
     }
 
-    /// Machine reboot: the boot clock starts anew, no process is left.
+    /// Reboots the machine: resets the boot clock and kills all processes.
     pub(crate) fn reboot(&mut self, node: usize) {
         let now_ms = self.now_ms;
         let place = &mut self.nodes[node];
         (place.asker, place.work, place.born_ms, place.deadline_ms) = (None, None, now_ms, 0);
     }
 
-    /// The work on a node ends by itself.
+    /// Makes the node's workload exit.
     pub(crate) fn exit(&mut self, node: usize) {
         if let Some(work) = self.nodes[node].work.take() {
             self.nodes[node].outbox.push(Command::Exited {
@@ -329,7 +336,7 @@ impl World {
         }
     }
 
-    /// The running work on a node sends an effect to the store.
+    /// Makes the node's workload, if running, write to the store.
     pub(crate) fn upload(&mut self, node: usize) {
         if let Some(work) = self.nodes[node].work.filter(|work| work.runs) {
             self.post(Letter::Effect {
@@ -339,7 +346,7 @@ impl World {
         }
     }
 
-    /// Lets the held letters through that `wanted` picks, ways open or not.
+    /// Delivers the held packets that match `wanted`, even on closed links.
     pub(crate) fn release(&mut self, wanted: impl Fn(&Letter) -> bool) {
         let (out, kept) = std::mem::take(&mut self.held)
             .into_iter()
@@ -350,7 +357,7 @@ impl World {
         }
     }
 
-    /// Lets the held letter at `place` through; `again` keeps it for another time.
+    /// Delivers one held packet. With `again`, a duplicate stays held.
     pub(crate) fn release_one(&mut self, place: usize, again: bool) {
         if let Some(letter) = self.held.remove(place) {
             if again {
@@ -360,13 +367,13 @@ impl World {
         }
     }
 
-    // ---- what a test looks at ----
+    // ---- Inspection ----
 
     pub(crate) fn truth(&self) -> &Machine {
         &self.truth
     }
 
-    /// The lease's present attempt executes on all its members.
+    /// Whether the current attempt is running on all ranks.
     pub(crate) fn whole(&self) -> bool {
         let machine = self.truth();
         let runs = |node: usize| {
@@ -395,7 +402,7 @@ impl World {
         self.counts.get(what).copied().unwrap_or(0)
     }
 
-    // ---- one step ----
+    // ---- Simulation step ----
 
     pub(crate) fn pass_time(&mut self) {
         self.now_ms += STEP_MS;
@@ -406,7 +413,7 @@ impl World {
             if let Some(deadline_ms) = node.asker.as_ref().and_then(Asker::deadline_ms) {
                 node.deadline_ms = node.deadline_ms.max(deadline_ms);
             }
-            // As late as is allowed: the next step would be beyond the bound, on the node's own clock.
+            // Freeze as late as allowed: the next step would exceed the stop bound on the node's clock.
             let late = clock_ms + STEP_MS * rate / 1_000 > node.deadline_ms + TIMING.stop_bound_ms;
             let enforced = self.model.supervisor || node.asker.is_some();
             if let Some(work) = node.work.as_mut().filter(|work| work.runs && late && enforced) {
@@ -443,7 +450,7 @@ impl World {
         }
     }
 
-    /// Lets everything happen that open ways allow, until nothing moves.
+    /// Replicates, applies and schedules until nothing changes, for at most 12 rounds.
     pub(crate) fn exchange(&mut self) {
         for _ in 0..12 {
             let mut moved = false;
@@ -508,7 +515,7 @@ impl World {
                     renew,
                 }),
                 client::Output::RegisterNeeded { .. } => {
-                    // The own replica may be far behind; the register command is tried with what the leader's reply showed.
+                    // The local replica may lag, so use the incarnation that the leader's reply would report.
                     let replaces = self.truth.nodes[place].incarnation;
                     if replaces != incarnation {
                         let node = place;
@@ -531,7 +538,7 @@ impl World {
                     };
                     self.propose(place, command, Some((generation, nonce)));
                 }
-                client::Output::Superseded => panic!("no second daemon of one node runs in this world"),
+                client::Output::Superseded => panic!("the model never runs two daemons for one node"),
             }
         }
     }
@@ -554,7 +561,7 @@ impl World {
         if let Reply::Renewed(renewed) = &reply
             && self.voters[place].given_up.contains(&(node, renewed.generation.0))
         {
-            self.violate("A an answer after the giving up");
+            self.violate("A renewal of an unreachable generation");
         }
         self.post(Letter::Reply {
             voter: place,
@@ -625,7 +632,7 @@ impl World {
                 if (epoch, attempt) >= self.store {
                     self.store = (epoch, attempt);
                     if self.store < self.started {
-                        self.violate("P2 an older effect is accepted after a newer start");
+                        self.violate("P2 stale write accepted after a newer start");
                     }
                 }
             }
@@ -638,7 +645,7 @@ impl World {
         }
     }
 
-    /// The leader with the highest term appends a node's command, unless it waits in its log already.
+    /// Appends a node's command on the leader with the highest term, unless it is already pending there.
     fn append(&mut self, command: Command, shows: Option<(Generation, Nonce)>) {
         let Some(place) = (0..VOTERS)
             .filter(|&voter| self.voters[voter].leads)
@@ -664,7 +671,7 @@ impl World {
         voter.answerer.follow(leader.map(voter_id));
     }
 
-    /// One whole exchange of a leader with a peer; reports whether anything moved.
+    /// Replicates the leader's whole log to a peer. Returns whether anything changed.
     pub(crate) fn replicate(&mut self, leader: usize, peer: usize) -> bool {
         if leader == peer || !self.voters[leader].leads {
             return false;
@@ -727,7 +734,7 @@ impl World {
         voter.applied > before
     }
 
-    /// The node's replica applies one more entry of what is committed anywhere.
+    /// Applies the next committed entry to the node's replica. Returns whether it did.
     pub(crate) fn apply_node(&mut self, place: usize) -> bool {
         let source = (0..VOTERS).max_by_key(|&voter| self.voters[voter].commit).unwrap();
         let next = self.nodes[place].applied;
@@ -758,9 +765,9 @@ impl World {
         true
     }
 
-    // ---- the executor of a node, as far as the node lease rules it ----
+    // ---- Executor model ----
 
-    /// Takes every step that the node may take; reports whether it took one.
+    /// Takes the next executor step that the node lease permits. Returns whether it took one.
     pub(crate) fn act(&mut self, place: usize) -> bool {
         let now_ms = self.node_ms(place);
         let truth = self.truth.nodes[place];
@@ -771,7 +778,7 @@ impl World {
             asker.learnt(Generation(truth.generation));
         }
         let permitted = asker.permit(now_ms).is_some();
-        // Twice a second and when there is news: a replica that lags cannot see that its reports have landed.
+        // Resend only twice a second or on a change: a lagging replica cannot see that its reports were committed.
         let outbox = self.nodes[place].outbox.clone();
         if now_ms / 500 != self.nodes[place].reported_ms / 500 || outbox != self.nodes[place].reported {
             outbox
@@ -813,13 +820,13 @@ impl World {
             });
         }
         if self.truth.current(place, work.epoch, work.attempt) {
-            self.violate("P5 current work is killed");
+            self.violate("P5 current workload killed");
         }
         let present = |m: &crate::machine::Member| m.epoch != work.epoch || m.attempt == work.attempt;
         if (self.truth.epoch, self.truth.attempt) == (work.epoch, work.attempt)
             && self.truth.members.iter().all(present)
         {
-            self.violate("Q5 work is killed though nothing has replaced it");
+            self.violate("Q5 workload killed without a replacement");
         }
         true
     }
@@ -832,7 +839,7 @@ impl World {
             return false;
         }
         if !self.truth.owns(place, work.epoch, work.attempt) {
-            self.violate("P6 a thaw that the log has overruled");
+            self.violate("P6 thaw contradicts the log");
         }
         self.nodes[place].work = Some(Work { runs: true, ..work });
         self.count("thaw");
@@ -840,7 +847,7 @@ impl World {
         true
     }
 
-    /// Reports the end of members of which nothing runs here and nothing will.
+    /// Reports the end of ranks that are not running on this node and never will.
     fn close(&mut self, place: usize) -> bool {
         let node = &mut self.nodes[place];
         if node.work.is_some() {
@@ -906,7 +913,7 @@ impl World {
             },
             None,
         );
-        false // The log decides; nothing has moved here.
+        false // Nothing changes until the proposal is applied.
     }
 
     fn spawn(&mut self, place: usize) -> bool {
@@ -928,7 +935,7 @@ impl World {
         });
         node.journal = (epoch, attempt);
         if !self.truth.owns(place, epoch, attempt) {
-            self.violate("P6 a start that the log has overruled");
+            self.violate("P6 start contradicts the log");
         }
         self.started = self.started.max((epoch, attempt));
         self.count(if epoch > 1 {
@@ -940,7 +947,7 @@ impl World {
         true
     }
 
-    /// Leaders that have applied their own term place what is lost and start what is prepared.
+    /// Each leader that has applied an entry of its term reschedules a lost workload or starts a prepared one.
     fn schedule(&mut self) {
         for voter in self
             .voters
@@ -980,7 +987,7 @@ impl World {
         }
     }
 
-    // ---- the checks ----
+    // ---- Invariant checks ----
 
     fn check_executing(&mut self) {
         let running: Vec<(usize, Work)> = (0..NODES)
@@ -990,7 +997,7 @@ impl World {
             .windows(2)
             .any(|pair| (pair[0].1.epoch, pair[0].1.attempt) != (pair[1].1.epoch, pair[1].1.attempt))
         {
-            self.violate("P1 two attempts execute");
+            self.violate("P1 two attempts running");
         }
         for (place, work) in running {
             if !self
@@ -999,7 +1006,7 @@ impl World {
                 .iter()
                 .any(|m| (m.open, m.epoch, m.node) == (true, work.epoch, place))
             {
-                self.violate("L work of a lost or ended member executes");
+                self.violate("L lost or ended rank running");
             }
         }
     }

@@ -6,10 +6,10 @@ use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
 use super::{Letter, TIMING, World};
 use crate::machine::{Command, VOTERS};
 
-/// Longer than any node lease, and short enough to run out in a walk.
+/// Longer than any node lease, and short enough to expire during a random walk.
 pub(crate) const QUIET_MS: u64 = 18_000;
 
-/// The least that is safe under this model's clock drift.
+/// The shortest safe wait under this model's clock drift.
 const SHORTEN_MS: u64 = Timing {
     node_ttl_ms: WAN_TTL_MS,
     ..TIMING
@@ -17,7 +17,7 @@ const SHORTEN_MS: u64 = Timing {
 .lost_wait_ms();
 
 impl World {
-    /// A daemon takes a quiet time, and extends its supervisor's deadline if that is committed at once.
+    /// Starts a quiet period, and extends the supervisor's deadline if that commits immediately.
     pub(crate) fn take_quiet(&mut self, node: usize) {
         let (incarnation, until) = (self.nodes[node].incarnation, self.now_ms + QUIET_MS);
         if self.nodes[node].asker.is_none() || self.nodes[node].asked_quiet == until {
@@ -35,7 +35,7 @@ impl World {
         }
     }
 
-    /// A renewed daemon ends the quiet time that its replica shows. The network keeps a copy of the command.
+    /// A renewed daemon ends the quiet period that its replica shows. The network keeps a copy of the command.
     pub(crate) fn end_quiet(&mut self, node: usize) {
         let now_ms = self.node_ms(node);
         let place = &mut self.nodes[node];
