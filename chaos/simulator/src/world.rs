@@ -376,7 +376,7 @@ fn describe(cluster: &Cluster) -> Vec<String> {
             format!("index {} state {:016x}", state.applied.index, digest(&state.hash().0))
         });
         format!(
-            "{}: incarnation {life}, boot {boots}, {stands}, {writes} writes, {syncs} syncs",
+            "{}: restart {life}, boot {boots}, {stands}, {writes} writes, {syncs} syncs",
             machine.id
         )
     };

@@ -155,9 +155,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         address: setup::address(node),
         propose: propose.clone(),
         work: Arc::new(move || held(&work).clone()),
-        superseded: Arc::new(move || {
-            judge.violate("node-lease", format!("the only incarnation of {node} was superseded"))
-        }),
+        superseded: Arc::new(move || judge.violate("node-lease", format!("{node} was wrongly superseded"))),
     };
     runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
     devices::start(machine, incarnation, live, &propose, cluster.has_volumes());
