@@ -55,9 +55,9 @@ impl World {
 
     /// Each leader takes a step towards the configured timing.
     pub(super) fn retime(&mut self) {
-        for place in 0..VOTERS {
-            let now_ms = self.voter_ms(place);
-            let voter = &mut self.voters[place];
+        for index in 0..VOTERS {
+            let now_ms = self.voter_ms(index);
+            let voter = &mut self.voters[index];
             let timing = voter.machine.timing;
             if !voter.leads || voter.applied < voter.own {
                 continue;
