@@ -1,17 +1,17 @@
-//! What replicas have acknowledged, and who is found to have forgotten it.
+//! Detects replicas that have lost log entries which they acknowledged, for example after a disk rollback.
 //!
-//! Owns two kinds of promises. Within one leadership a follower's log never shrinks below what it acknowledged to that
-//! leader. And what a replica acknowledged of the *committed* log it keeps for ever, whoever leads: leaders tell all
-//! replicas of it, each keeps it in a file, and it is compared with the replica's own log when it starts, with every
-//! vote that it asks for or gives, and with every append that it refuses. A replica that broke a promise takes no further
-//! part: its votes and its acknowledgements count for nothing, and it is ordered to stop. The verdict is on the disk, not
-//! on the node: it is lifted for a process that started with everything that was missing, such as the original after a stale copy.
+//! Raft assumes that a follower's log never shrinks below what it acknowledged to the current leader, and that a
+//! replica keeps acknowledged *committed* entries under every leader. The leader broadcasts those committed indexes and
+//! each voter persists them. They are checked against a replica's log at startup, on every vote request and response,
+//! and on every rejected append. A replica that fails the check is excluded: its votes and acknowledgements are
+//! ignored, and it is instructed to stop. It is readmitted if it restarts with the missing entries, as when the
+//! original disk replaces a stale copy.
 //!
-//! The one rule: an answer is judged by what was promised *before its question left*. Messages overtake each other, and
-//! promises come by other ways than the answer does, so a sound replica may have promised more since it answered. For
-//! the same reason a request, of which nobody knows when it left, is refused when it falls short, and proves nothing.
+//! A response is compared with the index known *before its request was sent*. Messages can be reordered, so a healthy
+//! replica may have acknowledged more since it responded. An incoming request has no known send time, so one that falls
+//! short is rejected without excluding its sender.
 //!
-//! What was acknowledged in the last second before a leader died may be known to that leader alone.
+//! Acknowledgements from the last second before a leader fails may be lost with that leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,13 +24,13 @@ use holdfast_storage::types::{LeaderId, LogId, Types};
 use openraft::AsyncRuntime;
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 
-/// How often promises are told to the others, and written down when there are new ones.
+/// How often changed indexes are broadcast and persisted.
 pub(super) const TOLD_EVERY: Duration = Duration::from_secs(1);
 
-/// What a person is told.
-pub const FORGOT: &str = "this disk remembers less than it promised";
+/// Error message for a replica that has lost acknowledged entries.
+pub const FORGOT: &str = "this disk has lost acknowledged writes";
 
-/// See the module.
+/// Tracks each node's acknowledged log index, and the nodes excluded for falling below it.
 #[derive(Debug, Default)]
 pub struct Promises {
     inner: Mutex<Inner>,
@@ -38,21 +38,21 @@ pub struct Promises {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// To the present leadership, by node; empty on a replica that does not lead.
+    /// Match index by node, recorded while this replica is leader.
     led: BTreeMap<u64, Led>,
-    /// For ever.
+    /// Highest committed index that each node has acknowledged. Valid under every leader.
     lasting: Promised,
     broken: BTreeMap<u64, Missing>,
-    /// The end of this replica's own log when the process started.
+    /// This replica's last log ID at process start.
     started_with: Option<LogId>,
 }
 
-/// What a node was found to lack.
+/// The evidence on which a node was excluded.
 #[derive(Debug, Clone, Copy)]
 struct Missing {
-    /// The index that it had promised.
+    /// The index that it had acknowledged.
     promised: u64,
-    /// The entry that it denied having, if any.
+    /// The entry for which it reported a conflict, if any.
     entry: Option<LogId>,
 }
 
@@ -63,7 +63,7 @@ struct Led {
 }
 
 impl Promises {
-    /// Goes on from what was kept.
+    /// Restores the tracker from persisted indexes.
     pub fn from_kept(lasting: Promised) -> Self {
         let inner = Inner {
             lasting,
@@ -78,8 +78,8 @@ impl Promises {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes an acknowledgement, or finds that an earlier one no longer holds; says whether the node keeps its word.
-    /// `before` is what the node had promised for ever when it was asked.
+    /// Records an append result and returns false if the node is excluded. `before` is the committed index that it had
+    /// acknowledged when the request was sent.
     pub(crate) fn judge<RT: AsyncRuntime>(
         &self,
         node: u64,
@@ -96,7 +96,7 @@ impl Promises {
         let promised = led.index.max(before.unwrap_or(0));
         match result {
             Ok(Some(matching)) => led.index = led.index.max(matching.index),
-            // Answers of one leadership to one node are read in their order, so what was acknowledged to it counts too.
+            // Responses to one leader are read in order, so its match index is a valid lower bound too.
             Err(StreamAppendError::Conflict(at)) if at.index <= promised => {
                 let entry = Some(*at);
                 inner.broken.entry(node).or_insert(Missing { promised, entry });
@@ -106,8 +106,8 @@ impl Promises {
         !inner.broken.contains_key(&node)
     }
 
-    /// Compares where a node's log ends, by its answer, with what it had promised when it was asked; says whether the
-    /// node keeps its word.
+    /// Checks the last log ID in a vote response against `before`, the node's acknowledged index when the request was
+    /// sent. Returns false if the node is excluded.
     pub(crate) fn judge_end(&self, node: u64, before: Option<u64>, end: Option<LogId>) -> bool {
         let mut inner = self.held();
         if end.map(|end| end.index) < before {
@@ -117,8 +117,8 @@ impl Promises {
         !inner.broken.contains_key(&node)
     }
 
-    /// Readmits a node whose present process started with what was missing, and says whether it did. What the process has received
-    /// since does not count: a disk that lost entries may have lost a vote too.
+    /// Readmits a node if its current process started with the missing entries, and returns whether it did. Entries
+    /// received since then do not count: a disk that lost entries may also have lost a vote.
     pub(crate) fn readmit(&self, node: NodeId, started_with: Option<LogId>) -> bool {
         let mut inner = self.held();
         // Log ids are ordered by leader first, so a long tail from an older leader does not pass for the entry.
@@ -140,13 +140,13 @@ impl Promises {
         self.held().started_with
     }
 
-    /// Reports whether a log that ends there has all that the node has promised by now.
+    /// Whether the node is not excluded and a log ending at `end` covers its acknowledged index.
     pub(crate) fn suffices(&self, node: u64, end: Option<LogId>) -> bool {
         let inner = self.held();
         !inner.broken.contains_key(&node) && end.map(|end| end.index) >= inner.lasting.get(&node).copied()
     }
 
-    /// Takes in what is known of committed entries that nodes have acknowledged. Promises only grow.
+    /// Merges acknowledged committed indexes, given as `(node, index)`. Indexes never decrease.
     pub fn note(&self, promised: impl IntoIterator<Item = (u64, u64)>) {
         let mut inner = self.held();
         for (node, index) in promised {
@@ -155,23 +155,23 @@ impl Promises {
         }
     }
 
-    /// All promises that last.
+    /// Returns the highest committed index that each node has acknowledged.
     pub fn lasting(&self) -> Promised {
         self.held().lasting.clone()
     }
 
-    /// What one node has promised for ever.
+    /// Returns the highest committed index that `node` has acknowledged.
     pub fn of(&self, node: NodeId) -> Option<u64> {
         self.held().lasting.get(&node.0).copied()
     }
 
-    /// Nodes whose disk remembers less than they promised.
+    /// Returns the nodes excluded for losing acknowledged entries.
     pub fn broken(&self) -> Vec<NodeId> {
         self.held().broken.keys().copied().map(NodeId).collect()
     }
 }
 
-/// Writes promises down whenever there are new ones.
+/// Periodically saves the indexes if they have changed.
 async fn keep<RT: AsyncRuntime>(promises: std::sync::Weak<Promises>, file: PromiseFile) {
     let mut kept = Promised::new();
     loop {
@@ -190,7 +190,7 @@ async fn keep<RT: AsyncRuntime>(promises: std::sync::Weak<Promises>, file: Promi
     }
 }
 
-/// Starts to write promises down; ends with the replica.
+/// Spawns the task that persists the indexes. It exits when the tracker is dropped.
 pub(crate) fn start<RT: AsyncRuntime>(promises: &Arc<Promises>, file: PromiseFile) {
     let run: BoxFuture<'static, ()> = Box::pin(keep::<RT>(Arc::downgrade(promises), file));
     drop(RT::spawn(run));
@@ -218,13 +218,13 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_lost_what_it_acknowledged_is_found_out() {
+    fn follower_that_lost_acked_entries_is_excluded() {
         let promises = Promises::default();
         assert!(promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(10)))));
         assert!(promises.judge::<Rt>(2, leader(1), None, &conflict(11)));
         assert!(!promises.judge::<Rt>(2, leader(1), None, &conflict(10)));
         assert_eq!(promises.broken(), [NodeId(2)]);
-        // It stays cut off, whatever it says next.
+        // A later success does not readmit it.
         assert!(!promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(3)))));
         assert!(promises.judge::<Rt>(3, leader(1), None, &Ok(Some(id(3)))));
     }
@@ -246,14 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_a_new_leader_shortens_breaks_no_promise() {
+    fn truncation_by_a_new_leader_is_allowed() {
         let promises = Promises::default();
         assert!(promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(10)))));
         assert!(promises.judge::<Rt>(2, leader(2), None, &conflict(9)));
     }
 
     #[test]
-    fn what_is_committed_stays_promised_under_every_leader() {
+    fn committed_acks_survive_leader_changes() {
         let promises = Promises::default();
         promises.note([(2, 8)]);
         promises.note([(2, 5)]);
@@ -264,20 +264,20 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_of_a_log_that_ends_too_early_counts_for_nothing() {
+    fn vote_from_a_rolled_back_log_is_ignored() {
         let promises = Promises::from_kept(Promised::from([(2, 8)]));
         assert!(promises.judge_end(2, Some(8), Some(id(8))));
         assert!(promises.judge_end(3, None, None));
         assert!(!promises.judge_end(2, Some(8), Some(id(7))));
-        assert!(!promises.judge_end(2, Some(8), Some(id(9))), "it stays cut off");
+        assert!(!promises.judge_end(2, Some(8), Some(id(9))), "the node stays excluded");
         assert_eq!(promises.broken(), [NodeId(2)]);
     }
 
     #[test]
-    fn an_answer_that_a_promise_overtook_breaks_nothing() {
+    fn delayed_response_does_not_exclude_its_sender() {
         let promises = Promises::from_kept(Promised::from([(2, 8)]));
         let before = promises.of(NodeId(2));
-        // While the answer is under way, the node acknowledges more to somebody else, who tells it here first.
+        // While the response is in flight, another leader reports a newer acknowledgement.
         promises.note([(2, 12)]);
         assert!(promises.judge_end(2, before, Some(id(9))));
         assert!(promises.judge::<Rt>(2, leader(7), before, &conflict(11)));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_comes_late_is_refused_and_proves_nothing() {
+    fn delayed_request_is_rejected_without_excluding_its_sender() {
         let promises = Promises::from_kept(Promised::from([(2, 12)]));
         assert!(!promises.suffices(2, Some(id(9))));
         assert!(promises.suffices(2, Some(id(12))));

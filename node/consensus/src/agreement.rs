@@ -1,8 +1,8 @@
-//! Whether replicas agree: each compares the hashes that come through the log with those of its own state.
+//! Detects state machine divergence: every replica compares the state hashes in the log with its own.
 //!
-//! Runs on every replica. A hash that differs says that two replicas differ and not which of them is wrong, so the
-//! voters are asked for theirs; whoever is asked looks at its own state too. The one rule: a replica stops only when a
-//! majority of the voters has another hash than it has, so that one wrong leader does not stop its healthy followers.
+//! A mismatch does not show which side is wrong, so the replica queries the voters, which prompts them to check
+//! themselves too. It stops only if a quorum agrees on a different hash, so a diverged leader cannot stop healthy
+//! followers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,19 +20,19 @@ use openraft_rt::watch::WatchReceiver;
 use crate::replica::Replica;
 use crate::wire::{Answer, Question};
 
-/// How often it is looked for another hash in the log.
+/// How often to check for a new hash in the log.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// This replica's hashes of its state, at the positions where all replicas keep theirs.
+/// This replica's state hashes, at the log positions that all replicas hash.
 pub trait Hashes: Send + Sync + 'static {
-    /// The last hash that came through the log.
+    /// Returns the latest hash replicated through the log.
     fn claimed(&self) -> Option<StateClaim>;
 
-    /// What the state here hashed to at a position. May take long; called off the async threads.
+    /// Returns the local state hash at a position. May block, so it runs on a blocking thread.
     fn hash_at(&self, at: Cursor) -> Option<Digest>;
 }
 
-/// The hashes of what a replica has applied.
+/// [`Hashes`] backed by the replica's applied state.
 pub struct Applied(pub Arc<dyn CommittedSource>);
 
 impl Hashes for Applied {
@@ -45,17 +45,17 @@ impl Hashes for Applied {
     }
 }
 
-/// What to do when this replica's state is found to differ from the others'; told in words.
+/// Called with an error message when this replica has diverged from the quorum.
 pub type OnDiverged = Arc<dyn Fn(String) + Send + Sync>;
 
-/// The hashes, and whether somebody doubts them.
+/// The local state hashes, and the position that a peer has disputed, if any.
 pub struct Compared {
     hashes: Arc<dyn Hashes>,
     doubted: Mutex<Option<Cursor>>,
 }
 
 impl Compared {
-    /// For one replica.
+    /// Wraps `hashes`, with no position disputed.
     pub fn new(hashes: Arc<dyn Hashes>) -> Self {
         Self {
             hashes,
@@ -67,25 +67,25 @@ impl Compared {
         self.doubted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers another replica, which asks because hashes differ.
+    /// Returns the local hash to a peer that saw a mismatch, and marks the position for a recheck.
     pub(crate) fn asked(&self, at: Cursor) -> Option<Digest> {
         *self.doubted() = Some(at);
         self.hashes.hash_at(at)
     }
 }
 
-/// What the voters' hashes say about ours.
+/// The result of comparing the local hash with the voters'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Judgement {
-    /// A majority has ours.
+    /// A quorum has the local hash.
     Sound,
-    /// A majority has this one instead.
+    /// A quorum has this hash instead.
     Diverged(Digest),
-    /// No majority has answered yet, or there is none.
+    /// Too few voters responded, or no hash has a quorum.
     Open,
 }
 
-/// The duty.
+/// Background task that checks this replica for divergence.
 pub struct Agreement<RT, SM>
 where
     RT: AsyncRuntime,
@@ -94,7 +94,7 @@ where
     replica: Arc<Replica<RT, SM>>,
     compared: Arc<Compared>,
     on_diverged: OnDiverged,
-    /// The position that was judged last.
+    /// The last position whose check has finished.
     settled: Option<Cursor>,
 }
 
@@ -103,7 +103,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// For one replica.
+    /// Creates the task without starting it.
     pub fn new(replica: Arc<Replica<RT, SM>>, compared: Arc<Compared>, on_diverged: OnDiverged) -> Self {
         Self {
             replica,
@@ -113,7 +113,7 @@ where
         }
     }
 
-    /// Runs until openraft stops, or this replica has to.
+    /// Runs until openraft stops or this replica diverges.
     pub async fn run(mut self) {
         loop {
             RT::sleep(PERIOD).await;
@@ -135,7 +135,7 @@ where
         }
     }
 
-    /// Compares; gives the reason to stop, if there is one.
+    /// Returns an error message if this replica has diverged at the claim's position.
     async fn compare(&mut self, claim: StateClaim, doubted: bool) -> Option<String> {
         let at = claim.at;
         let hashes = self.compared.hashes.clone();
@@ -165,7 +165,7 @@ where
         }
     }
 
-    /// The hashes of all voters at a position; our own is not among them.
+    /// Fetches each voter's hash at a position. This replica and unreachable voters map to `None`.
     async fn ask_voters(&self, at: Cursor) -> BTreeMap<NodeId, Option<Digest>> {
         let metrics = self.replica.raft.metrics().borrow_watched().clone();
         let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
@@ -182,7 +182,7 @@ where
     }
 }
 
-/// Judges our hash by those of the voters, ours among them if we vote.
+/// Compares `ours` with the quorum's hash. It counts towards the quorum only if `me` is a voter.
 fn judge(me: NodeId, ours: Digest, voters: &BTreeMap<NodeId, Option<Digest>>) -> Judgement {
     let mut votes: BTreeMap<Digest, usize> = BTreeMap::new();
     for (voter, hash) in voters {
@@ -199,7 +199,7 @@ fn judge(me: NodeId, ours: Digest, voters: &BTreeMap<NodeId, Option<Digest>>) ->
     }
 }
 
-/// Starts the duty on the runtime.
+/// Spawns the divergence check.
 pub fn start<RT, SM>(agreement: Agreement<RT, SM>)
 where
     RT: AsyncRuntime,
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_stops_only_when_most_voters_have_another_hash() {
+    fn diverges_only_when_a_quorum_has_another_hash() {
         let (ours, theirs) = (Some(OURS), Some(THEIRS));
         assert_eq!(
             check(1, &[(1, None), (2, theirs), (3, theirs)]),
@@ -230,7 +230,7 @@ mod tests {
         );
         assert_eq!(check(1, &[(1, None), (2, ours), (3, theirs)]), Judgement::Sound);
         assert_eq!(check(1, &[(1, None), (2, theirs), (3, None)]), Judgement::Open);
-        // A learner has no voice.
+        // A learner's own hash does not count.
         assert_eq!(
             check(9, &[(1, theirs), (2, theirs), (3, None)]),
             Judgement::Diverged(THEIRS)

@@ -1,14 +1,13 @@
-//! Events that this replica stepped over, fetched from the others.
+//! Backfills the events that a replica skipped by installing a snapshot.
 //!
-//! A replica that was behind and took a snapshot in has the state, but not the events before it. It asks the other members for
-//! what follows its last event, keeps what comes, and goes on from there, so that a crash costs one piece. What nobody has any
-//! more is given up, and readers are told.
+//! A snapshot holds the state but not the events that led to it. The replica fetches them from other members and stores
+//! each chunk, so a crash loses at most one chunk of progress. Events that no member retains are marked as gone, which
+//! is reported to readers.
 //!
-//! The one rule: what a replica has acknowledged, it holds as an entry or as its events. So before a snapshot takes the place of
-//! entries that were never applied here, their events are fetched ([`Past::hold`]). An acknowledged entry lies on a majority of
-//! the disks, and therefore its events are never lost while a majority is sound. What remains: when nobody who has them answers
-//! in [`HOLD_MS`], the snapshot is taken in without them, because a cluster that stands still is worse; and a new voter counts
-//! as one before it has fetched what was there before it.
+//! A replica must hold every entry that it has acknowledged, or that entry's events, so that events survive as long as
+//! a quorum does. [`Past::hold`] therefore fetches the events of unapplied entries before a snapshot replaces them.
+//! There are two exceptions. If no node supplies them within [`HOLD_MS`], the snapshot is installed anyway, because a
+//! stalled cluster is worse. And a new voter counts towards the quorum before its backfill has finished.
 
 use std::io;
 use std::marker::PhantomData;
@@ -31,18 +30,17 @@ use openraft_rt::watch::WatchReceiver;
 
 use crate::wire::{EventsGiven, EventsWanted, kind};
 
-/// About how many bytes one answer has.
+/// Approximate size of one response.
 const PIECE_BYTES: usize = 1 << 20;
-/// Longest wait for one.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// Time between two looks for something to fetch.
+/// How often to check the event log for gaps.
 const LOOK: Duration = Duration::from_secs(1);
-/// Most that is fetched in a second: the whole of 10 GiB in five minutes, and a quarter of a slow disk.
+/// Backfill rate limit: 10 GiB in about five minutes, using a quarter of a slow disk's throughput.
 const BYTES_PER_S: u64 = 32 << 20;
-/// Longest time that a snapshot waits for the events of acknowledged entries: mostly a few hundred.
+/// How long a snapshot installation waits for the events of acknowledged entries, usually a few hundred.
 const HOLD_MS: u64 = 5_000;
 
-/// Answers other replicas that lack events. Serves [`Class::Events`].
+/// Serves other replicas' backfill requests on [`Class::Events`].
 pub(crate) struct PastService<RT> {
     events: EventLog,
     runtime: PhantomData<fn() -> RT>,
@@ -86,7 +84,7 @@ fn read(events: &EventLog, after: Cursor) -> Result<EventsGiven, EventsError> {
     }
 }
 
-/// This replica's event log, and the others whom it asks for what is missing there.
+/// Fetches missing events from peers into the local event log.
 pub(crate) struct Past {
     pub(crate) events: EventLog,
     pub(crate) transport: Arc<dyn Transport>,
@@ -94,7 +92,7 @@ pub(crate) struct Past {
 }
 
 impl Past {
-    /// Fetches events, and adopts the sender's telemetry floor as far as they are wanted, which is `upto` if set.
+    /// Requests the events after `after`, and adopts the sender's telemetry floor, capped at `upto` if set.
     async fn ask<RT: AsyncRuntime>(
         &self,
         node: NodeId,
@@ -122,8 +120,8 @@ impl Past {
         Ok(EventsGiven::Events(frames))
     }
 
-    /// Fetches the events of the entries up to `upto`, which this replica has acknowledged and not applied, before a snapshot of
-    /// `sender` takes their place.
+    /// Fetches the events of acknowledged but unapplied entries up to index `upto`, before a snapshot from `sender`
+    /// replaces them.
     pub(crate) async fn hold<RT: AsyncRuntime>(&self, sender: NodeId, members: &[NodeId], upto: u64) {
         let give_up_ms = self.clock.boot_ms() + HOLD_MS;
         let others = members.iter().copied().filter(|member| *member != sender);
@@ -141,7 +139,7 @@ impl Past {
                             break;
                         }
                     }
-                    // It has applied all that its snapshot covers, so there are no more.
+                    // The sender has applied everything in its snapshot, so there are no more events.
                     Ok(Ok(EventsGiven::Events(_))) if node == sender => return,
                     _ => break,
                 }
@@ -155,8 +153,7 @@ impl Past {
         );
     }
 
-    /// Keeps events that follow the last one here; those of entries behind `upto` are left for later. Gives an error when they do not
-    /// follow, or cannot be kept.
+    /// Appends events until the event log reaches index `upto`. Fails if they are out of sequence or cannot be written.
     async fn append<RT: AsyncRuntime>(&self, frames: Vec<Bytes>, upto: u64) -> io::Result<()> {
         let events = self.events.clone();
         RT::spawn_blocking(move || {
@@ -164,7 +161,7 @@ impl Past {
             let mut entries = records.chunk_by(|one, next| one.cursor.index == next.cursor.index);
             entries
                 .try_for_each(|entry| match entry.first() {
-                    // So that the next question ends it.
+                    // Skip only once `upto` is reached. That entry may have no events, and the caller loops until then.
                     Some(first) if first.cursor.index > upto && events.last().index >= upto => Ok(()),
                     _ => events.append(entry.to_vec()),
                 })
@@ -174,7 +171,7 @@ impl Past {
         .await?
     }
 
-    /// Puts events into the gap that they are missing in.
+    /// Writes fetched events into `gap`.
     async fn fill<RT: AsyncRuntime>(&self, gap: Gap, frames: Vec<Bytes>) -> io::Result<()> {
         let events = self.events.clone();
         RT::spawn_blocking(move || {
@@ -185,12 +182,12 @@ impl Past {
     }
 }
 
-/// Each frame proves itself by its checksum.
+/// Decodes the frames, verifying each checksum.
 fn decode(frames: &[Bytes]) -> Result<Vec<EventRecord>, FrameError> {
     frames.iter().map(|frame| EventRecord::decode(frame)).collect()
 }
 
-/// The duty that fills gaps, in the background.
+/// Background task that fills gaps in the event log.
 pub(crate) struct Backfill<RT, SM>
 where
     RT: AsyncRuntime,
@@ -199,7 +196,7 @@ where
     pub(crate) raft: Raft<Types<RT>, SM>,
     pub(crate) past: Arc<Past>,
     budget: Budget,
-    /// Who had events the last time: it is asked first.
+    /// The node that last supplied events. It is tried first.
     source: Option<NodeId>,
 }
 
@@ -233,7 +230,7 @@ where
         }
     }
 
-    /// Fetches the next events of a gap from whoever has them; gives false when it is worth a pause.
+    /// Fetches the next chunk of a gap from any member that has it. Returns whether the gap shrank.
     async fn fetch(&mut self, gap: Gap) -> bool {
         let Some(others) = self.others() else { return false };
         let (mut gone, mut all_lack_them) = (gap.upto, true);
@@ -259,7 +256,8 @@ where
         all_lack_them && self.give_up(gap, gone).await
     }
 
-    /// The other members, the best first; `None` while none are known, which is not the same as being alone.
+    /// Returns the other members: the last source, then voters, then learners. `None` means that the membership is
+    /// unknown, whereas an empty list means a single-node cluster.
     fn others(&self) -> Option<Vec<NodeId>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let members = metrics.membership_config.membership();

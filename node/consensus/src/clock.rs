@@ -1,7 +1,6 @@
-//! The cluster's time on one replica: the stamper, fed from applied entries and from both clocks.
+//! Cluster time on one replica: a thread-safe [`Stamper`] fed by applied entries and the local clocks.
 //!
-//! Owns the shared [`Stamper`]. The proposer takes stamps, a task of its own feeds it, the membership duty judges the wall clock. The one
-//! rule: both clocks are read here, together, and nowhere else in consensus.
+//! The boot clock and the wall clock are read together here, so the stamper always gets a consistent pair.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,29 +9,29 @@ use holdfast_proto::time::{Span, Timestamp};
 
 use crate::stamp::{Reading, Stamper};
 
-/// Tells the stamp of the last applied entry.
+/// Returns the timestamp of the last applied entry.
 pub type AppliedStamp = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
-/// The cluster's time, shared by the parts of a replica.
+/// A replica's estimate of cluster time, shared by its tasks.
 pub struct ClusterClock {
     clock: Arc<dyn Clock>,
     applied_stamp: AppliedStamp,
-    /// Last index on disk when the daemon started: what is applied up to there says nothing about the present.
+    /// Last log index on disk at startup. Timestamps up to there are replayed and do not reflect the current time.
     replayed_to: u64,
     heard: Mutex<Heard>,
     stamper: Mutex<Stamper>,
 }
 
-/// What applied entries have said of the time so far.
+/// The timestamp of the last applied entry, and whether log replay has finished.
 #[derive(Debug, Clone, Copy)]
 struct Heard {
     stamp: Timestamp,
-    /// Everything that was on disk at the start is applied.
+    /// Whether every entry that was on disk at startup has been applied.
     replayed: bool,
 }
 
 impl ClusterClock {
-    /// Begins from what the disk remembers.
+    /// Starts from the last applied timestamp. `replayed_to` is the last log index on disk.
     pub fn new(clock: Arc<dyn Clock>, applied_stamp: AppliedStamp, replayed_to: u64) -> Self {
         let now = reading(&*clock);
         let stamp = applied_stamp();
@@ -47,21 +46,20 @@ impl ClusterClock {
         }
     }
 
-    /// Milliseconds since this machine started.
+    /// Milliseconds since this machine booted.
     pub fn boot_ms(&self) -> u64 {
         self.clock.boot_ms()
     }
 
-    /// This machine's wall clock.
+    /// This machine's wall clock, in Unix milliseconds.
     pub fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
     }
 
-    /// Notes that the entry at `index` is applied.
+    /// Records that the entry at `index` has been applied.
     ///
-    /// An entry without a command (a leader's first, a change of members) carries no stamp and says nothing of the
-    /// time: taking the last stamp for its own would turn an idle cluster's time back to its last command, and a new
-    /// cluster's to 1970.
+    /// No-op and membership entries have no timestamp and leave the time alone. Treating the previous timestamp as
+    /// theirs would set an idle cluster's time back to its last command, and a new cluster's to 1970.
     pub fn applied(&self, index: u64) {
         let (mut heard, stamp) = self.follow_rewind();
         let live = heard.replayed;
@@ -69,7 +67,7 @@ impl ClusterClock {
         if stamp == heard.stamp {
             return;
         }
-        // A system call, so not for every entry.
+        // This is a system call, so make it at most once per second of cluster time.
         if live && stamp.0 / 1_000 != heard.stamp.0 / 1_000 {
             self.read_ntp_status();
         }
@@ -77,8 +75,8 @@ impl ClusterClock {
         self.with(|stamper, now| stamper.applied(stamp, live, now));
     }
 
-    /// Reads the applied stamp, and follows it if it has gone back. Every reader of the time does so first: against a rewound
-    /// state, the old time would expire every lease.
+    /// Reads the applied timestamp and rewinds the stamper if it has decreased. Call this before reading the time:
+    /// against a rewound state, the old time would expire every lease.
     fn follow_rewind(&self) -> (MutexGuard<'_, Heard>, Timestamp) {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = (self.applied_stamp)();
@@ -89,24 +87,24 @@ impl ClusterClock {
         (heard, stamp)
     }
 
-    /// Notes that the next entries come from another leader.
+    /// Records that subsequent entries come from another leader.
     pub(crate) fn change_leader(&self) {
         self.with(|stamper, _| stamper.change_leader());
     }
 
-    /// Keeps a running cluster's time from jumping, or allows it again.
+    /// Sets whether a running cluster's time is prevented from jumping.
     #[doc(hidden)]
     pub fn defer_jump(&self, defers: bool) {
         self.with(|stamper, _| stamper.defer_jump(defers));
     }
 
-    /// Begins to lead.
+    /// Switches to leader mode, given the median of the voters' wall clocks if known.
     pub fn lead(&self, median_wall_ms: Option<u64>) {
         self.read_ntp_status();
         self.with(|stamper, now| stamper.lead(median_wall_ms, now));
     }
 
-    /// Ends to lead.
+    /// Switches to follower mode.
     pub fn follow(&self) {
         self.with(|stamper, _| stamper.follow());
     }
@@ -117,13 +115,13 @@ impl ClusterClock {
         self.with(|stamper, now| stamper.judge(median_wall_ms, now));
     }
 
-    /// The stamp of the next entry, or of several that enter the log together.
+    /// Returns the timestamp for the next entry or batch of entries.
     pub fn take(&self) -> Timestamp {
         drop(self.follow_rewind());
         self.with(Stamper::take)
     }
 
-    /// The cluster's time as this replica believes it.
+    /// Returns this replica's estimate of cluster time.
     pub fn time(&self) -> Timestamp {
         drop(self.follow_rewind());
         self.with(|stamper, now| stamper.time(now))
@@ -141,7 +139,7 @@ impl ClusterClock {
         self.with(|stamper, now| stamper.awaits_jump(now))
     }
 
-    /// States that cluster time is the boot clock plus `anchor_ms`, so that a jump up to there needs no confirmation.
+    /// Declares that cluster time is the boot clock plus `anchor_ms`, so a jump up to that time needs no confirmation.
     pub fn anchor(&self, anchor_ms: u64) {
         self.with(|stamper, _| stamper.anchor(anchor_ms));
     }
@@ -194,7 +192,7 @@ mod tests {
 
     const NOON: u64 = 1_800_000_000_000;
 
-    /// A machine whose boot clock began an hour before noon.
+    /// A manually advanced clock that starts at noon, one hour after boot.
     struct Hands(AtomicU64);
 
     impl Clock for Hands {
@@ -207,7 +205,7 @@ mod tests {
         }
     }
 
-    /// A clock, its hands, and the stamp that the replica has applied.
+    /// Returns a cluster clock, its local clock and its applied timestamp.
     fn clock(replayed_to: u64) -> (ClusterClock, Arc<Hands>, Arc<AtomicU64>) {
         let (hands, applied) = (Arc::new(Hands(AtomicU64::new(0))), Arc::new(AtomicU64::new(0)));
         let stamp = applied.clone();
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_clusters_first_entry_does_not_date_it_to_1970() {
+    fn first_entry_does_not_set_time_to_1970() {
         let (clock, _, _) = clock(0);
         clock.applied(1);
         clock.lead(Some(NOON));
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leaders_first_entry_does_not_turn_an_idle_clusters_time_back() {
+    fn leader_noop_does_not_rewind_an_idle_cluster() {
         let (clock, hands, applied) = clock(0);
         clock.applied(1);
         applied.store(NOON, SeqCst);
@@ -240,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_stop_of_the_whole_cluster_the_new_leaders_first_entry_is_no_living_stamp() {
+    fn leader_noop_after_a_full_restart_is_not_a_live_timestamp() {
         let (clock, _, applied) = clock(10);
         applied.store(NOON - 600_000, SeqCst);
         clock.applied(10);
@@ -250,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewind_is_followed_as_soon_as_its_state_can_be_read() {
+    fn rewind_takes_effect_as_soon_as_it_is_applied() {
         let (clock, hands, applied) = clock(0);
         applied.store(2 * NOON, SeqCst);
         clock.applied(1);

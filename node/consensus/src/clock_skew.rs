@@ -1,7 +1,7 @@
-//! The voters' wall clocks, asked over the control class.
+//! Measures clock skew between voters.
 //!
-//! Owns the question and the median of the answers. A leader asks when it takes over after a stop, and now and then to find clocks
-//! that are wrong. The one rule: fewer than a quorum of answers is no answer.
+//! A leader samples their wall clocks when it takes over, and periodically to detect a wrong clock. A median is valid
+//! only if a quorum has responded.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use crate::clock::ClusterClock;
 use crate::stamp::median;
 use crate::wire::{Answer, Question, kind};
 
-/// How long the answers may take: longer than this, and a clock cannot be told from the way to it.
+/// With a longer round trip, skew cannot be distinguished from network latency.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// Least time that the remaining voters have once a quorum has answered, in milliseconds.
+/// Minimum wait for the remaining voters once a quorum has responded.
 const GRACE_MS: u64 = 20;
 
-/// Asks the voters.
+/// Samples the voters' wall clocks over [`Class::Control`].
 pub struct Walls<RT> {
     me: NodeId,
     transport: Arc<dyn Transport>,
@@ -35,7 +35,7 @@ pub struct Walls<RT> {
 }
 
 impl<RT: AsyncRuntime> Walls<RT> {
-    /// For the replica `me`.
+    /// Creates a sampler for replica `me`.
     pub fn new(me: NodeId, transport: Arc<dyn Transport>, clock: Arc<ClusterClock>) -> Self {
         Self {
             me,
@@ -45,7 +45,8 @@ impl<RT: AsyncRuntime> Walls<RT> {
         }
     }
 
-    /// Offsets of the voters' wall clocks to this machine's, in milliseconds; half of the way there and back is taken off.
+    /// Returns each responding voter's offset from the local wall clock in milliseconds, corrected by half the round
+    /// trip.
     pub async fn offsets(&self, metrics: &RaftMetrics<Types<RT>>) -> Vec<(NodeId, i64)> {
         let voters: Vec<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
         let answers = join_all(voters.iter().map(|voter| self.offset(*voter))).await;
@@ -56,8 +57,8 @@ impl<RT: AsyncRuntime> Walls<RT> {
             .collect()
     }
 
-    /// The median of the voters' wall clocks now, when a quorum told it. The others are hardly waited for: a new leader
-    /// asks, whose predecessor may be dead, and every write waits with it.
+    /// Returns the median of the voters' wall clocks, or `None` without a quorum. Stragglers get only a short grace
+    /// period: the previous leader may be dead, and a new leader's writes block on this call.
     pub async fn median(&self, voters: &[NodeId]) -> Option<u64> {
         let (began_ms, mut offsets) = (self.clock.boot_ms(), Vec::new());
         let ask = |voter: NodeId| async move { Some((voter, self.offset(voter).await?)) };
@@ -65,7 +66,7 @@ impl<RT: AsyncRuntime> Walls<RT> {
         while offsets.len() <= voters.len() / 2 {
             offsets.extend(asked.next().await?);
         }
-        // Whoever lives answers about as soon as the first ones did.
+        // A live voter should respond about as fast as the quorum did.
         let grace_ms = self.clock.boot_ms().saturating_sub(began_ms).max(GRACE_MS);
         let rest = async {
             while let Some(answer) = asked.next().await {
@@ -76,7 +77,7 @@ impl<RT: AsyncRuntime> Walls<RT> {
         self.median_of(&offsets)
     }
 
-    /// The median of some offsets, as a wall clock now.
+    /// Returns the local wall clock adjusted by the median of `offsets`.
     pub fn median_of(&self, offsets: &[(NodeId, i64)]) -> Option<u64> {
         let here = self.clock.wall_ms();
         median(

@@ -1,11 +1,10 @@
-//! What a replica's Raft log may let go, and when its state is written down.
+//! Raft log compaction and snapshot scheduling, on every replica.
 //!
-//! Owns every purge of the log: openraft's own policy is off, because it looks at the newest snapshot only. Runs on each
-//! replica. The one rule: an entry stays until the older of two whole snapshots covers it, so that a damaged newest one
-//! can be fallen back from, and until no follower is being sent a snapshot that ends before it, so that the follower can
-//! go on from there and does not need another.
+//! openraft's purge policy is disabled because it considers only the newest snapshot. Here an entry is purged once the
+//! older of two complete snapshots covers it, so that recovery can fall back if the newest is corrupt. Entries after a
+//! snapshot in transfer are also kept, so that the follower can catch up without another snapshot.
 //!
-//! openraft takes a snapshot after so many entries; here one is taken when the log has grown large, or is old.
+//! openraft triggers snapshots by entry count. This module adds triggers for log size and snapshot age.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,16 +19,16 @@ use openraft::{AsyncRuntime, Raft};
 use openraft_rt::Instant;
 use openraft_rt::watch::WatchReceiver;
 
-/// How often the log is looked at.
+/// How often to check the log.
 const PERIOD: Duration = Duration::from_secs(2);
-/// A log larger than this is written down in a snapshot, however few entries it has.
+/// A larger log triggers a snapshot, regardless of its entry count.
 const LOG_BYTES_MAX: u64 = 1 << 30;
-/// A snapshot older than this is followed by another one, if anything was applied since.
+/// An older snapshot triggers a new one, if any entry has been applied since.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
-/// Snapshots that are taken for the log's size are at least this far apart: the log shrinks only after the second one.
+/// Minimum interval between triggers. An oversized log shrinks only after the second snapshot.
 const SNAPSHOT_APART: Duration = Duration::from_secs(60);
 
-/// Snapshots that are on their way to followers.
+/// Tracks the snapshots being sent to followers.
 #[derive(Debug, Default)]
 pub struct Departures {
     by_ticket: Mutex<Sending>,
@@ -41,7 +40,7 @@ struct Sending {
     ends: BTreeMap<u64, u64>,
 }
 
-/// One snapshot on its way; dropped when it has arrived or was given up.
+/// Keeps the entries after a snapshot in the log. Drop it when the transfer completes or fails.
 #[derive(Debug)]
 pub struct Departure {
     departures: Arc<Departures>,
@@ -53,7 +52,7 @@ impl Departures {
         self.by_ticket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that a snapshot that ends with entry `end` is being sent.
+    /// Registers the transfer of a snapshot whose last log index is `end`.
     pub fn begin(self: &Arc<Self>, end: u64) -> Departure {
         let mut sending = self.held();
         sending.next += 1;
@@ -65,7 +64,7 @@ impl Departures {
         }
     }
 
-    /// The lowest end of those that are on their way.
+    /// Returns the lowest last index among the snapshots in transfer.
     fn lowest(&self) -> Option<u64> {
         self.held().ends.values().min().copied()
     }
@@ -77,20 +76,20 @@ impl Drop for Departure {
     }
 }
 
-/// What the storage says about itself. May block; called off the async threads.
+/// The storage information that compaction needs.
 pub trait Kept: Send + Sync + 'static {
-    /// The last entry that every snapshot kept for a fall-back covers.
+    /// Returns the last index that every retained snapshot covers. May block, so it runs on a blocking thread.
     fn covered(&self) -> std::io::Result<Option<u64>>;
 
-    /// Bytes that the Raft log takes.
+    /// Returns the size of the Raft log on disk.
     fn log_bytes(&self) -> u64;
 }
 
-/// The storage crate's log and snapshots.
+/// [`Kept`] for the on-disk log and snapshots.
 pub struct Stored<RT: AsyncRuntime> {
-    /// The snapshots.
+    /// The snapshot store.
     pub snapshots: SnapshotStore,
-    /// The log.
+    /// The Raft log.
     pub log: RaftLog<RT>,
 }
 
@@ -104,7 +103,7 @@ impl<RT: AsyncRuntime> Kept for Stored<RT> {
     }
 }
 
-/// The duty.
+/// Background task that triggers snapshots and purges the log.
 pub struct Compaction<RT, SM>
 where
     RT: AsyncRuntime,
@@ -113,10 +112,10 @@ where
     raft: Raft<Types<RT>, SM>,
     kept: Arc<dyn Kept>,
     departures: Arc<Departures>,
-    /// The lowest end that was on its way when it was looked at last: a follower that has just taken a snapshot in has
-    /// not asked for the entries after it yet.
+    /// The lowest index in transfer at the previous check. A follower that has just installed a snapshot has not yet
+    /// received the entries after it.
     departed: Option<u64>,
-    /// The newest snapshot, and since when it is that.
+    /// The newest snapshot's last index, and when it was first observed.
     newest: (Option<u64>, RT::Instant),
     asked: Option<RT::Instant>,
 }
@@ -126,7 +125,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// For one replica.
+    /// Creates the task without starting it.
     pub fn new(raft: Raft<Types<RT>, SM>, kept: Arc<dyn Kept>, departures: Arc<Departures>) -> Self {
         Self {
             raft,
@@ -189,13 +188,13 @@ where
     }
 }
 
-/// The last entry that may go, if any.
+/// Returns the last index that may be purged, if any.
 fn purge_upto(covered: Option<u64>, sending: Option<u64>, departed: Option<u64>) -> Option<u64> {
     let ends = [sending, departed].into_iter().flatten();
     covered.map(|covered| ends.fold(covered, u64::min))
 }
 
-/// Starts the duty on the runtime.
+/// Spawns the compaction task.
 pub fn start<RT, SM>(compaction: Compaction<RT, SM>)
 where
     RT: AsyncRuntime,
@@ -209,9 +208,9 @@ where
 mod tests {
     use super::*;
 
-    /// Seen in other systems: the log was purged while a follower took a snapshot in, so that it needed the next one, for ever.
+    /// Purging during a transfer could leave a follower needing one snapshot after another.
     #[test]
-    fn nothing_goes_that_a_fall_back_or_a_follower_needs() {
+    fn purge_keeps_entries_needed_for_fallback_or_transfer() {
         assert_eq!(purge_upto(None, None, None), None);
         assert_eq!(purge_upto(Some(100), None, None), Some(100));
         assert_eq!(purge_upto(Some(100), Some(40), None), Some(40));
@@ -220,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_departure_counts_until_it_is_over() {
+    fn transfer_pins_the_log_until_dropped() {
         let departures = Arc::new(Departures::default());
         let first = departures.begin(7);
         let second = departures.begin(5);

@@ -1,38 +1,37 @@
-//! How openraft is set, and why: the one place that names its options.
+//! openraft configuration.
 //!
-//! Called by whoever starts a replica: `boot.rs`, and the simulator. The one rule: three defaults of openraft are unsafe or unfit here and
-//! are set whatever the profile: leader restore is off (a leader that lost unsynced entries would go on without a vote), pre-vote is on,
-//! and log reversion stays off.
+//! Every profile disables leader restore (a leader that lost unsynced entries would resume without an election),
+//! enables pre-vote and forbids log reversion.
 
 use std::sync::Arc;
 
 use holdfast_proto::id::ClusterId;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
-/// How far apart the voters are.
+/// Raft timing profile, chosen by the latency between voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Profile {
-    /// One metro: a leader is missed after a quarter of a second.
+    /// Voters in one metro area, with an election timeout of 250 to 450 ms.
     #[default]
     Metro,
-    /// Voters over a wide area.
+    /// Voters across a WAN, with an election timeout of 1.2 to 2.4 s.
     Wan,
 }
 
-/// Entries between two snapshots: as many as a start reads back in two thirds of a second. With 200,000 a busy log spent a twentieth of
-/// its CPU on writing the state down, with 100,000 a tenth. With more, whoever was away for a million gets them all one by one, which
-/// takes twice as long as a snapshot.
+/// Entries between snapshots; replaying this many at startup takes about 0.7 s. Under load, snapshots cost 5 % of CPU
+/// at 200,000 and 10 % at 100,000. With a larger value, a follower that is a million entries behind would catch up from
+/// the log, which takes twice as long as a snapshot.
 const SNAPSHOT_EVERY: u64 = 400_000;
 
-/// Makes the configuration of one replica.
+/// Builds the openraft configuration for a replica.
 ///
 /// # Errors
-/// Never for these values; a test says so. The type is openraft's.
+/// If openraft's validation fails, which a test rules out for both profiles.
 pub fn config(cluster: ClusterId, profile: Profile) -> Result<Arc<Config>, ConfigError> {
-    // An election begins `max + random(min..max)` after the last heartbeat: 0.7 to 0.9 s in one metro. The quorum
-    // rounds of the node lease are heartbeats too, never farther apart than 0.4 s: while they go on openraft's ticker
-    // sleeps (see [`crate::ticker`]). Awake, its loop turns every fifth of the first time, and a heartbeat is left out when
-    // a follower has acknowledged anything within the fourth.
+    // An election starts `max + random(min..max)` after the last heartbeat: 0.7 to 0.9 s for `Metro`. Node lease quorum
+    // rounds double as heartbeats and are at most 0.4 s apart, so openraft's ticker is paused while they run (see
+    // [`crate::ticker`]). Otherwise it ticks five times per `heartbeat_interval`, and skips the heartbeat to a follower
+    // that has acknowledged anything within `heartbeat_min_interval`.
     let (heartbeat_interval, election_timeout_min, election_timeout_max, heartbeat_min_interval) = match profile {
         Profile::Metro => (120, 250, 450, 105),
         Profile::Wan => (400, 1_200, 2_400, 600),
@@ -43,16 +42,16 @@ pub fn config(cluster: ClusterId, profile: Profile) -> Result<Arc<Config>, Confi
         heartbeat_min_interval: Some(heartbeat_min_interval),
         election_timeout_min,
         election_timeout_max,
-        // The default of 300 caps what one fsync can take with it.
+        // The default of 300 would limit the entries per fsync.
         max_payload_entries: 4_096,
         max_append_entries: Some(4_096),
         api_batch_capacity: 4_096,
-        // The transfer watches its own progress; this bounds nothing but a stuck installation. The default is 200 ms.
+        // Transfers have their own progress timeout, so this only bounds a stuck installation. The default is 200 ms.
         install_snapshot_timeout: 600_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        // Must exceed what lies between two snapshots, or a snapshot would not help a laggard.
+        // Must exceed the snapshot interval, or a follower could still be lagging after a snapshot.
         replication_lag_threshold: 2 * SNAPSHOT_EVERY,
-        // openraft's own policy looks at the newest snapshot only; [`crate::compaction`] decides what may go.
+        // Disables openraft's purging in favour of [`crate::compaction`].
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
@@ -68,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_profiles_are_valid_and_keep_the_three_rules() {
+    fn both_profiles_are_valid_and_set_the_safety_options() {
         for profile in [Profile::Metro, Profile::Wan] {
             let config = config(ClusterId([1; 16]), profile).unwrap();
             assert_eq!(config.enable_leader_restore, Some(false));

@@ -1,8 +1,7 @@
-//! Questions of other nodes to this one: commands to propose, read indexes, the wall clock, the authority's key.
+//! Serves control requests from other nodes, such as forwarded proposals, read indexes, clock samples and the CA key.
 //!
-//! Owns the answering side of the control class for consensus. The one rule: a command is proposed only for the node that sent it. Its origin
-//! must be that node, a node's principal must be that node, and a bearer's command is not taken from a node whose role never votes: such
-//! a node authenticates nobody for the cluster.
+//! A forwarded command must originate from its sender, and a node principal must be that sender. Workers cannot forward
+//! client commands, because they are not trusted to authenticate callers.
 
 use std::sync::Arc;
 
@@ -28,29 +27,29 @@ use crate::proposer::Submitted;
 use crate::replica::{Replica, outcome, oversize};
 use crate::wire::{Answer, Question, kind};
 
-/// Gives the authority's key, on a node that holds it.
+/// Returns the CA key, if this node holds it.
 pub type AuthorityKey = Arc<dyn Fn() -> Option<Secret<String>> + Send + Sync>;
 
-/// What to do when this node's disk was found to have forgotten; told which leader found it.
+/// Called with the ID of the voter that found this node to have lost acknowledged entries.
 pub type OnForgot = Arc<dyn Fn(NodeId) + Send + Sync>;
 
-/// Answers questions of kind [`kind::QUESTION`].
+/// Handles [`kind::QUESTION`] frames.
 pub struct QuestionService<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// The replica.
+    /// The local replica.
     pub replica: Arc<Replica<RT, SM>>,
-    /// Whose role votes.
+    /// Whether a node's role allows it to vote.
     pub may_vote: MayVote,
-    /// The authority's key.
+    /// Reads the CA key.
     pub authority_key: AuthorityKey,
-    /// What replicas have promised, as far as it is known here.
+    /// The acknowledged log indexes known to this replica.
     pub promises: Arc<Promises>,
-    /// This replica's hashes of its state.
+    /// This replica's state hashes.
     pub hashes: Arc<Compared>,
-    /// Called when a leader found that this node's disk remembers less than it promised. The node must stop.
+    /// Called when a voter reports that this node has lost acknowledged entries. The node must stop.
     pub on_forgot: OnForgot,
 }
 
@@ -80,7 +79,7 @@ where
                 self.promises.note(promised);
                 Ok(Answer::Noted)
             }
-            // A node that never votes compares its state too.
+            // Not restricted to voters: learners check for divergence too.
             Question::StateHash(at) => {
                 let hashes = self.hashes.clone();
                 let hash = RT::spawn_blocking(move || hashes.asked(at))
@@ -111,7 +110,7 @@ where
         })
     }
 
-    /// Voters hold the authority's key, so that a machine can join while any of them is up.
+    /// Every voter holds the CA key, so that any of them can admit a new node.
     fn give_key(&self, from: NodeId) -> Result<Answer, Refusal> {
         self.only_key_holders(from)?;
         match (self.authority_key)() {
@@ -170,7 +169,7 @@ fn told(outcome: Outcome) -> Answer {
     }
 }
 
-/// Refuses a command that its sender may not bring.
+/// Rejects a command that `from` is not allowed to forward.
 fn speaks_for_itself(from: NodeId, envelope: &Envelope, may_vote: &MayVote) -> Result<(), Refusal> {
     let refuse = |text: String| {
         tracing::warn!(%from, "rejected a command: {text}");
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_brings_its_own_commands_only() {
+    fn node_may_forward_only_its_own_commands() {
         let operator = || Principal::Bearer {
             token: TokenId(1),
             role: Role::Operator,
@@ -247,7 +246,7 @@ mod tests {
         assert!(!check(HERE, Principal::Node(OTHER), false));
         assert!(
             !check(HERE, operator(), true),
-            "a worker's certificate brings an operator's command"
+            "a worker must not forward an operator's command"
         );
     }
 }

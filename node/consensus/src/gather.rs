@@ -1,7 +1,8 @@
-//! Gathers a gang's reports on the leader, so that each phase takes one log entry and not one for every node.
+//! Batches a gang's reports on the leader, so that each phase takes one log entry instead of one per node.
 //!
-//! The rules cannot tell a held report from one that the network has delayed. The last report of a phase is never held, so a
-//! lease starts, ends and is metered at the same moments. Nothing here is durable: a node repeats a report until it has applied it.
+//! To the state machine, a held report looks like one delayed by the network. The last report of a phase is never held,
+//! so batching does not change when a lease starts, ends or is metered. Batches are not durable: a node resends a
+//! report until it sees it applied.
 
 mod demand;
 #[cfg(test)]
@@ -33,13 +34,13 @@ const WINDOW_EACH: Duration = Duration::from_millis(25);
 const WINDOW_MAX: Duration = Duration::from_secs(3);
 /// How often open batches are compared with the state, in which other entries may complete them.
 const REVIEW_EVERY: Duration = Duration::from_millis(20);
-/// About the size of one encoded report.
+/// Approximate size of one encoded report.
 const REPORT_BYTES: usize = 128;
 
 type Proposer<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<Pending<RT>>;
 type Arrival = (GangAttempt, NodeId, Report, oneshot::Sender<Submitted>);
 
-/// The way in to the gathering task.
+/// Handle for submitting reports to the batching task.
 pub(crate) struct Gatherer {
     me: NodeId,
     state: ReadState,
@@ -61,7 +62,7 @@ impl Gatherer {
     /// Returns the outcome of the report's batch, or `None` at once if the command needs an entry of its own.
     pub(crate) async fn submit(&self, envelope: &Envelope) -> Option<Submitted> {
         let (named, node, report) = Report::of(&envelope.command)?;
-        // The batch is in the leader's name, so the rules can no longer check who sent the report.
+        // The leader proposes the batch as itself, so the state machine cannot check the report's sender.
         let is_own = envelope.origin == node && envelope.principal == Principal::Node(node);
         let may_gather = |state: &State| {
             state.cluster.level >= RESILIENCE
@@ -77,7 +78,7 @@ impl Gatherer {
     }
 }
 
-/// A node's newest report, and everyone who waits for its outcome.
+/// A node's latest report, and the callers waiting for its outcome.
 struct Held {
     report: Report,
     callers: Vec<oneshot::Sender<Submitted>>,
@@ -86,7 +87,7 @@ struct Held {
 impl Held {
     fn answer(self, submitted: &Submitted) {
         for caller in self.callers {
-            // It may have timed out.
+            // The caller may have timed out.
             let _ = caller.send(submitted.clone());
         }
     }
@@ -100,7 +101,7 @@ struct Batch<RT: AsyncRuntime> {
 }
 
 impl<RT: AsyncRuntime> Batch<RT> {
-    /// Answers the duplicates, and returns whether the wait is over.
+    /// Responds to duplicates, and returns whether the batch should stop waiting.
     fn review(&mut self, state: &State, named: GangAttempt) -> bool {
         let Some(gang) = Gang::find(state, named) else {
             return true;
@@ -121,7 +122,7 @@ impl<RT: AsyncRuntime> Batch<RT> {
         is_complete || is_urgent || self.held.is_empty() || self.opened.elapsed() >= window
     }
 
-    /// Returns the proposal, and answers the callers once it is decided.
+    /// Builds the batch's proposal, and responds to the callers once it is decided.
     fn propose(self, me: NodeId, named: GangAttempt) -> Pending<RT> {
         let held = self.held;
         let reports = held.iter().map(|(node, held)| (*node, held.report.clone()));
@@ -143,7 +144,7 @@ impl<RT: AsyncRuntime> Batch<RT> {
     }
 }
 
-/// Leaves the events out, or every rank would be sent those of all ranks.
+/// Omits the events, or each rank would receive those of every rank.
 fn applied(index: u64) -> Submitted {
     let outcome = Ok(Told::default());
     Submitted::Decided(Reply { index, outcome })

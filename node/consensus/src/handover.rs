@@ -20,7 +20,7 @@ use crate::replica::Replica;
 use crate::voters::Departures;
 use crate::wire::{Answer, Question};
 
-/// A node that takes longer to respond is not relied on.
+/// A slower node is treated as unreachable.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
 /// Entries that a node may be behind and still count as caught up.
 const BEHIND_MAX: u64 = 1_000;
@@ -32,7 +32,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// Makes the membership duty follow drains and removals.
+    /// Makes the membership task react to drains and removals.
     #[doc(hidden)]
     pub fn follow_departures(&self, read: impl Fn() -> Option<Departures> + Send + Sync + 'static) {
         let is_first = self.departures.set(Arc::new(read)).is_ok();
@@ -89,7 +89,7 @@ where
         }
     }
 
-    /// Returns the other nodes among `nodes` that respond, and whether each has the key that `question` requests.
+    /// Sends a key request to the peers in `nodes`. Returns those that respond, and whether each has the key.
     pub(crate) async fn key_holders(&self, nodes: &BTreeSet<NodeId>, question: &Question) -> BTreeMap<NodeId, bool> {
         let ask = |node: NodeId| async move {
             match self.ask_within(RESPONSE_WITHIN, node, question).await {
@@ -110,8 +110,8 @@ pub(crate) fn is_caught_up<RT: AsyncRuntime>(node: NodeId, metrics: &RaftMetrics
     matched.is_some_and(|matched| matched.index + BEHIND_MAX >= committed)
 }
 
-/// Whether both halves of the joint configuration have a responding quorum, and no holder of the CA key goes before the voters that
-/// stay have it. `has_key` lists the nodes that have just responded.
+/// Whether both halves of the joint configuration have a responding quorum, and no holder of the CA key is demoted before the
+/// remaining voters have it. `has_key` lists the nodes that have just responded.
 pub(crate) fn is_safe(old: &BTreeSet<NodeId>, new: &BTreeSet<NodeId>, has_key: &BTreeMap<NodeId, bool>) -> bool {
     let has_quorum = |set: &BTreeSet<NodeId>| 2 * has_key.keys().filter(|node| set.contains(node)).count() > set.len();
     let holder_goes = old.difference(new).any(|node| has_key.get(node) == Some(&true));

@@ -1,7 +1,6 @@
-//! Who leads, as this replica sees it.
+//! Leadership state, derived from openraft's metrics.
 //!
-//! Owns the reading of openraft's metrics. The scheduler, the node lease and the membership duty work only while they lead. The one rule:
-//! leaders are compared whole, term and node: here a leader may be succeeded within its term, so a term alone names nobody.
+//! In openraft one leader can succeed another within a term, so always identify a leader by both term and node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,21 +11,22 @@ use openraft::{AsyncRuntime, RaftMetrics};
 
 use crate::ReadError;
 
-/// Who leads.
+/// This replica's view of the current leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// The present term. Two leaders may share it; compare it together with `leader`.
+    /// The current term. Two leaders may share it, so compare it together with `leader`.
     pub term: u64,
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub is_self: bool,
-    /// Whether this replica leads and has applied an entry of this leadership: from then on its state is the cluster's.
+    /// Whether this replica is the leader and has applied one of its own entries, and thus all earlier committed
+    /// entries.
     pub own_term_applied: bool,
 }
 
 impl Leadership {
-    /// Reads it from openraft's metrics.
+    /// Derives the leadership state from openraft's metrics.
     pub fn of<RT: AsyncRuntime>(metrics: &RaftMetrics<Types<RT>>) -> Self {
         let leading = leading(metrics);
         Self {
@@ -38,24 +38,25 @@ impl Leadership {
     }
 }
 
-/// The leadership that this replica holds, if it does.
+/// Returns this replica's leader ID if it is the leader.
 pub fn leading<RT: AsyncRuntime>(metrics: &RaftMetrics<Types<RT>>) -> Option<LeaderId> {
     let own = metrics.state.is_leader() && metrics.vote.committed && metrics.vote.leader_id.node_id == metrics.id;
     own.then_some(metrics.vote.leader_id)
 }
 
-/// When this replica last heard its leader, on the boot clock. openraft names the last leader until another is elected,
-/// which without a majority is for ever; this tells how much the name is worth.
+/// Boot-clock time of the last message from the leader. openraft reports the last leader until another is elected,
+/// which never happens without a quorum, so this shows how stale that report is.
 #[derive(Debug, Default)]
 pub struct Pulse(AtomicU64);
 
 impl Pulse {
-    /// Notes that the leader was heard.
+    /// Records a message from the leader.
     pub fn beat(&self, boot_ms: u64) {
+        // Zero is reserved for "never".
         self.0.store(boot_ms.max(1), Ordering::Relaxed);
     }
 
-    /// How long ago that was; `None` when it has never been.
+    /// Returns the time since the leader's last message, or `None` if there has been none.
     pub fn silent_ms(&self, boot_ms: u64) -> Option<u64> {
         let last = self.0.load(Ordering::Relaxed);
         (last > 0).then(|| boot_ms.saturating_sub(last))
@@ -65,21 +66,21 @@ impl Pulse {
 /// A leadership that a quorum has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Confirmed {
-    /// What was committed when the round began: a barrier for whoever acts on the answer.
+    /// The read index: the commit index when the round began. Apply up to it before acting on the confirmation.
     pub index: u64,
-    /// The leadership.
+    /// The leadership that was confirmed.
     pub leadership: Leadership,
 }
 
-/// Tells who leads, and proves it.
+/// Observes and confirms leadership.
 pub trait Lead: Send + Sync + 'static {
-    /// Who leads, as this replica knows now.
+    /// Returns this replica's current view, which may be stale.
     fn leadership(&self) -> Leadership;
 
-    /// Waits until it differs from `seen`.
+    /// Waits until the leadership differs from `seen`.
     fn changed(&self, seen: Leadership) -> BoxFuture<'_, Leadership>;
 
-    /// Asks a quorum, in a round that begins after the call, whether this replica still leads. Fails on any other node, and on a
-    /// leader that has not applied an entry of its own leadership.
+    /// Confirms leadership with a quorum round that starts after the call. Fails unless this replica is the leader and
+    /// has applied one of its own entries.
     fn confirm(&self) -> BoxFuture<'_, Result<Confirmed, ReadError>>;
 }

@@ -17,7 +17,7 @@ const APPEND_GAP_EACH: Duration = Duration::from_millis(2);
 const APPEND_GAP_MAX: Duration = Duration::from_millis(250);
 /// The first entry after a pause waits this fraction of the gap, for its commit and for entries that it causes.
 const LINGER_DIVISOR: u32 = 16;
-/// The same for heartbeats. After two silent seconds, a learner reports that it has no leader.
+/// The same for heartbeats. After two seconds without one, a learner reports that it has no leader.
 const HEARTBEAT_GAP_EACH: Duration = Duration::from_millis(20);
 const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(900);
 /// From this many learners on, their responses to heartbeats reach openraft together, this long after the round began.
@@ -25,12 +25,12 @@ const ALIGNED_FROM: usize = 16;
 const ALIGNED_AFTER: Duration = Duration::from_millis(20);
 /// A learner that is sent this many entries at once is catching up, and is not held back.
 const CATCHING_UP_ENTRIES: usize = 1_024;
-/// Snapshots on their way to learners at once. More would only slow each other and the leader's log.
+/// Maximum concurrent snapshot transfers to learners. More would only slow each other and the leader's log.
 const SNAPSHOTS_MAX: usize = 4;
 
 /// The learners of this leader.
 pub(crate) struct Learners<RT: AsyncRuntime> {
-    /// Each with the time of its last heartbeat.
+    /// Time of the last heartbeat to each learner.
     all: Mutex<BTreeMap<u64, Option<RT::Instant>>>,
     snapshots: Semaphore,
 }
@@ -49,7 +49,7 @@ impl<RT: AsyncRuntime> Learners<RT> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the current membership. A node that is not named is treated as a voter.
+    /// Updates the set of learners. Any other node is treated as a voter.
     pub(crate) fn set(&self, learners: impl Iterator<Item = u64>) {
         let (learners, mut all) = (BTreeSet::from_iter(learners), self.all());
         if !all.keys().eq(&learners) {
@@ -60,7 +60,7 @@ impl<RT: AsyncRuntime> Learners<RT> {
         }
     }
 
-    /// Whether a heartbeat is to be sent now, which is then noted.
+    /// Whether a heartbeat is due. If so, records it as sent.
     pub(crate) fn is_heartbeat_due(&self, node: u64) -> bool {
         let mut all = self.all();
         let gap = (HEARTBEAT_GAP_EACH * all.len() as u32).min(HEARTBEAT_GAP_MAX);
@@ -74,7 +74,7 @@ impl<RT: AsyncRuntime> Learners<RT> {
         }
     }
 
-    /// Holds a learner's response back for the others'. Each turn of openraft's loop rebuilds the metrics of all nodes.
+    /// Delays a learner's response to batch it with others: each openraft loop iteration rebuilds all nodes' metrics.
     pub(crate) async fn align_response(&self, node: u64, sent: RT::Instant) {
         let is_aligned = {
             let all = self.all();
@@ -102,7 +102,7 @@ impl<RT: AsyncRuntime> Learners<RT> {
     }
 }
 
-/// Joins a learner's consecutive appends. The response to the joined one stands for all of them.
+/// Merges a learner's consecutive appends into one request, whose response covers them all.
 pub(crate) fn batched<RT, S>(
     node: u64,
     learners: Arc<Learners<RT>>,

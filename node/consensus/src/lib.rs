@@ -39,39 +39,39 @@ use holdfast_proto::command::Envelope;
 use holdfast_proto::event::Event;
 use holdfast_proto::rejection::Rejection;
 
-/// What became of a proposed command.
+/// The outcome of a proposed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It took effect, and is durable on a quorum.
+    /// The command took effect and is durable on a quorum.
     Applied {
-        /// Log index of its entry; for a repeated request, of the first one.
+        /// Log index of its entry, or of the original entry for a retried request.
         index: u64,
-        /// What it was decided into.
+        /// The events that it produced.
         events: Vec<Event>,
     },
-    /// It was decided against; it has no effect and never will.
+    /// The command was rejected and will never take effect.
     Refused {
-        /// Why.
+        /// The reason for the rejection.
         rejection: Rejection,
         /// Log index of its entry.
         index: u64,
     },
-    /// It may or may not take effect. A retry with the same request id is safe.
+    /// The command may or may not take effect. Retrying with the same request ID is safe.
     Unknown {
-        /// What stood in the way, for a person.
+        /// Human-readable cause.
         reason: String,
     },
 }
 
-/// Puts commands into the log, from any node.
+/// Proposes commands to the Raft log, from any node.
 pub trait Propose: Send + Sync + 'static {
-    /// Proposes `envelope`, whose stamp is 0: the leader sets it. A follower passes it on; the leader checks that the origin in it is
-    /// the node that it came from.
+    /// Proposes `envelope`. Leave its timestamp at 0 for the leader to set. A follower forwards it, and the leader
+    /// checks that its origin is the sender.
     fn propose(&self, envelope: Envelope) -> BoxFuture<'_, Outcome>;
 
-    /// Proposes several that are ready together, and gives their outcomes in the same order. On the leader they enter the log as one
-    /// batch. `bytes` is about what they take when encoded. Without `events` the outcomes need not say what was decided. The default
-    /// proposes one after the other.
+    /// Proposes several commands and returns their outcomes in order. On the leader they are appended as one batch.
+    /// `bytes` is their approximate encoded size. If `events` is false, the outcomes may omit their events. The default
+    /// implementation proposes them sequentially.
     fn propose_many(&self, envelopes: Vec<Envelope>, bytes: usize, events: bool) -> BoxFuture<'_, Vec<Outcome>> {
         let _ = (bytes, events);
         Box::pin(async move {
@@ -84,17 +84,17 @@ pub trait Propose: Send + Sync + 'static {
     }
 }
 
-/// Why a read could not be made sure to be fresh.
+/// A linearizable read could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot confirm a linearizable read: {reason}")]
 pub struct ReadError {
-    /// What stood in the way, for a person.
+    /// Human-readable cause.
     pub reason: String,
 }
 
 /// Makes reads of the local state linearizable, on any node.
 pub trait Linearize: Send + Sync + 'static {
-    /// Waits until the local state includes everything acknowledged before the call; gives the read index.
+    /// Waits until the local state includes every write acknowledged before the call, and returns the read index.
     fn linearize(&self) -> BoxFuture<'_, Result<u64, ReadError>>;
 }
 

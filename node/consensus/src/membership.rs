@@ -1,8 +1,8 @@
-//! The leader's duty towards the members: who is replicated to, and who votes.
+//! Reconciles Raft membership with the nodes in the applied state.
 //!
-//! Owns every change of openraft's membership, so that changes never overlap. Runs on each replica and acts only while it leads. It makes
-//! learners of nodes that joined, voters of those that [`crate::voters`] chooses, takes removed nodes out, finishes a change that an
-//! earlier leader left half done, and writes into the log who votes. The one rule: a node votes only after it was seen to keep up.
+//! One task makes all membership changes, so they never overlap. On the leader it adds joined nodes as learners,
+//! promotes those that [`crate::voters`] selects, drops removed nodes, completes a joint configuration left by an
+//! earlier leader and records the voters in the log. A learner is promoted only once it has caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,49 +33,49 @@ use crate::voters::{Candidate, Departures, plan};
 use crate::wire::{Answer, Question};
 use crate::{Outcome, Propose};
 
-/// Shortest time between two looks at the members.
+/// Minimum interval between reconciliations.
 const PERIOD: Duration = Duration::from_millis(250);
-/// The same while nothing is applied: who was silent may be heard again, and the other way round.
+/// Interval while no entries are applied, since reachability can still change.
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
-/// How long a change may take before it is tried again.
+/// A membership change that takes longer is planned again.
 const CHANGE_WAIT: Duration = Duration::from_secs(10);
-/// A node that answered within this time is alive enough to become a voter.
+/// A learner must have responded this recently to be promoted.
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
-/// A voter that answered nothing for this long may be replaced, even when no executor runs there that could be declared lost.
+/// A voter unreachable for this long may be replaced, even if it runs no executor and so is never marked lost.
 const LOST_AFTER: Duration = Duration::from_secs(30);
-/// Time between two looks at the voters' wall clocks.
+/// How often the voters' wall clocks are compared.
 const WALLS_EVERY: Duration = Duration::from_secs(10);
 
-/// A node as applied state knows it.
+/// A node as recorded in the applied state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// The node.
+    /// The node's ID.
     pub node: NodeId,
     /// Its failure domain.
     pub zone: ZoneId,
-    /// What it does for the cluster.
+    /// Its role, which determines whether it may vote.
     pub role: NodeRole,
-    /// Whether an operator took it out.
+    /// Whether an operator has removed it.
     pub removed: bool,
-    /// Whether its node lease has ended.
+    /// Whether it was marked lost after its node lease expired.
     pub lost: bool,
-    /// Where it is reached, for people who read the membership.
+    /// Its address, stored in the Raft membership for display only.
     pub address: String,
 }
 
-/// What applied state says of the members.
+/// The nodes and voters in the applied state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Picture {
     /// All nodes that ever joined.
     pub nodes: Vec<Known>,
-    /// Who votes, as last recorded in the log.
+    /// The voters, as last recorded in the log.
     pub voters: Vec<NodeId>,
 }
 
-/// Reads the picture from applied state.
+/// Reads a [`Picture`] from the applied state.
 pub type ReadPicture = Arc<dyn Fn() -> Picture + Send + Sync>;
 
-/// The duty.
+/// Background task that reconciles the membership while this replica is leader.
 pub struct Membership<RT, SM>
 where
     RT: AsyncRuntime,
@@ -86,25 +86,25 @@ where
     promises: Arc<Promises>,
     key: AuthorityKey,
     walls: Walls<RT>,
-    /// The leadership, and since when.
+    /// This replica's leader ID and when it became leader.
     led: Option<(LeaderId, RT::Instant)>,
-    /// When the wall clocks were looked at last, or leading began.
+    /// Time of the last clock skew check, or of becoming leader.
     walls_at: RT::Instant,
     suspects: BTreeSet<NodeId>,
-    /// What the others were told last, and when.
+    /// The acknowledged indexes last sent to the voters, and when.
     told: (Promised, RT::Instant),
 }
 
-/// What the next change of the membership is.
+/// One membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
-    /// Finish what an earlier leader began.
+    /// Complete a joint configuration left by an earlier leader.
     Settle(BTreeSet<u64>),
-    /// Replicate to nodes that joined.
+    /// Start replicating to nodes that have joined.
     Learn(BTreeMap<u64, Peer>),
-    /// Change who votes.
+    /// Replace the set of voters.
     Vote(BTreeSet<u64>),
-    /// Stop to replicate to nodes that were removed.
+    /// Stop replicating to removed nodes.
     Forget(BTreeSet<u64>),
 }
 
@@ -113,7 +113,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// For `replica`.
+    /// Creates the task without starting it.
     pub fn new(replica: Arc<Replica<RT, SM>>, picture: ReadPicture, promises: Arc<Promises>) -> Self {
         let walls = Walls::new(replica.me, replica.transport.clone(), replica.clock.clone());
         Self {
@@ -129,7 +129,7 @@ where
         }
     }
 
-    /// Lets it keep the CA key among the voters.
+    /// Supplies the CA key, so that demotions never leave the voters without it.
     pub(crate) fn with_key(self, key: AuthorityKey) -> Self {
         Self { key, ..self }
     }
@@ -207,7 +207,7 @@ where
                 let has_key = self.replica.key_holders(&heirs, &Question::AuthorityKey).await;
                 heirs.retain(|node| has_key.get(node) == Some(&true));
             }
-            // A new voter has not been told yet.
+            // A new voter may not have received the acknowledged indexes yet.
             let promised = Question::Promised(self.promises.lasting().into_iter().collect());
             let told = Vec::from_iter(
                 heirs
@@ -243,7 +243,7 @@ where
             let silence = self.silence(known.node, metrics);
             let votes = metrics.membership_config.voter_ids().any(|voter| voter == known.node.0);
             let heard = silence <= ALIVE_WITHIN;
-            // A voter keeps its vote through a restart; a newcomer gets none while it is silent.
+            // A voter keeps its vote through a restart, but an unreachable learner is not promoted.
             let alive = if votes {
                 heard || !(known.lost || silence > LOST_AFTER)
             } else {
@@ -262,7 +262,7 @@ where
         picture.nodes.iter().map(judge).collect()
     }
 
-    /// How long a node has answered nothing; counted from the beginning of this leadership at most.
+    /// Returns the time since a node last responded, capped at the time since this replica became leader.
     fn silence(&self, node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> Duration {
         let since = self.led.map_or(Duration::MAX, |(_, since)| since.elapsed());
         let acked = metrics
@@ -299,12 +299,13 @@ where
         }
     }
 
-    /// Nodes whose disk forgot are told, so that they stop with a clear text.
+    /// Readmits each excluded node that has restarted with its entries, and notifies the rest so that they stop with a
+    /// clear error.
     async fn tell_forgetful(&self) {
         for node in self.promises.broken() {
             let is_forgetful = match self.replica.ask(node, &Question::StartedWith).await {
                 Ok(Answer::StartedWith(end)) => !self.promises.readmit(node, end.map(Into::into)),
-                // An earlier release cannot prove otherwise.
+                // Older releases reject this request, so they cannot prove that their log is intact.
                 Err(NetError::Refused { .. }) => true,
                 _ => false,
             };
@@ -315,8 +316,7 @@ where
         }
     }
 
-    /// Tells all voters what each of them has acknowledged of the committed log, so that none can forget it unnoticed
-    /// under another leader.
+    /// Sends every node's acknowledged committed index to the voters, so that a later leader can detect lost entries.
     fn tell_promises(&mut self, metrics: &RaftMetrics<Types<RT>>) {
         let committed = metrics.cluster_committed.map_or(0, |committed| committed.index);
         let matched = metrics.replication.iter().flatten();
@@ -332,7 +332,7 @@ where
         let others: BTreeSet<NodeId> = voters.filter(|voter| *voter != self.replica.me).collect();
         for voter in others {
             let (replica, question) = (self.replica.clone(), question.clone());
-            // One that is down is told when there is more to tell.
+            // No retry: a voter that is down catches up with a later broadcast.
             let told: BoxFuture<'static, ()> = Box::pin(async move { drop(replica.ask(voter, &question).await) });
             drop(RT::spawn(told));
         }
@@ -379,12 +379,12 @@ where
     }
 }
 
-/// openraft's membership in the form that is planned with.
+/// The parts of openraft's membership that planning needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Members {
-    /// One set of voters, or two while it changes.
+    /// One set of voters, or two in a joint configuration.
     voters: Vec<BTreeSet<u64>>,
-    /// All members.
+    /// Voters and learners.
     all: BTreeSet<u64>,
 }
 
@@ -396,10 +396,10 @@ fn members<RT: AsyncRuntime>(metrics: &RaftMetrics<Types<RT>>) -> Members {
     }
 }
 
-/// The one change to make next, if any.
+/// Returns the next change to make, if any.
 fn next_change(picture: &Picture, members: &Members, candidates: &[Candidate]) -> Option<Change> {
     let [voters] = &members.voters[..] else {
-        // Half done: the last set is what was wanted.
+        // In a joint configuration, the last set is the target.
         return members.voters.last().cloned().map(Change::Settle);
     };
     let newcomers: BTreeMap<u64, Peer> = picture
@@ -431,7 +431,7 @@ fn next_change(picture: &Picture, members: &Members, candidates: &[Candidate]) -
     (!gone.is_empty()).then_some(Change::Forget(gone))
 }
 
-/// Starts the duty on the runtime.
+/// Spawns the membership task.
 pub fn start<RT, SM>(membership: Membership<RT, SM>)
 where
     RT: AsyncRuntime,
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_vote_only_once_they_keep_up() {
+    fn learners_are_promoted_only_once_caught_up() {
         assert_eq!(
             next(
                 &[(1, false, true), (2, false, true), (3, false, false)],
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_left_half_done_is_finished_before_anything_else() {
+    fn joint_configuration_is_completed_first() {
         let change = next(
             &[(1, false, true), (9, false, false)],
             &[&[1, 2, 3], &[1, 2, 4]],
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_voter_loses_its_vote_first_and_its_place_then() {
+    fn removed_voter_is_demoted_then_dropped() {
         let nodes = [(1, false, true), (2, false, true), (3, true, true)];
         assert_eq!(
             next(&nodes, &[&[1, 2, 3]], &[1, 2, 3]),
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_removed_before_it_was_a_member_is_let_be() {
+    fn node_removed_before_becoming_a_member_is_ignored() {
         assert_eq!(next(&[(1, false, true), (2, true, false)], &[&[1]], &[1]), None);
     }
 }

@@ -1,10 +1,8 @@
-//! Raft's asking side: votes, appends and snapshots over the transport seam.
+//! Raft RPC client: implements openraft's network traits over [`Transport`], on any async runtime.
 //!
-//! Owns the connection of openraft's network traits to [`Transport`]; openraft makes one of these per peer and purpose. Runtime-generic:
-//! the simulator runs this very code. The one rule: an answer counts only as what the follower really said: a pre-vote is asked, never
-//! assumed, and a follower that lacks what it acknowledged to this leader is cut off instead of being written to anew.
-//!
-//! Appends go through one ordered channel and are not held back by answers; a heartbeat is a call of its own.
+//! Appends are pipelined over one ordered channel, while each heartbeat is a separate call. Responses are never
+//! synthesized, not even for pre-votes. A follower that has lost acknowledged entries is excluded rather than sent them
+//! again.
 
 mod encoded;
 pub mod files;
@@ -41,11 +39,11 @@ use crate::quorum::Heartbeats;
 use crate::wire;
 use crate::wire::WireError;
 
-/// Waits between tries to reach a peer that does not answer. openraft's own begin at 200 ms, which would keep a follower that
-/// restarted in 50 ms waiting for two heartbeats.
+/// Backoff for an unreachable peer. openraft's default starts at 200 ms, which would delay a follower that restarts in
+/// 50 ms by two heartbeats.
 const BACKOFF_MS: [u64; 4] = [20, 50, 100, 200];
 
-/// Makes the connections to peers.
+/// Creates a [`PeerNetwork`] for each peer and purpose.
 pub struct Network<RT: AsyncRuntime, D> {
     transport: Arc<dyn Transport>,
     files: Arc<dyn SnapshotFiles<D>>,
@@ -56,7 +54,7 @@ pub struct Network<RT: AsyncRuntime, D> {
 }
 
 impl<RT: AsyncRuntime, D> Network<RT, D> {
-    /// Over `transport`; snapshots are read through `files`, answers to heartbeats are noted in `answered`.
+    /// Creates the factory. Its clients read snapshots through `files` and record the responses to their heartbeats.
     pub fn new(
         transport: Arc<dyn Transport>,
         files: Arc<dyn SnapshotFiles<D>>,
@@ -105,11 +103,11 @@ where
     }
 }
 
-/// One peer.
+/// The Raft RPC client for one peer.
 pub struct PeerNetwork<RT: AsyncRuntime, D> {
     to: NodeId,
     heartbeats: bool,
-    /// When a heartbeat to this learner was last left out.
+    /// When a heartbeat to this learner was last skipped.
     skipped: Option<RT::Instant>,
     transport: Arc<dyn Transport>,
     files: Arc<dyn SnapshotFiles<D>>,
@@ -131,7 +129,7 @@ where
         }
     }
 
-    /// Asks for a vote, which counts only when the voter still has what it promised.
+    /// Requests a vote or pre-vote. Fails if the voter has lost acknowledged entries.
     async fn campaign(
         &self,
         rpc: &VoteRequest<Types<RT>>,
@@ -186,10 +184,11 @@ where
         S: Stream<Item = AppendEntriesRequest<Types<RT>>> + OptionalSend + Unpin + 'static,
     {
         if self.heartbeats {
-            // openraft sends each round of confirmation to learners too. No response is made up for one that is left out.
+            // openraft sends every quorum round to learners too. A skipped heartbeat yields no response, not a fake
+            // one.
             if !self.answered.learners.is_heartbeat_due(self.to.0) {
                 return Box::pin(async move {
-                    // While rounds follow each other closely, the learner's task sleeps through them, within openraft's timeout.
+                    // When rounds are frequent, sleep through several of them, staying within openraft's timeout.
                     let pause = option.hard_ttl() * 3 / 4;
                     if self.skipped.is_some_and(|skipped| skipped.elapsed() < pause / 3) {
                         RT::sleep(pause).await;
@@ -272,7 +271,7 @@ where
     }
 }
 
-/// Passes an answer on only when it keeps the follower's earlier promises.
+/// Records an append result, and fails if the follower has lost acknowledged entries.
 fn checked<RT: AsyncRuntime>(
     promises: &Promises,
     node: NodeId,
@@ -292,7 +291,7 @@ fn forgetful<RT: AsyncRuntime>(node: NodeId) -> RPCError<Types<RT>> {
     Unreachable::from_string(FORGOT).into()
 }
 
-/// A failure that openraft waits after, or one after which it tries again at once.
+/// Maps a transport error. openraft backs off after `Unreachable` but retries a `NetworkError` immediately.
 fn rpc_error<RT: AsyncRuntime>(error: &NetError) -> RPCError<Types<RT>> {
     if error.is_unsent() {
         Unreachable::new(error).into()
@@ -309,7 +308,7 @@ fn late<RT: AsyncRuntime>(node: NodeId, wait: Duration) -> RPCError<Types<RT>> {
     NetworkError::from_string(format!("node {node} did not respond within {} ms", wait.as_millis())).into()
 }
 
-/// The last log id that a request leads to.
+/// Returns the follower's matching log ID once it has accepted the request.
 fn last_of<RT: AsyncRuntime>(request: &AppendEntriesRequest<Types<RT>>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }

@@ -1,13 +1,13 @@
-//! The node lease: by asking twice a second a node earns the right to let its work run on, and by the silence of a node the leader learns that it may be gone.
+//! Node leases: failure detection and fencing. A node renews its lease with the leader, by default twice a second, to
+//! keep its workloads running.
 //!
-//! Two protocol machines without IO share one exchange: `client` runs on every node, `server` on every voter (it speaks only while that voter leads).
-//! `wire` is the exchange as bytes; `thread` moves both in production, on a thread and a socket of its own. The simulator and the
-//! tests drive the very same machines with their own clocks and networks.
+//! [`client`] runs on every node, and [`server`] on every voter, although only the leader grants renewals. Both are
+//! state machines without IO, so tests and the simulator can drive them with their own clocks and networks. [`wire`]
+//! defines the messages, and [`thread`] drives both sides on a dedicated thread and socket.
 //!
-//! The one rule: whoever executes must be able to show a renewal that is still in force, counted from the moment of its own asking, and the leader gives
-//! a node up only when every renewal that anyone can have handed out has certainly run out, by any clock within `rho`.
-//!
-//! Not here: what a node does with a renewal (the executor), and what the log makes of the verdicts (the machine).
+//! A node acts only under an unexpired renewal, measured from when it sent the request. The leader marks a node
+//! unreachable when its requests stop. It marks the node lost only once every renewal that any leader could have
+//! granted has expired, allowing for a clock drift of `rho`.
 
 use holdfast_proto::limits;
 use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
@@ -30,35 +30,38 @@ pub use self::rules::Rules;
 pub use self::server::{Answerer, ClusterView, NodeView, Verdict};
 pub use self::wire::{Message, Refusal, Renew, Renewed, Reply, RunFor};
 
-/// Every duration of the node lease, in milliseconds of a boot clock unless named otherwise. All nodes of a cluster must use the same values.
+/// Node lease timing, in boot-clock milliseconds unless stated otherwise. All nodes of a cluster must use the same
+/// values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// How long a renewal holds, counted from the asking of its question.
+    /// How long a renewal is valid, measured from when its request was sent.
     pub node_ttl_ms: u64,
-    /// How often a node asks.
+    /// Interval between renewals.
     pub renew_every_ms: u64,
-    /// After this long without an answer the question is put again, to the next voter.
+    /// Timeout after which a request is retried with the next voter.
     pub reask_after_ms: u64,
-    /// How often a node asks while it knows no leader.
+    /// Retry interval while no leader is known.
     pub leaderless_every_ms: u64,
-    /// Grain of the answerer's clock: silence is counted in ticks of this length.
+    /// The lease server's tick interval.
     pub tick_ms: u64,
-    /// So many good ticks of silence make a node unreachable.
+    /// Ticks without a request after which a node is unreachable. A tick counts only if the leader is healthy during
+    /// it.
     pub silence_ticks: u32,
-    /// Longest time between a passed deadline and the work standing still.
+    /// Maximum time for workloads to stop after their deadline.
     pub stop_bound_ms: u64,
-    /// How far any boot clock's rate may be from true, in thousandths.
+    /// Maximum drift rate of any boot clock (`rho`), in thousandths.
     pub rho_permille: u64,
-    /// Shortest time between the beginnings of two quorum rounds: questions that come in between share one.
+    /// Minimum interval between the starts of two quorum rounds. Requests that arrive in between share a round.
     pub round_gap_ms: u64,
-    /// Losses that may be declared per minute whatever the size of the cluster.
+    /// Nodes that may be marked lost per minute, regardless of cluster size.
     pub losses_per_minute_min: usize,
-    /// Beyond that floor, one in so many nodes may be declared lost per minute.
+    /// One in this many nodes may be marked lost per minute, if that exceeds the minimum.
     pub losses_per_minute_share: usize,
 }
 
 impl Timing {
-    /// One metro: a killed node's work is elsewhere within six seconds, a clean leader change freezes nobody.
+    /// For one metro area. A dead node's workloads fail over within six seconds, and a clean leader change freezes
+    /// none.
     pub const METRO: Timing = Timing {
         node_ttl_ms: limits::NODE_TTL_MS,
         renew_every_ms: limits::RENEW_PERIOD_MS,
@@ -73,7 +76,7 @@ impl Timing {
         losses_per_minute_share: 8,
     };
 
-    /// Voters far apart: elections take up to five seconds there, so everything that must outlast one is longer.
+    /// For voters across a WAN, where the lease must outlast an election of up to five seconds.
     pub const WAN: Timing = Timing {
         node_ttl_ms: WAN_TTL_MS,
         renew_every_ms: 1_000,
@@ -84,7 +87,7 @@ impl Timing {
         ..Timing::METRO
     };
 
-    /// Returns these durations under the cluster's replicated timing.
+    /// Adjusts these durations to the cluster's replicated timing setting.
     pub(crate) fn under(self, timing: LeaseTiming) -> Self {
         if timing == LeaseTiming::Metro {
             return self;
@@ -100,13 +103,13 @@ impl Timing {
         }
     }
 
-    /// How long a leader waits after its last answer before it may call a node lost: `(ttl + stop)·(1+rho)/(1-rho)`, rounded up.
-    /// The node's clock may be slow and the leader's fast, and the stop itself takes time on the node's clock.
+    /// How long after its last renewal a node may be marked lost: `(ttl + stop)·(1+rho)/(1-rho)`, rounded up. This
+    /// allows for a slow clock on the node, a fast one on the leader, and the time that workloads take to stop.
     pub const fn lost_wait_ms(&self) -> u64 {
         self.outlast_ms(self.node_ttl_ms + self.stop_bound_ms)
     }
 
-    /// The time on this clock within which `span_ms` has certainly passed on any other clock within rho.
+    /// Returns the local duration after which `span_ms` has elapsed on every clock that drifts by at most `rho`.
     pub const fn outlast_ms(&self, span_ms: u64) -> u64 {
         (span_ms * (1_000 + self.rho_permille)).div_ceil(1_000 - self.rho_permille)
     }
@@ -121,7 +124,7 @@ impl Timing {
 const _: () = assert!(Timing::METRO.tick_ms * Timing::METRO.silence_ticks as u64 == limits::NODE_SILENCE_MS);
 const _: () = assert!(Timing::METRO.lost_wait_ms() <= limits::NODE_LOST_WAIT_MS);
 
-/// Turns a counter into values that do not repeat and do not look alike (splitmix64's finisher); not a cipher.
+/// The SplitMix64 output function: maps a counter to distinct pseudorandom values. Not cryptographic.
 pub(crate) fn mix(mut z: u64) -> u64 {
     z = z.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,8 +1,7 @@
-//! Where a leader's proposals become entries: stamped and handed to openraft in order, many at once.
+//! The leader's proposal queue: batches, timestamps and encodes commands, then submits them to openraft.
 //!
-//! Owns the queue in front of openraft. Fed by [`crate::replica`] with local and forwarded commands. The one rule: stamps are taken in the
-//! order in which entries enter the log, by one task, and only after this leader has applied an entry of its own: before that it does
-//! not know the time that its predecessors' entries have reached.
+//! A single task assigns timestamps, so they follow log order. It waits until the leader has applied one of its own
+//! entries, because only then does it know the last timestamp of its predecessors.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -30,54 +29,55 @@ use crate::clock::ClusterClock;
 use crate::clock_skew::Walls;
 use crate::leadership::{Leadership, leading};
 
-/// Groups of proposals that wait at most; a full queue slows its callers down.
+/// Queue capacity, in groups of proposals. A full queue applies backpressure.
 pub(crate) const QUEUE: usize = 8_192;
-/// Proposals that go into openraft at once (the last group may pass it), and the bytes of them: what bounds how long the first one waits.
-/// With 1,000 clients a tenth more writes come through than with 4,096: some are encoded while those before them are on their way.
+/// Batch limits in proposals and bytes, which bound the first proposal's latency. The last group may exceed them. With
+/// 1,000 clients, 256 gives 10 % more throughput than 4,096, because encoding overlaps with replication.
 const BATCH: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
-/// What an envelope takes beside its command, about.
+/// Approximate size of an envelope without its command.
 const ENVELOPE_BYTES: usize = 192;
-/// What is told when openraft has gone before it answered.
+/// The reason reported when openraft stops before responding.
 pub(crate) const STOPPED: &str = "this replica is shutting down";
-/// How long a new leader's first entry may take before its proposals are sent away.
+/// How long proposals wait for a new leader's first entry before failing with `NotLeader`.
 const FIRST_ENTRY_WAIT: Duration = Duration::from_secs(5);
-/// Gives an entry the time of the one before it. Behind a rewind that is not applied yet, a real stamp would undo it.
+/// Makes an entry inherit the previous entry's time. A real timestamp would undo a preceding rewind that is not yet
+/// applied.
 const UNSTAMPED: Timestamp = Timestamp(0);
 
-/// What became of a proposal that was handed to this replica.
+/// The result of submitting a proposal to this replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Submitted {
-    /// It is applied, or was decided against.
+    /// Committed, and then applied or rejected by the state machine.
     Decided(Reply),
-    /// It was not proposed: another node leads, or none.
+    /// Not proposed, because this replica is not the leader. Holds the leader, if known.
     NotLeader(Option<NodeId>),
-    /// It was not proposed: it has so many bytes, more than a command may have.
+    /// Not proposed, because the command exceeds the size limit. Holds its size in bytes.
     TooLarge(usize),
-    /// It may or may not take effect.
+    /// The command may or may not take effect.
     Unknown(String),
 }
 
-/// What became of proposals that came together. Those that were neither decided nor too large come back: they are worth another try.
+/// The results for a group of proposals. Retryable ones (`NotLeader` and `Unknown`) come with their envelope.
 pub(crate) type Returned = Vec<(Submitted, Option<Box<Envelope>>)>;
 
-/// Tells whether every replica reads trimmed frames.
+/// Returns whether every replica can read trimmed frames.
 pub type Trims = Arc<dyn Fn() -> bool + Send + Sync>;
 
 type Answer<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<Returned>;
 
-/// Proposals that came together, wait, and are answered together.
+/// A queued group of proposals from one caller, which gets a single response.
 pub(crate) struct Pending<RT: AsyncRuntime> {
     /// Never empty.
     pub(crate) envelopes: Vec<Envelope>,
-    /// About how many bytes they take.
+    /// Approximate encoded size.
     pub(crate) bytes: usize,
     pub(crate) answer: Answer<RT>,
 }
 
 type Queue<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Receiver<Pending<RT>>;
 
-/// The task that empties the queue.
+/// The task that drains the queue.
 pub(crate) struct Proposer<RT, SM>
 where
     RT: AsyncRuntime,
@@ -87,7 +87,7 @@ where
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) walls: Walls<RT>,
     pub(crate) trims: Trims,
-    /// The leadership that the clock was told of.
+    /// The leader ID for which the clock was last switched to leader mode.
     pub(crate) led: Option<LeaderId>,
     /// Each batch with a rewind holds a clone until it is applied.
     pub(crate) rewinds: Arc<()>,
@@ -116,7 +116,7 @@ where
         }
     }
 
-    /// Makes sure that this replica leads, and that the clock knows it.
+    /// Checks that this replica is the leader, and initializes the clock after an election. Fails with a leader hint.
     async fn ready(&mut self) -> Result<(), Option<NodeId>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let Some(own) = leading(&metrics) else {
@@ -147,7 +147,7 @@ where
         Ok(())
     }
 
-    /// All of the batch get one stamp: they are ready at one moment, and enter the log in one append.
+    /// Submits a batch as one append, with one timestamp.
     async fn propose(&self, batch: Vec<Pending<RT>>) {
         let stamp = if Arc::strong_count(&self.rewinds) > 1 {
             UNSTAMPED
@@ -175,23 +175,23 @@ fn is_rewind(envelope: &Envelope) -> bool {
     matches!(envelope.command.split().0, Command::Billing { action } if matches!(**action, Action::Rewind { .. }))
 }
 
-/// Proposals of one caller, after they were encoded.
+/// One caller's proposals after encoding.
 struct Group<RT: AsyncRuntime> {
     /// In the caller's order.
     places: Vec<Place>,
     answer: Answer<RT>,
 }
 
-/// One of them.
+/// One proposal in a group.
 enum Place {
-    /// Its answer comes from the log.
+    /// Submitted to openraft, which supplies the result.
     InLog(Proposal),
-    /// It was not proposed.
+    /// Not submitted. Holds the encoded size.
     TooLarge(usize),
 }
 
-/// Encodes each proposal, once: the same bytes go to the disk and to the other voters. They lie in one piece of memory, because they are
-/// also let go together.
+/// Encodes each proposal once, for both the disk and replication. The batch shares one allocation, since its entries
+/// are freed together.
 fn encode<RT: AsyncRuntime>(
     batch: Vec<Pending<RT>>,
     mut stamp: Timestamp,
@@ -235,9 +235,9 @@ fn encode<RT: AsyncRuntime>(
     (groups.collect(), proposals)
 }
 
-/// Answers the groups in order, each when all of it is settled.
+/// Responds to each group in order, once all its results are in.
 async fn tell<RT: AsyncRuntime>(groups: Vec<Group<RT>>, results: impl Stream<Item = Submitted>) {
-    // It ends early when openraft stops, and must not be asked again then.
+    // The stream ends early if openraft stops, and must not be polled after that.
     let mut results = pin!(results.fuse());
     for Group { places, answer } in groups {
         let mut told = Vec::with_capacity(places.len());
@@ -253,15 +253,17 @@ async fn tell<RT: AsyncRuntime>(groups: Vec<Group<RT>>, results: impl Stream<Ite
                 },
             });
         }
-        // Whoever asked may have given up.
+        // The caller may have timed out.
         let _ = answer.send(told);
     }
 }
 
-/// A proposal as it was before it was encoded.
+/// Recovers the envelope so that the caller can retry it.
 fn back(proposal: &Proposal) -> Option<Box<Envelope>> {
     let envelope = proposal.envelope();
-    Some(Box::new(envelope.expect("it was encoded here a moment ago")))
+    Some(Box::new(
+        envelope.expect("a proposal that was just encoded must decode"),
+    ))
 }
 
 fn submitted<RT: AsyncRuntime>(result: Result<WriteResult<Types<RT>>, Fatal<Types<RT>>>) -> Submitted {

@@ -1,4 +1,4 @@
-//! Which of a gang's reports can wait for those of the other ranks.
+//! Decides which of a gang's reports can wait to be batched with those of the other ranks.
 
 use holdfast_proto::gang_report::{GangAttempt, Report};
 use holdfast_proto::id::NodeId;
@@ -8,10 +8,10 @@ use holdfast_proto::placement::Exit;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Member, Placement, Run};
 
-/// What the applied state makes of a report.
+/// How urgent a report is, given the applied state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Demand {
-    /// The lease advances only with the last of its kind.
+    /// The lease advances only once every rank has sent this kind of report.
     Awaited,
     /// It would change nothing: its node has yet to apply the entry that carried it.
     Duplicate,
@@ -81,7 +81,7 @@ impl<'a> Gang<'a> {
         }
     }
 
-    /// Whether a report of this kind can be expected from the member.
+    /// Whether a report of this kind can be expected from this rank.
     pub(super) fn expects(&self, member: &Member, kind: &Report) -> bool {
         let node = || self.state.nodes.get(&member.allocation.node);
         self.owes(member, kind) && node().is_some_and(|node| node.status == NodeStatus::Ready)

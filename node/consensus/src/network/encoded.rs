@@ -1,4 +1,4 @@
-//! The append that was encoded last. Followers that keep up are sent the very same one, and each encoding copies every entry.
+//! Caches the last encoded append request. Encoding copies every entry, and caught-up followers get identical requests.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,7 +10,7 @@ use openraft::raft::AppendEntriesRequest;
 use super::last_of;
 use crate::wire;
 
-/// What tells two appends of one leader apart: its log has one entry under each id.
+/// Identifies a request without its entries, since a log ID determines its entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span {
     vote: Vote,
@@ -19,12 +19,12 @@ struct Span {
     commit: Option<LogId>,
 }
 
-/// See the module.
+/// A single-entry cache shared by all replication streams.
 #[derive(Debug, Default)]
 pub(super) struct Encoded(Mutex<Option<(Span, Bytes)>>);
 
 impl Encoded {
-    /// The request's bytes.
+    /// Encodes the request, or returns the cached bytes.
     pub(super) fn append<RT: AsyncRuntime>(&self, request: &AppendEntriesRequest<Types<RT>>) -> Bytes {
         let span = Span {
             vote: request.vote,
@@ -51,7 +51,7 @@ mod tests {
     type Rt = openraft_rt_tokio::TokioRuntime;
 
     #[test]
-    fn what_differs_in_anything_is_encoded_for_itself() {
+    fn cached_encoding_matches_direct_encoding() {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let id = |index| LogId { leader_id, index };
         let request = |indexes: std::ops::Range<u64>, commit| AppendEntriesRequest::<Types<Rt>> {

@@ -1,7 +1,7 @@
-//! Snapshots of the storage crate as strings of bytes to be sent and received.
+//! Reads and writes snapshot files in chunks for transfer.
 //!
-//! Owns what has arrived of an interrupted transfer, so that the next one goes on from there. The storage proves that a received file is a
-//! whole snapshot; here it is made sure that it is the one that was offered. One transfer at a time: a second offer replaces the first.
+//! A partially received snapshot is kept so that its transfer can resume; an offer of a different snapshot discards it.
+//! The store validates the finished file, and this module checks that it matches the offered digest.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use holdfast_storage::snapshot::{Incoming, SnapshotError, SnapshotFile, Snapshot
 
 use super::snapshot::{Described, SnapshotFiles};
 
-/// Bytes that are hashed at once.
+/// Read size when hashing a snapshot.
 const PIECE_BYTES: usize = 1024 * 1024;
 
-/// The snapshots of one replica.
+/// [`SnapshotFiles`] backed by a replica's snapshot store.
 pub struct StoredSnapshots {
     store: SnapshotStore,
     partial: Mutex<Option<Partial>>,
@@ -27,7 +27,7 @@ struct Partial {
 }
 
 impl StoredSnapshots {
-    /// Over the replica's folder of snapshots.
+    /// Wraps `store`, with no transfer in progress.
     pub fn new(store: SnapshotStore) -> Self {
         Self {
             store,
@@ -148,9 +148,9 @@ mod tests {
         at.store.save(&header, body).unwrap()
     }
 
-    /// Seen in other systems: a snapshot that did not arrive in time was begun anew, for ever.
+    /// If transfers restarted from zero, a snapshot that always times out would never arrive.
     #[test]
-    fn a_snapshot_arrives_whole_and_goes_on_where_it_stopped() {
+    fn interrupted_transfer_resumes() {
         let (from, to) = (snapshots(1), snapshots(2));
         for bytes in [0, 1, PIECE_BYTES - 1, 3 * PIECE_BYTES + 5] {
             let file = saved(&from, &vec![7; bytes]);
@@ -161,7 +161,7 @@ mod tests {
                 let piece = from.read(&file, offset, 999_983).unwrap();
                 to.write(&described, offset, &piece).unwrap();
                 offset += piece.len() as u64;
-                // The transfer breaks off after every piece.
+                // Simulate an interruption after every chunk.
                 assert_eq!(to.begin(&described).unwrap(), offset);
             }
             let taken = to.finish(&described).unwrap().unwrap();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_what_was_offered_is_thrown_away() {
+    fn mismatched_or_corrupt_snapshot_is_discarded() {
         let (from, to) = (snapshots(1), snapshots(2));
         let file = saved(&from, b"state");
         let mut described = from.describe(&file).unwrap();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_at_the_wrong_place_or_of_a_replaced_transfer_is_refused() {
+    fn chunk_at_wrong_offset_or_of_replaced_transfer_is_rejected() {
         let (from, to) = (snapshots(1), snapshots(2));
         let described = from.describe(&saved(&from, b"state")).unwrap();
         to.begin(&described).unwrap();

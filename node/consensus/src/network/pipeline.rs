@@ -1,7 +1,7 @@
-//! Appends in flight: requests go out as they come, answers come back in order.
+//! Pipelined log replication to one peer: requests are sent without waiting, and responses arrive in order.
 //!
-//! Owns one session of the append stream to one peer. The one rule: while something is in flight, either an answer comes within the
-//! progress time or the session ends with an error; a session never hangs, and never says that it ended well when it did not.
+//! A session never hangs or ends cleanly with requests in flight: it fails if the peer closes the stream early or does
+//! not respond within [`PROGRESS_WAIT`].
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,18 +26,18 @@ use super::{checked, last_of, late, rpc_error, unreadable};
 use crate::acknowledged::Promises;
 use crate::wire;
 
-/// How long an answer may take while something is in flight. A disk that stalls for seconds is slow, not dead; a dead peer is noticed
-/// by the transport long before.
+/// Timeout for the next response. It is long enough to tolerate a disk stall; the transport detects a dead peer much
+/// sooner.
 const PROGRESS_WAIT: Duration = Duration::from_secs(10);
 
-/// How long a commit waits for entries that take it along, where entries have followed the last one at once. A follower that is told
-/// of each apart is woken twice for every write of a lone client, and answers twice.
+/// How long a commit index update waits to piggyback on new entries. Sent separately, it would cost the follower a
+/// second wake-up and response for each write of a sequential client.
 const CARRY_WAIT: Duration = Duration::from_millis(2);
 
-/// An append is sent in pieces of about this many bytes, so that no frame comes near the limit of its class.
+/// Appends are split at about this size, to stay well below the transport's frame limit.
 const PIECE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Sends `input` to `peer` and gives its answers, until both have ended or something fails.
+/// Sends `input` to `peer` and yields the responses, until both streams end or an error occurs.
 pub(super) fn run<RT, S>(
     peer: NodeId,
     channel: Channel,
@@ -69,7 +69,7 @@ where
     }
 }
 
-/// What was sent and is not yet answered.
+/// The number of requests awaiting a response, and the leader that sent them.
 #[derive(Default)]
 struct InFlight {
     count: AtomicUsize,
@@ -86,7 +86,7 @@ where
     RT: AsyncRuntime,
     S: Stream<Item = AppendEntriesRequest<Types<RT>>> + Send + Unpin + 'static,
 {
-    // openraft's stream must not be asked again once it has ended.
+    // openraft's stream must not be polled after it has ended.
     let mut input = input.fuse();
     let mut carry = Carry::<RT>::new(CARRY_WAIT);
     while let Some(request) = input.next().await {
@@ -107,19 +107,19 @@ where
     sink.finish().await
 }
 
-/// Reports whether the peer lacks committed entries and nothing is sent: they are gone from this log. openraft looks for
-/// what the peer needs instead, a snapshot, only once the session has ended.
+/// Whether the request is empty although the peer lacks committed entries, which means that they were purged. openraft
+/// switches to a snapshot only after the session ends.
 fn is_compacted<RT: AsyncRuntime>(request: &AppendEntriesRequest<Types<RT>>) -> bool {
     let index = |id: Option<LogId>| id.map(|id| id.index);
     request.entries.is_empty() && index(request.leader_commit) > index(request.prev_log_id)
 }
 
-/// Joins what only says how far the log is committed with the entries after it.
+/// Piggybacks commit index updates on the next append while writes arrive back to back.
 struct Carry<RT: AsyncRuntime> {
     wait: Duration,
-    /// When there was nothing else to say, and it was sent alone.
+    /// When an update was last sent without entries.
     alone: Option<RT::Instant>,
-    /// Entries came within the wait after that.
+    /// Whether entries followed that update within `wait`, so that waiting is likely to pay off.
     followed: bool,
 }
 
@@ -132,8 +132,8 @@ impl<RT: AsyncRuntime> Carry<RT> {
         }
     }
 
-    /// Gives the request, or the next one in its place: that one begins where this one stands, and knows of the same commit or a
-    /// later one; the answer to it stands for both.
+    /// Returns `request` or, if it has no entries, possibly the next request instead. That one starts at the same log
+    /// position with the same or a later commit index, so its response covers both.
     async fn take<S>(
         &mut self,
         request: AppendEntriesRequest<Types<RT>>,
@@ -162,7 +162,7 @@ impl<RT: AsyncRuntime> Carry<RT> {
     }
 }
 
-/// Cuts an append into several that follow each other, none much above the piece size.
+/// Splits an append into consecutive requests of about [`PIECE_BYTES`] each.
 fn pieces<RT: AsyncRuntime>(request: AppendEntriesRequest<Types<RT>>) -> Vec<AppendEntriesRequest<Types<RT>>> {
     let AppendEntriesRequest {
         vote,
@@ -200,7 +200,7 @@ struct Session<RT: AsyncRuntime> {
     in_flight: Arc<InFlight>,
     watchdog: Option<Pin<Box<RT::Sleep>>>,
     promises: Arc<Promises>,
-    /// What the peer had promised when the session began: before any of its questions left.
+    /// The peer's acknowledged index at the start of the session, before any request was sent.
     promised: Option<u64>,
     ended: bool,
 }
@@ -331,7 +331,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A peer with prepared answers, which come only after so many requests.
+    /// A peer that returns scripted responses once enough requests have been sent. `None` drops the connection.
     struct Scripted {
         answers: VecDeque<Option<StreamAppendResult<Types<Rt>>>>,
         sent: Arc<AtomicUsize>,
@@ -348,7 +348,7 @@ pub(super) mod tests {
                     Some(Some(answer)) => Ok(Some(wire::appended::<Rt>(&answer))),
                     Some(None) => Err(NetError::Lost {
                         node: NodeId(2),
-                        why: "cut".into(),
+                        why: "disconnected".into(),
                     }),
                     None => Ok(None),
                 }
@@ -396,8 +396,8 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn requests_are_not_held_back_by_answers() {
-        // The peer answers only once all three are sent: one at a time would wait for ever.
+    async fn requests_do_not_wait_for_responses() {
+        // The peer responds only after all three requests, so this would hang without pipelining.
         let requests = vec![request(1..3, 1), request(3..5, 1), request(5..6, 1)];
         let answers = [2, 4, 5].map(|index| Some(Ok(Some(id(index))))).to_vec();
         let got = session(requests, 3, answers).await;
@@ -423,7 +423,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_or_an_early_end_is_an_error_and_never_the_end() {
+    async fn disconnect_or_early_close_is_an_error() {
         let cut = session(vec![request(1..2, 1)], 1, vec![None]).await;
         assert!(matches!(cut[..], [Err(_)]));
         let early = session(vec![request(1..2, 1), request(2..3, 1)], 2, vec![Some(Ok(Some(id(1))))]).await;
@@ -431,7 +431,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_session_ends_when_the_log_has_nothing_left_for_a_peer_that_is_behind() {
+    async fn session_ends_when_the_peer_needs_purged_entries() {
         let behind = AppendEntriesRequest {
             leader_commit: Some(id(9)),
             ..request(3..3, 1)
@@ -441,7 +441,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn answers_to_nothing_are_an_error() {
+    async fn unsolicited_response_is_an_error() {
         let got = session(
             vec![request(1..2, 1)],
             1,
@@ -451,7 +451,7 @@ pub(super) mod tests {
         assert!(matches!(got[..], [Ok(_), Err(_)]));
     }
 
-    /// How many entries each request has that is sent, of six that are ready at once.
+    /// Queues six requests and returns the entry count of each one that is actually sent.
     async fn sent(wait: Duration) -> Vec<usize> {
         let requests = [1..3, 3..3, 3..4, 4..4, 4..6, 6..6].map(|indexes| request(indexes, 1));
         let (mut input, mut carry, mut sent) = (stream::iter(requests), Carry::<Rt>::new(wait), Vec::new());
@@ -462,13 +462,13 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_goes_along_with_entries_only_where_they_follow_at_once() {
+    async fn commit_is_piggybacked_only_on_back_to_back_writes() {
         assert_eq!(sent(Duration::from_secs(3_600)).await, [2, 0, 1, 2, 0]);
         assert_eq!(sent(Duration::ZERO).await, [2, 0, 1, 0, 2, 0]);
     }
 
     #[test]
-    fn a_large_append_is_cut_into_pieces_that_follow_each_other() {
+    fn large_append_is_split_into_consecutive_chunks() {
         let whole = request(1..101, 256 * 1024);
         let pieces = pieces::<Rt>(whole.clone());
         assert_eq!(pieces.len(), 7);
@@ -479,7 +479,7 @@ pub(super) mod tests {
         }
         let joined: Vec<Entry> = pieces.into_iter().flat_map(|piece| piece.entries).collect();
         assert_eq!(joined, whole.entries);
-        // A heartbeat is one piece too.
+        // An empty request still yields one chunk.
         assert_eq!(super::pieces::<Rt>(request(1..1, 1)).len(), 1);
     }
 }

@@ -1,8 +1,7 @@
-//! Raft's answering side: votes, appends and snapshots of other replicas.
+//! Raft RPC server: handles votes, appends and snapshots from other replicas.
 //!
-//! Owns the services of the Raft and the snapshot class. The one rule: a node speaks for itself only. A vote or an append whose leader
-//! or candidate is not the node in the peer's certificate is refused and never reaches openraft, and so is one of a node whose role
-//! never votes.
+//! A request reaches openraft only if its leader or candidate is the node in the peer's certificate, and that node's
+//! role allows it to vote.
 
 use std::sync::Arc;
 
@@ -25,24 +24,25 @@ use crate::ticker::Signs;
 use crate::wire;
 use crate::wire::{SnapshotOffer, kind};
 
-/// Whether a node's role lets it vote or lead. A node that is not known yet may: its entry may be what it brings.
+/// Whether a node's role allows it to vote or lead. True for an unknown node, which may be replicating the very entry
+/// that admits it.
 pub type MayVote = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 
-/// Answers the Raft class.
+/// Serves vote, append and leadership transfer requests.
 pub struct RaftService<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// The replica.
+    /// The local Raft instance.
     pub raft: Raft<Types<RT>, SM>,
-    /// Who may vote.
+    /// Whether a node's role allows it to vote.
     pub may_vote: MayVote,
-    /// Notes that the leader was heard.
+    /// Called on each append request, to record contact with the leader.
     pub heard: Arc<dyn Fn() + Send + Sync>,
-    /// What replicas have promised.
+    /// The log indexes that replicas have acknowledged.
     pub promises: Arc<Promises>,
-    /// Told of each append that openraft accepted.
+    /// Notified of each append whose sender openraft accepts as leader.
     pub signs: Arc<Signs<RT>>,
 }
 
@@ -63,8 +63,8 @@ where
         Ok(())
     }
 
-    /// A candidate without what it promised must not lead. Nor may one whose request was under way while it promised
-    /// more: it has no use for the vote any longer.
+    /// Rejects a candidate whose log is behind its acknowledged index. Either it has lost entries and must not lead, or
+    /// the request is stale and it no longer needs the vote.
     fn remembers(&self, from: NodeId, end: Option<LogId>) -> Result<(), Refusal> {
         if self.promises.suffices(from.0, end) {
             return Ok(());
@@ -112,7 +112,7 @@ where
         }
     }
 
-    /// An answer of openraft's, encoded. All but a higher vote show that it takes the sender for the leader.
+    /// Encodes an append result. Any result but a higher vote means that openraft accepts the sender as leader.
     fn appended(&self, answer: &StreamAppendResult<Types<RT>>) -> Bytes {
         if !matches!(answer, Err(StreamAppendError::HigherVote(_))) {
             self.signs.note();
@@ -135,7 +135,7 @@ where
                 return;
             }
         }
-        // The leader reads this as the end; what fails now has been answered already.
+        // Every response has been sent, so a failure to close loses nothing.
         let _ = sink.finish().await;
     }
 
@@ -173,19 +173,19 @@ where
     }
 }
 
-/// Answers the snapshot class.
+/// Receives and installs snapshots from the leader.
 pub struct SnapshotService<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// The replica.
+    /// The local Raft instance.
     pub raft: Raft<Types<RT>, SM>,
     /// Where snapshots are written.
     pub files: Arc<dyn SnapshotFiles<SM::SnapshotData>>,
-    /// Who may lead.
+    /// Whether a node's role allows it to lead.
     pub may_vote: MayVote,
-    /// The events of what a snapshot takes the place of.
+    /// Fetches the events of the entries that a snapshot replaces.
     pub(crate) past: Arc<Past>,
 }
 
@@ -194,7 +194,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// Makes sure that what this replica has acknowledged is not lost with its entries: see [`Past::hold`].
+    /// Fetches the events of acknowledged but unapplied entries before the snapshot replaces them.
     async fn hold_events(&self, offer: &SnapshotOffer) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let covered = offer.last.as_ref().map_or(0, |last| last.index);

@@ -1,8 +1,8 @@
-//! Snapshots on their way to a follower, in pieces, over their own class.
+//! Resumable snapshot transfer over [`Class::Snapshot`].
 //!
-//! Owns the exchange: offer, where to go on from, pieces, and what came of it. The leader sends, [`super::serve`] hands a follower's
-//! channel to [`receive`]. The one rule: nothing is installed unless all of it hashes to what was offered; an interrupted transfer goes on
-//! where it stopped. Every wait has a bound, so a slow peer costs one channel and not the leader.
+//! The leader offers a snapshot, the follower replies with the offset to resume from, the leader streams chunks, and
+//! the follower reports the result. A snapshot is installed only if it matches the offered digest. Timeouts ensure that
+//! a slow follower ties up one channel, not the leader.
 
 use std::io;
 use std::sync::Arc;
@@ -22,41 +22,40 @@ use super::rpc_error;
 use crate::wire;
 use crate::wire::{SnapshotChunk, SnapshotOffer, SnapshotTaken, SnapshotWanted, WireError, kind};
 
-/// Bytes per piece.
 const PIECE_BYTES: usize = 1024 * 1024;
-/// How long one piece may take, or the first answer.
+/// Timeout for one chunk, the offer or its response.
 const PIECE_WAIT: Duration = Duration::from_secs(10);
-/// How long checking and installing may take, once all of it has arrived.
+/// Timeout for verification and installation after the last chunk.
 const INSTALL_WAIT: Duration = Duration::from_secs(600);
 
-/// A snapshot with what it covers.
+/// Snapshot data with its Raft metadata.
 pub(super) type Snapshot<D> = openraft::Snapshot<LeaderId, u64, Peer, D>;
 
-/// What a snapshot is as a string of bytes.
+/// Identifies a snapshot file by size and digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Described {
-    /// Its length.
+    /// File size.
     pub bytes: u64,
-    /// BLAKE3 of all of it.
+    /// BLAKE3 hash of the whole file.
     pub digest: [u8; 32],
 }
 
-/// How snapshots are read and written, whatever they are made of. May block; called off the async threads.
+/// Byte-level access to snapshots of type `D`. Methods may block, so they run on a blocking thread.
 pub trait SnapshotFiles<D>: Send + Sync + 'static {
-    /// Length and digest of a snapshot of ours.
+    /// Returns the size and digest of a local snapshot.
     fn describe(&self, snapshot: &D) -> io::Result<Described>;
 
-    /// Up to `most` bytes from `offset`.
-    fn read(&self, snapshot: &D, offset: u64, most: usize) -> io::Result<Bytes>;
+    /// Reads a chunk at `offset`, up to the given length.
+    fn read(&self, snapshot: &D, offset: u64, max_bytes: usize) -> io::Result<Bytes>;
 
-    /// Begins to take a snapshot in, or goes on with one: gives how much of it is there already.
-    fn begin(&self, described: &Described) -> io::Result<u64>;
+    /// Starts or resumes receiving a snapshot. Returns the number of bytes already received.
+    fn begin(&self, fingerprint: &Described) -> io::Result<u64>;
 
-    /// Writes a piece at `offset`, which is where the one before ended.
-    fn write(&self, described: &Described, offset: u64, piece: &Bytes) -> io::Result<()>;
+    /// Writes a chunk at `offset`, which must be the end of the previous chunk.
+    fn write(&self, fingerprint: &Described, offset: u64, chunk: &Bytes) -> io::Result<()>;
 
-    /// Checks all of it and makes it durable; `None` when it is not what was offered, and then it is thrown away.
-    fn finish(&self, described: &Described) -> io::Result<Option<D>>;
+    /// Verifies the snapshot and makes it durable. Discards it and returns `None` if it does not match the offer.
+    fn finish(&self, fingerprint: &Described) -> io::Result<Option<D>>;
 }
 
 /// Sends `snapshot` to `to`, and waits until it is installed there.
@@ -130,27 +129,27 @@ where
     }
 }
 
-/// Why a snapshot was not taken in.
+/// Why a snapshot could not be received.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReceiveError {
-    /// The leader broke off.
+    /// The connection failed or timed out.
     #[error("the snapshot transfer ended early")]
     Net(#[from] NetError),
-    /// A message was not understood.
+    /// A message could not be decoded.
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The disk failed.
     #[error("cannot store the snapshot")]
     Io(#[from] io::Error),
-    /// A piece is not the next one.
+    /// A chunk has the wrong offset or an invalid length.
     #[error("snapshot chunk starts at offset {got}, expected {expected}")]
     OutOfOrder {
-        /// Where it begins.
+        /// The chunk's offset.
         got: u64,
-        /// Where it should.
+        /// The number of bytes received so far.
         expected: u64,
     },
-    /// The sender is not the leader that it speaks for.
+    /// The sender is not the leader named in the offer.
     #[error("snapshot sender does not match the leader in its offer")]
     Forged,
     /// Consensus has stopped.
@@ -158,16 +157,16 @@ pub(super) enum ReceiveError {
     Stopped,
 }
 
-/// What the replica does with a snapshot that has arrived.
+/// The replica that installs a received snapshot.
 pub(super) trait Install<D>: Sync {
-    /// A vote above the leader's, if this replica knows one.
+    /// Returns this replica's vote if it is higher than the sender's.
     fn higher_vote(&self, vote: &Vote) -> Option<Vote>;
 
-    /// Installs it; gives the replica's vote.
+    /// Installs the snapshot and returns the replica's vote.
     fn install(&self, offer: SnapshotOffer, snapshot: D) -> BoxFuture<'_, Result<Vote, ReceiveError>>;
 }
 
-/// Takes one snapshot in from `from`.
+/// Receives and installs one snapshot.
 pub(super) async fn receive<RT, D>(
     from: NodeId,
     mut channel: Channel,
@@ -246,7 +245,7 @@ where
     frame::decode(kind, bytes).map_err(|error| Unreachable::new(&error).into())
 }
 
-/// Runs blocking work where it stalls nothing else.
+/// Runs file IO on a blocking thread.
 async fn blocking<RT, T>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T>
 where
     RT: AsyncRuntime,

@@ -1,6 +1,7 @@
-//! Limits how many nodes are declared lost in a minute, so that a fault of the control plane cannot empty the cluster.
+//! Rate-limits marking nodes lost, so that a control plane fault cannot evict every workload.
 //!
-//! Such a fault silences nodes in every zone. If instead one zone is silent and the others are not, that zone is down and exempt.
+//! Such a fault makes nodes unreachable in every zone. If only one zone is affected, that zone is down and is exempt
+//! from the limit.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use super::Timing;
 use super::notes::Notes;
 use super::server::ClusterView;
 
-/// Removes the losses that must wait.
+/// Removes from `lost` the nodes that exceed the rate limit.
 pub(super) fn apply(timing: &Timing, notes: &Notes, view: &impl ClusterView, lost: &mut Vec<(NodeId, Generation)>) {
     if lost.is_empty() {
         return;
@@ -31,7 +32,7 @@ pub(super) fn apply(timing: &Timing, notes: &Notes, view: &impl ClusterView, los
         .losses_per_minute(nodes)
         .saturating_sub(notes.losses().filter(|node| is_capped(*node)).count());
     lost.retain(|loss| {
-        // One that was proposed already has its place under the cap.
+        // A loss that was already proposed has already been counted.
         let is_free = notes.has_lost(*loss) || !is_capped(loss.0);
         let fits = is_free || room > 0;
         room -= usize::from(fits && !is_free);
@@ -45,7 +46,8 @@ struct Count {
     ready: usize,
 }
 
-/// The zone in which most nodes are silent while three quarters of all others are ready, and more than the leader itself.
+/// Returns the zone in which most nodes are down, if at least 75 % of the nodes elsewhere are ready and the leader is
+/// not the only one.
 fn down_zone<Z: Copy>(zones: &BTreeMap<Z, Count>) -> Option<Z> {
     let (nodes, ready) = zones
         .values()
@@ -73,7 +75,7 @@ mod tests {
         for (zones, down) in [
             (&[(42, 42), (42, 40), (41, 0)][..], Some(2)),
             (&[(42, 42), (42, 42), (41, 25)], None),
-            // The leader hears only itself, or only its own zone.
+            // The leader can reach only itself, or only its own zone.
             (&[(42, 1), (42, 0), (41, 0)], None),
             (&[(42, 42), (42, 0), (41, 0)], None),
             (&[(1, 1), (124, 0)], None),

@@ -1,9 +1,8 @@
-//! The asking side of the node lease: one per daemon start, on every node, the leader's own node included.
+//! The node lease client. Every node, including the leader, runs one per incarnation (daemon start).
 //!
-//! The renewal thread calls it with the boot clock's time; the executor asks it for permission before each step and for the deadlines that it hands to
-//! the supervisors. It owns the questions that this incarnation remembers and the renewals that are still in force.
-//!
-//! The one rule: a deadline counts from the moment at which the question was asked, as remembered here; nothing that comes back is ever read as a time.
+//! It tracks outstanding requests and unexpired renewals, from which it derives the executor's permits and the
+//! supervisors' deadlines. A deadline is always measured from the locally recorded send time of a request, so neither
+//! network delay nor the leader's clock can extend it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,64 +14,65 @@ pub use super::view::{Applied, Standing};
 use super::wire::{NODE_LEASE, Refusal, Renew, Renewed, Reply};
 use super::{Rules, Timing, mix};
 
-/// Questions that are remembered at most; older ones are forgotten first, and their answers come to nothing.
+/// Maximum number of tracked requests. The oldest is evicted first, and its response is then ignored.
 const QUESTIONS_MAX: usize = 128;
-/// Renewals that are remembered at most; the oldest go first, which can only deny a step.
+/// Maximum number of tracked renewals. Evicting the oldest is safe: it can only deny a permit.
 const RENEWALS_MAX: usize = 64;
-/// Shortest time between two questions that a hint about the leader sets off, so that two confused voters cannot make a node spin.
+/// Minimum interval between following leader hints, so that two voters that name each other cannot cause a busy loop.
 const HINT_GAP_MS: u64 = 20;
 /// Each node of the cluster adds this to the time between two retries, up to the renewal period. Otherwise a slow leader of
 /// many nodes would get several times its usual load, and never catch up.
 const RETRY_GAP_EACH_MS: u64 = 4;
-/// A voter that responds without renewing may be cut off from the leader, so one in this many retries goes to the next voter.
+/// A voter that responds without renewing may be partitioned from the leader, so one in this many retries goes to the
+/// next voter.
 const RETRIES_PER_VOTER: u32 = 8;
 
-/// What an asker is born with.
+/// The identity and startup parameters of a lease client.
 #[derive(Debug, Clone)]
 pub struct AskerSetup {
     /// This node.
     pub node: NodeId,
-    /// This start of the daemon.
+    /// Identifies this run of the daemon.
     pub incarnation: Incarnation,
-    /// 64 random bits, new for each start: nonces come from it.
+    /// Random seed for request nonces. Must be fresh for each incarnation.
     pub nonce_seed: u64,
-    /// The machine's boot id differs from the one that the state last saw of this node. A copy of this machine may still run under the old
-    /// incarnation, so nothing may start here until that one's renewals have surely run out.
+    /// Whether the boot ID differs from the one last registered. A clone of this machine may still be running the old
+    /// incarnation, so no permit is issued until its renewals have expired.
     pub rebooted: bool,
 }
 
-/// What the caller must do now.
+/// An action for the caller to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Put this question to that voter.
+    /// Send a renewal request.
     Send {
-        /// The voter, possibly this very node.
+        /// The voter to send it to, which may be this node.
         to: NodeId,
-        /// The question.
+        /// The request.
         renew: Renew,
     },
-    /// Propose `Register{node, incarnation, replaces}`; repeated until the own state shows it.
+    /// Propose `RegisterNode`. Repeated until the registration is applied locally.
     RegisterNeeded {
-        /// The incarnation that the own state shows now.
+        /// The incarnation currently registered in the local state.
         replaces: Option<Incarnation>,
     },
-    /// Propose `NodeReturned` for this generation and show this nonce; repeated until the generation has moved on.
+    /// Propose `ReturnNode`, to rejoin after being marked unreachable. Repeated until the generation advances.
     ReturnNeeded {
-        /// The generation that was given up.
+        /// The revoked generation.
         generation: Generation,
-        /// The nonce of the latest refusal.
+        /// The challenge from the latest rejection.
         nonce: Nonce,
     },
-    /// A later start of this node has registered. This one is over: it must stop, and touch nothing any more.
+    /// A newer incarnation of this node has registered. This daemon must stop without making further changes.
     Superseded,
 }
 
-/// Permission for one step, valid at the time it was asked for.
+/// Permission for one executor step, valid when it is issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permit {
     /// The generation under which the step is taken.
     pub generation: Generation,
-    /// Boot-clock time at which the renewal behind it runs out.
+    /// Boot-clock time at which the underlying renewal expires.
     pub until_ms: u64,
 }
 
@@ -95,60 +95,60 @@ struct RunUntil {
     until_ms: u64,
 }
 
-/// The asking side. See the file's head.
+/// The client state machine. It performs no IO: the caller supplies boot-clock time and executes each [`Output`].
 #[derive(Debug)]
 pub struct Asker {
     configured: Timing,
-    /// The configured durations under the replicated timing. They pace requests, and never lengthen a renewal.
+    /// `configured`, adjusted to the replicated timing setting. It paces requests but never lengthens a renewal.
     timing: Timing,
     rules: Rules,
     setup: AskerSetup,
     asked_count: u64,
     voters: Vec<NodeId>,
     leader: Option<NodeId>,
-    /// The time between two retries that the size of the cluster calls for.
+    /// Retry interval, scaled to the cluster size.
     retry_gap_ms: u64,
-    /// A voter that has shown a sign of life since the last retry.
+    /// A voter that has responded or become leader since the last retry.
     responsive: Option<NodeId>,
     /// Retries since the last renewal.
     retries: u32,
-    /// Whose turn it is among the voters when the leader does not answer.
+    /// Round-robin position in `voters`, used when the leader does not respond.
     turn: usize,
     questions: BTreeMap<Nonce, Question>,
-    /// When the present round of asking began; none before the first question.
+    /// Start of the current round, which is one request and its retries. `None` before the first request.
     round_ms: Option<u64>,
-    /// When the next round of asking begins.
+    /// When the next round starts.
     next_ms: u64,
-    /// When the last question left.
+    /// When the last request was sent.
     sent_ms: Option<u64>,
-    /// When a hint about the leader last set off a question.
+    /// When a leader hint was last followed.
     hinted_ms: Option<u64>,
-    /// A question of the present round was answered or refused for good.
+    /// Whether the current round has ended in a renewal or a final rejection.
     settled: bool,
     renewals: VecDeque<Renewal>,
     deadline_ms: Option<u64>,
     quiet_until_ms: Option<u64>,
     run_until: BTreeMap<LeaseId, RunUntil>,
     applied: Applied,
-    /// A generation learnt from a reply, ahead of the own replica.
+    /// A generation learned from a response, which the local replica may not have applied yet.
     learnt: Option<Generation>,
-    /// The own registration was seen in applied state.
+    /// Whether this incarnation's registration has been applied locally.
     registered: bool,
     refused: Option<(Generation, Nonce)>,
-    /// When the caller was last told to register or to return.
+    /// When `RegisterNeeded` or `ReturnNeeded` was last emitted.
     nagged_ms: Option<u64>,
-    /// With `rebooted`, the hold counts from here.
+    /// After a reboot, the wait for the old incarnation's renewals starts here.
     first_renewed_ms: Option<u64>,
 }
 
 impl Asker {
-    /// An asker that has asked nothing yet. `voters` are those of the last known membership.
+    /// Creates a client with the voters of the last known membership.
     #[must_use]
     pub fn new(timing: Timing, setup: AskerSetup, voters: Vec<NodeId>) -> Self {
         Self::with_rules(timing, Rules::ALL, setup, voters)
     }
 
-    /// The same with some rules taken away, for the tests that prove the checkers.
+    /// Like [`Self::new`], but can disable safety rules for mutation testing.
     #[doc(hidden)]
     #[must_use]
     pub fn with_rules(timing: Timing, rules: Rules, setup: AskerSetup, voters: Vec<NodeId>) -> Self {
@@ -183,7 +183,7 @@ impl Asker {
         }
     }
 
-    /// The voters and the leader as this node's replica or a refusal names them. Without a leader the node asks more often.
+    /// Updates the known voters and leader. Retries are more frequent while there is no leader.
     pub fn cluster(&mut self, voters: Vec<NodeId>, leader: Option<NodeId>) {
         // Retries are too far apart in a large cluster to wait for the next one.
         if self.is_large() && !self.settled && leader.is_some() && leader != self.leader {
@@ -199,7 +199,7 @@ impl Asker {
         self.retry_gap_ms = (nodes * RETRY_GAP_EACH_MS).min(self.timing.renew_every_ms);
     }
 
-    /// Takes the timing that this node's replica has applied.
+    /// Adopts the timing setting from the local applied state.
     #[doc(hidden)]
     pub fn set_timing(&mut self, timing: LeaseTiming) {
         self.timing = self.configured.under(timing);
@@ -214,7 +214,7 @@ impl Asker {
         self.retry_gap_ms > self.timing.reask_after_ms
     }
 
-    /// The replica has applied more of the log.
+    /// Updates the client with newly applied state.
     pub fn applied(&mut self, applied: Applied) -> Vec<Output> {
         let mut outputs = Vec::new();
         self.applied = applied;
@@ -231,14 +231,14 @@ impl Asker {
         outputs
     }
 
-    /// A reply to an own proposal (or a refusal) showed a newer generation than the replica has applied. Asking with it keeps the
-    /// deadline ahead; no step is allowed by it until the replica has caught up.
+    /// Records a generation from a response, ahead of the local replica. Renewing under it extends the deadline, but
+    /// yields no permit until the replica catches up.
     pub fn learnt(&mut self, generation: Generation) {
         self.learnt = self.learnt.max(Some(generation));
         self.refused = self.refused.filter(|(refused, _)| *refused >= generation);
     }
 
-    /// The clock moved. Returns the question that is due, and what the log still has to be told.
+    /// Advances time, and returns the requests and proposals that are due.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Output> {
         self.forget(now_ms);
         let mut outputs = Vec::new();
@@ -264,7 +264,7 @@ impl Asker {
         outputs
     }
 
-    /// When `tick` next has something to do, so that the thread may sleep until then.
+    /// Returns when `tick` should next be called.
     #[must_use]
     pub fn wake_ms(&self, now_ms: u64) -> u64 {
         let owes = self.applied.standing.is_some() && (!self.registered || self.refused.is_some());
@@ -281,7 +281,7 @@ impl Asker {
         ask.min(nag).max(now_ms)
     }
 
-    /// A voter's reply came in. It may set off the next question at once.
+    /// Handles a voter's response, which may trigger another request immediately.
     pub fn reply(&mut self, now_ms: u64, from: NodeId, reply: &Reply) -> Vec<Output> {
         self.responsive = Some(from);
         match reply {
@@ -292,7 +292,7 @@ impl Asker {
                 }
                 self.leader = Some(from);
                 self.retries = 0;
-                // The leader counts silence until it hears that answers arrive here: it hears that at once.
+                // The leader counts only requests with `in_force` set as contact, so send one immediately.
                 if starved {
                     vec![self.ask(now_ms, from)]
                 } else {
@@ -339,6 +339,7 @@ impl Asker {
                 until_ms: asked_ms.saturating_add(run.ms),
             };
             let kept = self.run_until.entry(run.lease).or_insert(fresh);
+            // Responses can be reordered, so the limit from the latest request wins.
             if kept.asked_ms <= asked_ms {
                 *kept = fresh;
             }
@@ -367,7 +368,7 @@ impl Asker {
             }
             Refusal::GivenUp { generation, challenge } => {
                 if generation == question.generation {
-                    // Said once per refused round, not per re-asked question: `tick` repeats it.
+                    // Emit only on the first rejection of a generation; `tick` handles the retries.
                     let first = self.refused.is_none_or(|(known, _)| known < generation);
                     self.refused = Some((generation, challenge));
                     self.settled = true;
@@ -386,14 +387,14 @@ impl Asker {
         Vec::new()
     }
 
-    /// Reports whether any renewal, of any generation, still holds.
+    /// Whether any renewal, of any generation, is unexpired.
     #[must_use]
     pub fn in_force(&self, now_ms: u64) -> bool {
         self.renewals.iter().any(|renewal| now_ms < renewal.until_ms)
     }
 
-    /// Permission to take a step now (prepare, spawn, thaw, adopt, end unknown work), or none. Any renewal in force will do, not only the
-    /// newest, so that a replica that lags a little is not starved.
+    /// Returns permission for one executor step: prepare, spawn, thaw, adopt or kill an unknown workload. Any unexpired
+    /// renewal qualifies, not just the newest, so that a slightly lagging replica is not starved.
     #[must_use]
     pub fn permit(&self, now_ms: u64) -> Option<Permit> {
         let standing = self.applied.standing?;
@@ -416,37 +417,38 @@ impl Asker {
         })
     }
 
-    /// When the work of this node must stand still unless a later renewal comes: the supervisors' deadline. None before the first renewal
-    /// of this incarnation, when the deadlines that the supervisors hold stay what they are.
+    /// Returns when the supervisors must stop this node's workloads unless the lease is renewed. `None` before this
+    /// incarnation's first renewal, in which case they keep their existing deadlines.
     #[must_use]
     pub fn deadline_ms(&self) -> Option<u64> {
         self.deadline_ms.max(self.quiet_until_ms)
     }
 
-    /// The log has accepted a quiet time that was asked for at `asked_ms`: until its end the leader concludes nothing from silence, so the
-    /// supervisors may hold out as long.
+    /// Extends the deadline by a committed quiet time (the grace period for a planned restart), measured from when it
+    /// was requested. The leader ignores missed renewals until it ends.
     pub fn quiet(&mut self, asked_ms: u64, for_ms: u64) {
         self.quiet_until_ms = self.quiet_until_ms.max(Some(asked_ms + for_ms));
     }
 
-    /// Gives up the quiet time. Returns the deadline that renewals alone allow.
+    /// Cancels the quiet time and returns the deadline based on renewals alone.
     #[doc(hidden)]
     pub fn end_quiet(&mut self) -> Option<u64> {
         self.quiet_until_ms = None;
         self.deadline_ms
     }
 
-    /// When each lease must end here whatever its isolation policy: the lesser of its expiry and its cap, on this node's boot clock.
+    /// Returns when each workload lease must end regardless of its isolation policy: the earlier of its expiry and its
+    /// cap, on the local boot clock.
     pub fn run_until(&self) -> impl Iterator<Item = (LeaseId, u64)> + '_ {
         self.run_until.iter().map(|(lease, run)| (*lease, run.until_ms))
     }
 
-    /// Forgets the limits of leases that have nothing on this node any more.
+    /// Drops the end times of the leases for which `keep` returns false.
     pub fn keep_leases(&mut self, keep: impl Fn(LeaseId) -> bool) {
         self.run_until.retain(|lease, _| keep(*lease));
     }
 
-    /// The leader that this node would ask next, if it knows one.
+    /// Returns the presumed leader, which gets the next request.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
@@ -460,7 +462,8 @@ impl Asker {
         }
     }
 
-    /// The refusal to return with. Reading the own replica is not enough: it proves nothing about the way from the leader to this node.
+    /// Returns the generation and challenge for `ReturnNode`. They must come from a rejection: the replicated status
+    /// does not prove that the leader's responses reach this node.
     fn way_back(&self, standing: Standing) -> Option<(Generation, Nonce)> {
         let given_up = matches!(standing.status, NodeStatus::Unreachable | NodeStatus::Lost);
         match self.refused {
@@ -474,7 +477,8 @@ impl Asker {
             .is_none_or(|nagged| now_ms >= nagged + self.timing.renew_every_ms)
     }
 
-    /// An unregistered incarnation would only be refused, unless a reply has already told it that it stands.
+    /// An unregistered incarnation would be rejected, so wait until the local state or a response confirms the
+    /// registration.
     fn may_ask(&self) -> bool {
         self.applied.standing.is_some() && (self.registered || self.learnt.is_some()) && !self.voters.is_empty()
     }
@@ -489,12 +493,13 @@ impl Asker {
         }
     }
 
-    /// The question that is due now. A round begins every half second with the leader, or when its last answer said; unanswered, it goes on with each voter in turn.
+    /// Returns the request that is due, if any. A round starts every renewal period, or when the last response advised.
+    /// It tries the leader first, then each voter in turn.
     fn due(&mut self, now_ms: u64) -> Option<Output> {
         let round_due = now_ms >= self.next_ms;
         let unanswered = !self.settled && self.sent_ms.is_some_and(|sent| now_ms >= sent + self.patience_ms());
         if round_due && (self.settled || unanswered || self.sent_ms.is_none()) {
-            // A round that was never answered goes on in its turn of voters: the leader of memory may be the dead one.
+            // After a failed round, keep rotating through the voters: the cached leader may be dead.
             let silent = self.sent_ms.is_some() && !self.settled;
             self.round_ms = Some(now_ms);
             self.next_ms = now_ms + self.timing.renew_every_ms;
@@ -522,7 +527,7 @@ impl Asker {
     }
 
     fn next_voter(&mut self) -> NodeId {
-        assert!(!self.voters.is_empty()); // `may_ask` saw to it.
+        assert!(!self.voters.is_empty()); // Checked by `may_ask`.
         self.turn = (self.turn + 1) % self.voters.len();
         self.voters[self.turn]
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use holdfast_proto::id::NodeId;
 
-/// One replica's evidence, on its boot clock. It outlives terms.
+/// Last contact times on this replica's boot clock, kept across terms.
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
     /// When another leader last registered this daemon or renewed its lease.
@@ -15,19 +15,19 @@ pub(super) struct Contacts {
 }
 
 impl Contacts {
-    /// A node whose lease is in force has asked this replica to renew it.
+    /// Records a renewal request from a node whose lease is still valid.
     pub(super) fn requested(&mut self, node: NodeId, now_ms: u64) {
         self.nodes.insert(node, now_ms);
     }
 
-    /// Another node has renewed this one's lease. That leader was up, and it would have marked any silent node unreachable, so
-    /// this replaces what is known of every node.
+    /// Records that another leader renewed this node's lease. That leader was up and would have marked any failed node
+    /// unreachable, so this counts as contact with every node.
     pub(super) fn renewed_elsewhere(&mut self, now_ms: u64) {
         self.leader_ms = Some(now_ms);
         self.nodes.clear();
     }
 
-    /// This daemon is registered; only the first call counts. It may win an election before its first renewal, and then the
+    /// Records this daemon's registration; only the first call counts. It may win an election before its first renewal, and then the
     /// registration is its only contact with the old leader.
     pub(super) fn registered(&mut self, now_ms: u64, leads: bool) {
         if !std::mem::replace(&mut self.registered, true) && !leads {
@@ -35,7 +35,7 @@ impl Contacts {
         }
     }
 
-    /// `None` if this daemon has heard neither the node nor another leader.
+    /// `None` if this daemon has had no contact with the node or with another leader.
     pub(super) fn last_ms(&self, node: NodeId) -> Option<u64> {
         self.nodes.get(&node).copied().or(self.leader_ms)
     }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_leader_dates_unheard_nodes_to_its_last_contact_with_the_old_one() {
+    fn last_contact_defaults_to_that_with_the_old_leader() {
         let [old_leader, heard_long_ago, survivor] = [1, 2, 3].map(NodeId);
         let mut contacts = Contacts::default();
         assert_eq!(contacts.last_ms(old_leader), None);

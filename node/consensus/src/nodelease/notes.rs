@@ -1,7 +1,8 @@
-//! What a replica noted of every node while it applied the log, leading or not. It outlives terms.
+//! Records when this replica observed node status changes, as leader or follower and across terms.
 //!
-//! The answerer owns one. A leader that never answered a node counts its wait from here, and the cap on losses holds across leaders because every
-//! replica sees the losses of all. The one rule: a note is taken when the entry is applied or later, never earlier.
+//! A leader that has never renewed a node's lease uses these times to wait for its expiry. The rate limit on lost nodes
+//! also survives leader changes, because every replica observes every loss. A time is recorded when the entry is
+//! applied or later, never earlier, so waits can only be too long.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use holdfast_proto::time::Timestamp;
 use super::Timing;
 use super::server::ClusterView;
 
-/// The window of the cap on losses.
+/// Window of the rate limit on lost nodes.
 const MINUTE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
@@ -22,12 +23,12 @@ struct Noted {
     lost: Option<Generation>,
 }
 
-/// The bounds of a quiet time on this replica's boot clock.
+/// The deadlines of a quiet time (the grace period for a planned restart), on the local boot clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct QuietNote {
-    /// No silence is counted before.
+    /// Missed renewals are ignored until this time.
     pub(super) over_ms: u64,
-    /// No loss is declared before.
+    /// The node is not marked lost before this time.
     pub(super) stopped_ms: u64,
 }
 
@@ -37,16 +38,16 @@ impl QuietNote {
     }
 }
 
-/// See the file's head.
+/// Boot-clock times of the status changes that this replica has applied.
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     nodes: BTreeMap<NodeId, Noted>,
-    /// Generations declared lost within the last minute, by this leader or any other, and when this replica learnt of it.
+    /// Generations marked lost by any leader in the last minute, and when this replica observed each.
     losses: BTreeMap<(NodeId, Generation), u64>,
 }
 
 impl Notes {
-    /// Compares the state as it is applied now with what was noted before.
+    /// Records the changes in the applied state since the last call.
     pub(super) fn take(&mut self, now_ms: u64, timing: &Timing, view: &impl ClusterView) {
         let mut present = BTreeSet::new();
         let (nodes, losses) = (&mut self.nodes, &mut self.losses);
@@ -67,7 +68,8 @@ impl Notes {
             }
             match node.quiet {
                 None if note.quiet.is_some() && view.has_ended_quiet(node.node) => note.quiet = None,
-                // It ended early for the count of silence. Its supervisors may still hold out to its end, so no loss is declared before.
+                // It ended early, so missed renewals count again. The supervisors may still run until its original end,
+                // so keep `stopped_ms`.
                 None => {
                     note.quiet = note
                         .quiet
@@ -90,23 +92,23 @@ impl Notes {
         self.nodes.retain(|node, _| present.contains(node));
     }
 
-    /// Reports whether the state has the node.
+    /// Whether the node was in the applied state at the last update.
     pub(super) fn knows(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
-    /// When this replica applied the end of that generation's answers.
+    /// Returns when this replica first saw that generation marked unreachable or lost.
     pub(super) fn unreachable_ms(&self, node: NodeId, generation: Generation) -> Option<u64> {
         let (noted, at) = self.nodes.get(&node)?.unreachable?;
         (noted == generation).then_some(at)
     }
 
-    /// The node's quiet time, if one stands.
+    /// Returns the deadlines of the node's quiet time, if any.
     pub(super) fn quiet(&self, node: NodeId) -> Option<QuietNote> {
         self.nodes.get(&node)?.quiet.map(|(_, note)| note)
     }
 
-    /// Drops the losses that are older than the window of the cap.
+    /// Drops the losses that have left the rate limit's window.
     pub(super) fn forget_losses(&mut self, now_ms: u64) {
         self.losses.retain(|_, at| now_ms < *at + MINUTE_MS);
     }
@@ -116,12 +118,12 @@ impl Notes {
         self.losses.keys().map(|(node, _)| *node)
     }
 
-    /// Reports whether this loss has its place under the cap already.
+    /// Whether this loss already counts against the rate limit.
     pub(super) fn has_lost(&self, loss: (NodeId, Generation)) -> bool {
         self.losses.contains_key(&loss)
     }
 
-    /// Counts a loss that this leader declares now.
+    /// Counts a loss that this leader is about to propose.
     pub(super) fn declare_lost(&mut self, loss: (NodeId, Generation), now_ms: u64) {
         self.losses.entry(loss).or_insert(now_ms);
     }

@@ -1,20 +1,20 @@
-//! When in their period nodes ask.
+//! Aligns the nodes' renewal requests so that they share quorum rounds.
 //!
-//! The answerer says it with each answer. The one rule: it is advice, which costs or saves quorum rounds and is nothing to
-//! safety; the asker keeps it within bounds of its own.
+//! Each renewal suggests a delay until the next request. The client clamps it, and safety does not depend on it.
 
 use holdfast_proto::id::NodeId;
 
 use super::Timing;
 
-/// So many nodes ask at one moment: their questions fit into the receive buffer that Linux grants without privilege.
+/// Nodes that renew at the same moment. Their requests fit in an unprivileged Linux socket's receive buffer.
 const TOGETHER: usize = 64;
 
-/// How long a node is to wait with its next question. `ticks` are the leader's so far and the time of the last one; `nodes` is
-/// how many ask it.
+/// Returns the delay until `node`'s next request. `ticks` is the leader's tick count and the time of its last tick, and
+/// `nodes` is the number of clients.
 ///
-/// All ask at one moment, shortly before a tick, which then need not begin a round of its own: a quorum round wakes each voter
-/// several times. Many nodes are spread over the period in groups: one burst of questions would overflow the socket.
+/// A quorum round wakes each voter several times, so nodes renew together just before a tick, which then needs no round
+/// of its own. Large clusters are split into groups across the period, since one burst would overflow the socket
+/// buffer.
 pub(super) fn again_ms(timing: &Timing, now_ms: u64, ticks: Option<(u64, u64)>, node: NodeId, nodes: usize) -> u64 {
     let (period, tick) = (timing.renew_every_ms, timing.tick_ms);
     let Some((ticks, ticked_ms)) = ticks else {
@@ -23,7 +23,7 @@ pub(super) fn again_ms(timing: &Timing, now_ms: u64, ticks: Option<(u64, u64)>, 
     let groups = (nodes / TOGETHER + 1) as u64;
     let offset = period * (node.0 % groups) / groups;
     let since_shared_tick = ticks % (period / tick).max(1) * tick;
-    // Some moment at which this group asks; those a whole number of periods away are the others.
+    // One of this group's slots. The others are whole periods away.
     let aim = ticked_ms + 2 * period + offset - since_shared_tick - tick / 4;
     let least = now_ms + period / 4;
     period / 4 + (aim + (least / period + 1) * period - least) % period

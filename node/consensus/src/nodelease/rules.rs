@@ -1,49 +1,51 @@
-//! The rules of the node lease as switches, so that a test can take one away and see its checker find the damage.
+//! Switches for mutation testing: a test disables one node lease rule and verifies that a checker catches the
+//! violation.
 //!
-//! Product code always runs with all of them: only `with_rules`, which tests call, can hand in anything else.
+//! Only the `with_rules` constructors accept anything but [`Rules::ALL`].
 
-/// One switch per rule that the two machines keep. `true` everywhere in production.
+/// One switch per rule of the lease client and server. All are `true` in production.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
-    /// A deadline counts from the asking, never from the receipt.
+    /// A deadline is measured from sending the request, not from receiving the response.
     pub deadline_from_asking: bool,
-    /// An answer counts only for a question that this incarnation remembers.
+    /// A response must match a request that this incarnation still tracks.
     pub only_remembered: bool,
-    /// A step needs a renewal that is still in force.
+    /// An executor step requires an unexpired renewal.
     pub step_in_force: bool,
-    /// A step needs a renewal of the generation in the node's own applied state.
+    /// An executor step requires a renewal of the locally applied generation.
     pub step_generation: bool,
-    /// A step needs the barrier of its renewal applied.
+    /// An executor step requires the log to be applied up to the renewal's barrier.
     pub step_barrier: bool,
-    /// A question says whether its sender holds a renewal in force, and the leader minds it.
+    /// A request without `in_force` does not count as contact, so a node that can send but not receive becomes
+    /// unreachable.
     pub deaf_is_silent: bool,
-    /// Answers leave only after a quorum round begun after their question arrived.
+    /// A renewal requires a quorum round that started after its request arrived.
     pub quorum_round: bool,
-    /// Answers leave only after the leader applied an entry of its own term.
+    /// A renewal requires the leader to have applied an entry of its own term.
     pub own_term: bool,
-    /// Answers leave only for the incarnation and generation in the leader's state.
+    /// A renewal requires the incarnation and generation to match the leader's state.
     pub generation: bool,
-    /// The conditions are judged when the answer leaves, not when the question came.
+    /// These conditions are checked when the response is sent, not when the request arrives.
     pub judged_at_sending: bool,
-    /// Once a node was proposed unreachable, that generation is never answered again.
+    /// A generation is never renewed once the leader has proposed marking it unreachable.
     pub refuse_after_unreachable: bool,
-    /// Loss is declared only when the wait has passed.
+    /// A node is marked lost only after all its renewals must have expired.
     pub lost_wait: bool,
-    /// A leader's memory of a node begins empty with its term.
+    /// A leader clears its per-node state at the start of each term.
     pub empty_with_term: bool,
-    /// Silence is counted in good ticks, not by subtraction.
+    /// The failure detector counts ticks in which the leader was healthy, not elapsed time.
     pub good_ticks: bool,
-    /// The way back is believed only with the nonce of a refusal.
+    /// `ReturnNode` must carry the challenge from a rejection.
     pub return_nonce: bool,
-    /// Losses per minute are capped.
+    /// Marking nodes lost is rate-limited.
     pub loss_cap: bool,
-    /// A node that announced a quiet time is not silent in it.
+    /// Missed renewals are ignored during an announced restart.
     pub quiet: bool,
 }
 
 impl Rules {
-    /// What production runs with.
+    /// Every rule enabled, as in production.
     pub const ALL: Rules = Rules {
         deadline_from_asking: true,
         only_remembered: true,

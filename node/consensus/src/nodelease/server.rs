@@ -1,10 +1,14 @@
-//! The answering side of the node lease: one per voter, speaking only while that voter leads.
+//! The node lease server. Every voter runs one, but only the leader grants renewals and detects failures.
 //!
-//! The renewal thread brings it the questions, the ends of quorum rounds and the ticks; it returns replies to send at once and verdicts to propose. It
-//! owns what the leader remembers of each node in its present term, and what this replica noted while applying the log.
+//! A renewal is granted only if, at the moment of responding, the leader:
 //!
-//! The one rule: an answer leaves only if, in the very step that hands it over, the leader is confirmed by a quorum round begun after the question came,
-//! has applied an entry of its own term, finds the question's incarnation and generation in its state, and has not proposed to give that generation up.
+//! - has been confirmed by a quorum round that started after the request arrived,
+//! - has applied an entry of its own term,
+//! - has the request's incarnation and generation in its state, and
+//! - has not revoked that generation by proposing to mark it unreachable.
+//!
+//! The failure detector counts only *healthy ticks*: those that ran on time, with the request queue drained and a
+//! quorum round completed. An overloaded or partitioned leader therefore does not blame other nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,49 +22,50 @@ pub use super::view::{ClusterView, NodeView, Quiet};
 use super::wire::{NODE_LEASE, Refusal, Renew, Renewed, Reply, RunFor};
 use super::{Rules, Timing, cap, mix, phase};
 
-/// Nonces of refusals that a leader remembers per node: a node may show any of the last ones, because its proposal and the next refusal cross.
+/// Challenges kept per node. Any recent one is accepted, because a node's `ReturnNode` can race with the next
+/// rejection.
 const CHALLENGES_MAX: usize = 16;
-/// Good ticks after which a verdict that has not shown in the state is proposed again.
+/// Healthy ticks after which an unapplied verdict is proposed again.
 const REPROPOSE_TICKS: u32 = 4;
 
-/// What to propose, as one batch.
+/// A failure detector decision, to be proposed as one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// `NodeUnreachable` for each: from now on this leader refuses these generations.
+    /// `MarkNodeUnreachable`: this leader rejects these generations from now on.
     Unreachable(Vec<(NodeId, Generation)>),
-    /// `NodeLost` for each: every renewal of these generations has run out, and the work stands still.
+    /// `MarkNodeLost`: every renewal of these generations has expired, and their workloads have had time to stop.
     Lost(Vec<(NodeId, Generation)>),
 }
 
-/// What the caller must do now, before anything else happens.
+/// An action that the caller must perform before supplying more input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Begin a quorum round, and report its end with the same number.
+    /// Start a quorum round, and report its result under this number.
     BeginRound(u64),
-    /// Send this reply.
+    /// Send a response.
     Reply {
-        /// The node that asked.
+        /// The requesting node.
         to: NodeId,
-        /// The reply.
+        /// The response.
         reply: Reply,
     },
-    /// Propose this.
+    /// Propose a verdict to the log.
     Propose(Verdict),
 }
 
-/// The time, as the caller read it for one step.
+/// The clock readings for one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
     /// Boot clock.
     pub boot_ms: u64,
-    /// The stamp that the leader would put into an entry now.
+    /// Cluster time: the timestamp that the leader would give an entry now.
     pub stamp: Timestamp,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Waiting {
     renew: Renew,
-    /// The judgement at arrival; kept for the rule that it must not be used.
+    /// Whether the request was valid on arrival. Used only by mutation tests that disable `judged_at_sending`.
     fit_at_arrival: bool,
 }
 
@@ -70,7 +75,7 @@ struct Round {
     covers: Vec<Waiting>,
 }
 
-/// A leader's memory of one node, within one term.
+/// The leader's state for one node, within one term.
 #[derive(Debug, Default)]
 struct Memory {
     generation: Generation,
@@ -78,14 +83,14 @@ struct Memory {
     heard_ms: u64,
     answered_ms: Option<u64>,
     given_up: Option<Generation>,
-    /// Good ticks since the last proposal about this node.
+    /// Healthy ticks since the last proposal about this node.
     proposed_ticks: Option<u32>,
     challenges: VecDeque<(Generation, Nonce)>,
 }
 
 #[derive(Debug)]
 struct Leading {
-    /// When this leader applied the first entry of its own term; it answers and counts nothing before.
+    /// When this leader applied the first entry of its term. Until then it grants no renewals and detects no failures.
     ready_ms: Option<u64>,
     challenge_seed: u64,
     challenges: u64,
@@ -94,18 +99,19 @@ struct Leading {
     round_began_ms: Option<u64>,
     round_ended: bool,
     ticked_ms: Option<u64>,
-    /// When the last good tick was.
+    /// Time of the last healthy tick.
     judged_ms: Option<u64>,
-    /// When the quorum last came back after longer than a node lease.
+    /// When the quorum was last restored after an outage longer than the lease duration.
     resumed_ms: u64,
     ticks: u64,
 }
 
-/// The answering side. See the file's head.
+/// The server state machine. It performs no IO: the caller supplies requests, quorum round results and ticks, and
+/// executes each [`Output`].
 #[derive(Debug)]
 pub struct Answerer {
     configured: Timing,
-    /// The configured durations under the replicated timing, as of the last tick.
+    /// `configured`, adjusted to the replicated timing setting as of the last tick.
     timing: Timing,
     rules: Rules,
     leading: Option<Leading>,
@@ -116,13 +122,13 @@ pub struct Answerer {
 }
 
 impl Answerer {
-    /// An answerer of a replica that does not lead.
+    /// Creates a server in follower mode.
     #[must_use]
     pub fn new(timing: Timing) -> Self {
         Self::with_rules(timing, Rules::ALL)
     }
 
-    /// The same with some rules taken away, for the tests that prove the checkers.
+    /// Like [`Self::new`], but can disable safety rules for mutation testing.
     #[doc(hidden)]
     #[must_use]
     pub fn with_rules(timing: Timing, rules: Rules) -> Self {
@@ -138,12 +144,12 @@ impl Answerer {
         }
     }
 
-    /// A term of this voter's leadership begins, with an empty memory. `seed` is 64 random bits for the nonces of refusals.
+    /// Starts a term as leader, clearing all per-node state. `seed` is a random seed for challenges.
     pub fn lead(&mut self, now_ms: u64, seed: u64) {
         if self.rules.empty_with_term {
             self.memory.clear();
         } else {
-            // What a forgetful implementation would still clear.
+            // Mutation testing: simulate an incomplete reset.
             self.memory.values_mut().for_each(|memory| {
                 memory.given_up = None;
                 memory.silent_ticks = 0;
@@ -165,30 +171,31 @@ impl Answerer {
         });
     }
 
-    /// This voter does not lead (any more). What waits is dropped: its nodes ask again, elsewhere.
+    /// Switches to follower mode. Pending requests are dropped, and their clients retry with another voter.
     pub fn follow(&mut self, leader: Option<NodeId>) {
         self.leading = None;
         self.leader_hint = leader;
     }
 
-    /// The leader has applied the first entry of its own term.
+    /// Records that the leader has applied the first entry of its term.
     pub fn own_term_applied(&mut self, now_ms: u64) {
         if let Some(leading) = &mut self.leading {
             leading.ready_ms.get_or_insert(now_ms);
         }
     }
 
-    /// This replica has applied more of the log: notes when it learnt of what. To be called on every voter, leading or not.
+    /// Records newly applied status changes. Call it on every voter, not just the leader.
     pub fn applied(&mut self, now_ms: u64, view: &impl ClusterView) {
         self.notes.take(now_ms, &self.timing, view);
         let notes = &self.notes;
         self.memory.retain(|node, _| notes.knows(*node));
     }
 
-    /// A question came in from the authenticated peer. It is refused at once by a voter that does not lead; else it waits for a round.
+    /// Handles a request from the authenticated `peer`. A follower rejects it immediately; the leader queues it for a
+    /// quorum round.
     pub fn question(&mut self, now: Now, peer: NodeId, renew: Renew, view: &impl ClusterView) -> Vec<Output> {
         if peer != renew.node {
-            // Another's name on a true certificate: not even worth a refusal.
+            // Drop requests that impersonate another node.
             return Vec::new();
         }
         let Some(leading) = &mut self.leading else {
@@ -207,6 +214,7 @@ impl Answerer {
         let same = known
             .is_some_and(|node| node.generation == renew.generation && node.incarnation == Some(renew.incarnation));
         let memory = self.memory.entry(renew.node).or_default();
+        // A node that can send but not receive must still become unreachable, so only a valid lease counts as contact.
         if (renew.in_force || !self.rules.deaf_is_silent) && (same || !self.rules.generation) {
             memory.silent_ticks = 0;
             memory.heard_ms = now.boot_ms;
@@ -221,8 +229,8 @@ impl Answerer {
         self.begin_round(now.boot_ms).into_iter().collect()
     }
 
-    /// A quorum round has ended well: the leader still led after every question that the round covers had come in. `barrier` is its commit
-    /// index. The replies must be handed to the network before this thread does anything else.
+    /// Responds to the requests of a successful quorum round, whose commit index is `barrier`. The caller must send the
+    /// responses before doing anything else.
     pub fn round_finished(&mut self, now: Now, number: u64, barrier: u64, view: &impl ClusterView) -> Vec<Output> {
         let Some(leading) = &mut self.leading else {
             return Vec::new();
@@ -238,7 +246,7 @@ impl Answerer {
         outputs
     }
 
-    /// A quorum round could not be had. Its questions wait for the next one, unless their nodes have asked again since.
+    /// Requeues the requests of a failed quorum round, unless their nodes have sent newer ones.
     pub fn round_failed(&mut self, number: u64) {
         let Some(leading) = &mut self.leading else { return };
         let Some(round) = leading.round.take_if(|round| round.number == number) else {
@@ -249,7 +257,7 @@ impl Answerer {
         }
     }
 
-    /// One tick of the renewal thread. `drained`: its queue of questions was read to the end since the last tick.
+    /// Runs one tick. `drained` is whether the request queue has been emptied since the last tick.
     pub fn tick(&mut self, now: Now, drained: bool, view: &impl ClusterView) -> Vec<Output> {
         self.timing = self.configured.under(view.timing());
         let Some(leading) = &mut self.leading else {
@@ -263,16 +271,15 @@ impl Answerer {
         let mut outputs = Vec::new();
         if good && let Some(ready_ms) = leading.ready_ms {
             let before_ms = leading.judged_ms.replace(now.boot_ms).unwrap_or(now.boot_ms);
-            // Every renewal ran out while there was no quorum, so each node needs its whole time again.
+            // Every lease expired while there was no quorum, so give each node a full timeout again.
             if now.boot_ms - before_ms > self.timing.node_ttl_ms {
                 self.memory.values_mut().for_each(|memory| memory.silent_ticks = 0);
                 leading.resumed_ms = now.boot_ms;
             }
             outputs.extend(self.judge(now.boot_ms, ready_ms, view));
         }
-        // A tick counts only when a round ended in it, so once somebody is late each tick begins one. Before that a round
-        // that questions have just begun will do. Rounds are never farther apart than a tick and a half: they are
-        // heartbeats too.
+        // A tick is healthy only if a round finished during it, so start one on every tick while a node is overdue.
+        // Otherwise a recent round suffices. Rounds double as Raft heartbeats, so they are at most 1.5 ticks apart.
         let recent = self.began_since(now.boot_ms.saturating_sub(self.timing.tick_ms / 2));
         if !recent || self.awaits_somebody(now.boot_ms, view) {
             outputs.extend(self.begin_round(now.boot_ms));
@@ -285,7 +292,7 @@ impl Answerer {
         began_ms.is_some_and(|began_ms| began_ms > since_ms)
     }
 
-    /// Reports whether a node is late with its question, or its time is being waited out.
+    /// Whether any node is late to renew, or is unreachable but not yet lost.
     fn awaits_somebody(&self, now_ms: u64, view: &impl ClusterView) -> bool {
         let patience_ms = self.timing.renew_every_ms + self.timing.reask_after_ms;
         let mut awaited = false;
@@ -300,13 +307,13 @@ impl Answerer {
         awaited
     }
 
-    /// Begins a round for what waits once the gap since the last one has passed. To be called at `wake_ms`.
+    /// Starts a round for the pending requests if the minimum interval has passed. Call it at `wake_ms`.
     pub fn poll(&mut self, now_ms: u64) -> Option<Output> {
         let waits = self.leading.as_ref().is_some_and(|leading| !leading.waiting.is_empty());
         if waits { self.begin_round(now_ms) } else { None }
     }
 
-    /// When `poll` next has something to begin; none while nothing waits or a round is out.
+    /// Returns when `poll` should next be called, or `None` if no request is pending or a round is in flight.
     #[must_use]
     pub fn wake_ms(&self) -> Option<u64> {
         let leading = self.leading.as_ref()?;
@@ -318,8 +325,8 @@ impl Answerer {
         })
     }
 
-    /// Reports whether `NodeReturned` for this generation shows a nonce that this leader gave the node in its present term. The caller
-    /// proposes it only then.
+    /// Whether this leader issued `nonce` as a challenge to that node and generation in its current term. `ReturnNode`
+    /// may be proposed only if so.
     #[must_use]
     pub fn admits_return(&self, node: NodeId, generation: Generation, nonce: Nonce) -> bool {
         let shown = (generation, nonce);
@@ -331,7 +338,7 @@ impl Answerer {
         self.leading.is_some() && (!self.rules.return_nonce || known())
     }
 
-    /// Reports whether this voter answers questions at present.
+    /// Whether this voter is the leader and can grant renewals.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.ready_ms.is_some())
@@ -355,7 +362,7 @@ impl Answerer {
         Some(Output::BeginRound(self.rounds))
     }
 
-    /// Judges and answers in one step: nothing can come between the judgement and the reply that the caller sends.
+    /// Validates and responds in one step, so that no revocation can come between the check and the response.
     fn hand_over(&mut self, now: Now, barrier: u64, questions: Vec<Waiting>, view: &impl ClusterView) -> Vec<Output> {
         let ready = self.leading.as_ref().is_some_and(|leading| leading.ready_ms.is_some());
         let mut outputs = Vec::with_capacity(questions.len());
@@ -401,7 +408,7 @@ impl Answerer {
             return Judgement::Answer;
         }
         if renew.generation > known.generation {
-            // The node learnt of its return before this replica applied it: it asks again in a moment.
+            // The node learned its new generation before this replica applied it. It will retry shortly.
             return Judgement::Ignore;
         }
         if renew.generation < known.generation || known.incarnation != Some(renew.incarnation) {
@@ -436,7 +443,7 @@ impl Answerer {
         }
     }
 
-    /// A good tick: counts silence, and decides whom to give up.
+    /// Runs the failure detector for one healthy tick.
     fn judge(&mut self, now_ms: u64, ready_ms: u64, view: &impl ClusterView) -> Vec<Output> {
         let (mut unreachable, mut lost) = (Vec::new(), Vec::new());
         self.notes.forget_losses(now_ms);
@@ -466,12 +473,13 @@ impl Answerer {
         outputs
     }
 
-    /// Counts one good tick of silence of a node that is believed to be there; true when it must be proposed unreachable, and is refused from here on.
+    /// Counts a healthy tick against a ready node. Returns true if it should be proposed unreachable, in which case its
+    /// generation is revoked.
     fn falls_silent(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
         let quiet = self.rules.quiet && self.notes.quiet(node.node).is_some_and(|quiet| now_ms < quiet.over_ms);
         let memory = self.memory.entry(node.node).or_default();
         if memory.generation != node.generation {
-            // A new generation starts with a clean slate, and its nonces are of the past.
+            // A new generation resets the failure detector and invalidates older challenges.
             memory.generation = node.generation;
             memory.silent_ticks = 0;
             memory.heard_ms = now_ms;
@@ -503,25 +511,26 @@ impl Answerer {
         true
     }
 
-    /// Reports whether every renewal of an unreachable node has run out and its work stands still, by any clock within rho.
+    /// Whether to propose an unreachable node as lost: its renewals have expired and its workloads have had time to
+    /// stop, even with maximum clock drift.
     fn surely_stopped(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
         let noted = self.notes.unreachable_ms(node.node, node.generation);
         let quiet_until = self.notes.quiet(node.node).map_or(0, |quiet| quiet.stopped_ms);
         let memory = self.memory.entry(node.node).or_default();
-        // An answer of an earlier leader rests on a question asked before a quorum elected this one: it has run out
-        // when as much time has passed since this leader was ready, even when `NodeUnreachable` was applied later.
+        // Any renewal from an earlier leader was requested before this one was elected. The wait can therefore start at
+        // `ready_ms`, even if `NodeUnreachable` was applied later.
         let unanswered_ms = noted.map_or(ready_ms, |noted| noted.min(ready_ms));
         // Without a quorum the node could not return, so that time does not count.
         let resumed_ms = self.leading.as_ref().map_or(0, |leading| leading.resumed_ms);
         let base_ms = memory.answered_ms.unwrap_or(unanswered_ms).max(resumed_ms);
-        // Nor could it return while there was no leader: it gets as long to find this one as a ready node does.
+        // Nor could it return without a leader, so it gets as long as a ready node to discover this one.
         let found_ms = ready_ms + u64::from(self.timing.silence_ticks) * self.timing.tick_ms;
         let waited = now_ms >= (base_ms + self.timing.lost_wait_ms()).max(quiet_until).max(found_ms);
         if self.rules.lost_wait && !waited {
             return false;
         }
         match memory.proposed_ticks {
-            // The count may still be that of `NodeUnreachable`, which has shown in the state: the loss itself was not proposed.
+            // The counter may be left over from marking it unreachable. The loss itself has not been proposed yet.
             Some(_) if !self.notes.has_lost((node.node, node.generation)) => true,
             _ => again(&mut memory.proposed_ticks),
         }
@@ -534,12 +543,11 @@ enum Judgement {
     Ignore,
 }
 
-/// Renewals are given to a node that is believed to be there.
 fn is_heard(status: NodeStatus) -> bool {
     matches!(status, NodeStatus::Ready)
 }
 
-/// Counts a good tick since the last proposal; true when it is time to propose again.
+/// Counts a healthy tick since the last proposal, and returns whether to propose again.
 fn again(proposed_ticks: &mut Option<u32>) -> bool {
     let ticks = proposed_ticks.map_or(REPROPOSE_TICKS, |ticks| ticks + 1);
     let due = ticks >= REPROPOSE_TICKS;
@@ -547,7 +555,7 @@ fn again(proposed_ticks: &mut Option<u32>) -> bool {
     due
 }
 
-/// The answer to one question, with the limits of all leases on the node.
+/// Builds a renewal, including the remaining time of every workload lease on the node.
 fn answer(now: Now, barrier: u64, again_ms: u64, renew: Renew, view: &impl ClusterView) -> Output {
     let long = RunFor {
         lease: NODE_LEASE,

@@ -1,8 +1,8 @@
-//! The thread that renews: the asker and the answerer of one node, moved by a runtime of their own.
+//! Drives a node's lease client and server on a dedicated thread.
 //!
-//! `boot.rs` starts a [`LeaseRuntime`], binds the transport's lease lane to it, and runs the [`Keeper`] there, which is also the service of the lease
-//! class; the simulator runs it on its own runtime. The executor asks the keeper for permits and deadlines; the leader's proposing side asks it whether a return is proven. The one rule: nothing
-//! here waits for Raft, for a disk or for bulk. What must be proposed is handed over as a [`Duty`], and what is needed of consensus comes as a value.
+//! The [`Keeper`] runs on a [`LeaseRuntime`], or on the simulator's runtime, and serves [`Class::Lease`]. It must never
+//! block on Raft, disk IO or bulk transfers, so it reads consensus state by value and hands off each proposal as a
+//! [`Duty`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -29,77 +29,77 @@ use super::server::{Answerer, ClusterView, Now, Verdict};
 use super::wire::{Message, Renew, Reply, decode, encode};
 use super::{Rules, Timing, client, server};
 
-/// Questions and replies that wait for the thread; beyond it questions are refused, and their nodes ask again.
+/// Inbox capacity. When it is full, requests are rejected and their clients retry.
 const INBOX_MAX: usize = 16_384;
-/// Questions of one node that wait for their answer; the oldest is dropped first.
+/// Maximum pending requests per node. The oldest is dropped first.
 const PENDING_MAX: usize = 4;
-/// How long a call may take. A later answer would be of little use, and another voter has been asked meanwhile.
+/// A later response is of little use, since the client has already retried with another voter.
 const CALL_WAIT: Duration = Duration::from_secs(2);
-/// How long a quorum round may take before its questions ride on the next one.
+/// When a quorum round times out, its requests move to the next round.
 const ROUND_WAIT: Duration = Duration::from_secs(1);
 /// How often the nodes are counted. Only pacing depends on the number.
 const COUNT_EVERY_MS: u64 = 4_000;
-/// From this many nodes on, the leader lets the requests of a group arrive before it reads them, so that they share one quorum
-/// round. The wait is shorter than QUIC's delay of an acknowledgement, which the response then carries.
+/// With this many nodes or more, the leader lingers before reading requests, so that a burst shares one quorum round.
+/// The wait is shorter than QUIC's ACK delay, so the ACK still piggybacks on the response.
 const LINGER_FROM_NODES: u64 = 16;
 const LINGER: Duration = Duration::from_millis(12);
 
-/// What consensus says of this replica at one moment.
+/// A snapshot of this replica's Raft leadership state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Leadership {
-    /// The present term.
+    /// The current term.
     pub term: u64,
-    /// This replica leads it.
+    /// Whether this replica is the leader.
     pub leads: bool,
-    /// Who leads, as far as is known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// The voters of the last known membership.
     pub voters: Vec<NodeId>,
-    /// This replica leads, and has applied an entry of its own term.
+    /// Whether this replica is the leader and has applied an entry of its own term.
     pub own_term_applied: bool,
 }
 
-/// What the log has to be told, and whoever implements [`Surroundings`] proposes.
+/// An action that the driver delegates to its [`Surroundings`], usually a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
-    /// `RegisterNode`.
+    /// Propose `RegisterNode`.
     Register {
-        /// The start that the own state shows.
+        /// The incarnation currently registered in the local state.
         replaces: Option<Incarnation>,
     },
-    /// `ReturnNode`.
+    /// Propose `ReturnNode`.
     Return {
-        /// The generation that was given up.
+        /// The revoked generation.
         generation: Generation,
-        /// The refusal's nonce.
+        /// The challenge from the leader's rejection.
         nonce: Nonce,
     },
-    /// This start was replaced by a later one: the daemon must stop.
+    /// Stop the daemon, because a newer incarnation has registered.
     Superseded,
-    /// The leader's verdicts about silent nodes.
+    /// Propose marking nodes unreachable or lost.
     Verdict(Verdict),
 }
 
-/// What the thread needs of the rest of the node. None of it may block.
+/// The driver's interface to the rest of the node. No method may block.
 pub trait Surroundings: Send + Sync + 'static {
     /// The replicated state.
     type View: ClusterView;
 
-    /// The state as applied here.
+    /// Returns the locally applied state.
     fn view(&self) -> Arc<Self::View>;
-    /// What that state says of this node.
+    /// Returns the applied index and this node's registration.
     fn applied(&self) -> Applied;
-    /// Who leads.
+    /// Returns the current leadership state.
     fn leadership(&self) -> Leadership;
-    /// The stamp that the leader would set now.
+    /// Returns the current cluster time.
     fn stamp(&self) -> Timestamp;
-    /// Begins a quorum round now; gives its commit index, or nothing when leadership was not confirmed.
+    /// Starts a quorum round. Resolves to its commit index, or `None` if leadership was not confirmed.
     fn confirm(&self) -> BoxFuture<'static, Option<u64>>;
-    /// Takes over something to propose. It may be lost: it comes again.
-    fn duty(&self, duty: Duty);
+    /// Submits an action. It may be dropped, since the driver repeats it until it takes effect.
+    fn duty(&self, action: Duty);
 }
 
-/// An OS thread with a runtime of its own, for the lease lane and nothing else: a node that is busy still renews.
+/// A dedicated OS thread and runtime for lease traffic, so that a busy node still renews on time.
 #[derive(Debug)]
 pub struct LeaseRuntime {
     handle: Handle,
@@ -111,13 +111,13 @@ impl LeaseRuntime {
     /// Starts the thread.
     ///
     /// # Errors
-    /// When the system gives no thread or no event queue.
+    /// If the thread or the runtime cannot be created.
     pub fn start() -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
         let run = move || {
-            // Ends when the sender is dropped, too.
+            // Dropping the sender also stops the runtime.
             let _ = runtime.block_on(stopped);
         };
         let thread = std::thread::Builder::new().name("lease".to_owned()).spawn(run)?;
@@ -128,7 +128,7 @@ impl LeaseRuntime {
         })
     }
 
-    /// Where tasks of the lease lane run.
+    /// Returns a handle for spawning tasks on this thread.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
@@ -141,25 +141,25 @@ impl Drop for LeaseRuntime {
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
-            // A panic of that thread has been printed; there is nothing to add.
+            // If the thread panicked, the panic has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// What a keeper is made of.
+/// The configuration and dependencies of a [`Keeper`].
 pub struct KeeperSetup<S> {
     /// Durations, the same on all nodes.
     pub timing: Timing,
-    /// Who asks.
+    /// The lease client's configuration.
     pub asker: AskerSetup,
-    /// The rest of the node.
+    /// The interface to the rest of the node.
     pub surroundings: Arc<S>,
-    /// The way to the other nodes.
+    /// The transport to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The boot clock.
     pub clock: Arc<dyn Clock>,
-    /// For the nonces of refusals.
+    /// Randomness for challenges.
     pub entropy: Arc<dyn Entropy>,
 }
 
@@ -180,7 +180,7 @@ enum Input {
     Look,
 }
 
-/// The two machines, and who waits for the answerer's word.
+/// Both state machines, and the calls awaiting the server's response.
 struct Core {
     asker: Asker,
     answerer: Answerer,
@@ -188,7 +188,7 @@ struct Core {
     pending: BTreeMap<NodeId, VecDeque<(Nonce, oneshot::Sender<Bytes>)>>,
 }
 
-/// The node lease of one node, running. Cheap to ask from any thread.
+/// Connects a node's lease client and server to the clock and network. Cheap to query from any thread.
 pub struct Keeper<S, RT = TokioRuntime> {
     node: NodeId,
     core: Mutex<Core>,
@@ -202,13 +202,13 @@ pub struct Keeper<S, RT = TokioRuntime> {
 }
 
 impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
-    /// Makes a keeper, and the task that asks and answers: to be run on a [`LeaseRuntime`]. It ends with the last user of
-    /// the keeper.
+    /// Returns the driver and its task, which should be spawned on a [`LeaseRuntime`]. The task exits once the driver
+    /// is dropped.
     pub fn new(setup: KeeperSetup<S>) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
         Self::with_rules(setup, Rules::ALL)
     }
 
-    /// The same with some rules taken away, for those who prove the checkers.
+    /// Like [`Self::new`], but can disable safety rules for mutation testing.
     #[doc(hidden)]
     pub fn with_rules(setup: KeeperSetup<S>, rules: Rules) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
         let (inbox, received) = mpsc::channel(INBOX_MAX);
@@ -231,12 +231,12 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
             timing: setup.timing,
             runtime: PhantomData,
         });
-        // The task holds no share of its own: it ends when the last user lets the keeper go.
+        // A weak reference, so that the task does not keep the driver alive.
         let task = run(Arc::downgrade(&keeper), received);
         (keeper, task)
     }
 
-    /// Permission to take a step now, judged by the newest applied state.
+    /// Returns permission for one executor step, based on the latest applied state.
     pub fn permit(&self) -> Option<Permit> {
         let applied = self.surroundings.applied();
         let timing = self.surroundings.view().timing();
@@ -248,50 +248,52 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         permit
     }
 
-    /// The supervisors' deadline on the boot clock. None before the first renewal of this start.
+    /// Returns the supervisors' deadline on the boot clock, or `None` before this incarnation's first renewal.
     pub fn deadline_ms(&self) -> Option<u64> {
         self.lock().asker.deadline_ms()
     }
 
-    /// Reports whether any renewal holds now.
+    /// Whether any renewal is unexpired.
     pub fn in_force(&self) -> bool {
         self.lock().asker.in_force(self.clock.boot_ms())
     }
 
-    /// When each lease must end here, on the boot clock, whatever its isolation policy.
+    /// Returns when each workload lease must end regardless of its isolation policy, on the boot clock.
     pub fn run_until(&self) -> Vec<(LeaseId, u64)> {
         self.lock().asker.run_until().collect()
     }
 
-    /// Forgets the limits of leases that have nothing here any more.
+    /// Drops the end times of the leases for which `keep` returns false.
     pub fn keep_leases(&self, keep: impl Fn(LeaseId) -> bool) {
         self.lock().asker.keep_leases(keep);
     }
 
-    /// Consensus says something else of leadership than before: the thread looks at once, not at its next tick.
+    /// Wakes the task to handle a leadership change before its next tick.
     pub fn look(&self) {
-        // A full inbox wakes it as well.
+        // If the inbox is full, the task is about to wake anyway.
         let _ = self.inbox.try_send(Input::Look);
     }
 
-    /// A reply to `RegisterNode` or `ReturnNode` named this generation: the node may ask with it ahead of its replica.
+    /// Records the generation returned by `RegisterNode` or `ReturnNode`, so that the node can renew before its replica
+    /// catches up.
     pub fn learnt(&self, generation: Generation) {
         self.lock().asker.learnt(generation);
     }
 
-    /// `QuietNode`, asked for at `asked_ms`, was applied.
+    /// Extends the deadline for a planned restart once `QuietNode` is applied. The quiet time is measured from when it
+    /// was requested.
     pub fn quiet(&self, asked_ms: u64, for_ms: u64) {
         self.lock().asker.quiet(asked_ms, for_ms);
     }
 
-    /// Gives up the quiet time. Returns the deadline that renewals alone allow.
+    /// Cancels the quiet time and returns the deadline based on renewals alone.
     #[doc(hidden)]
     pub fn end_quiet(&self) -> Option<u64> {
         self.lock().asker.end_quiet()
     }
 
-    /// Returns the cluster time at which a node last asked this replica for a renewal or, if that is later, at which another
-    /// leader last registered or renewed this node.
+    /// Returns the cluster time of `node`'s last renewal request to this replica or, if later, the time at which
+    /// another leader last registered or renewed the local node.
     pub fn last_heard(&self, node: NodeId) -> Option<Timestamp> {
         let heard_ms = self.lock().contacts.last_ms(node)?;
         let now = self.now();
@@ -300,15 +302,16 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         ))
     }
 
-    /// Reports whether this leader may propose `ReturnNode` with that nonce: it gave the nonce itself, in its present term.
+    /// Whether this leader issued `nonce` in its current term, and so may propose `ReturnNode` with it.
     pub fn admits_return(&self, node: NodeId, generation: Generation, nonce: Nonce) -> bool {
         self.lock().answerer.admits_return(node, generation, nonce)
     }
 
-    /// The leader's gate for commands: a return must show the nonce of a refusal, which only the leader that refused can judge.
+    /// Validates a command before it is proposed. `ReturnNode` must carry a challenge, which only the leader that
+    /// issued it can verify.
     ///
     /// # Errors
-    /// What is wrong with the command, for the node that sent it.
+    /// A message for the sender if the challenge is unknown.
     pub fn admits(&self, command: &Command) -> Result<(), String> {
         match command {
             Command::ReturnNode {
@@ -367,16 +370,18 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
                 }
                 None => core.answerer.round_failed(number),
             },
-            // The loop looks at leadership before every input.
+            // The loop checks leadership whenever it wakes.
             Input::Look => {}
         }
     }
 
-    /// What the clock brings. `ticks`: a tick of the answerer is due. `drained`: the inbox was read to its end. Gives the next time to wake.
+    /// Runs the timers of both state machines and returns the next wake time. `ticks` is whether a server tick is due,
+    /// and `drained` whether the inbox is empty.
     fn turn(self: &Arc<Self>, ticks: bool, drained: bool) -> u64 {
         let view = self.surroundings.view();
         let now = self.now();
-        // A learner answers nobody. Once it votes it takes its notes late, which only makes it wait longer.
+        // A learner does not tick its server. Once promoted, it observes status changes late, which only lengthens its
+        // waits.
         let leadership = ticks.then(|| self.surroundings.leadership());
         let mut core = self.lock();
         if ticks {
@@ -409,7 +414,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         nodes
     }
 
-    /// Follows what consensus says of leadership.
+    /// Passes a leadership change to the client and server.
     fn follow(&self, before: &Leadership, after: &Leadership) {
         let now_ms = self.clock.boot_ms();
         let mut core = self.lock();
@@ -441,7 +446,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
                     if let Some(place) = pending.iter().position(|(waiting, _)| *waiting == nonce)
                         && let Some((_, answer)) = pending.remove(place)
                     {
-                        // A caller that has hung up asks again.
+                        // A caller that has disconnected will retry.
                         let _ = answer.send(encode(&Message::Reply(reply)));
                     }
                 }
@@ -455,7 +460,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         let inbox = self.inbox.clone();
         drop(RT::spawn(async move {
             let barrier = RT::timeout(ROUND_WAIT, confirm).await.ok().flatten();
-            // The keeper is gone when nobody receives.
+            // Fails only if the driver has been dropped.
             let _ = inbox.send(Input::RoundOver { number, barrier }).await;
         }));
     }
@@ -490,7 +495,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         drop(RT::spawn(async move {
             let call = async {
                 match own {
-                    // The leader's own node asks the same way, only not over a wire.
+                    // A request to this node takes the same path, minus the network.
                     Some(own) => own.await.ok(),
                     None => transport.call(to, Class::Lease, frame).await.ok(),
                 }
@@ -535,7 +540,7 @@ fn nonce_of(reply: &Reply) -> Nonce {
     }
 }
 
-/// The thread's loop: reads the inbox to its end, follows leadership, and lets the clock in.
+/// The event loop: tracks leadership, drains the inbox and runs the timers.
 async fn run<S: Surroundings, RT: AsyncRuntime>(
     keeper: std::sync::Weak<Keeper<S, RT>>,
     mut inbox: mpsc::Receiver<Input>,
@@ -557,7 +562,7 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
         if let Ok(Some(input)) = first {
             keeper.take(input);
         }
-        // Bounded, so that a flood cannot keep the clock out.
+        // Bounded, so that a flood of requests cannot starve the timers.
         for _ in 0..INBOX_MAX {
             let Ok(input) = inbox.try_recv() else { break };
             keeper.take(input);
@@ -568,7 +573,7 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
         }
         let ticks = now_ms >= tick_ms;
         if ticks {
-            // On a grid while on time; after a stall the grid starts anew.
+            // Tick at a fixed rate, but skip the ticks missed in a stall.
             let next = tick_ms + keeper.timing.tick_ms;
             tick_ms = if next > now_ms {
                 next
@@ -577,7 +582,7 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
             };
         }
         let wake = keeper.turn(ticks, inbox.is_empty());
-        // A learner judges nobody's silence, so while its lease is in force it wakes only to renew.
+        // A learner runs no failure detector, so while its lease is valid it wakes only to renew.
         let is_at_rest = !leadership.leads && !leadership.voters.contains(&keeper.node) && keeper.in_force();
         let latest_ms = tick_ms + u64::from(is_at_rest) * keeper.timing.renew_every_ms;
         wait = Duration::from_millis(wake.min(latest_ms).saturating_sub(keeper.clock.boot_ms()));

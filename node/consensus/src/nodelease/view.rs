@@ -1,27 +1,29 @@
-//! What the node lease reads from the replicated state.
+//! The node lease protocol's view of the replicated state.
 
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
 
-/// What the answerer needs of the replicated state, as applied on this replica.
+/// The lease server's read access to the locally applied state.
 pub trait ClusterView {
     /// Calls `visit` with every node that is not removed, in a fixed order.
     fn for_each_node(&self, visit: &mut dyn FnMut(NodeView));
-    /// One node.
+    /// Looks up a node.
     fn node(&self, node: NodeId) -> Option<NodeView>;
-    /// Calls `visit` with every lease placed on the node and the stamp at which it must end: the lesser of its expiry and its cap.
+    /// Calls `visit` with every lease placed on the node and its end in cluster time: the earlier of its expiry and its
+    /// cap.
     fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp));
     /// A node's zone, if zones are known.
     fn zone(&self, _node: NodeId) -> Option<&Name> {
         None
     }
-    /// The replicated length of node leases.
+    /// The replicated setting that determines the node lease duration.
     fn timing(&self) -> LeaseTiming {
         LeaseTiming::Metro
     }
-    /// Whether a node is in contact again, so that its quiet time delays its loss but no longer excuses its silence.
+    /// Whether a node is back in contact. Its quiet time then still delays marking it lost, but no longer excuses
+    /// missed renewals.
     fn is_back(&self, _node: NodeId) -> bool {
         false
     }
@@ -34,43 +36,44 @@ pub trait ClusterView {
 /// A node in the replicated state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeView {
-    /// The node.
+    /// The node's ID.
     pub node: NodeId,
-    /// The registered incarnation; none before the first.
+    /// The registered incarnation, or `None` if it has never registered.
     pub incarnation: Option<Incarnation>,
     /// Generation of its node lease.
     pub generation: Generation,
-    /// What the cluster believes of it.
+    /// Its liveness status.
     pub status: NodeStatus,
-    /// The quiet time that it took before a planned restart, if one stands.
+    /// Its current quiet time, if any.
     pub quiet: Option<Quiet>,
 }
 
-/// A planned silence: the node's supervisors hold out until its end, so nothing may be concluded before.
+/// A quiet time: the grace period for a planned restart. Workloads keep running without renewals until it ends, so the
+/// node must not be marked lost before then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quiet {
-    /// When it ends, in stamped time; tells one quiet time from the next.
+    /// Its end in cluster time, which also identifies it.
     pub until: Timestamp,
-    /// What was left of it at the last stamp that this replica has applied.
+    /// Time remaining as of the last applied timestamp.
     pub left_ms: u64,
 }
 
-/// What the log says of this node, as far as its own replica has applied it.
+/// The lease client's view of the locally applied state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Index of the last entry applied here.
+    /// The last applied log index.
     pub index: u64,
-    /// This node's own entry in the state; none before it has joined.
+    /// This node's registration, or `None` before it has joined.
     pub standing: Option<Standing>,
 }
 
-/// A node's own entry in the state.
+/// The local node's record in the replicated state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
-    /// The registered incarnation; none before the first.
+    /// The registered incarnation, or `None` if it has never registered.
     pub incarnation: Option<Incarnation>,
     /// Generation of the node lease.
     pub generation: Generation,
-    /// What the cluster believes of the node.
+    /// The node's liveness status.
     pub status: NodeStatus,
 }

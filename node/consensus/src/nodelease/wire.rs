@@ -1,7 +1,6 @@
-//! The node lease as bytes: one frame for a question, one for its reply.
+//! Wire format of the node lease protocol: one frame per request or response.
 //!
-//! Only the socket thread encodes and decodes. The one rule: a frame that is damaged, of another version or too long is an error value, never a panic
-//! and never half a message.
+//! Decoding a corrupt, oversized or wrong-version frame returns an error, never a panic or a partial message.
 
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
@@ -10,131 +9,130 @@ use bytes::Bytes;
 use holdfast_proto::frame;
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId, Nonce};
 
-/// Kind of the frames of the node lease, among those of the messages between nodes.
+/// Frame kind, in the range for node-to-node messages.
 const KIND: u16 = frame::kind::NODE + 0x20;
-/// Longest frame: the limits of as many leases as a node can have devices, and room to spare.
+/// Maximum frame size. Fits one [`RunFor`] per device of the largest node, with headroom.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
 
-/// A node asks for its lease.
+/// A request to renew a node lease.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
 pub struct Renew {
-    /// Who asks.
+    /// The requesting node.
     pub node: NodeId,
-    /// Which start of its daemon.
+    /// Identifies the current run of its daemon.
     pub incarnation: Incarnation,
-    /// The generation that it believes to hold.
+    /// The lease generation to renew.
     pub generation: Generation,
-    /// Ties the answer to this question.
+    /// Matches the response to this request.
     pub nonce: Nonce,
-    /// The sender holds a renewal of this generation, so answers do reach it.
+    /// Whether the sender holds an unexpired renewal of this generation, which shows that responses reach it.
     pub in_force: bool,
 }
 
-/// How long one lease may still run on the node.
+/// How long a workload lease may still run on the node.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
 pub struct RunFor {
     /// The lease.
     pub lease: LeaseId,
-    /// Milliseconds, counted from the asking.
+    /// Milliseconds, measured from when the request was sent.
     pub ms: u64,
 }
 
-/// Among a renewal's limits, this ID stands for the node lease, if that is longer than the default. No lease has it.
+/// Reserved ID in [`Renewed::run_for`] that carries the node lease duration, if it is longer than the default.
 ///
-/// The leader states the length because a node's replica may lag behind the setting.
+/// The leader sends the duration because the node's replica may not have applied the setting yet.
 pub(super) const NODE_LEASE: LeaseId = LeaseId {
     cell: 0,
     index: u64::MAX,
 };
 
-/// The leader's yes.
+/// A renewal granted by the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Renewed {
-    /// Of the question.
+    /// The request's nonce.
     pub nonce: Nonce,
-    /// Of the question.
+    /// The requesting node.
     pub node: NodeId,
-    /// Of the question.
+    /// The request's incarnation.
     pub incarnation: Incarnation,
-    /// Of the question.
+    /// The renewed generation.
     pub generation: Generation,
-    /// Commit index of the quorum round behind this answer: the node takes no step by it before it has applied so far.
+    /// Commit index of the confirming quorum round. The node must apply up to it before acting on this renewal.
     pub barrier: u64,
-    /// Milliseconds after which the node is to ask again: then its question shares a quorum round with others. Advice, which the node
-    /// keeps within bounds of its own.
+    /// Suggested delay until the next request, so that it shares a quorum round with others. The client clamps it.
     pub again_ms: u64,
-    /// Limits of the leases placed on the node; each holds a device, so there are at most `NODE_DEVICES_MAX`.
+    /// Remaining time of each lease on the node. Each holds a device, so there are at most `NODE_DEVICES_MAX`.
     pub run_for: Vec<RunFor>,
 }
 
-/// A voter's no.
+/// The reason that a renewal was rejected.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
 pub enum Refusal {
-    /// This voter does not lead.
+    /// This voter is not the leader.
     NotLeader {
-        /// Who does, as far as it knows.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// The generation was given up: the node must return under a new one.
+    /// The generation was revoked. The node must propose `ReturnNode` to get a new one.
     GivenUp {
-        /// The generation that is over.
+        /// The revoked generation.
         generation: Generation,
-        /// To be shown by `NodeReturned`, as proof that refusals reach the node.
+        /// Must be echoed in `ReturnNode`, to prove that the leader's responses reach the node.
         challenge: Nonce,
     },
-    /// The incarnation or the generation of the question is not the one in the state.
+    /// The request's incarnation or generation is stale.
     Moved {
         /// The generation in the leader's state.
         generation: Generation,
     },
-    /// The state knows no such node.
+    /// The node is not in the leader's state.
     Unknown,
 }
 
-/// What a voter says to a question.
+/// A voter's response to [`Renew`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Reply {
-    /// Yes.
+    /// The lease was renewed.
     Renewed(Renewed),
-    /// No.
+    /// The request was rejected.
     Refused {
-        /// Of the question.
+        /// The request's nonce.
         nonce: Nonce,
-        /// Why not.
+        /// The reason for the rejection.
         refusal: Refusal,
     },
 }
 
-/// What travels.
+/// The payload of a frame.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Message {
-    /// From a node to a voter.
+    /// A request from a node to a voter.
     Question(Renew),
-    /// From a voter to a node.
+    /// A response from a voter to a node.
     Reply(Reply),
 }
 
-/// Bytes that are not a message of the node lease.
+/// A node lease frame could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// More bytes than a question or a reply can have.
+    /// The frame exceeds [`FRAME_BYTES_MAX`].
     #[error("invalid lease frame length: {0} bytes")]
     Length(usize),
-    /// Not a whole, unchanged frame.
+    /// The frame is truncated, corrupt, or of the wrong kind or version.
     #[error("cannot read a lease frame")]
     Frame(#[source] frame::FrameError),
 }
 
-/// Writes a message as one frame.
+/// Encodes a message as one frame.
 ///
 /// # Panics
-/// When the message is longer than a frame, which the bound on a node's devices rules out.
+/// If the frame exceeds [`FRAME_BYTES_MAX`], which the limit on devices per node rules out.
 #[must_use]
 pub fn encode(message: &Message) -> Bytes {
     let bytes = frame::encode(KIND, message);
@@ -142,7 +140,7 @@ pub fn encode(message: &Message) -> Bytes {
     bytes
 }
 
-/// Reads one frame.
+/// Decodes one frame.
 ///
 /// # Errors
 /// When the bytes are not exactly one message of this version.
@@ -178,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_reads_back_and_the_longest_fits_a_frame() {
+    fn messages_round_trip_including_the_largest() {
         let question = Renew {
             node: NodeId(1),
             incarnation: Incarnation(2),
@@ -213,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn no_damaged_frame_is_a_message() {
+    fn corrupt_frames_are_rejected() {
         let frame = encode(&renewed(3));
         for at in 0..frame.len() {
             for bit in [1, 0x80] {
@@ -230,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_that_are_not_messages_never_panic_even_with_a_right_checksum() {
+    fn random_payload_with_a_valid_checksum_does_not_panic() {
         let mut state = 7_u64;
         for length in 0..200 {
             let mut next = || {
