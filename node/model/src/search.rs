@@ -100,7 +100,7 @@ impl<'a> Search<'a> {
                     .model
                     .experts
                     .is_some_and(|experts| dp > 1 && tp * dp <= experts.count);
-            // Whoever names a layout means that one, and an engine's default is no context parallelism.
+            // An explicit layout is taken literally, and engines default to no context parallelism.
             let sharing = match (fixed.tp, is_inference) {
                 (Some(_), _) => 1,
                 (None, true) => tp,

@@ -1,8 +1,8 @@
-//! `holdfast bench`: the numbers that the documents state, measured on a cluster of real processes on this machine.
+//! `holdfast bench`: measures the documented performance figures on this machine.
 //!
-//! Each bench starts its own cluster, asks it through the doors that users have, and ends with one line of JSON whose
-//! keys other programs rely on. The rule: wall-clock figures are printed with the CPU time behind them, because on a
-//! shared machine only the latter keeps.
+//! Most benchmarks start a cluster of real processes and drive it through the public API. Each ends with one line of
+//! JSON, whose keys are stable. CPU time is reported next to wall-clock time, because only CPU time is reproducible on
+//! a shared machine.
 
 mod catch_up;
 mod cluster;
@@ -75,30 +75,30 @@ enum Bench {
     EventReader(catch_up::ReaderFlags),
 }
 
-/// Why a bench has no number.
+/// A benchmark failure.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
     /// The local cluster failed.
     #[error(transparent)]
     Local(#[from] LocalError),
-    /// A step of the story failed.
+    /// A step shared with the demo failed.
     #[error(transparent)]
     Demo(#[from] DemoError),
     /// A request failed.
     #[error("request failed")]
     Client(#[from] ClientError),
-    /// No network of its own could be made.
+    /// The isolated network could not be created or changed.
     #[error("cannot create an isolated network")]
     Lab(#[from] crate::local::lab::LabError),
     /// The cluster with modelled hosts failed.
     #[error(transparent)]
     Pool(#[from] crate::fleet::pool::PoolError),
-    /// Something else did not go as needed.
+    /// Any other failure that invalidates the measurement.
     #[error("{0}")]
     Void(String),
 }
 
-/// Runs a bench and returns its exit code.
+/// Runs a benchmark and returns its exit code.
 pub async fn run(flags: BenchFlags, json: bool) -> u8 {
     let program = match std::env::current_exe() {
         Ok(program) => program,
@@ -151,7 +151,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
     }
 }
 
-/// The value below which `permille` of the sorted `values` lie; 0 of none.
+/// Returns the nearest-rank percentile of `sorted`, or 0 if it is empty. A `permille` of 990 is p99.
 pub fn percentile(sorted: &[u64], permille: usize) -> u64 {
     let at = (sorted.len() * permille).div_ceil(1000).saturating_sub(1);
     sorted.get(at).copied().unwrap_or_default()
@@ -162,14 +162,14 @@ fn ms(us: u64) -> Value {
     Value::from((us as f64 / 10.0).round() / 100.0)
 }
 
-/// A series of `/metrics` without labels; 0 when it is not told.
+/// Parses an unlabelled series from `/metrics` output. Returns 0 if it is absent.
 fn metric(told: &str, name: &str) -> u64 {
     let line = told.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|value| value.trim().parse::<f64>().ok())
         .unwrap_or_default() as u64
 }
 
-/// CPU time that a process has used so far, in microseconds; 0 when it is gone.
+/// Returns a process's total CPU time in microseconds, or 0 if it has exited.
 fn cpu_us(pid: i32) -> u64 {
     let stat = Process::new(pid).and_then(|process| process.stat());
     stat.map_or(0, |stat| {
@@ -177,13 +177,13 @@ fn cpu_us(pid: i32) -> u64 {
     })
 }
 
-/// The most memory of this process that was in RAM at once, in MiB.
+/// Returns this process's peak RSS in MiB.
 fn peak_mib() -> u64 {
     let status = Process::myself().and_then(|process| process.status());
     status.ok().and_then(|status| status.vmhwm).unwrap_or(0) / 1024
 }
 
-/// Memory of a process that is in RAM now, in MiB; 0 when it is gone.
+/// Returns a process's RSS in MiB, or 0 if it has exited.
 fn resident_mib(pid: i32) -> u64 {
     let status = Process::new(pid).and_then(|process| process.status());
     status.ok().and_then(|status| status.vmrss).unwrap_or(0) / 1024
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percentile_is_a_value_that_was_measured() {
+    fn percentile_uses_the_nearest_rank() {
         let values: Vec<u64> = (1..=200).collect();
         assert_eq!(
             (
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_used_memory() {
+    fn own_rss_is_positive() {
         assert!(resident_mib(i32::try_from(std::process::id()).unwrap()) > 0);
     }
 }

@@ -1,9 +1,9 @@
-//! `holdfast demo`: the main job in under 90 seconds, on one machine, with nothing left behind.
+//! `holdfast demo`: a job, its failover and its bill, on one machine in under 90 seconds.
 //!
-//! Three real node processes in three zones lease simulated GPUs through the commands that everybody uses, run a real
-//! training program, lose the node that runs it to `kill -9`, and let it finish elsewhere from its last checkpoint.
-//! A workspace that was stopped on that node then starts in another zone with its files.
-//! The rule: nothing here reaches into a node. What is shown was read through the API, and every claim is checked.
+//! Three real nodes in three zones offer simulated GPUs. A training job loses its node to `kill -9` and resumes
+//! elsewhere from its last checkpoint. A workspace that was stopped on that node then starts in another zone with its
+//! files. The demo observes the cluster only through the CLI, verifies each claim that it prints, and cleans up on
+//! exit.
 
 mod keep;
 mod story;
@@ -76,7 +76,7 @@ impl DemoCommand {
     }
 }
 
-/// Why the demo did not show what it promises.
+/// A demo failure.
 #[derive(Debug, thiserror::Error)]
 pub enum DemoError {
     /// The local cluster failed.
@@ -87,23 +87,23 @@ pub enum DemoError {
     Trace {
         /// The file.
         path: String,
-        /// What is wrong with it.
+        /// The read or parse error.
         why: String,
     },
-    /// Something that was waited for did not happen.
+    /// A wait timed out.
     #[error("timed out after {within:?} waiting for {what}")]
     Late {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
-        /// How long.
+        /// The timeout.
         within: Duration,
     },
-    /// A claim does not hold.
+    /// A check of the cluster's behaviour failed.
     #[error("{0}")]
     Claim(String),
 }
 
-/// Runs the demo and returns its exit code: 0 when every claim held, 130 when it was interrupted.
+/// Runs the demo and returns its exit code: 0 if every check passed, 1 on failure, 130 if interrupted.
 pub async fn run(flags: DemoFlags, json: bool) -> u8 {
     let program = match std::env::current_exe() {
         Ok(program) => program,
@@ -142,7 +142,7 @@ fn fail(error: &DemoError, json: bool) -> u8 {
     1
 }
 
-/// Runs `work` until it ends, or until SIGINT or SIGTERM: then it is dropped, which ends what it started.
+/// Runs a future to completion. On SIGINT or SIGTERM, drops it so that its destructors clean up, and returns `None`.
 #[doc(hidden)]
 pub async fn interruptible<T>(work: impl Future<Output = T>) -> Option<T> {
     use tokio::signal::unix::{SignalKind, signal};
@@ -157,14 +157,13 @@ pub async fn interruptible<T>(work: impl Future<Output = T>) -> Option<T> {
     }
 }
 
-/// Where the demo speaks: to people, or with `--json` only in its last line.
+/// Prints the demo's narration, which `--json` suppresses.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stage {
     json: bool,
 }
 
 impl Stage {
-    /// Says a line to people.
     pub(crate) fn say(&self, line: &str) {
         if !self.json {
             // A closed pipe must not end the demo before it has cleaned up.
@@ -182,10 +181,11 @@ pub(crate) fn three_zones() -> [LocalSpec; 3] {
     ]
 }
 
-/// Asks every 100 ms until `found` answers, at most for `within`.
+/// Polls a CLI command every 100 ms until the closure extracts a value from its JSON output. Failed commands are
+/// retried, since an election may be in progress.
 ///
 /// # Errors
-/// [`DemoError::Late`] when it never does. A failing question is asked again: a cluster that elects answers soon.
+/// [`DemoError::Late`] on timeout.
 pub(crate) async fn until<T>(
     cluster: &LocalCluster,
     arguments: &[&str],
@@ -209,7 +209,7 @@ pub(crate) async fn until<T>(
     })
 }
 
-/// All events so far, in order.
+/// Returns all events so far, in order.
 ///
 /// # Errors
 /// [`LocalError`] when they cannot be read.
@@ -217,7 +217,7 @@ pub(crate) async fn events(cluster: &LocalCluster) -> Result<Vec<Value>, LocalEr
     Ok(events_of(&cluster.json(&["events", "--after", "0"]).await?))
 }
 
-/// The events that `holdfast events --json` printed.
+/// Extracts the events from the output of `holdfast event list --json`.
 pub(crate) fn events_of(listed: &Value) -> Vec<Value> {
     listed.as_array().cloned().unwrap_or_default()
 }

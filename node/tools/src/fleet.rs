@@ -1,9 +1,10 @@
-//! Modelled hosts: machines that exist in the log alone, to measure scheduling at a size that no test machine has.
+//! Modelled hosts: nodes that exist only in the Raft log, for measuring the scheduler at scale.
 //!
-//! Each real node of a measurement carries the same models; the leader's speaks for them: it has them admitted, tells
-//! what they hold, renews their node leases and reports what an executor would (prepared, started, ended). What a host
-//! says next follows from the state, so another leader's models go on where the last one's stopped. The one rule: a
-//! modelled host has no other way in than a real one, the log; it is no replica, and nobody dials it.
+//! Every real node loads the same host list, and the leader acts for the hosts: it admits them, reports their
+//! inventory, renews their node leases and sends executor reports (prepared, started, exited). A host's next command is
+//! a function of the replicated state, so a new leader resumes where the old one stopped.
+//!
+//! Modelled hosts change state only through the log, like real nodes. They are not replicas and are never dialled.
 
 pub mod driver;
 pub mod pool;
@@ -25,24 +26,24 @@ use holdfast_storage::machine::{LEVEL_MAX, State};
 
 use crate::trace;
 
-/// Where modelled hosts say that they are: a name that never leads anywhere (RFC 6761).
+/// The address that modelled hosts advertise. It never resolves (RFC 6761).
 pub const ADDRESS: &str = holdfast_control::view::MODELLED_HOST;
 
-/// The program of work that ends as soon as it runs. Any other work goes on until it is told to stop.
+/// A workload with this program exits immediately. Any other runs until it is stopped.
 pub const ENDS_AT_ONCE: &str = "true";
 
-/// The ids of modelled hosts begin here: those of real nodes are drawn from 64 bits.
+/// Modelled hosts are numbered from here. Real node IDs are 64 random bits, so a collision is unlikely.
 const FIRST: u64 = 1 << 32;
 
 /// Failure domain of all modelled hosts.
 const ZONE: &str = "modelled";
 
-/// In whose name something is said.
+/// The principal that issues a command for a modelled host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Speaker {
-    /// An operator, who lets machines in.
+    /// An operator, who creates the join token.
     Operator,
-    /// The leader's own node.
+    /// The leader, which admits the host.
     Leader,
     /// The host itself.
     Host,
@@ -55,10 +56,10 @@ pub struct Host {
     inventory: Inventory,
 }
 
-/// The hosts that a file of nodes lists, numbered in its order of names.
+/// Builds the hosts of a node list, numbered in name order.
 ///
 /// # Errors
-/// When a label or a model is no name.
+/// A label or GPU model is not a valid name.
 pub fn hosts(listed: &trace::Inventory) -> Result<Vec<Host>, ParseIdError> {
     let numbered = (FIRST..).zip(&listed.nodes);
     numbered
@@ -66,24 +67,24 @@ pub fn hosts(listed: &trace::Inventory) -> Result<Vec<Host>, ParseIdError> {
         .collect()
 }
 
-/// The place of a modelled host among those that a file lists, by name; none for any other node.
+/// Returns a modelled host's index in the name-sorted node list, or `None` for any other node.
 #[must_use]
 pub fn place_of(node: NodeId, hosts: usize) -> Option<usize> {
     let place = usize::try_from(node.0.checked_sub(FIRST)?).ok()?;
     (place < hosts).then_some(place)
 }
 
-/// The place of a device in its modelled host.
+/// Returns a device's index within its modelled host.
 #[must_use]
 pub fn slot_of(device: DeviceId) -> u16 {
     let [.., high, low] = device.0;
     u16::from_be_bytes([high, low])
 }
 
-/// The name of a model in the log: that of the file, in lower case.
+/// Normalizes a GPU model from a node list to its lowercase name in the cluster.
 ///
 /// # Errors
-/// When it is no name.
+/// It is not a valid name.
 pub fn model_name(listed: &str) -> Result<Name, ParseIdError> {
     holdfast_base::gpus::model(listed).or_else(|_| listed.parse())
 }
@@ -91,7 +92,7 @@ pub fn model_name(listed: &str) -> Result<Name, ParseIdError> {
 impl Host {
     fn new(node: NodeId, line: &trace::NodeLine, models: &[String]) -> Result<Self, ParseIdError> {
         let mut key = [0; 32];
-        // A node's id is how its key's digest begins; there is no key behind this one.
+        // A node ID is a prefix of its key's digest. Modelled hosts have no key, so the digest is made up to match.
         key[..8].copy_from_slice(&node.0.to_be_bytes());
         let model = models.get(usize::from(line.model)).map(|model| model_name(model));
         let model = model.transpose()?;
@@ -134,24 +135,24 @@ impl Host {
         })
     }
 
-    /// Its id.
+    /// Returns the host's node ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.spec.node
     }
 
-    /// The host that joins with a token.
+    /// Returns the ID of the host that joins with `token`.
     #[must_use]
     pub fn joined_with(token: TokenId) -> NodeId {
         NodeId(token.0)
     }
 
-    /// Its devices, in the order of their places.
+    /// Returns the host's devices in slot order.
     pub fn devices(&self) -> impl Iterator<Item = DeviceId> {
         self.inventory.devices.iter().map(|device| device.id)
     }
 
-    /// What is to be said for it now. Saying it twice is saying it once.
+    /// Returns the commands to propose for this host in `state`. They are idempotent.
     #[must_use]
     pub fn says(&self, state: &State) -> Vec<(Speaker, Command)> {
         let node = self.spec.node;
@@ -205,7 +206,7 @@ impl Host {
         }
     }
 
-    /// Its question for its node lease, once it has registered.
+    /// Returns a node lease renewal request, or `None` if the host is unregistered or removed.
     #[must_use]
     pub fn renews(&self, state: &State, nonce: Nonce) -> Option<Renew> {
         let known = state.nodes.get(&self.spec.node)?;
@@ -219,7 +220,8 @@ impl Host {
         })
     }
 
-    /// What it says when its generation was given up: all its work went on.
+    /// Returns the command that rejoins after the leader declared `generation` lost. It reports that all workloads kept
+    /// running.
     #[must_use]
     pub fn returns(&self, state: &State, generation: Generation, nonce: Nonce) -> Command {
         let node = self.spec.node;
@@ -239,7 +241,7 @@ impl Host {
     }
 }
 
-/// What an executor would report of its part in a lease.
+/// Returns the report that an executor would send next for an assignment.
 fn report(node: NodeId, incarnation: Incarnation, part: &Assignment<'_>) -> Option<Command> {
     let (lease, epoch, attempt) = (part.lease.id(), part.placement.epoch, part.placement.attempt);
     let ended = |exit| Command::ReportExited {

@@ -12,7 +12,7 @@ const CONFIG: &str = "storage = { segment_mib = 8, reserve_mib = 0 }\ndevices = 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const LOOKS_MAX: u32 = 240;
 
-/// Starts nodes in the zones a, b and c by turns, and waits until all take work and at least three vote.
+/// Starts nodes in the zones a, b and c round-robin, and waits until all are ready and at least three vote.
 pub async fn start(program: &Path, nodes: u16) -> Result<LocalCluster, LocalError> {
     let mut cluster = LocalCluster::start(program, &[]).await?;
     let config = cluster.path().join("holdfast.toml");

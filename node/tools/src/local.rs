@@ -1,8 +1,8 @@
-//! A local cluster: real node processes on loopback in a scratch folder, for the demo, the benchmarks and the tests.
+//! A local cluster: real node processes on loopback, with their data in a temporary directory.
 //!
-//! Every node is started with the commands that an operator types, and asked through the commands that a tenant types.
-//! The one rule: whatever was started here is gone afterwards, whichever way the caller ends. The caller's process
-//! becomes the reaper of everything below it, so that supervisors, which outlive their daemons on purpose, are found.
+//! Nodes are started and queried through the CLI. Dropping the cluster kills all its processes and deletes its files.
+//! The calling process becomes a child subreaper so that it can find supervisors, which outlive their daemons by
+//! design.
 
 pub mod lab;
 mod ports;
@@ -29,68 +29,68 @@ use tokio::process::{Child, Command};
 use self::lab::{Cut, Lab, LabError};
 use self::processes::{adopt_orphans, end_cluster, send, signal};
 
-/// Longest wait for a node to say that it is ready; generous, because test machines are crowded.
+/// Generous, because test machines may be busy.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// Longest wait for a daemon that was told to end.
+/// Time allowed for a daemon to exit after SIGTERM.
 const STOPPED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Why a local cluster could not do what it was asked.
+/// A failed operation on a local cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
-    /// A folder or process could not be made.
+    /// A file system or process operation failed.
     #[error("cannot {what}")]
     Os {
-        /// What was tried.
+        /// The operation.
         what: String,
-        /// Why it failed.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// A command ended with an error.
+    /// A command exited with an error.
     #[error("`holdfast {command}` exited with {code}: {text}")]
     Command {
         /// The arguments.
         command: String,
         /// Its exit code, or the signal that ended it.
         code: String,
-        /// What it printed.
+        /// Its stdout and stderr.
         text: String,
     },
-    /// A command printed something that is not the JSON it promises.
+    /// A command printed invalid JSON.
     #[error("`holdfast {command}` printed no JSON: {text}")]
     Output {
         /// The arguments.
         command: String,
-        /// What it printed.
+        /// Its stdout.
         text: String,
     },
-    /// A node did not get ready.
+    /// A node did not become ready.
     #[error("node {label} did not become ready: {text}")]
     NotReady {
         /// The node.
         label: String,
-        /// The end of its log.
+        /// Its error, or the tail of its log.
         text: String,
     },
 }
 
-/// What kind of node to start.
+/// The configuration of a local node.
 #[derive(Debug, Clone)]
 pub struct LocalSpec {
-    /// Label and data folder.
+    /// Name of the node and of its data directory.
     pub label: String,
     /// Failure domain.
     pub zone: String,
     /// Simulated devices, for example `8xa100`; empty to discover GPUs.
     pub simulate: String,
-    /// Configuration file, when there is one.
+    /// Optional configuration file.
     pub config: Option<PathBuf>,
-    /// File of hosts that it carries models of.
+    /// Optional file that lists modelled hosts.
     pub model_hosts: Option<PathBuf>,
 }
 
 impl LocalSpec {
-    /// Names a node `label` in `zone` with the devices `simulate`.
+    /// Describes a node named `label` in `zone`, with the simulated devices `simulate`.
     #[must_use]
     pub fn new(label: &str, zone: &str, simulate: &str) -> Self {
         Self {
@@ -113,11 +113,11 @@ impl LocalSpec {
 /// One node process.
 #[derive(Debug)]
 pub struct LocalNode {
-    /// How it was started.
+    /// Its configuration.
     pub spec: LocalSpec,
-    /// Its data folder.
+    /// Its data directory.
     pub data: PathBuf,
-    /// Its id, as text.
+    /// Its node ID.
     pub id: String,
     /// Host and port of its API.
     pub address: String,
@@ -135,7 +135,7 @@ impl LocalNode {
     }
 }
 
-/// Real nodes on loopback, and the folder that everything of theirs is in.
+/// Real nodes on loopback, and the temporary directory that holds their files.
 #[derive(Debug)]
 pub struct LocalCluster {
     scratch: TempDir,
@@ -146,15 +146,15 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Makes a scratch folder and starts a node for each of `specs`: the first initializes, the others join it.
+    /// Starts a node for each of `specs`. The first bootstraps the cluster and the others join it.
     ///
     /// # Errors
-    /// [`LocalError`] when a node cannot be started; what was started is gone then.
+    /// [`LocalError`] if a node cannot be started. Nodes already started are killed.
     pub async fn start(program: &Path, specs: &[LocalSpec]) -> Result<Self, LocalError> {
         Self::start_in(program, specs, None).await
     }
 
-    /// The same, with each node on its own network of `lab`.
+    /// Like [`LocalCluster::start`], with each node in its own network namespace of `lab`.
     ///
     /// # Errors
     /// As for [`LocalCluster::start`].
@@ -186,7 +186,7 @@ impl LocalCluster {
         self.add_through(spec, through).await
     }
 
-    /// Starts one more node, which joins at the node in place `through`.
+    /// Starts one more node, which joins through the node at index `through`.
     ///
     /// # Errors
     /// As for [`LocalCluster::add`].
@@ -239,15 +239,15 @@ impl LocalCluster {
         Ok(&self.nodes[self.nodes.len() - 1])
     }
 
-    /// Starts a node again that was killed, with its data.
+    /// Restarts a killed node with its existing data.
     ///
     /// # Errors
-    /// [`LocalError`] when it does not get ready.
+    /// [`LocalError`] if it does not become ready.
     pub async fn restart(&mut self, index: usize) -> Result<(), LocalError> {
         self.restart_with(index, &[]).await
     }
 
-    /// The same with further flags of `holdfast serve`.
+    /// Like [`LocalCluster::restart`], with extra flags for `holdfast serve`.
     ///
     /// # Errors
     /// As for [`LocalCluster::restart`].
@@ -266,7 +266,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// The scratch folder.
+    /// The cluster's temporary directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.scratch.path()
@@ -278,7 +278,7 @@ impl LocalCluster {
         &self.program
     }
 
-    /// The nodes, in the order that they were started in.
+    /// The nodes, in start order.
     #[must_use]
     pub fn nodes(&self) -> &[LocalNode] {
         &self.nodes
@@ -290,13 +290,13 @@ impl LocalCluster {
         &self.last_token
     }
 
-    /// The place of the node with this id among [`LocalCluster::nodes`].
+    /// Returns the index of node `id` in [`LocalCluster::nodes`].
     #[must_use]
     pub fn index_of(&self, id: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// A `holdfast` command against this cluster: through any node that runs, with the operator's credentials.
+    /// Builds a `holdfast` command that targets the running nodes with the operator's credentials.
     #[must_use]
     pub fn command<I: AsRef<OsStr>>(&self, arguments: &[I]) -> Command {
         self.prepared(Command::new(&self.program), arguments)
@@ -325,7 +325,7 @@ impl LocalCluster {
         self.path().join("config")
     }
 
-    /// The addresses of the nodes that run, with commas.
+    /// The comma-separated addresses of the running nodes.
     pub(crate) fn addresses(&self) -> Option<String> {
         let running = self.nodes.iter().filter(|node| node.child.is_some());
         let addresses: Vec<&str> = running.map(|node| node.address.as_str()).collect();
@@ -335,28 +335,28 @@ impl LocalCluster {
     /// A client of this cluster with the operator's credentials.
     ///
     /// # Errors
-    /// What is wrong with the credentials, as text.
+    /// The credentials cannot be loaded.
     pub fn client(&self) -> Result<Client, String> {
         client_at(&self.credentials(), self.addresses(), OsClock, OsEntropy)
     }
 
-    /// The network of its own that the cluster is in, if any.
+    /// The cluster's isolated network, if any.
     #[must_use]
     pub fn lab(&self) -> Option<&Lab> {
         self.lab.as_ref()
     }
 
-    /// Cuts a node's network, in a lab.
+    /// Partitions a node.
     ///
     /// # Errors
-    /// [`LabError`] without a lab, or when the kernel refuses.
+    /// [`LabError`] if the cluster has no isolated network or the link cannot be changed.
     pub fn cut(&self, index: usize, cut: Cut) -> Result<(), LabError> {
         self.lab
             .as_ref()
             .map_or(Err(LabError::NotRoot), |lab| lab.cut(index, cut))
     }
 
-    /// Mends it.
+    /// Heals a node's partition.
     ///
     /// # Errors
     /// As for [`LocalCluster::cut`].
@@ -364,10 +364,10 @@ impl LocalCluster {
         self.lab.as_ref().map_or(Err(LabError::NotRoot), |lab| lab.heal(index))
     }
 
-    /// Runs a command with `--json` and returns what it printed.
+    /// Runs a command with `--json` and parses its output.
     ///
     /// # Errors
-    /// [`LocalError`] when it fails or prints something else.
+    /// [`LocalError`] if it fails or prints invalid JSON.
     pub async fn json(&self, arguments: &[&str]) -> Result<Value, LocalError> {
         let mut all = vec!["--json"];
         all.extend(arguments);
@@ -381,7 +381,7 @@ impl LocalCluster {
                 text,
             });
         }
-        // A command that lists events prints a line for each; they become one list.
+        // Events are printed as JSON lines. Join them into an array.
         let is_list = arguments.first() == Some(&"events");
         let text = if is_list {
             format!("[{}]", text.trim_end().replace('\n', ","))
@@ -394,7 +394,7 @@ impl LocalCluster {
         })
     }
 
-    /// What a node's `/metrics` says; nothing when it does not answer.
+    /// Fetches a node's `/metrics`. Returns an empty string on failure.
     pub async fn metrics(&self, address: &str) -> String {
         let client = client_at(
             &self.config().join("credentials.toml"),
@@ -408,28 +408,27 @@ impl LocalCluster {
         }
     }
 
-    /// Kills a node's daemon with SIGKILL. Its supervisors and their work go on.
+    /// Kills a node's daemon with SIGKILL. Its supervisors and workloads keep running.
     pub async fn kill_daemon(&mut self, index: usize) {
         if let Some(mut child) = self.nodes[index].child.take() {
-            // An error here says that it has ended already.
+            // An error means that it has already exited.
             let _ = child.start_kill();
             let _ = child.wait().await;
         }
     }
 
-    /// Ends all daemons as an operator does, and waits for them: what a program writes at its own end, such as a profile, is
-    /// written then.
+    /// Stops all daemons with SIGTERM and waits for them, so that they can write exit-time output such as profiles.
     pub async fn stop(mut self) {
         for pid in self.nodes.iter().filter_map(LocalNode::pid) {
             send(pid, Signal::TERM);
         }
         for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
-            // Whoever takes longer is killed with the rest.
+            // A daemon that times out is killed on drop.
             let _ = tokio::time::timeout(STOPPED_WITHIN, child.wait()).await;
         }
     }
 
-    /// How a node's daemon has ended by itself; nothing while it runs, and when that was told before.
+    /// Takes the exit status of a daemon that exited on its own. Returns `None` if it is running or was already reaped.
     pub fn ended(&mut self, index: usize) -> Option<ExitStatus> {
         let child = &mut self.nodes[index].child;
         let status = child.as_mut()?.try_wait().ok()??;
@@ -437,10 +436,10 @@ impl LocalCluster {
         Some(status)
     }
 
-    /// Kills everything of a node at once, as a power loss would: daemon, supervisors and work.
+    /// Kills a node's daemon, supervisors and workloads, as a power loss would.
     pub async fn kill_all(&mut self, index: usize) {
         let daemon = self.nodes[index].pid();
-        // The daemon first: it must not see its supervisors die and report it.
+        // Kill the daemon first, so that it cannot report the death of its supervisors.
         if let Some(pid) = daemon {
             signal(pid);
         }
@@ -452,7 +451,7 @@ impl LocalCluster {
         self.kill_daemon(index).await;
     }
 
-    /// The pids of a node's supervisors that run now.
+    /// The pids of a node's running supervisors.
     #[must_use]
     pub fn supervisors(&self, index: usize) -> Vec<i32> {
         let data = self.nodes[index].data.to_string_lossy().into_owned();
@@ -524,15 +523,14 @@ impl LocalCluster {
 }
 
 impl Drop for LocalCluster {
-    /// Ends everything; the folder goes last.
+    /// Kills all processes before the directory is deleted.
     fn drop(&mut self) {
         self.end();
     }
 }
 
 impl LocalCluster {
-    /// Ends every process of the cluster, and removes the control groups that they were in. Its folder stays until this
-    /// is dropped.
+    /// Kills all the cluster's processes and removes their cgroups. The directory remains until the cluster is dropped.
     pub fn end(&mut self) {
         for node in &mut self.nodes {
             node.child.take().as_mut().map(Child::start_kill);
@@ -541,10 +539,10 @@ impl LocalCluster {
     }
 }
 
-/// A client with the credentials in a file, for other addresses than it names.
+/// Builds an HTTP client from a credentials file. `address` overrides the file's addresses.
 ///
 /// # Errors
-/// What is wrong with them, as text.
+/// The credentials cannot be loaded.
 pub(crate) fn client_at(
     path: &Path,
     address: Option<String>,
@@ -567,7 +565,7 @@ pub(crate) fn client_at(
     .map_err(|error| error.to_string())
 }
 
-/// A client lane with the credentials in a file, to other addresses than it names.
+/// Builds a QUIC client from a credentials file. `address` overrides the file's addresses.
 pub(crate) fn lane_at(path: &Path, address: Option<String>) -> Result<Lane, String> {
     let overrides = Overrides {
         address,

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io::Write;
 
-/// Prints a line for whoever still reads: `holdfast bench … | head -n 1` has read enough.
+/// Prints a line to stdout, ignoring errors such as the closed pipe in `holdfast bench … | head -n 1`.
 pub fn tell(line: impl Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }

@@ -1,9 +1,7 @@
-//! Replay: recorded requests, one after the other, against the nodes of a file, by the packer that the scheduler uses.
+//! Replays recorded requests against a node list with the scheduler's packer, for capacity planning and benchmarks.
 //!
-//! For operators who plan capacity, and for the benchmark: `holdfast replay` calls it. Requests arrive in the order of the
-//! file until 130 % of the milli of all devices have arrived; nothing departs and nothing waits. The one rule: what a
-//! policy did is believed only when [`check`] has gone over it again: capacity, models, no device granted twice, and
-//! nothing refused that would have fitted.
+//! Requests arrive in order until demand reaches 130 % of GPU capacity. None departs or queues. [`check`] independently
+//! verifies each run: capacity, GPU models, no double allocation, and no rejection of a request that fits.
 //!
 //! Results are in `docs/benchmarks.md`.
 
@@ -22,7 +20,7 @@ use serde::Serialize;
 use self::policy::PolicyName;
 use crate::trace::{Inventory, Trace};
 
-/// Whether the policy knows the mix beforehand.
+/// Whether the policy knows the request mix in advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum MixKnowledge {
     /// Learn the mix from requests as they arrive.
@@ -31,37 +29,37 @@ pub enum MixKnowledge {
     Known,
 }
 
-/// What came of one run.
+/// The results of one replay.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Outcome {
-    /// Allocated, in per cent of all devices' milli, when the last request had come with which at most 100 % had arrived.
+    /// Percentage of GPU capacity allocated after the last arrival that kept demand within 100 %.
     pub allocated_at_100: f64,
     /// The same for 130 %.
     pub allocated_at_130: f64,
-    /// Requests that fitted nowhere.
+    /// Requests that fit on no node.
     pub unplaced: u64,
-    /// What the checker found.
+    /// Violations found by the checker.
     pub violations: u64,
-    /// Requests decided in a second.
+    /// Placement decisions per second.
     pub decisions_per_s: f64,
-    /// Requests decided.
+    /// Total placement decisions.
     #[serde(skip)]
     pub decisions: u64,
-    /// The first violations, in words.
+    /// Descriptions of the first ten violations.
     #[serde(skip)]
     pub found: Vec<String>,
-    /// Allocation over load, both in hundredths of a per cent.
+    /// (Load, allocation) after each arrival, in hundredths of a percent.
     #[serde(skip)]
     pub curve: Vec<(u32, u32)>,
 }
 
-/// Load at which the run ends, in per cent.
+/// The load at which a replay ends.
 const LOAD_MAX_PERCENT: u64 = 130;
 
-/// Requests after which a run tells how far it has come.
+/// Requests between progress callbacks.
 const TOLD_EVERY: usize = 256;
 
-/// Runs the requests of `order` through one policy. `tell` is told how many are done, of all.
+/// Replays the rows in `order` with one policy. The callback receives progress as (done, total).
 #[must_use]
 pub fn run(
     inventory: &Inventory,
@@ -89,12 +87,12 @@ pub fn run(
     measure(inventory, trace, order, &grants, took_us)
 }
 
-/// The milli that have arrived at the end of a run.
+/// The demand, in milli-GPUs, at which a replay ends.
 fn end(inventory: &Inventory) -> u64 {
     inventory.milli() * LOAD_MAX_PERCENT / 100
 }
 
-/// The requests up to the one with which the load is at its end, or over it.
+/// Truncates `order` after the request that reaches the demand limit.
 fn arriving<'a>(inventory: &Inventory, trace: &Trace, order: &'a [u32]) -> &'a [u32] {
     let mut arrived = 0_u64;
     let until = order.iter().take_while(|at| {

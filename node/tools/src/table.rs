@@ -6,7 +6,7 @@ use csv::StringRecord;
 use holdfast_base::text;
 use holdfast_model::sheet::{self, Record};
 
-/// Largest file that is read.
+/// Maximum file size.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// Lines searched for the header; more than any spreadsheet's title takes.
@@ -15,19 +15,19 @@ const TITLE_LINES_MAX: usize = 50;
 /// The last wins a tie.
 const DELIMITERS: [u8; 3] = [b'\t', b';', b','];
 
-/// What is wrong with a file.
+/// A failure to read or parse a table.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         cause: std::io::Error,
     },
-    /// It is larger than any table that is read.
+    /// The file exceeds the size limit.
     #[error("{} has {bytes} bytes; the limit is {FILE_BYTES_MAX}", path.display())]
     TooLarge {
         /// The file.
@@ -35,16 +35,16 @@ pub enum TableError {
         /// Its size.
         bytes: u64,
     },
-    /// Something in it is wrong.
+    /// The content is invalid.
     #[error("{}:{line}:{column}: {what}", path.display())]
     Wrong {
         /// The file.
         path: PathBuf,
-        /// Line, from 1.
+        /// One-based line number.
         line: usize,
-        /// Character in the line, from 1.
+        /// One-based character position in the line.
         column: usize,
-        /// What is wrong there.
+        /// A description of the problem.
         what: String,
     },
 }
@@ -64,7 +64,7 @@ pub struct Table {
     offsets: Vec<usize>,
 }
 
-/// One line of a table.
+/// One row of a table.
 #[derive(Debug, Clone)]
 pub struct Row<'a> {
     table: &'a Table,
@@ -105,7 +105,7 @@ pub(crate) fn records<'a>(text: &'a str, expected: &[&str]) -> (impl Iterator<It
     let header = text[title..].trim_start().lines().next().unwrap_or_default();
     let uses = |delimiter: &u8| header.matches(char::from(*delimiter)).count();
     let delimiter = DELIMITERS.into_iter().max_by_key(uses).unwrap_or(b',');
-    // Read rather than cut off, so that positions stay those of the file.
+    // Skip the title after parsing, so that offsets remain relative to the file.
     let titles = text[..title].trim_end().len();
     let records = sheet::records(text, delimiter).skip_while(move |record| record.offset < titles);
     let trimmed = records.map(|mut record| {
@@ -188,17 +188,17 @@ impl Table {
         }
     }
 
-    /// The place of a column.
+    /// Returns the index of a required column.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// The column is missing.
     pub fn column(&self, name: &str) -> Result<usize, TableError> {
         let missing = || format!("no column {name}; found {}", self.columns.join(", "));
         self.find(name)
             .ok_or_else(|| self.wrong_field(self.header, 0, missing()))
     }
 
-    /// The place of a column that need not be there.
+    /// Returns the index of an optional column.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
         let exact = self.columns.iter().position(|column| column.eq_ignore_ascii_case(name));
@@ -214,12 +214,12 @@ impl Table {
         ignored(&self.path, self.columns.iter().map(String::as_str), &used)
     }
 
-    /// The lines after the header; empty ones are left out.
+    /// Returns the non-empty rows after the header.
     pub fn rows(&self) -> impl Iterator<Item = Result<Row<'_>, TableError>> {
         (0..self.offsets.len()).map(|index| Ok(Row { table: self, index }))
     }
 
-    /// Locates a field of the row at `offset`, or the row's end if it has fewer.
+    /// Builds an error at a field of the row at `offset`, or at the row's end if it has fewer fields.
     fn wrong_field(&self, offset: usize, field: usize, what: impl Into<String>) -> TableError {
         let row = self.text[offset..].trim_start_matches(['\r', '\n']);
         let line = self.text[..self.text.len() - row.len()].matches('\n').count();
@@ -242,16 +242,16 @@ impl Table {
 }
 
 impl<'a> Row<'a> {
-    /// A field as it stands there.
+    /// Returns a field's trimmed text.
     #[must_use]
     pub fn text(&self, column: usize) -> &'a str {
         &self.table.fields[self.index * self.table.columns.len() + column]
     }
 
-    /// A field as a number of a range.
+    /// Parses a field as an integer in `range`.
     ///
     /// # Errors
-    /// When it is none, or out of range.
+    /// The field is not an integer or is out of range.
     pub fn number(&self, column: usize, range: std::ops::RangeInclusive<u64>) -> Result<u64, TableError> {
         let number = integer(self.text(column)).filter(|number| range.contains(number));
         let what = || {
@@ -274,7 +274,7 @@ impl<'a> Row<'a> {
         number.ok_or_else(|| self.wrong(column, what()))
     }
 
-    /// A mistake in a field.
+    /// Builds an error located at a field of this row.
     #[must_use]
     pub fn wrong(&self, column: usize, what: impl Into<String>) -> TableError {
         self.table.wrong_field(self.table.offsets[self.index], column, what)
@@ -289,7 +289,7 @@ pub(crate) fn integer(text: &str) -> Option<u64> {
         .or_else(|| Some(text.parse().ok().filter(exact)? as u64))
 }
 
-/// A field, short and without what could act on a screen.
+/// Quotes a field for a message, truncating it and replacing control characters.
 pub(crate) fn shown(text: &str) -> String {
     let plain: String = text
         .chars()
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_told_with_its_place() {
+    fn errors_report_line_and_column() {
         for (text, told) in [
             ("", "t.csv:1:1: expected a header row"),
             ("a,n\n\n", "t.csv:2:1: no rows follow the header"),

@@ -1,8 +1,10 @@
-//! Nodes and requests in the formats of the openb trace (Alibaba's cluster-trace-gpu-v2023), as the packer takes them.
+//! Reads nodes and requests in the format of the openb trace (Alibaba's cluster-trace-gpu-v2023).
 //!
-//! Nodes: `sn, cpu_milli, memory_mib, gpu, model`. Requests: `name, cpu_milli, memory_mib, num_gpu, gpu_milli` and, if
-//! there, `gpu_spec` (`A|B`: accepted models, empty: any), `creation_time` and `deletion_time` (seconds). The one rule: nodes are numbered in the order of their names,
-//! so that the order of lines decides nothing.
+//! - Nodes: `sn, cpu_milli, memory_mib, gpu, model`.
+//! - Requests: `name, cpu_milli, memory_mib, num_gpu, gpu_milli`, and optionally `gpu_spec` (accepted models as `A|B`,
+//!   or empty for any), `creation_time` and `deletion_time` (seconds).
+//!
+//! Nodes are sorted by name, so their order in the file does not affect results.
 
 use std::path::Path;
 
@@ -12,21 +14,21 @@ use holdfast_scheduler::pack::{Group, Kind, Models, Request, WHOLE};
 
 use crate::table::{Row, Table, TableError, shown};
 
-/// Most models: they are bits of a set.
+/// Model sets are 128-bit masks.
 const MODELS_MAX: usize = 128;
-/// Most devices of one node.
+/// Maximum GPUs per node.
 const NODE_DEVICES_MAX: u64 = 1024;
-/// Most milli over all devices, so that sums of sums stay far from overflow.
+/// Maximum total capacity in milli-GPUs, which keeps aggregates far from overflow.
 const MILLI_MAX: u64 = 1 << 40;
 
-/// One node of the file.
+/// One row of a node list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeLine {
     /// Its name.
     pub name: String,
-    /// Model of its devices, by number.
+    /// Its GPU model, as an index into [`Inventory::models`].
     pub model: u8,
-    /// How many.
+    /// Number of GPUs.
     pub devices: u16,
     /// CPU, in thousandths of a core.
     pub cpu_milli: u32,
@@ -34,34 +36,34 @@ pub struct NodeLine {
     pub memory_mib: u32,
 }
 
-/// All nodes.
+/// A parsed node list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
-    /// Nodes, by name.
+    /// Nodes, sorted by name.
     pub nodes: Vec<NodeLine>,
-    /// Names of models.
+    /// GPU model names.
     pub models: Vec<String>,
 }
 
-/// All requests, in the order of the file.
+/// A parsed request list, in file order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// What is asked for.
+    /// The resource requests.
     pub requests: Vec<Request>,
-    /// Seconds from the beginning of each to its end; 0 where the file does not say.
+    /// Each request's duration in seconds, or 0 if unknown.
     pub lasts_s: Vec<u64>,
 }
 
 impl Inventory {
-    /// Reads a file of nodes.
+    /// Reads a node list.
     ///
     /// # Errors
-    /// When it cannot be read or holds a mistake.
+    /// The file is unreadable or invalid.
     pub fn read(path: &Path) -> Result<Self, TableError> {
         Self::read_with(path, &mut Vec::new())
     }
 
-    /// Also adds a warning about ignored columns.
+    /// Like [`Self::read`], and adds a warning about ignored columns.
     #[doc(hidden)]
     pub fn read_with(path: &Path, warnings: &mut Vec<String>) -> Result<Self, TableError> {
         let columns = ["sn", "cpu_milli", "memory_mib", "gpu", "model"];
@@ -151,7 +153,7 @@ impl Inventory {
             .map(|(_, name)| name.as_str())
     }
 
-    /// Milli of all devices.
+    /// Total capacity in milli-GPUs.
     #[must_use]
     pub fn milli(&self) -> u64 {
         self.nodes
@@ -162,7 +164,7 @@ impl Inventory {
 }
 
 impl NodeLine {
-    /// The node as the packer takes it.
+    /// Returns the packer's description of this node.
     #[must_use]
     pub fn kind(&self) -> Kind {
         let group = Group {
@@ -178,15 +180,15 @@ impl NodeLine {
 }
 
 impl Trace {
-    /// Reads a file of requests for the nodes of an inventory.
+    /// Reads a request list, adding any new GPU model names to `inventory`.
     ///
     /// # Errors
-    /// When it cannot be read or holds a mistake.
+    /// The file is unreadable or invalid.
     pub fn read(path: &Path, inventory: &mut Inventory) -> Result<Self, TableError> {
         Self::read_with(path, inventory, &mut Vec::new())
     }
 
-    /// Also adds a warning about ignored columns.
+    /// Like [`Self::read`], and adds a warning about ignored columns.
     #[doc(hidden)]
     pub fn read_with(path: &Path, inventory: &mut Inventory, warnings: &mut Vec<String>) -> Result<Self, TableError> {
         let mut columns = vec!["cpu_milli", "memory_mib", "num_gpu", "gpu_milli"];
@@ -241,7 +243,7 @@ fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Re
     })
 }
 
-/// From the beginning to the end; 0 for what had not ended when it was recorded.
+/// Returns a request's duration, or 0 if a timestamp is missing, as for a pod that was still running.
 fn lasts_s(row: &Row<'_>, (began, ended): (usize, usize)) -> Result<u64, TableError> {
     if row.text(began).is_empty() || row.text(ended).is_empty() {
         return Ok(0);

@@ -1,10 +1,8 @@
-//! The trainer (`holdfast-trainer`, `holdfast trainer`): real work for a lease. It trains a multilayer perceptron by gradient descent on data made
-//! from a seed, saves itself every interval, and goes on from its newest complete checkpoint when it starts
-//! again, also on another machine.
+//! A sample training workload (`holdfast-trainer`, `holdfast trainer`).
 //!
-//! The demo, the benchmarks and the failure tests run it as any tenant's program is run: it knows of Holdfast
-//! only the environment variable `HOLDFAST_CHECKPOINT_DIR`. The rule kept here: the final weights are the same
-//! to the last bit however often the run was interrupted.
+//! It trains a multilayer perceptron on seeded synthetic data, checkpoints periodically, and resumes from its newest
+//! complete checkpoint on any machine. Its only interface to Holdfast is `HOLDFAST_CHECKPOINT_DIR`. The final weights
+//! are bit-identical however often the run is interrupted.
 
 mod checkpoint;
 mod model;
@@ -16,7 +14,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Exit code of work that was told to stop and saved itself first: 128 + SIGTERM.
+/// Exit code after checkpointing on SIGTERM: 128 + 15.
 const EXIT_TERMINATED: u8 = 143;
 
 /// Train a small network on synthetic data, with checkpoint and resume.

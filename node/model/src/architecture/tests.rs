@@ -30,9 +30,9 @@ fn parameter_counts_match_the_model_cards() {
         ("Qwen--Qwen3-235B-A22B", 235.1, 22.2),
         ("mistralai--Mixtral-8x7B-v0.1", 46.7, 12.9),
         ("deepseek-ai--DeepSeek-V3", 671.0, 37.5),
-        // The card leaves the embedding out of its 5.1B.
+        // The model card's 5.1B excludes the embedding.
         ("openai--gpt-oss-120b", 116.8, 5.7),
-        // And this one both the embedding and the output layer out of its 40B.
+        // The model card's 40B excludes the embedding and the output layer.
         ("zai-org--GLM-5", 744.0, 41.9),
     ] {
         let model = published(name, json!({}));

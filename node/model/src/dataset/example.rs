@@ -10,13 +10,13 @@ use super::{Example, Message};
 pub(super) const CHATS: [&str; 2] = ["messages", "conversations"];
 pub(super) const PROMPTS: [&str; 6] = ["prompt", "instruction", "question", "user", "query", "input"];
 pub(super) const COMPLETIONS: [&str; 5] = ["completion", "response", "answer", "assistant", "output"];
-/// False marks an undesirable answer.
+/// False marks an undesirable response.
 const LABELS: [&str; 2] = ["label", "kto_tag"];
-/// Whether a row or a message is learned.
+/// Whether to train on a row or message.
 const WEIGHTS: [&str; 5] = ["weight", "loss_weight", "sample_weight", "train", "training"];
 const EXPECTED: &str = "expected `messages`, `prompt` and `completion`, or `text`";
 
-/// Returns `None` if the row is marked as not to be learned.
+/// Returns `None` if the row is excluded from training.
 pub(super) fn convert(row: &Value, ignored: &mut Ignored) -> Result<Option<Example>, String> {
     let mut record = Record::new(row)?;
     let example = match conversation(&mut record, ignored)? {

@@ -1,9 +1,8 @@
-//! Catch-up: how fast one reader that was away reads what it has missed, from the disk of one node.
+//! Measures the throughput of one reader catching up on events from a node's disk.
 //!
-//! Notes are committed first; then the serving node is started again, so that nothing of them is in its memory but what the system
-//! caches of its files. The reader is a process of its own and reads from the first event to the last, over the client lane (rkyv over
-//! QUIC) and as JSON lines over HTTPS, in turn. It checks that positions rise, and counts: a reading that misses or repeats an event
-//! makes the result incomplete.
+//! The serving node restarts after the events are committed, so only the page cache is warm. A separate process then
+//! reads them all, alternating between rkyv over QUIC and JSON lines over HTTPS. A missed, repeated or reordered event
+//! marks the result incomplete.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,10 +27,10 @@ use crate::output::tell;
 
 /// Writes in flight while the log is filled.
 const WRITES_AT_ONCE: usize = 2_048;
-/// Readings each way; the median counts.
+/// Runs per transport. The median is reported.
 const ROUNDS: usize = 5;
 
-/// Flags of the process that reads.
+/// Flags of the reader process.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ReaderFlags {
     /// Last event to read.
@@ -46,10 +45,10 @@ pub(super) async fn measure(program: &Path, events: u64, json: bool) -> Result<V
     let mut cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
     let through = fill(&cluster, events).await?;
-    // Not the first, which founded the cluster and most likely leads: any node serves.
+    // Any node serves events. Avoid node 0, which bootstrapped the cluster and is probably the leader.
     cluster.kill_daemon(1).await;
     cluster.restart(1).await?;
-    // Once beside the count: the node may have to catch up itself first.
+    // Unmeasured warmup: the node may have to catch up first.
     read_once(&cluster, through, true).await?;
     let (mut over_quic, mut over_https) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
@@ -72,7 +71,7 @@ pub(super) async fn measure(program: &Path, events: u64, json: bool) -> Result<V
     Ok(json!({ "complete": complete, "events": quic.events, "quic": quic.told(), "https": https.told() }))
 }
 
-/// Commits notes; gives the position of the last one.
+/// Commits `events` annotations and returns the cursor of the last.
 pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, BenchError> {
     let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
     let (writer, places) = (Writer::Lane(lane.clone()), Arc::new(Semaphore::new(WRITES_AT_ONCE)));
@@ -107,16 +106,16 @@ pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, 
     })
 }
 
-/// What one reading came to.
+/// Measurements from one pass over the events.
 #[derive(Debug, Clone, Copy, Deserialize)]
 struct Reading {
     events: u64,
-    /// Events that do not lie behind the one before.
+    /// Duplicate or out-of-order events.
     wrong: u64,
     took_us: u64,
-    /// CPU of the reader.
+    /// The reader's CPU time.
     reader_us: u64,
-    /// CPU of the node that served.
+    /// The serving node's CPU time.
     #[serde(default)]
     node_us: u64,
 }
@@ -161,7 +160,7 @@ async fn read_once(cluster: &LocalCluster, through: Cursor, https: bool) -> Resu
     })
 }
 
-/// The process that reads.
+/// Runs the reader process.
 pub(super) async fn read(flags: &ReaderFlags) -> Result<Value, BenchError> {
     let began_us = OsClock.boot_us();
     let (events, wrong) = match flags.https {
@@ -192,7 +191,7 @@ async fn read_frames(through: Cursor) -> Result<(u64, u64), BenchError> {
     }
 }
 
-/// A client of the node that the environment names, which reads events over the lane.
+/// Returns a client that streams events over QUIC, configured from the environment.
 fn on_lane() -> Result<Client, String> {
     let env = |name: &str| std::env::var(name).ok();
     let path = Credentials::path(&env).map_err(|error| error.to_string())?;
@@ -202,7 +201,7 @@ fn on_lane() -> Result<Client, String> {
     Ok(addressed()?.with_lane(lane))
 }
 
-/// What of a line is looked at; a note has no such `id`.
+/// A line of the event stream. Control lines such as bookmarks have no `id`.
 #[derive(Deserialize)]
 struct Seen {
     id: Option<Cursor>,
@@ -232,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_of_readings_is_one_of_them() {
+    fn median_selects_the_middle_run() {
         let reading = |took_us| Reading {
             events: 1_000,
             wrong: 0,

@@ -1,4 +1,4 @@
-//! What a cluster of many real daemons costs while idle, for each write, and for one gang over all its GPUs.
+//! Measures idle cost, cost per write and the start of a cluster-wide gang on many real daemons.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::{BenchError, ms, percentile, resident_mib};
 use crate::large;
 
-/// Lets the work that follows the last join end.
+/// Time for background activity to finish after the last join.
 const SETTLE: Duration = Duration::from_secs(5);
 const GANG_WITHIN: Duration = Duration::from_secs(180);
 
@@ -129,7 +129,7 @@ pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Valu
     }))
 }
 
-/// Returns the microseconds and the log entries, of any kind, from the request until every member runs.
+/// Returns the microseconds and the log entries, of any kind, from the request until every rank runs.
 async fn gang(client: &Client, gpus: u32) -> Result<(u64, u64), BenchError> {
     let order = LeaseOrder::new(gpus, 600_000, ["sleep", "600"].map(str::to_owned).into());
     let began_us = OsClock.boot_us();

@@ -1,8 +1,7 @@
-//! Fan-out of events: many subscribers of one node, each on a connection of its own, while notes are committed at a steady rate.
+//! Measures event fan-out from one node to many subscribers, each on its own connection, at a steady write rate.
 //!
-//! The same writes are made twice, without and with the subscribers, so that what the serving node spends on delivery is told apart from
-//! what it spends on the log. Each subscriber checks that positions rise and counts what it was given: one that misses or repeats an
-//! event makes the result incomplete.
+//! The writes run twice, without and with subscribers, to separate the cost of delivery from that of the log. A missed,
+//! repeated or reordered event marks the result incomplete.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -24,11 +23,11 @@ use crate::demo::{ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
 use crate::output::tell;
 
-/// Notes are written in bursts this long: what a steady rate looks like to a log that commits in groups.
+/// Interval between write bursts. Under group commit, such bursts are equivalent to a steady rate.
 const BURST_MS: u64 = 20;
-/// The subject of the note that ends a run.
+/// Subject of the annotation that ends a run.
 const LAST: &str = "bench-last";
-/// Longest wait for the subscribers to have everything.
+/// Time allowed for the subscribers to receive all events.
 const WITHIN: Duration = Duration::from_secs(120);
 
 /// Flags of `holdfast bench events`.
@@ -48,20 +47,20 @@ pub(super) struct EventsFlags {
     catch_up: Option<u64>,
 }
 
-/// Flags of the process that subscribes.
+/// Flags of the subscriber process.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ClientFlags {
     #[arg(long)]
     subscribers: u64,
 }
 
-/// One round of writing.
+/// Measurements from one write phase.
 struct Round {
     writes: u64,
     seconds: f64,
-    /// CPU of the serving node.
+    /// The serving node's CPU time.
     cpu_us: u64,
-    /// CPU of all nodes.
+    /// Total CPU time of all nodes.
     cluster_us: u64,
 }
 
@@ -77,7 +76,7 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
     }
     let cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
-    // Not the first, which founded the cluster and most likely leads: any node serves.
+    // Any node serves events. Avoid node 0, which bootstrapped the cluster and is probably the leader.
     let served = &cluster.nodes()[1];
     let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
     let writer = Writer::Lane(lane.clone());
@@ -113,7 +112,7 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
     let result: Value = serde_json::from_str(&result).map_err(|_| silent())?;
     let own_us = crowd.cpu_us.saturating_sub(alone.cpu_us);
     let delivered = result["delivered"].as_u64().unwrap_or_default();
-    // Each subscriber is given every note, and the last one.
+    // Each subscriber receives every write plus the end marker.
     let complete = result["wrong"] == 0 && delivered == flags.subscribers * (crowd.writes + 1);
     let kib = resident_mib(pid).saturating_sub(idle_mib) * 1_024;
     cluster.stop().await;
@@ -136,7 +135,7 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
     }))
 }
 
-/// Commits notes at the rate; every one is waited for.
+/// Commits annotations at the configured rate and waits for all of them.
 async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> Round {
     let all_us = || pids.iter().copied().map(cpu_us).sum::<u64>();
     let (began_us, before_us, before_all_us) = (OsClock.boot_us(), cpu_us(pid), all_us());
@@ -163,14 +162,14 @@ async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> 
     }
 }
 
-/// The process that subscribes: says `ready`, then what its subscribers were given.
+/// Runs the subscriber process. Prints `ready` once all streams are open, and returns delivery statistics.
 pub(super) async fn subscribe(flags: &ClientFlags) -> Result<Value, BenchError> {
     let mut reading = JoinSet::new();
     let (begun, mut all) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..flags.subscribers {
         let client = Arc::new(addressed().map_err(BenchError::Void)?);
         let begun = begun.clone();
-        // Whoever counts them is there until all have begun.
+        // The receiver lives until every subscriber has started.
         reading.spawn(async move { read(&client, || begun.send(()).unwrap_or_default()).await });
     }
     for _ in 0..flags.subscribers {
@@ -189,16 +188,16 @@ pub(super) async fn subscribe(flags: &ClientFlags) -> Result<Value, BenchError> 
                "p50_ms": ms(percentile(&latencies_us, 500)), "p99_ms": ms(percentile(&latencies_us, 990)) }))
 }
 
-/// What one subscriber was given.
+/// Delivery statistics of one subscriber.
 #[derive(Default)]
 struct Given {
     events: u64,
-    /// Events that do not lie behind the one before.
+    /// Includes duplicates.
     wrong: u64,
     latencies_us: Vec<u64>,
 }
 
-/// What of a line is looked at; a note has no `id`.
+/// A line of the event stream. Control lines such as bookmarks have no `id`.
 #[derive(Deserialize)]
 struct Seen {
     id: Option<Cursor>,
@@ -215,7 +214,7 @@ async fn read(client: &Client, begun: impl Fn()) -> Result<Given, BenchError> {
     let mut lines = client.open("/v1/events?from=now&type=annotated", true).await?;
     let broken = || BenchError::Void("event stream failed".to_owned());
     let (mut given, mut last) = (Given::default(), Cursor::default());
-    // The first line is a bookmark: from here on nothing is missed.
+    // The first line is a bookmark. Every later event will be delivered.
     lines.next().await.map_err(|_| broken())?;
     begun();
     loop {

@@ -1,10 +1,11 @@
-//! From the loss of a node to the lease's work running elsewhere, thirty times over, and whether it ever ran twice.
+//! Measures the time from node loss until the workload runs elsewhere, and checks for duplicate execution.
 //!
-//! The first third of the faults kills only the daemon, the second cuts the node's network (both ways, or one), the last
-//! kills daemon, supervisor and work. Half of them hit the leader's node. Where the old copy is alive, its control group
-//! must be seen frozen before the new copy's first step: both are read from the machine, not from the cluster. A build
-//! with the feature `planted`, told by `HOLDFAST_PLANTED=deadline-ignored` to let the work run on, must be found out in
-//! every run of the first two thirds.
+//! The first third of the runs kill only the daemon. The second third partition the node, in one or both directions.
+//! The rest kill the daemon, supervisor and workload. Half of the faults target the leader.
+//!
+//! If the old attempt survives, its cgroup must be frozen before the new attempt's first step. Both are observed on the
+//! host rather than through the cluster. With the `planted` feature, `HOLDFAST_PLANTED=deadline-ignored` disables that
+//! fencing, which every run of the first two thirds must detect.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,9 +31,9 @@ pub(super) struct FailoverFlags {
     runs: u64,
 }
 
-/// Longest wait for a replacement, and for the cluster to be whole again.
+/// Time allowed for the failover, and for the cluster to recover.
 const WITHIN: Duration = Duration::from_secs(120);
-/// How often the machine is looked at: far below any time that is measured.
+/// Far shorter than any measured duration.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +53,6 @@ impl Fault {
     }
 }
 
-/// What one run showed.
 struct Seen {
     failover_us: u64,
     doubled: bool,
@@ -83,7 +83,7 @@ pub(super) async fn measure(program: &Path, flags: &FailoverFlags, json: bool) -
                "failover_s": { "p50": seconds(500), "p99": seconds(990), "max": seconds(1000) } }))
 }
 
-/// Loses one node under a lease, waits for the replacement, and makes the cluster whole again.
+/// Fails a node that runs a lease, waits for the failover, and restores the node.
 async fn one(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<Seen, BenchError> {
     let clock = OsClock;
     let victim = choose(cluster, run.is_multiple_of(2)).await?;
@@ -104,7 +104,7 @@ async fn one(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<Seen,
         .collect::<Result<_, _>>()?;
     let (mut frozen_us, give_up_us) = (None, fault_us + u64::try_from(WITHIN.as_micros()).unwrap_or(u64::MAX));
     let started_us = loop {
-        // The old copy first: seen frozen in the same look as the new one's first step is frozen before it.
+        // Check the old attempt first, so that a freeze and a first step in the same poll do not count as an overlap.
         if frozen_us.is_none() && attempt.is_frozen_or_gone() {
             frozen_us = Some(clock.boot_us());
         }
@@ -136,7 +136,7 @@ async fn one(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<Seen,
     })
 }
 
-/// The leader's node, or one that does not lead.
+/// Returns the index of the leader, or of a follower if `leader` is false.
 async fn choose(cluster: &LocalCluster, leader: bool) -> Result<usize, BenchError> {
     let leads = until(cluster, &["cluster", "status"], "a leader", WITHIN, |status| {
         status["leader"].as_str().and_then(|id| cluster.index_of(id))
@@ -149,7 +149,7 @@ async fn choose(cluster: &LocalCluster, leader: bool) -> Result<usize, BenchErro
     })
 }
 
-/// Requests a lease that is placed on `victim` first: by the order in which it accepts the models.
+/// Requests a lease that starts on `victim`, by listing that node's GPU model first.
 async fn request(cluster: &LocalCluster, victim: usize) -> Result<String, BenchError> {
     let model = |node: usize| cluster.nodes()[node].spec.simulate.trim_start_matches("8x").to_owned();
     let mut models = vec![model(victim)];
@@ -178,7 +178,7 @@ async fn request(cluster: &LocalCluster, victim: usize) -> Result<String, BenchE
     Ok(answer["lease"].as_str().unwrap_or_default().to_owned())
 }
 
-/// One start of the lease on one node, as the machine shows it.
+/// An attempt of the lease on one node, observed through its files and cgroup.
 struct Attempt {
     folder: PathBuf,
     group_root: String,
@@ -210,7 +210,7 @@ impl Attempt {
     }
 
     fn has_stepped(&self) -> bool {
-        // After the line that says where it starts from.
+        // The newline excludes the initial `started step=` or `resumed step=` line.
         read_output(&self.folder, 0, 4096).is_ok_and(|chunk| chunk.bytes.windows(6).any(|word| word == b"\nstep="))
     }
 
@@ -228,7 +228,7 @@ impl Attempt {
         Ok(())
     }
 
-    /// The kernel says that the group is frozen, or that there is none any more.
+    /// Whether the attempt's cgroup is frozen or has no processes left.
     fn is_frozen_or_gone(&self) -> bool {
         let groups = cgroup::inhabited(GroupChoice::Auto, &self.group_root);
         groups.get(&self.run).is_none_or(|group| group.is_frozen())

@@ -1,6 +1,6 @@
-//! Gangs of 2 to 1,000 devices laid by the scheduler's planner, by best fit and by FGD, on a pool in which they come and go.
+//! Compares the scheduler's planner, best fit and FGD on gangs of 2 to 1,000 GPUs under churn.
 //!
-//! No cluster and no log: what is compared is where gangs go. The world is that of [`crate::replay::gangs`].
+//! Only placement is measured, in the simulation of [`crate::replay::gangs`]. No cluster runs.
 
 use serde_json::{Value, json};
 

@@ -119,7 +119,7 @@ impl Drop for Nginx {
     }
 }
 
-/// One way to the instance, and the processes that it costs CPU in.
+/// A route to the instance, and the processes whose CPU time it uses.
 struct Way {
     name: &'static str,
     target: Target,
@@ -135,7 +135,7 @@ pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Valu
         .json(&Vec::from_iter(create.chain([&*program, "bench", "gateway-backend"])))
         .await?;
     let key = cluster.json(&["service", "key", "create", "bench"]).await?;
-    // The first URL is that of the node which answers, and the first node has the instance's model.
+    // The responding node lists its own URL first, and node 0 has the instance's GPU model.
     let show = ["--address", &cluster.nodes()[0].address, "service", "show", "bench"];
     let service = until(&cluster, &show, "three gateways", WITHIN, |shown| {
         shown["urls"][2].is_string().then(|| shown.clone())

@@ -1,8 +1,8 @@
-//! Grants end to end: from a client's request to the committed placement, as its event stream shows it.
+//! Measures end-to-end placement, from a client's request until its event stream delivers the committed placement.
 //!
-//! Three real nodes with fsync on; the hosts are models inside them ([`crate::fleet`]), which register, renew their node
-//! leases and run the work through the same log as real ones. Work ends as soon as it runs, so the pool never fills up.
-//! The clients are tasks of this process, each with one lease in flight, and share one client lane.
+//! Three real nodes run with fsync enabled and schedule onto modelled hosts ([`crate::fleet`]). Workloads exit
+//! immediately, so the pool never fills. The clients are tasks in this process that share one QUIC client, each with
+//! one lease in flight.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -31,13 +31,13 @@ use crate::fleet::ENDS_AT_ONCE;
 use crate::fleet::pool::Pool;
 use crate::output::tell;
 
-/// Devices of each modelled host.
+/// GPUs per modelled host.
 const HOST_DEVICES: u32 = 8;
-/// Hosts of the pool in which the large gang is placed.
+/// Pool size for the large gang.
 const GANG_HOSTS: u32 = 200;
-/// Longest wait for one lease.
+/// Time allowed per lease.
 const WITHIN: Duration = Duration::from_secs(60);
-/// Pause of a client whose request was refused: the nodes are asked for more than they take at once.
+/// Backoff after a failed request, which usually means that the nodes are overloaded.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
 /// Flags of `holdfast bench grants`.
@@ -79,7 +79,7 @@ pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> 
         }
         if let Some(gang) = &gang {
             tell(format_args!(
-                "a gang of {} devices over {} hosts: placed after {} ms, all members started after {} ms",
+                "a gang of {} devices over {} hosts: placed after {} ms, all ranks started after {} ms",
                 flags.gang, gang.members, gang.placed_ms, gang.started_ms
             ));
         }
@@ -96,29 +96,29 @@ pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> 
     }))
 }
 
-/// What one round of requests came to.
+/// Measurements from one round of requests.
 struct Granted {
     per_s: u64,
     p50_us: u64,
     p99_us: u64,
-    /// CPU of all nodes for one lease, from its request to its end.
+    /// CPU time per lease, from request to end, summed over all nodes.
     cpu_us: u64,
     failures: u64,
 }
 
-/// What became of the large gang, by the stamps of the log.
+/// Latencies of the large gang, from log timestamps.
 struct Gang {
     members: usize,
     placed_ms: u64,
     started_ms: u64,
 }
 
-/// Three nodes with modelled hosts, and what is placed there.
+/// A cluster with modelled hosts, and a task that watches its placements.
 struct Watched {
     pool: Pool,
     placed: Arc<Placed>,
     watching: JoinHandle<()>,
-    /// Read by the nodes when they start; gone with the pool.
+    /// The host list that the nodes read at startup. Deleted on drop.
     _hosts: NamedTempFile,
 }
 
@@ -130,7 +130,7 @@ impl Drop for Watched {
 
 impl Watched {
     async fn start(program: &Path, hosts: u32) -> Result<Self, BenchError> {
-        let listed = list(hosts).map_err(|error| BenchError::Void(format!("cannot list the hosts: {error}")))?;
+        let listed = list(hosts).map_err(|error| BenchError::Void(format!("cannot write the host list: {error}")))?;
         let pool = Pool::start(program, listed.path(), hosts as usize).await?;
         let placed = Arc::new(Placed::default());
         let watching = tokio::spawn(watch(pool.client.clone(), placed.clone()));
@@ -142,7 +142,7 @@ impl Watched {
         })
     }
 
-    /// Requests leases of so many devices, and measures how soon they are placed.
+    /// Measures placement throughput and latency for leases of `devices` GPUs.
     async fn grants(&self, devices: u32, flags: &GrantsFlags) -> Result<Granted, BenchError> {
         let cpu = || {
             self.pool
@@ -188,7 +188,7 @@ impl Watched {
         })
     }
 
-    /// Requests one large gang and follows it until all its members run.
+    /// Requests one large gang and waits until all its ranks run.
     async fn gang(&self, devices: u32) -> Result<Gang, BenchError> {
         let order = LeaseOrder::new(devices, 600_000, vec!["sleep".to_owned(), "600".to_owned()]);
         let order = command(order, tenant());
@@ -236,7 +236,6 @@ fn tenant() -> holdfast_proto::id::TenantId {
     "default".parse().expect("a fixed, valid name")
 }
 
-/// Writes the file of hosts.
 fn list(hosts: u32) -> std::io::Result<NamedTempFile> {
     let mut text = "sn,cpu_milli,memory_mib,gpu,model\n".to_owned();
     for host in 1..=hosts {
@@ -248,12 +247,12 @@ fn list(hosts: u32) -> std::io::Result<NamedTempFile> {
     Ok(file)
 }
 
-/// Placements that the event stream has shown, and clients that wait for one.
+/// Matches placement events with the clients that wait for them. Either may come first.
 #[derive(Default)]
 struct Placed(Mutex<HashMap<LeaseId, Seen>>);
 
 enum Seen {
-    /// Shown at this moment, before its client asked.
+    /// The event arrived at this time, before the client started waiting.
     At(u64),
     Awaited(oneshot::Sender<u64>),
 }
@@ -262,13 +261,13 @@ impl Placed {
     fn show(&self, lease: LeaseId, at_us: u64) {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match seen.remove(&lease) {
-            // Its client may have given up.
+            // The client may have timed out.
             Some(Seen::Awaited(tell)) => drop(tell.send(at_us)),
             _ => drop(seen.insert(lease, Seen::At(at_us))),
         }
     }
 
-    /// When the placement of a lease was shown; none when it never is.
+    /// Returns the arrival time of the lease's placement event, or `None` on timeout.
     async fn of(&self, lease: LeaseId) -> Option<u64> {
         let shown = {
             let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -283,7 +282,7 @@ impl Placed {
     }
 }
 
-/// Shows each placement to whoever waits for it. Ends when the stream breaks for good: then nothing is placed any more.
+/// Records placement events until the stream fails permanently, after which waiting clients time out.
 async fn watch(client: Arc<Client>, placed: Arc<Placed>) {
     let mut events = client.events("type=placement-committed", Some(Cursor::default()));
     while let Ok(item) = events.next().await {
@@ -295,7 +294,7 @@ async fn watch(client: Arc<Client>, placed: Arc<Placed>) {
     }
 }
 
-/// One client: the times from its requests to their placements, and how many failed.
+/// Requests leases in a closed loop. Returns the placement latencies in microseconds and the failure count.
 async fn ask_until(
     lane: &Lane,
     placed: &Placed,

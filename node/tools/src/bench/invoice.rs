@@ -39,7 +39,7 @@ pub(super) struct InvoiceFlags {
 const MONTH: Month = Month(57 * 12);
 /// The host's GPUs, and the leases of one wave.
 const WAVE: u16 = 16;
-/// The time between two releases stays well below a silence, which would not be billed.
+/// Keeps the gap between releases too short to count as a leader outage, which would not be billed.
 const STEP_MS_MAX: usize = 2_000;
 const LEADER: NodeId = NodeId(0);
 const OPERATOR: TokenId = TokenId(1);

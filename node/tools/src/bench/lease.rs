@@ -1,6 +1,6 @@
-//! From the request of a lease to its process running, one after the other on an idle cluster of three.
+//! Measures the latency from lease request to running process, sequentially on an idle three-node cluster.
 //!
-//! The clock starts before the request is sent, and stops when the client's event stream shows the start.
+//! Timing starts before the request is sent and stops when the client receives the start event.
 
 mod container;
 
@@ -42,7 +42,7 @@ pub(super) struct LeaseFlags {
     files: Option<u32>,
 }
 
-/// Longest wait for one lease.
+/// Time allowed per lease.
 const WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> Result<Value, BenchError> {
@@ -95,7 +95,7 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
     Ok(figures)
 }
 
-/// Memory and CPU of each node while nothing is asked.
+/// Measures per-node memory and CPU usage of the idle cluster.
 async fn watch_idle(cluster: &LocalCluster, seconds: u64) -> Value {
     let pids: Vec<i32> = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
     let before: u64 = pids.iter().copied().map(cpu_us).sum();
@@ -106,7 +106,7 @@ async fn watch_idle(cluster: &LocalCluster, seconds: u64) -> Value {
     json!({ "core_percent_per_node": (percent * 100.0).round() / 100.0, "resident_mib_max": resident })
 }
 
-/// What the stream showed of a lease, and when; or why there is no stream.
+/// A lease's transition and the time it was received, or the stream's error.
 type Told = Result<(LeaseId, Seen, u64), ClientError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,7 @@ enum Seen {
     Ended,
 }
 
-/// Tells each start and end with the moment at which the stream showed it.
+/// Forwards each lease start and end with the time it was received.
 async fn watch(client: &Client, seen: mpsc::UnboundedSender<Told>) {
     // From the start of history, so that no start is missed while the stream opens.
     let mut events = client.events("topic=placement,lease", Some(Cursor::default()));

@@ -1,5 +1,7 @@
-//! Committed writes a second: separate client processes, bearer tokens, deduplication, decide, events and state hash, three nodes with
-//! fsync on. A write is a note of 256 bytes, over the client lane or over HTTPS.
+//! Measures committed writes per second on three nodes with fsync enabled.
+//!
+//! Separate client processes write 256-byte annotations over QUIC or HTTPS. Each write takes the full path:
+//! authentication, deduplication, validation, events and the state hash.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -22,7 +24,7 @@ use crate::demo::{ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
 use crate::output::tell;
 
-/// Length of a note.
+/// Size of each annotation's text.
 const NOTE_BYTES: usize = 256;
 
 /// Flags of `holdfast bench log`.
@@ -113,7 +115,7 @@ pub(super) async fn measure(program: &Path, flags: &LogFlags, json: bool) -> Res
     }))
 }
 
-/// What the nodes have used and written so far.
+/// Cumulative CPU time and journal activity of all nodes.
 struct Counters {
     cpu_us: u64,
     entries: u64,
@@ -144,9 +146,9 @@ impl Counters {
     }
 }
 
-/// One client process: so many clients, each with one write in flight.
+/// Runs a client process, in which each client has one write in flight.
 ///
-/// It runs on one thread of its own: a client that wakes other cores for each answer would measure itself.
+/// It is single-threaded, because a cross-core wakeup for each response would dominate the measurement.
 pub(super) async fn load(flags: &ClientFlags) -> Result<Value, BenchError> {
     let flags = flags.clone();
     let thread = tokio::task::spawn_blocking(move || {
@@ -197,14 +199,14 @@ async fn write_until(writer: &Writer, measuring: &AtomicBool, over: &AtomicBool)
     (latencies, writes, failures)
 }
 
-/// A client with the credentials that the environment names.
+/// Returns a client configured from the environment.
 pub(super) fn addressed() -> Result<Client, String> {
     let env = |name: &str| std::env::var(name).ok();
     let path = Credentials::path(&env).map_err(|error| error.to_string())?;
     crate::local::client_at(&path, env("HOLDFAST_ADDRESS"), OsClock, OsEntropy)
 }
 
-/// Writes notes, one way or the other.
+/// Writes annotations over QUIC or HTTPS.
 #[derive(Clone)]
 pub(super) enum Writer {
     Lane(Lane),
@@ -212,7 +214,7 @@ pub(super) enum Writer {
 }
 
 impl Writer {
-    /// With the credentials that the environment names.
+    /// Connects with the credentials from the environment.
     fn connect(http: bool) -> Result<Self, String> {
         if http {
             return addressed().map(|client| Self::Http(Arc::new(client)));
@@ -222,7 +224,7 @@ impl Writer {
         lane_at(&path, env("HOLDFAST_ADDRESS")).map(Self::Lane)
     }
 
-    /// Writes one note; says whether it is known to have taken effect.
+    /// Writes one annotation and returns whether it was acknowledged.
     pub(super) async fn write(&self) -> bool {
         let subject = "bench".parse().expect("a fixed, valid name");
         let text = "x".repeat(NOTE_BYTES);

@@ -1,8 +1,7 @@
-//! Catch-up of a replica: one that does not vote is away while a million entries are written, and comes back while writes go on.
+//! Measures how fast a non-voter catches up under write load after missing many entries (a million by default).
 //!
-//! It has caught up when it has applied all but what is written in a twentieth of a second. The voters must not notice: the same leader
-//! leads in the same term. And it must get there with one snapshot: a log that is cut while a snapshot is under way would make it need
-//! another, for ever.
+//! It has caught up once it lags by at most 50 ms of writes. The leader and term must not change. It may install at
+//! most one snapshot: if compaction overtook the snapshot transfer, it could need new ones forever.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,17 +20,14 @@ use crate::demo::{ready, three_zones, until};
 use crate::local::{LocalCluster, LocalSpec, lane_at};
 use crate::output::tell;
 
-/// What a replica says in its log when it has taken a snapshot in.
+/// The message that a replica logs after receiving a snapshot.
 const TAKEN_IN: &str = "received a snapshot";
-/// Writes are sent in groups this far apart.
 const BEAT: Duration = Duration::from_millis(5);
-/// How often the replica is asked how far it is.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Longest wait for it.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(300);
-/// Longest wait for four nodes that know each other.
+/// Time allowed for the four-node cluster to form.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How long writes go on after it has caught up: it must stay there.
+/// Writes continue this long after catch-up, to check that the replica keeps up.
 const STAYS: Duration = Duration::from_secs(3);
 
 /// Flags of `holdfast bench replica`.
@@ -91,7 +87,7 @@ pub(super) async fn measure(program: &Path, flags: &ReplicaFlags, json: bool) ->
     }))
 }
 
-/// The place of the node that has no vote.
+/// Returns the index of the non-voter, once it is ready.
 async fn without_vote(cluster: &LocalCluster) -> Result<usize, BenchError> {
     let id = until(
         cluster,
@@ -113,7 +109,7 @@ async fn without_vote(cluster: &LocalCluster) -> Result<usize, BenchError> {
     place.ok_or_else(|| BenchError::Void(format!("node {id} is not in this cluster")))
 }
 
-/// Who leads, and since which term.
+/// The leader's node index and the highest Raft term.
 struct Standing {
     leader: Option<usize>,
     term: u64,
@@ -133,7 +129,7 @@ impl Standing {
     }
 }
 
-/// Entries that the others have applied and this one has not.
+/// Returns how many applied entries the replica is behind the most advanced other node.
 async fn lag(cluster: &LocalCluster, behind: usize) -> u64 {
     let applied = async |place: usize| {
         let told = cluster.metrics(&cluster.nodes()[place].address).await;
@@ -145,11 +141,11 @@ async fn lag(cluster: &LocalCluster, behind: usize) -> u64 {
     for place in others {
         furthest = furthest.max(applied(place).await);
     }
-    // Whoever does not answer yet has applied nothing that is known.
+    // A node that does not respond yet counts as having applied nothing.
     furthest.saturating_sub(own)
 }
 
-/// Writes that go on at an even pace.
+/// Background writes at a constant rate.
 struct Load {
     writing: JoinHandle<()>,
     written: Arc<AtomicU64>,
@@ -186,7 +182,7 @@ impl Load {
         })
     }
 
-    /// Ends them; tells how many were acknowledged and how many failed.
+    /// Stops writing. Returns the counts of acknowledged and failed writes.
     fn end(self) -> (u64, u64) {
         self.writing.abort();
         let count = |count: &AtomicU64| count.load(Ordering::Relaxed);

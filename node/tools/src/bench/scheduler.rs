@@ -1,8 +1,7 @@
-//! Decisions of the packer on one thread, on a full pool in which leases come and go.
+//! Measures single-threaded packer decisions on a full pool with lease churn. No cluster runs.
 //!
-//! No cluster and no log: what the decision itself costs. Requests are of a few hundred classes, some common and most
-//! rare, drawn from a fixed seed; whenever more than the load is allocated, leases chosen at random end. Figures begin
-//! once the pool is full for the first time.
+//! Requests are drawn from a few hundred classes with a seeded Zipf distribution. Whenever allocation exceeds the
+//! target load, random leases end. Measurement starts when the pool first fills.
 
 use holdfast_base::env::OsClock;
 use holdfast_scheduler::pack::{Grant, Group, Kind, Models, Packer, Request, WHOLE};
@@ -35,20 +34,20 @@ pub(super) struct SchedulerFlags {
     seed: u64,
 }
 
-/// Models of the nodes, in turn.
+/// Number of GPU models, assigned to nodes round-robin.
 const MODELS: u8 = 4;
-/// CPU of the nodes, in turn.
+/// Node CPU capacities, assigned round-robin.
 const CPU_MILLI: [u32; 4] = [96_000, 96_000, 128_000, 192_000];
-/// Milli asked of one device, and devices asked whole, as often as in the openb trace, roughly.
+/// Sizes of single-GPU requests, in milli-GPUs. These and the GPU counts below roughly follow the openb trace.
 const SHARES: [u16; 10] = [1000, 1000, 1000, 460, 810, 500, 250, 190, 340, 100];
 const DEVICES: [u16; 12] = [1, 1, 1, 1, 1, 1, 1, 2, 4, 8, 0, 0];
 
-/// What comes and goes.
+/// A pool with random arrivals and departures.
 struct Churn {
     packer: Packer,
     draws: Draws,
     classes: Vec<Request>,
-    /// Sums of the classes' weights: the first is the most common, the n-th comes an n-th as often.
+    /// Cumulative class weights. Class n has a weight proportional to 1/n.
     weights: Vec<u64>,
     live: Vec<Grant>,
     allocated: u64,
@@ -88,7 +87,7 @@ impl Churn {
         }
     }
 
-    /// The next request.
+    /// Draws a random request.
     fn next(&mut self) -> Request {
         let all = self.weights.last().copied().unwrap_or(1);
         let drawn = self.draws.below(usize::try_from(all).unwrap_or(usize::MAX)) as u64;
@@ -96,7 +95,7 @@ impl Churn {
         self.classes[class.min(self.classes.len() - 1)].clone()
     }
 
-    /// Takes in a grant, and ends leases while the pool is fuller than it is to be; reports whether it is full.
+    /// Records a grant, then ends random leases until allocation is within the target. Returns whether any had to end.
     fn settle(&mut self, grant: Option<Grant>) -> bool {
         let milli = |grant: &Grant| grant.devices.len() as u64 * u64::from(grant.milli);
         if let Some(grant) = grant {
@@ -134,7 +133,7 @@ fn class(draws: &mut Draws) -> Request {
 /// Measures decisions one by one.
 pub(super) fn measure(flags: &SchedulerFlags, json: bool) -> Result<Value, BenchError> {
     let mut churn = Churn::new(flags);
-    // Three requests for each device fill the pool, or it cannot be filled.
+    // If three requests per GPU do not fill the pool, it cannot be filled.
     let patience = u64::from(flags.nodes) * u64::from(flags.gpus_per_node) * 3;
     for _ in 0..patience {
         let request = churn.next();
@@ -172,7 +171,7 @@ pub(super) fn measure(flags: &SchedulerFlags, json: bool) -> Result<Value, Bench
     Ok(json!({
         "decisions_per_s": per_second(decisions, deciding_ns),
         "decisions_and_ends_per_s": per_second(decisions, all_us * 1_000),
-        // On a machine that does other things beside, only this keeps.
+        // The only rate that is reproducible on a shared machine.
         "decisions_and_ends_per_cpu_s": per_second(decisions, used_us * 1_000),
         "p50_us": us(500),
         "p99_us": us(990),
@@ -188,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_pool_stays_full_and_decides() {
+    fn full_pool_keeps_placing_requests() {
         let flags = SchedulerFlags {
             nodes: 20,
             gpus_per_node: 4,

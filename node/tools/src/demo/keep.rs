@@ -22,7 +22,7 @@ const NODES: [[&str; 3]; 3] = [
 ];
 /// The node that fails once.
 const FAILING: usize = 2;
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const ARRIVAL_EVERY: Duration = Duration::from_secs(20);
 
 /// Tenants are trusted, so that their jobs need no container runtime.
@@ -42,7 +42,7 @@ const SCRIPT: &str =
     r#"for i in $(seq "$1"); do echo "step $i/$1 loss 0.$((100 + 8000 / (i + 9)))"; sleep 2; done; exit "$2""#;
 const SCRIPT_FILE: &str = "job.sh";
 
-/// A job: the arguments of `holdfast lease`, its steps and its exit code.
+/// A job: the arguments of `holdfast lease create`, its steps and its exit code.
 type Job<'a> = (&'a str, u32, u8);
 
 /// The last one waits in the queue behind the first.
@@ -145,10 +145,10 @@ async fn fail_over(cluster: &mut LocalCluster, lease: &str, stage: &Stage) -> Re
     let events = ["events", "--after", "0", "--lease", lease];
     let count = |page: &Value, kind| of_type(&events_of(page), kind).count();
     let saved = |page: &Value| (count(page, "checkpoint-committed") > 0).then_some(());
-    until(cluster, &events, "a checkpoint", WITHIN, saved).await?;
+    until(cluster, &events, "a checkpoint", TIMEOUT, saved).await?;
     cluster.kill_all(FAILING).await;
     let moved = |page: &Value| (count(page, "allocation-started") > 1).then_some(());
-    let moved = until(cluster, &events, "the failover", WITHIN, moved).await;
+    let moved = until(cluster, &events, "the failover", TIMEOUT, moved).await;
     cluster.restart(FAILING).await?;
     moved?;
     let label = NODES[FAILING][0];
@@ -180,7 +180,7 @@ async fn print_links(mut proxy: Child, config: &Path, stage: &Stage) -> Result<(
             tell(json!({ "link": link, "config": config.to_string_lossy() }));
         }
         stage.say(&format!(
-            "\nConsole: {link}\nCLI:     HOLDFAST_CONFIG={} holdfast leases\n\n\
+            "\nConsole: {link}\nCLI:     HOLDFAST_CONFIG={} holdfast lease list\n\n\
              The link works once; press Enter for a new one. Ctrl-C stops the cluster and deletes its files.",
             config.display()
         ));

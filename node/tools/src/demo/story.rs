@@ -1,7 +1,6 @@
-//! The story of the demo: one lease, from its request over the loss of its node to its bill.
+//! The demo scenario: one lease from request, through the loss of its node, to its bill.
 //!
-//! Called by the demo; the failover benchmark tells the same story with other endings. Every step reads what it shows
-//! from the cluster, and fails with a sentence when it is not what was promised.
+//! Each step reads its result from the cluster and fails if it is not as expected.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -19,10 +18,10 @@ use crate::local::{LocalCluster, LocalError};
 const STEPS: u64 = 600;
 const INTERVAL: u64 = 50;
 const STEP_MS: u64 = 20;
-/// Longest wait for anything; far above what is expected, because machines can be crowded.
+/// Time allowed per step. Generous, because the machine may be busy.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// What the demo proved.
+/// Verified results of the scenario.
 struct Proof {
     failover_s: f64,
     double_runs: u64,
@@ -33,7 +32,7 @@ struct Proof {
     bill_total_micros: u64,
 }
 
-/// Tells the story, and returns its summary as one line of JSON.
+/// Runs the scenario and returns its JSON summary.
 pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoError> {
     let clock = OsClock;
     let began = clock.boot_ms();
@@ -97,7 +96,7 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
     }))
 }
 
-/// Waits until all nodes take work and vote, so that losing any one of them is survived.
+/// Waits until all nodes are schedulable voters, so that the cluster survives the loss of any one.
 pub(crate) async fn ready(cluster: &LocalCluster) -> Result<(), DemoError> {
     let all = cluster.nodes().len();
     until(cluster, &["nodes"], "all nodes ready and voting", WITHIN, |nodes| {
@@ -133,14 +132,14 @@ async fn request(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoEr
         "--step-ms",
         &step_ms,
     ];
-    stage.say("\nholdfast lease '1x(h100|a100|rtx4090)' --for 10m --cap 5 -- holdfast trainer --steps 600");
+    stage.say("\nholdfast lease create '1x(h100|a100|rtx4090)' --for 10m --cap 5 -- holdfast trainer --steps 600");
     let answer = cluster.json(&arguments).await?;
     let lease = answer["lease"].as_str().unwrap_or_default().to_owned();
     stage.say(&format!("  {lease} logs:"));
     Ok(lease)
 }
 
-/// Waits for the second committed checkpoint; returns the node that runs the lease, and the step that is saved.
+/// Waits for the second committed checkpoint. Returns the lease's node and the checkpoint's step.
 async fn first_checkpoint(cluster: &LocalCluster, lease: &str) -> Result<(String, u64), DemoError> {
     let page = ["events", "--after", "0", "--lease", lease];
     until(cluster, &page, "a second checkpoint in another zone", WITHIN, |page| {
@@ -168,7 +167,7 @@ async fn protected_step(cluster: &LocalCluster, lease: &str, committed: u64) -> 
     Ok(step)
 }
 
-/// Waits until the lease runs in its second placement; returns the seconds from the kill to that, by the log's stamps.
+/// Waits until the lease restarts in a later epoch. Returns the seconds from the kill to that event's timestamp.
 async fn running_again(cluster: &LocalCluster, lease: &str, killed_ms: u64) -> Result<f64, DemoError> {
     let page = ["events", "--after", "0", "--lease", lease];
     let started_ms = until(cluster, &page, "the failover", WITHIN, |page| {
@@ -307,7 +306,7 @@ async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str) -> Result<(), 
     Ok(())
 }
 
-/// Follows a lease's log in the background: through a command, as a tenant would.
+/// Follows a lease's log in the background with `holdfast logs -f`.
 struct LogTail {
     lines: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
@@ -341,15 +340,15 @@ impl LogTail {
         Self { lines, task }
     }
 
-    /// Goes on with the log through another node, after the one that it was read from is gone.
+    /// Reconnects through another node after the original one has failed.
     fn moved_to(self, cluster: &LocalCluster, lease: &str, stage: &Stage) -> Self {
         self.task.abort();
         Self::start(cluster, lease, stage, self.lines.clone())
     }
 
-    /// Returns all lines: those that were followed, and what the finished lease's log has beyond them.
+    /// Returns the collected lines. If the final hash is missing, appends the finished lease's log.
     async fn end(mut self, cluster: &LocalCluster, lease: &str) -> Vec<String> {
-        // The log of an ended lease ends; the bound is for a node that does not say so.
+        // The stream should close when the lease ends. The timeout covers a node that leaves it open.
         let _ = tokio::time::timeout(Duration::from_secs(5), &mut self.task).await;
         self.task.abort();
         let mut lines = self.lines.lock().map(|lines| lines.clone()).unwrap_or_default();
@@ -362,7 +361,7 @@ impl LogTail {
     }
 }
 
-/// The events of one type.
+/// Filters events by type.
 pub(crate) fn of_type<'a>(events: &'a [Value], kind: &'a str) -> impl Iterator<Item = &'a Value> {
     events.iter().filter(move |event| event["data"]["type"] == kind)
 }

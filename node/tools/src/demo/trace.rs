@@ -1,7 +1,7 @@
-//! A real trace as input: each arrival becomes a lease, each lease a real process that lives for its scaled time.
+//! Replays a trace on a local cluster. Each arrival becomes a lease whose process sleeps for the scaled duration.
 //!
-//! The pod lists of the openb trace give creation and deletion times; fractions of a card are rounded up. Afterwards
-//! the event stream alone must tell the outcome: every lease completed, billed to the unit, no device held twice.
+//! The input is an openb pod list with creation and deletion times. Fractional GPUs are rounded up. The event stream
+//! alone must then show that every lease completed and was billed exactly, and that no GPU was double-allocated.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,13 +22,13 @@ use super::{DemoError, Stage, events, three_zones, until};
 use crate::local::LocalCluster;
 use crate::table;
 
-/// Seconds that the arrivals take when no speed is asked for.
+/// Default duration, in seconds, into which the arrivals are compressed.
 const ARRIVALS_S: u64 = 30;
-/// Shortest life of a process, so that it is one.
+/// Minimum process lifetime after scaling.
 const LIFE_MS_MIN: u64 = 20;
-/// Requests in flight at once.
+/// Maximum requests in flight.
 const REQUESTS_MAX: usize = 8;
-/// Longest wait for the last lease to end.
+/// Time allowed for the last lease to end.
 const WITHIN: Duration = Duration::from_secs(600);
 const COLUMNS: [&str; 3] = ["num_gpu", "creation_time", "deletion_time"];
 
@@ -40,7 +40,7 @@ struct Arrival {
     life_s: u64,
 }
 
-/// Sends the first `count` arrivals to a local cluster, checks what came of them, and returns a summary.
+/// Submits the first `count` arrivals to a local cluster, verifies the outcome, and returns a summary.
 pub(super) async fn replay(
     program: &Path,
     stage: &Stage,
@@ -112,7 +112,7 @@ pub(super) async fn replay(
     )
 }
 
-/// What the event stream alone tells.
+/// Totals derived from the event stream.
 #[derive(Debug, Default)]
 struct Outcome {
     completed: usize,
@@ -120,19 +120,20 @@ struct Outcome {
     billed_micros: u64,
 }
 
-/// What the stream has told of one lease so far.
+/// A lease's run time and billed time, accumulated from events.
 #[derive(Debug, Default)]
 struct Told {
     activated_ms: Option<u64>,
     charged_ms: u64,
-    /// Time since its activation in which the cluster had no leader, which is free.
+    /// Time without a leader since activation, which is not billed.
     leaderless_ms: u64,
-    /// It was not heard, or moved: its time is not simply from its start to its end.
+    /// The lease was frozen, migrated or restarted, so its billed time need not match its elapsed time.
     was_disturbed: bool,
 }
 
 impl Told {
-    /// The time from the start of a lease that ended undisturbed at `ended_ms`, less what was charged; 0 when it is right.
+    /// Returns the absolute difference between billable and billed time. Interrupted leases are not checked and yield
+    /// 0.
     fn uncharged_ms(&self, ended_ms: u64) -> u64 {
         let ran_ms = self.activated_ms.map_or(0, |began| ended_ms - began);
         if self.was_disturbed {
@@ -143,7 +144,7 @@ impl Told {
     }
 }
 
-/// Folds the public events into the outcome, and checks each bill and each grant on the way.
+/// Folds public events into the outcome, checking each charge and placement.
 fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
     let claim = |text: String| Err(DemoError::Claim(text));
     let mut outcome = Outcome::default();
@@ -180,7 +181,7 @@ fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
                 if amount != body["amount_micros"].as_u64() {
                     return claim(format!("{lease} was charged {} for {span}", body["amount_micros"]));
                 }
-                // Reported time is a part of the time without a leader, or precedes the activation.
+                // Reported time either falls within leaderless time or precedes activation.
                 of_lease.charged_ms += span.0 * u64::from(body["meter"] != REPORTED_TIME);
                 outcome.billed_micros += number("amount_micros");
             }
@@ -212,7 +213,7 @@ fn devices_of(placement: &Value) -> Vec<String> {
         .collect()
 }
 
-/// The header, then the rows that are not empty.
+/// Returns the header and all non-empty rows.
 fn records(text: &str) -> impl Iterator<Item = csv::StringRecord> {
     let all = table::records(text, &COLUMNS).0.map(|record| record.fields);
     all.filter(|record| !record.iter().all(str::is_empty))
@@ -225,7 +226,7 @@ fn ignored(path: &Path, text: &str) -> Option<String> {
     table::ignored(path, header.iter(), &used)
 }
 
-/// Reads the first `count` arrivals that ask for a card and have both times, in order of arrival.
+/// Parses the earliest `count` arrivals that request a GPU and have both timestamps.
 fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
     let mut records = records(text);
     let header = records.next().ok_or("the file is empty")?;
@@ -269,7 +270,7 @@ mod tests {
     const HEADER: &str = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,scheduled_time\n";
 
     #[test]
-    fn arrivals_are_read_in_order_and_without_those_that_ask_for_no_card() {
+    fn parse_sorts_arrivals_and_skips_cpu_only_pods() {
         let text = format!(
             "{HEADER}b,1,1,2,1000,,LS,Running,70,90,70\nnone,1,1,0,0,,LS,Running,1,2,1\na,1,1,1,460,A|B,LS,Running,5,105,5\n"
         );
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_trace_says_what_is_missing() {
+    fn parse_errors_name_the_problem() {
         assert!(parse("", 1).unwrap_err().contains("empty"));
         assert!(parse("a,b\n", 1).unwrap_err().contains("num_gpu"));
         assert!(
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_granted_twice_is_found_in_the_stream() {
+    fn detects_double_allocation() {
         let grant = |lease: &str| json!({"data": {"type": "placement-committed", "lease": lease, "allocations": [{"devices": ["GPU-1"]}]}});
         let end = json!({"data": {"type": "allocation-ended", "lease": "lease-1"}});
         assert!(judge(&[grant("lease-1"), end, grant("lease-2")]).is_ok());
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bill_that_is_off_by_one_unit_is_found_in_the_stream() {
+    fn detects_a_charge_off_by_one_unit() {
         let line = |amount: u64| {
             json!({"data": {"type": "lease-charged", "lease": "lease-1", "from": 0, "until": 3_600_000, "unpaid": 0,
                             "micros_per_hour": 7, "amount_micros": amount}})
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_was_run_and_not_charged_is_found_in_the_stream() {
+    fn detects_unbilled_run_time() {
         let at = |ms: u64, data: Value| json!({"timems": ms, "data": data});
         let started = at(1_000, json!({"type": "lease-activated", "lease": "lease-1"}));
         let charged = json!({"type": "lease-charged", "lease": "lease-1", "from": 1_000, "until": 3_000, "unpaid": 0,
@@ -344,6 +345,6 @@ mod tests {
         assert!(judge(&[started.clone(), outage, at(10_000, charged.clone()), ended(10_001)]).is_err());
         assert!(judge(&[started.clone(), at(3_000, charged), ended(3_001)]).is_err());
         assert!(judge(&[started.clone(), ended(3_000)]).is_err());
-        assert!(judge(&[started, ended(1_000)]).is_ok(), "no time, no line");
+        assert!(judge(&[started, ended(1_000)]).is_ok(), "zero run time needs no charge");
     }
 }

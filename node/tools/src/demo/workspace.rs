@@ -8,59 +8,59 @@ use super::{DemoError, Stage};
 use crate::local::{LocalCluster, LocalError};
 
 const NOTE: &str = "continue tomorrow";
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the workspace, writes a file in it and stops it. Returns the name of its node.
-pub(super) async fn write_and_stop(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoError> {
-    stage.say("");
+pub(super) async fn write_and_stop(cluster: &LocalCluster, printer: &Stage) -> Result<String, DemoError> {
+    printer.say("");
     // The job prefers this model too, so both run on the node that will fail.
-    run(cluster, stage, &["workspace", "create", "dev", "1xh100", "--yes"]).await?;
-    let node = locate(cluster, stage).await?;
+    run(cluster, printer, &["workspace", "create", "dev", "1xh100", "--yes"]).await?;
+    let node = locate(cluster, printer).await?;
     let script = format!("echo {NOTE} >notes.txt");
-    run(cluster, stage, &["exec", "dev", "--", "sh", "-c", &script]).await?;
-    run(cluster, stage, &["workspace", "stop", "dev"]).await?;
-    stage.say("  GPU billing has ended, and its files are replicated to another zone");
+    run(cluster, printer, &["exec", "dev", "--", "sh", "-c", &script]).await?;
+    run(cluster, printer, &["workspace", "stop", "dev"]).await?;
+    printer.say("  GPU billing has ended, and its files are replicated to another zone");
     Ok(node)
 }
 
 /// Starts the workspace on other GPUs and checks its file. Returns the seconds that the start took.
-pub(super) async fn start_and_read(cluster: &LocalCluster, stage: &Stage, lost: &str) -> Result<f64, DemoError> {
-    stage.say(&format!("\nThe stopped workspace was on node {lost} too."));
+pub(super) async fn start_and_read(cluster: &LocalCluster, printer: &Stage, lost: &str) -> Result<f64, DemoError> {
+    printer.say(&format!("\nThe stopped workspace was on node {lost} too."));
     let began = OsClock.boot_ms();
-    run(cluster, stage, &["workspace", "start", "dev", "8xa100", "--yes"]).await?;
+    run(cluster, printer, &["workspace", "start", "dev", "8xa100", "--yes"]).await?;
     let start_s = (OsClock.boot_ms() - began) as f64 / 1000.0;
-    locate(cluster, stage).await?;
-    let found = run(cluster, stage, &["exec", "dev", "--", "cat", "notes.txt"]).await?;
+    locate(cluster, printer).await?;
+    let found = run(cluster, printer, &["exec", "dev", "--", "cat", "notes.txt"]).await?;
     if found.strip_suffix('\n') != Some(NOTE) {
         return Err(DemoError::Claim(format!(
             "the workspace's file holds {found:?}, expected {NOTE:?}"
         )));
     }
-    stage.say(&format!("  | {NOTE}"));
+    printer.say(&format!("  | {NOTE}"));
     Ok(start_s)
 }
 
 /// Prints where the workspace runs, and returns the name of that node.
-async fn locate(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoError> {
+async fn locate(cluster: &LocalCluster, printer: &Stage) -> Result<String, DemoError> {
     let shown = cluster.json(&["show", "dev"]).await?;
     let [node, zone] = ["label", "zone"].map(|key| shown["members"][0][key].as_str().unwrap_or_default());
-    stage.say(&format!("  running on node {node} in zone {zone}"));
+    printer.say(&format!("  running on node {node} in zone {zone}"));
     Ok(node.to_owned())
 }
 
 /// Prints a command, runs it, and returns its output.
-async fn run(cluster: &LocalCluster, stage: &Stage, arguments: &[&str]) -> Result<String, DemoError> {
+async fn run(cluster: &LocalCluster, printer: &Stage, arguments: &[&str]) -> Result<String, DemoError> {
     let quoted = |word: &&str| match word.contains(' ') {
         true => format!("'{word}'"),
         false => (*word).to_owned(),
     };
     let command = Vec::from_iter(arguments.iter().map(quoted)).join(" ");
-    stage.say(&format!("holdfast {command}"));
+    printer.say(&format!("holdfast {command}"));
     let late = |_| DemoError::Late {
         what: format!("holdfast {command}"),
-        within: WITHIN,
+        within: TIMEOUT,
     };
-    let output = tokio::time::timeout(WITHIN, cluster.command(arguments).output()).await;
+    let output = tokio::time::timeout(TIMEOUT, cluster.command(arguments).output()).await;
     let output = output.map_err(late)?.map_err(|source| LocalError::Os {
         what: "run holdfast".to_owned(),
         source,

@@ -1,6 +1,6 @@
-//! Lets the leader speak for modelled hosts: see [`crate::fleet`].
+//! Drives modelled hosts from the leader: proposes their commands and renews their node leases.
 //!
-//! Nothing runs here unless the node was started for a measurement, with a file of hosts.
+//! It runs only on nodes started with a host list (`--model-hosts`).
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -27,11 +27,11 @@ use tokio::runtime::Handle;
 use crate::fleet::{Host, Speaker, hosts};
 use crate::trace::Inventory;
 
-/// Reports that are proposed together at most.
+/// Maximum reports per proposal batch.
 const REPORTS_MAX: usize = 4_096;
-/// What a report takes, about.
+/// Approximate size of a report.
 const REPORT_BYTES: usize = 200;
-/// A host is looked at again after this long, though nothing was applied.
+/// After this long without a state change, all hosts are reconciled again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 struct Fleet {
@@ -43,8 +43,7 @@ struct Fleet {
     entropy: Arc<dyn Entropy>,
 }
 
-/// Starts the models of the hosts that a file lists. Their node leases are renewed on `lease`, where
-/// a busy node still renews.
+/// Starts driving the hosts listed in `path`. Renewals run on the `lease` runtime, so that load does not delay them.
 ///
 /// # Errors
 /// When the file is not a valid node list.
@@ -73,14 +72,14 @@ impl Fleet {
         leadership.is_self && leadership.own_term_applied
     }
 
-    /// Says what the hosts have to say after each change; what is said together is decided before they are looked at again.
+    /// Proposes the hosts' pending commands after each state change. Waits for their outcomes before the next pass.
     async fn report(self: Arc<Self>, mut arranged: Subscription) {
         let mut seen: Option<Arc<State>> = None;
         loop {
             match tokio::time::timeout(LOOK_EVERY, arranged.changed()).await {
                 Ok(None) => return,
                 Ok(Some(_)) => {}
-                // What was said may have been lost.
+                // Proposals may have been lost, so reconcile every host.
                 Err(_) => seen = None,
             }
             if !self.leads() {
@@ -109,7 +108,7 @@ impl Fleet {
         }
     }
 
-    /// The hosts that may have something to say since an earlier state; all without one.
+    /// Returns the hosts affected by changes since the previous state, or all hosts if there is none.
     fn concerned<'a>(&'a self, state: &State, seen: Option<&State>) -> impl Iterator<Item = &'a Host> {
         let concerned = seen.map(|seen| {
             let mut nodes: BTreeSet<NodeId> = state.nodes.changes(&seen.nodes).into_iter().copied().collect();
@@ -152,13 +151,13 @@ impl Fleet {
             every.tick().await;
             let Some(keeper) = self.keeper.upgrade() else { return };
             if self.leads() {
-                // The next questions do not wait for these answers.
+                // Spawned so that slow responses do not delay the next renewal.
                 tokio::spawn(self.clone().ask(keeper));
             }
         }
     }
 
-    /// Asks for all hosts at once, in this very process, and lets those return that were given up.
+    /// Renews all node leases concurrently through in-process calls, and rejoins hosts that were declared lost.
     async fn ask(self: Arc<Self>, keeper: Arc<NodeKeeper>) {
         let state = (self.state)();
         let ask = |host: &Host| {

@@ -1,8 +1,6 @@
-//! A cluster on this machine whose leases go to modelled hosts.
+//! A local three-node cluster, with fsync enabled, that schedules onto modelled hosts.
 //!
-//! Three real nodes with fsync on; the hosts are models inside them, which register, renew their node leases and run the
-//! work through the same log as real ones. `bench grants` and `replay --through-cluster` measure on it. The one rule: the
-//! real nodes take no work, so that every device that is leased is one of the listed hosts'.
+//! The real nodes are cordoned, so every leased GPU belongs to a modelled host.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,50 +18,50 @@ use super::place_of;
 use crate::demo::{DemoError, ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
 
-/// Longest wait for all hosts to be there.
+/// Time allowed for all hosts to join.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Why there is no such cluster, or why it does not answer.
+/// A failure to start or use a [`Pool`].
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// The local cluster failed.
     #[error(transparent)]
     Local(#[from] LocalError),
-    /// The nodes did not get ready.
-    #[error("start three nodes")]
+    /// The real nodes did not become ready.
+    #[error("cannot start three nodes")]
     Ready(#[from] DemoError),
     /// A request failed.
-    #[error("query the cluster")]
+    #[error("cannot query the cluster")]
     Client(#[from] ClientError),
     /// A command failed.
-    #[error("send a command to the cluster")]
+    #[error("cannot send a command to the cluster")]
     Lane(#[from] LaneError),
-    /// The hosts did not come.
+    /// The modelled hosts did not become ready in time.
     #[error("{hosts} modelled hosts were not ready within {WITHIN:?}")]
     Late {
-        /// How many were listed.
+        /// The number of hosts expected.
         hosts: usize,
     },
-    /// The credentials that the cluster left cannot be used.
-    #[error("use the cluster's credentials: {0}")]
+    /// The cluster's credentials are unusable.
+    #[error("cannot use the cluster's credentials: {0}")]
     Credentials(String),
 }
 
-/// The cluster.
+/// A running cluster with modelled hosts, and its clients.
 pub struct Pool {
-    /// Its nodes.
+    /// The real nodes.
     pub cluster: LocalCluster,
-    /// A client over HTTP.
+    /// The HTTP client.
     pub client: Arc<Client>,
-    /// A client lane.
+    /// The QUIC client.
     pub lane: Lane,
 }
 
 impl Pool {
-    /// Starts three nodes that carry models of the hosts in a file, and waits until all of these have told what they hold.
+    /// Starts three nodes with the given host list, and waits until every modelled host has reported its inventory.
     ///
     /// # Errors
-    /// When the nodes cannot be started, or when the hosts are not there in time.
+    /// The nodes cannot be started, or the hosts are not ready in time.
     pub async fn start(program: &Path, listed: &Path, hosts: usize) -> Result<Self, PoolError> {
         let nodes = three_zones().map(|mut spec| {
             spec.model_hosts = Some(listed.to_owned());
@@ -74,11 +72,11 @@ impl Pool {
         let client = Arc::new(cluster.client().map_err(PoolError::Credentials)?);
         let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(PoolError::Credentials)?;
         for node in cluster.nodes() {
-            let unnamed = |_| PoolError::Credentials("a node without an id".to_owned());
+            let unnamed = |_| PoolError::Credentials("invalid node ID".to_owned());
             let cordon = Command::CordonNode {
                 node: node.id.parse().map_err(unnamed)?,
                 cordoned: true,
-                reason: "only modelled hosts take work here".to_owned(),
+                reason: "only modelled hosts run workloads in this cluster".to_owned(),
             };
             lane.issue(cordon).await?;
         }
@@ -90,7 +88,8 @@ impl Pool {
     }
 }
 
-/// Waits until so many hosts have told what they hold, and until the newest rules are in force: every node knows them.
+/// Waits until all hosts have reported their inventory and the cluster version is the latest, which every node
+/// supports.
 async fn all_there(client: &Client, hosts: usize) -> Result<(), ClientError> {
     let query = "type=inventory-reported,machine-level-raised";
     let mut events = client.events(query, Some(Cursor::default()));

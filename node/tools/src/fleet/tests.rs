@@ -1,4 +1,4 @@
-//! Modelled hosts take their leases through the same log as real ones.
+//! Tests modelled hosts against the real state machine and scheduler.
 
 #![allow(clippy::unwrap_used)]
 
@@ -49,7 +49,7 @@ fn place(world: &World, devices: u32, program: &str) -> LeaseId {
 }
 
 #[tokio::test]
-async fn modelled_hosts_join_and_run_leases_to_their_end_by_the_log_alone() {
+async fn modelled_hosts_join_and_run_leases_to_completion() {
     let world = World::start().await;
     world.operate(Command::SetTenant {
         tenant: name("blue"),

@@ -1,18 +1,18 @@
-//! A network of one's own for a local cluster: a bridge, and a network namespace for each node, whose link can be cut
-//! in both directions or in one.
+//! An isolated network for fault injection: a bridge, and a network namespace per node. Each link can be partitioned in
+//! one or both directions.
 //!
-//! Made with `ip`, `nft` and `nsenter`, so it needs root and those programs; without them it says what is missing. The
-//! rule: every name carries this process's tag, and everything with that tag is removed when the lab is dropped.
+//! Requires root, `ip`, `nft` and `nsenter`. Link and namespace names contain this process's pid, and all are removed
+//! on drop.
 
 pub(crate) mod wan;
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-/// Why there is no lab, or a link could not be changed.
+/// A failure to create or change the network.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
-    /// Only root can make network namespaces here.
+    /// Creating network namespaces requires root.
     #[error("network namespaces need root")]
     NotRoot,
     /// A program is not installed.
@@ -20,31 +20,31 @@ pub enum LabError {
     Missing {
         /// The program.
         program: &'static str,
-        /// The Debian package that has it.
+        /// The Debian package that provides it.
         package: &'static str,
     },
     /// A program failed.
     #[error("`{command}` failed: {text}")]
     Failed {
-        /// What was run.
+        /// The command and its arguments.
         command: String,
-        /// What it said.
+        /// Its stderr, or the I/O error.
         text: String,
     },
 }
 
-/// Which direction of a node's link is cut.
+/// The direction in which a node's traffic is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// Nothing passes.
+    /// The node can neither send nor receive.
     Both,
-    /// The node is heard, but hears nothing.
+    /// The node can send but not receive.
     Inbound,
-    /// The node hears, but is not heard.
+    /// The node can receive but not send.
     Outbound,
 }
 
-/// A bridge and namespaces on it.
+/// A bridge that connects one network namespace per node.
 #[derive(Debug)]
 pub struct Lab {
     tag: String,
@@ -53,10 +53,10 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Makes a lab with `nodes` namespaces.
+    /// Creates a network with `nodes` namespaces.
     ///
     /// # Errors
-    /// [`LabError`]; what was made is removed then.
+    /// [`LabError`] if a prerequisite is missing or setup fails. A partial setup is removed.
     pub fn create(nodes: usize) -> Result<Self, LabError> {
         if !rustix::process::geteuid().is_root() {
             return Err(LabError::NotRoot);
@@ -88,7 +88,7 @@ impl Lab {
                  -n {tag}n{node} link set eth0 up\n-n {tag}n{node} link set lo up\n"
             );
         }
-        // `-n` is an option, not a batch word: those lines run one by one.
+        // `ip -batch` does not accept `-n` on a line, so run the lines separately.
         for line in batch.lines() {
             run("ip", &line.split(' ').collect::<Vec<_>>(), None)?;
         }
@@ -106,16 +106,17 @@ impl Lab {
         format!("10.213.{}.{}", self.subnet, 10 + node)
     }
 
-    /// The command line prefix that runs a program on a node's network; it keeps the mounts, cgroups among them.
+    /// Returns the command prefix that runs a program in a node's network namespace. Mounts, including cgroups, are
+    /// unchanged.
     #[must_use]
     pub fn enter(&self, node: usize) -> [String; 2] {
         ["nsenter".to_owned(), format!("--net=/run/netns/{}n{node}", self.tag)]
     }
 
-    /// Cuts a node's link.
+    /// Partitions a node from both its peers and clients.
     ///
     /// # Errors
-    /// [`LabError::Failed`] when the kernel refuses.
+    /// [`LabError::Failed`] if `ip` or `nft` fails.
     pub fn cut(&self, node: usize, cut: Cut) -> Result<(), LabError> {
         if cut == Cut::Both {
             return run("ip", &["link", "set", &format!("{}v{node}", self.tag), "down"], None);
@@ -123,7 +124,7 @@ impl Lab {
         self.drop_packets(node, cut, |_| String::new())
     }
 
-    /// Cuts a node off from the other nodes alone: clients on this machine still reach it.
+    /// Partitions a node from its peers only. Clients on this machine can still reach it.
     ///
     /// # Errors
     /// As for [`Lab::cut`].
@@ -132,7 +133,7 @@ impl Lab {
         self.drop_packets(node, cut, |peer| format!("ip {peer} != {here} "))
     }
 
-    /// Loses some of the packets that a node sends and receives, by chance.
+    /// Randomly drops `percent` of the packets that a node sends and receives.
     ///
     /// # Errors
     /// As for [`Lab::cut`].
@@ -140,8 +141,8 @@ impl Lab {
         self.drop_packets(node, Cut::Both, |_| format!("numgen random mod 100 < {percent} "))
     }
 
-    /// Has the node's own firewall drop packets of a direction: those that `which` matches, given the word for their
-    /// other end.
+    /// Installs nftables drop rules in a node's namespace. The closure builds the match expression from the selector of
+    /// the peer's address, `saddr` or `daddr`.
     fn drop_packets(&self, node: usize, cut: Cut, which: impl Fn(&str) -> String) -> Result<(), LabError> {
         let directions = [
             (Cut::Inbound, "input", "iifname", "saddr"),
@@ -161,10 +162,10 @@ impl Lab {
         run(&enter[0], &[&enter[1], "nft", "-f", "-"], Some(&rules))
     }
 
-    /// Mends a node's link, whichever way it was cut.
+    /// Removes all partitions and packet loss from a node's link.
     ///
     /// # Errors
-    /// [`LabError::Failed`] when the kernel refuses.
+    /// [`LabError::Failed`] if `ip` or `nft` fails.
     pub fn heal(&self, node: usize) -> Result<(), LabError> {
         let enter = self.enter(node);
         run("ip", &["link", "set", &format!("{}v{node}", self.tag), "up"], None)?;
@@ -178,7 +179,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        // What was never made cannot be removed; nothing to do about that.
+        // Ignore errors: after a partial setup, some of these do not exist.
         for node in 0..self.nodes {
             let _ = run("ip", &["link", "del", &format!("{}v{node}", self.tag)], None);
             let _ = run("ip", &["netns", "del", &format!("{}n{node}", self.tag)], None);

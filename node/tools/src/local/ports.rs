@@ -1,6 +1,6 @@
 //! Ports for the nodes of a local cluster.
 //!
-//! They lie below Linux's ephemeral range, so that no client's connection takes one while its node is down.
+//! They are below Linux's ephemeral range, so that no client's connection takes one while its node is down.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::ops::Range;

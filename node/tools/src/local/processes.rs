@@ -1,6 +1,6 @@
-//! The processes below this one: finding those of a local cluster, and ending them.
+//! Finds and kills a local cluster's processes.
 //!
-//! The one rule: only what was started from the cluster's own folder is touched.
+//! They are identified by the cluster's temporary directory, so other clusters are unaffected.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,9 +14,9 @@ use holdfast_executor::launch_config::Outfit;
 use holdfast_executor::{cgroup, procfs};
 use rustix::process::Signal;
 
-/// Makes this process the parent of whatever is orphaned below it.
+/// Makes this process a child subreaper, which inherits its orphaned descendants.
 pub(super) fn adopt_orphans() {
-    // Refused only by kernels before 3.4; then orphans go to init, and only the daemons are found.
+    // Fails only before Linux 3.4, where init inherits the orphans and only the daemons can be found.
     let _ = rustix::process::set_child_subreaper(rustix::process::Pid::from_raw(1));
 }
 
@@ -26,12 +26,12 @@ pub(super) fn signal(pid: i32) {
 
 pub(super) fn send(pid: i32, signal: Signal) {
     if let Some(pid) = rustix::process::Pid::from_raw(pid) {
-        // An error says that it has ended already.
+        // An error means that it has already exited.
         let _ = rustix::process::kill_process(pid, signal);
     }
 }
 
-/// Ends every process that was started from `scratch`, and removes the cgroups of its nodes.
+/// Kills every process that was started from `scratch`, and removes the cgroups of its nodes.
 pub(super) fn end_cluster(scratch: &Path) {
     for root in cgroup_roots(scratch) {
         // A frozen workload holds SIGKILL back until it is thawed, which killing its group does.
@@ -55,14 +55,14 @@ fn cgroup_roots(scratch: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Kills and reaps until nothing that was started from `scratch` is left below this process.
+/// Kills and reaps the descendants started from `scratch`, retrying for about five seconds.
 fn end_all_of(scratch: &Path) {
     for _ in 0..500 {
         let left = processes_of(scratch);
         for pid in &left {
             signal(*pid);
             if let Some(pid) = rustix::process::Pid::from_raw(*pid) {
-                // Only orphans that this process adopted can be reaped here; for others the error says so.
+                // Fails harmlessly unless the process is our child or an adopted orphan.
                 let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
             }
         }
@@ -73,7 +73,7 @@ fn end_all_of(scratch: &Path) {
     }
 }
 
-/// The live processes below this one whose command line or environment names `scratch`, and all below those.
+/// Returns the live descendants whose arguments or environment contain `scratch`, and their own descendants.
 fn processes_of(scratch: &Path) -> BTreeSet<i32> {
     let mark = scratch.as_os_str().as_encoded_bytes();
     let names = |pid: i32, file: &str| {

@@ -1,26 +1,26 @@
-//! The order in which recorded requests arrive: of the file, of a file of orders, or shuffled by a seed.
+//! Arrival orders for a trace: file order, a seeded shuffle, or an explicit order file.
 //!
-//! A file of orders has lines `seed row row …`: rows of the list of requests from 0, in the order of their arrival. The
-//! one rule: a seed gives the same order everywhere and for ever.
+//! Each line of an order file is `seed row row …`, with zero-based trace rows in arrival order. A seed must produce the
+//! same shuffle on every platform and in every release.
 
 use std::path::Path;
 
 use crate::table::{TableError, read};
 use crate::trace::{Inventory, Trace};
 
-/// One order of arrivals.
+/// A sequence of arrivals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Order {
-    /// Its seed; 0 for the order of the file.
+    /// The shuffle seed, or 0 for file order.
     pub seed: u64,
-    /// Rows of the list of requests.
+    /// Zero-based trace rows.
     pub rows: Vec<u32>,
 }
 
-/// Reads the orders of a file: all, or that of one seed.
+/// Reads an order file, keeping only the order for `seed` if one is given.
 ///
 /// # Errors
-/// When it cannot be read, holds a mistake, or does not have the seed.
+/// The file is unreadable, is malformed, or has no matching order.
 pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Order>, TableError> {
     let text = read(path)?;
     let mut orders = Vec::new();
@@ -64,8 +64,7 @@ fn wrong(path: &Path, line: usize, column: usize, what: String) -> TableError {
     }
 }
 
-/// The order of the file, or one shuffled by a seed; then again from its start until enough has arrived to fill every
-/// device a good third over.
+/// Returns the rows in file order or shuffled by `seed`, repeated until demand exceeds 140 % of GPU capacity.
 #[must_use]
 pub fn endless(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Order {
     let count = u32::try_from(trace.requests.len()).unwrap_or(u32::MAX);
@@ -79,7 +78,7 @@ pub fn endless(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Order
     let once: u64 = trace.requests.iter().map(|request| request.total_milli()).sum();
     let enough = inventory.milli().saturating_mul(14) / 10;
     if let Some(times) = enough.checked_div(once) {
-        // A list of almost nothing is not repeated for ever.
+        // Bound memory use for a trace with very little demand.
         let most = 50_000_000 / rows.len().max(1);
         let times = usize::try_from(times).map_or(most, |times| times.min(most));
         rows = rows.repeat(times + 1);
@@ -90,18 +89,18 @@ pub fn endless(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Order
     }
 }
 
-/// Numbers from a seed: SplitMix64 (Steele, Lea and Flood, 2014).
+/// The SplitMix64 pseudorandom generator (Steele, Lea and Flood, 2014).
 #[derive(Debug, Clone, Copy)]
 pub struct Draws(u64);
 
 impl Draws {
-    /// The numbers of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next number.
+    /// Returns the next 64 random bits.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -110,7 +109,7 @@ impl Draws {
         mixed ^ mixed >> 31
     }
 
-    /// The next number below a bound; 0 when the bound is 0.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
         let wide = u128::from(self.draw()) * bound as u128;
         usize::try_from(wide >> 64).unwrap_or(0)
@@ -123,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders_are_read_by_seed_and_mistakes_have_a_place() {
+    fn orders_are_selected_by_seed_and_errors_have_positions() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("order.txt");
         let told = |text: &str, seed| {
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_one_order_for_ever() {
+    fn seeded_sequence_is_stable() {
         let mut draws = Draws::new(1);
         assert_eq!([draws.below(100), draws.below(100), draws.below(100)], [56, 74, 97]);
         assert_eq!(draws.below(0), 0);

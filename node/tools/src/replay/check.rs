@@ -1,12 +1,12 @@
-//! Goes over what a policy did, request by request, with arithmetic of its own.
+//! Verifies a policy's placements, request by request.
 //!
-//! The replay believes no figure before this. The one rule: nothing here is shared with the packer but the types.
+//! The checker shares only types with the packer, so that a packer bug cannot hide itself.
 
 use holdfast_scheduler::pack::{Grant, Request, WHOLE};
 
 use crate::trace::{Inventory, NodeLine, Trace};
 
-/// What is free on one node.
+/// The unallocated resources of one node.
 #[derive(Debug, Clone)]
 pub(super) struct Left {
     cpu_milli: u64,
@@ -15,7 +15,7 @@ pub(super) struct Left {
     model: u8,
 }
 
-/// What is wrong with the grants for the requests of an order; nothing, if all is well.
+/// Returns a description of each invalid grant or unjustified rejection.
 #[must_use]
 pub fn check(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Option<Grant>]) -> Vec<String> {
     let mut nodes = lefts(inventory);
@@ -37,7 +37,7 @@ pub fn check(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Opti
     found
 }
 
-/// Nodes that nobody has anything of.
+/// Returns each node's capacity with nothing allocated.
 pub(super) fn lefts(inventory: &Inventory) -> Vec<Left> {
     let left = |node: &NodeLine| Left {
         cpu_milli: node.cpu_milli.into(),
@@ -61,7 +61,7 @@ pub(super) fn fits(node: &Left, request: &Request) -> bool {
         && free >= usize::from(request.devices)
 }
 
-/// Takes a grant from its node; the error says what is wrong with it.
+/// Subtracts a grant from its node's capacity, or describes why it is invalid.
 pub(super) fn take(nodes: &mut [Left], request: &Request, grant: &Grant) -> Result<(), String> {
     let node = nodes.get_mut(grant.node as usize).ok_or("granted on an unknown node")?;
     if !able(node, request) {
@@ -85,7 +85,7 @@ pub(super) fn take(nodes: &mut [Left], request: &Request, grant: &Grant) -> Resu
     Ok(())
 }
 
-/// Gives back what a grant has taken.
+/// Returns a grant's resources to its node.
 pub(super) fn give_back(node: &mut Left, grant: &Grant) {
     node.cpu_milli += u64::from(grant.cpu_milli);
     node.memory_mib += u64::from(grant.memory_mib);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_right_is_found_right() {
+    fn accepts_valid_grants() {
         let half = Request::of(1, 500, 1, 1);
         let requests = [half.clone(), half.clone(), Request::of(3, 1000, 1, 1)];
         assert_eq!(
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cheat_is_found() {
+    fn detects_each_violation() {
         let half = Request::of(1, 600, 1, 1);
         let only = |bits| Request {
             models: Models(bits),

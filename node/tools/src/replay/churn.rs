@@ -1,10 +1,9 @@
-//! Churn: recorded requests that come, wait, run and end, while as much of the pool is asked for as was ordered.
+//! Compares placement policies under churn: recorded requests arrive, queue, run and finish at a target load.
 //!
-//! `holdfast replay --churn` calls it, to compare policies on a pool that never stands still. Requests come in even steps,
-//! shuffled by a seed, and last as long as recorded. Whoever does not fit waits; for the first in the queue the node is
-//! kept on which it fits soonest, and others get that one only if they are over in time; or some of them are moved. The one
-//! rule: every policy has the same arrivals, the same queue and the same check of each grant; only where requests go is
-//! its own.
+//! Requests arrive at a fixed interval in seeded random order and run for their recorded duration. The head of the
+//! queue reserves the node on which it fits soonest. Others may backfill that node only if they finish in time, and
+//! running requests may be migrated to make room. All policies share the arrivals, queueing and checker; only placement
+//! differs.
 
 mod moves;
 
@@ -19,36 +18,36 @@ use super::check::{Left, fits, give_back, lefts, take};
 use super::policy::Place;
 use crate::trace::{Inventory, Trace};
 
-/// Seconds that a request lasts at most. The trace has a few that last for months; no run could wait for them.
+/// Caps request duration, because a few in the trace run for months.
 const LASTS_MAX_S: u64 = 3_600;
-/// The pool fills for so many of the longest requests' times, and is watched for as many more as [`WATCHED`].
+/// Lengths of the warmup and of the measurement window, in multiples of [`LASTS_MAX_S`].
 const FILLED: u64 = 2;
 const WATCHED: u64 = 3;
-/// Waiting requests that are looked at when something has ended, from the head of the queue.
+/// Maximum queue depth scanned when a request finishes.
 const LOOKED_AT_MAX: usize = 512;
 
-/// What came of one run.
+/// The results of one churn simulation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Churned {
-    /// Devices in use, in per cent of all, over the time that was watched.
+    /// Mean percentage of GPU capacity in use during the measurement window.
     pub allocated: f64,
-    /// Seconds that half of the requests waited at most.
+    /// Median queue wait, in seconds.
     pub wait_p50_s: f64,
-    /// The same for 99 of 100.
+    /// 99th percentile queue wait, in seconds.
     pub wait_p99_s: f64,
-    /// Longest wait.
+    /// Maximum queue wait, in seconds.
     pub wait_max_s: f64,
-    /// Requests of the first half of the watched time that had not begun at its end.
+    /// Requests that arrived in the first half of the window and were still queued at its end.
     pub starved: u64,
-    /// Moves of running requests to make room for one that waited, for a thousand requests that began.
+    /// Migrations per 1,000 arrivals, including the warmup.
     pub moved_per_1000: f64,
-    /// Requests of the watched time.
+    /// Requests that arrived during the window.
     pub requests: u64,
-    /// What the checker found.
+    /// Violations found by the checker.
     pub violations: u64,
 }
 
-/// Runs the requests of a trace through one policy, at a load in per cent of all devices.
+/// Simulates a trace with one policy. `load` is demand as a percentage of GPU capacity.
 #[must_use]
 pub fn run(inventory: &Inventory, trace: &Trace, place: Box<dyn Place>, load: u8, seed: u64) -> Churned {
     let mut pool = Churn::new(inventory, trace, place);
@@ -82,12 +81,11 @@ const fn us(seconds: u64) -> u64 {
     seconds * 1_000_000
 }
 
-/// How long a request lasts.
 fn lasts_us(trace: &Trace, row: usize) -> u64 {
     us(trace.lasts_s[row].clamp(1, LASTS_MAX_S))
 }
 
-/// Time between two arrivals; 0 when nothing asks for a device.
+/// Returns the interarrival time that produces `load`, or 0 if no request needs a GPU.
 fn step_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
     let work = |(row, request): (usize, &Request)| u128::from(request.total_milli()) * u128::from(lasts_us(trace, row));
     let all: u128 = trace.requests.iter().enumerate().map(work).sum();
@@ -96,7 +94,6 @@ fn step_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
     u64::try_from(each.checked_div(offered).unwrap_or(0)).unwrap_or(u64::MAX)
 }
 
-/// A request that has not begun.
 #[derive(Debug, Clone, Copy)]
 struct Waiting {
     number: u64,
@@ -104,7 +101,7 @@ struct Waiting {
     since_us: u64,
 }
 
-/// The node that is kept for the first in the queue.
+/// The node reserved for the head of the queue, and its expected start time.
 #[derive(Debug, Clone, Copy)]
 struct Kept {
     number: u64,
@@ -112,7 +109,7 @@ struct Kept {
     from_us: u64,
 }
 
-/// What runs on a node.
+/// A running request.
 #[derive(Debug, Clone)]
 struct Run {
     row: usize,
@@ -125,7 +122,7 @@ struct Churn<'a> {
     trace: &'a Trace,
     place: Box<dyn Place>,
     nodes: Vec<Left>,
-    /// By node.
+    /// Indexed by node.
     runs: Vec<Vec<Run>>,
     ends: BinaryHeap<Reverse<(u64, u32)>>,
     waiting: VecDeque<Waiting>,
@@ -133,14 +130,14 @@ struct Churn<'a> {
     come: u64,
     now_us: u64,
     allocated: u64,
-    /// Milli of devices times microseconds since the watch began.
+    /// Usage since measurement began, in milli-GPU microseconds.
     used: u128,
     watched_us: Option<u64>,
-    /// By request that has begun: when it came, and how long it waited.
+    /// Arrival time and queue wait of each started request.
     waited_us: Vec<(u64, u64)>,
     violations: u64,
     moved: u64,
-    /// When room may be made again.
+    /// Earliest time of the next migration attempt.
     moves_us: u64,
 }
 
@@ -166,13 +163,13 @@ impl<'a> Churn<'a> {
         }
     }
 
-    /// Lets time pass, and whatever is over end.
+    /// Advances the clock, finishing due requests and scheduling queued ones.
     fn advance(&mut self, until_us: u64) {
         while let Some(Reverse((end_us, node))) = self.ends.peek().copied().filter(|end| end.0.0 <= until_us) {
             self.ends.pop();
             self.pass(end_us);
             let runs = &mut self.runs[node as usize];
-            // None: it was moved.
+            // The entry is stale if the request was migrated.
             let Some(at) = runs.iter().position(|run| run.end_us == end_us) else {
                 continue;
             };
@@ -195,7 +192,7 @@ impl<'a> Churn<'a> {
         self.now_us = now_us;
     }
 
-    /// A request comes: it begins, or waits.
+    /// Starts or queues a new request.
     fn come(&mut self, row: usize, now_us: u64) {
         self.place.come(&self.trace.requests[row]);
         let waiting = Waiting {
@@ -210,7 +207,7 @@ impl<'a> Churn<'a> {
         }
     }
 
-    /// Begins those that fit now, from the head of the queue.
+    /// Starts the queued requests that now fit, in queue order.
     fn serve(&mut self) {
         let trace = self.trace;
         let mut refused: HashSet<&Request> = HashSet::new();
@@ -218,7 +215,7 @@ impl<'a> Churn<'a> {
         while at < self.waiting.len().min(LOOKED_AT_MAX) {
             let waiting = self.waiting[at];
             let request = &trace.requests[waiting.row];
-            // The first has a place that others have not.
+            // Skip shapes that already failed. The head is always tried, since it may use the reserved node.
             if (at > 0 && refused.contains(request)) || !self.begin(waiting) {
                 refused.insert(request);
                 at += 1;
@@ -261,7 +258,7 @@ impl<'a> Churn<'a> {
         });
     }
 
-    /// Keeps the node on which the first in the queue fits soonest, until it has begun.
+    /// Reserves the node on which the head of the queue fits soonest.
     fn keep(&mut self) {
         let Some(first) = self.waiting.front().copied() else {
             return;
@@ -326,11 +323,11 @@ fn milli(grant: &Grant) -> u64 {
     grant.devices.len() as u64 * u64::from(grant.milli)
 }
 
-/// When a request fits on a node, as far as what runs there ends; none if that is not before `before_us`.
+/// Returns the earliest time at which a request fits on a node as its runs finish, if that is before `before_us`.
 fn fits_from(node: &Left, runs: &[Run], request: &Request, before_us: u64) -> Option<u64> {
     let mut later = node.clone();
     if fits(&later, request) {
-        // It fits now, and something else keeps it from the node: it is tried again at the next end.
+        // It fits now but was blocked for another reason. It is retried when the next request finishes.
         return (before_us > 0).then_some(0);
     }
     let mut ends: Vec<&Run> = runs.iter().filter(|run| run.end_us < before_us).collect();
@@ -372,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_is_asked_for_nearly_all_it_has_gives_it_and_starves_nobody() {
+    fn high_load_is_served_without_starvation() {
         let sizes = [(1, 1000), (1, 500), (4, 1000), (2, 1000), (1, 250)];
         let trace = Trace {
             requests: sizes
@@ -382,26 +379,26 @@ mod tests {
             lasts_s: vec![600, 60, 1_200, 30, 3_000],
         };
         for policy in [PolicyName::Waste, PolicyName::BestFit, PolicyName::Fgd] {
-            let churned = churned(10, &trace, policy, 85);
-            assert_eq!((churned.violations, churned.starved), (0, 0), "{policy:?}: {churned:?}");
+            let report = churned(10, &trace, policy, 85);
+            assert_eq!((report.violations, report.starved), (0, 0), "{policy:?}: {report:?}");
             assert!(
-                churned.allocated > 80.0 && churned.allocated < 90.0,
-                "{policy:?}: {churned:?}"
+                report.allocated > 80.0 && report.allocated < 90.0,
+                "{policy:?}: {report:?}"
             );
-            assert!(churned.wait_p50_s <= churned.wait_p99_s && churned.requests > 100);
+            assert!(report.wait_p50_s <= report.wait_p99_s && report.requests > 100);
         }
     }
 
     #[test]
-    fn a_request_for_a_whole_node_is_not_passed_for_ever_by_small_ones() {
+    fn small_requests_do_not_starve_a_whole_node_request() {
         let mut requests = vec![Request::of(1, 1000, 1_000, 0); 30];
         requests.push(Request::of(4, 1000, 1_000, 0));
         let trace = Trace {
             lasts_s: vec![300; requests.len()],
             requests,
         };
-        // More is asked for than there is: whoever fits at once would leave no node empty.
-        let churned = churned(4, &trace, PolicyName::BestFit, 100);
-        assert_eq!((churned.violations, churned.starved), (0, 0), "{churned:?}");
+        // At saturation, small requests would keep every node occupied if there were no reservation.
+        let report = churned(4, &trace, PolicyName::BestFit, 100);
+        assert_eq!((report.violations, report.starved), (0, 0), "{report:?}");
     }
 }

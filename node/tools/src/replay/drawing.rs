@@ -1,15 +1,13 @@
-//! The picture of a replay: allocation over load, as an SVG that any browser shows.
-//!
-//! `holdfast replay --svg` writes it. The one rule: it needs nothing beside itself: no script, no font, no other file.
+//! Plots a replay's allocation against load as a self-contained SVG, without scripts, fonts or external files.
 
 use std::fmt::Write;
 
-/// One line of the picture.
+/// One series of the chart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// What it shows.
+    /// The legend label.
     pub name: String,
-    /// Load and allocation, in hundredths of a per cent.
+    /// Load and allocation, in hundredths of a percent.
     pub points: Vec<(u32, u32)>,
 }
 
@@ -19,15 +17,15 @@ const LEFT: u32 = 60;
 const TOP: u32 = 40;
 const PLOT_WIDTH: u32 = 660;
 const PLOT_HEIGHT: u32 = 420;
-/// Ends of the axes, in hundredths of a per cent.
+/// Axis maxima, in hundredths of a percent.
 const LOAD_END: u32 = 13_000;
 const ALLOCATED_END: u32 = 10_000;
-/// Colours that are told apart also by those who see few.
+/// A palette that is safe for colour-blind readers.
 const COLOURS: [&str; 6] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9"];
-/// Points drawn of one line; more cannot be seen.
+/// Series are downsampled to about this many points, since more would not be visible.
 const POINTS_MAX: usize = 1_000;
 
-/// Draws lines over the load.
+/// Renders the series as an SVG document.
 #[must_use]
 pub fn draw(title: &str, lines: &[Line]) -> String {
     let mut svg = format!(
@@ -36,7 +34,7 @@ pub fn draw(title: &str, lines: &[Line]) -> String {
          <text x=\"{LEFT}\" y=\"24\" font-size=\"15\">{}</text>\n",
         escaped(title)
     );
-    // Until the pool is nearly full all lines are one, so the picture begins a little before the first one leaves it.
+    // The series coincide until the pool is nearly full, so start the axes a little below the lowest final allocation.
     let ends = lines.iter().filter_map(|line| line.points.last());
     let lowest = ends.map(|(_, allocated)| *allocated).min().unwrap_or(0);
     let from = lowest.min(ALLOCATED_END).saturating_sub(1_500) / 1_000 * 1_000;
@@ -119,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_is_whole_and_names_its_lines() {
+    fn svg_is_complete_and_labels_each_series() {
         let line = |name: &str| Line {
             name: name.to_owned(),
             points: (0..5_000).map(|step| (step * 3, step * 2)).collect(),

@@ -1,21 +1,20 @@
-//! Gangs: leases of 2 to 1,000 devices that come, wait, run and end, over nodes in racks.
+//! Simulates gangs of 2 to 1,000 GPUs that arrive, queue, run and finish on nodes in racks.
 //!
-//! `holdfast bench gangs` calls it, to compare how policies lay gangs. A gang of at most one node's devices has to be on one
-//! node; a larger one takes any, and is better off on few nodes of few racks. Whoever does not fit waits; what the first in
-//! the queue needs when it fits soonest is kept, and others have that only if they are over in time. The one rule: every
-//! policy has the same gangs, the same queue and the same check of each grant; only where gangs go is its own.
+//! A gang no larger than a node must run on a single node. A larger one may use any nodes, preferably few and in few
+//! racks. The head of the queue reserves GPUs for its earliest start, and others may backfill them only if they finish
+//! in time. All policies share the arrivals, queueing and checks; only placement differs.
 //!
 //! # Results
-//! 250 nodes of 8 devices in racks of 10, 85 % of all devices asked for, 4,100 gangs in a day, seeds 1 to 3, no violation and
-//! none starved: `holdfast bench gangs --seed 1`. Half of the gangs began at once.
+//! `holdfast bench gangs --seed N` for seeds 1 to 3: 250 nodes of 8 GPUs in racks of 10, at 85 % load, with 4,100 gangs
+//! a day. There were no violations or starved gangs, and the median wait was zero.
 //!
-//! | policy | devices in use | wait p99 | nodes, by the fewest | racks, by the fewest |
+//! | policy | GPUs in use | wait p99 | nodes / minimum | racks / minimum |
 //! | --- | --- | --- | --- | --- |
 //! | ours | 81.0 % | 1,562 to 3,406 s | 1.13 | 1.14 |
 //! | best fit | 81.0 % | 1,546 to 3,365 s | 1.10 | 1.34 |
 //! | FGD | 81.0 % | 1,583 to 3,517 s | 1.10 | 1.33 |
 //!
-//! Any node does for a gang of more than one, so all policies fill the pool alike; they differ in how far gangs lie apart.
+//! Multi-node gangs can use any free GPU, so the policies reach the same utilization and differ in locality.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -27,48 +26,48 @@ use super::arrival::Draws;
 
 pub mod lay;
 
-/// Sizes of gangs. Each is drawn as much more rarely as it is larger, so that all sizes ask for as much device time.
+/// Gang sizes. Frequency is inversely proportional to size, so each size demands the same GPU time.
 const SIZES: [u32; 16] = [2, 3, 4, 6, 8, 12, 16, 24, 32, 64, 100, 128, 256, 400, 512, 1_000];
-/// Seconds that a gang runs: from the first to the second, evenly.
+/// Bounds of the uniformly distributed run time, in seconds.
 const LASTS_S: (u64, u64) = (60, 7_200);
-/// The pool fills for so long, and is watched for so many times as long.
+/// Length of the warmup. The measurement window is [`WATCHED`] times as long.
 const FILL_S: u64 = 4 * 3_600;
 const WATCHED: u64 = 6;
-/// Waiting gangs that are looked at when one has ended, from the head of the queue.
+/// Maximum queue depth scanned when a gang finishes.
 const LOOKED_AT_MAX: usize = 256;
 
-/// The nodes: all alike, numbered rack by rack.
+/// A topology of identical nodes, numbered rack by rack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Racks {
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: u32,
-    /// Devices of each node.
+    /// GPUs per node.
     pub devices: u32,
-    /// Nodes of one rack.
+    /// Nodes per rack.
     pub rack: u32,
 }
 
-/// Devices of each node that a gang has: node, and how many.
+/// A gang's placement, as (node index, GPU count) pairs.
 pub type Shares = Vec<(usize, u32)>;
 
-/// What came of one run.
+/// The results of one gang simulation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Ganged {
-    /// Devices in use, in per cent of all, over the time that was watched.
+    /// Mean percentage of GPUs in use during the measurement window.
     pub allocated: f64,
-    /// Seconds that half of the gangs waited at most.
+    /// Median queue wait, in seconds.
     pub wait_p50_s: u64,
-    /// The same for 99 of 100.
+    /// 99th percentile queue wait, in seconds.
     pub wait_p99_s: u64,
-    /// Nodes that gangs are on, by the fewest that could hold them.
+    /// Ratio of the nodes that gangs span to the minimum possible.
     pub nodes_by_fewest: f64,
-    /// The same for racks.
+    /// The same ratio for racks.
     pub racks_by_fewest: f64,
-    /// Gangs of the first half of the watched time that had not begun at its end.
+    /// Gangs that arrived before the middle of the window and were still queued at its end.
     pub starved: u64,
-    /// Gangs of the watched time that have begun.
+    /// Gangs started during the window.
     pub gangs: u64,
-    /// Grants that were not what was asked, or not free.
+    /// Placements that did not match the request or used unavailable GPUs.
     pub violations: u64,
 }
 
@@ -80,12 +79,12 @@ struct Gang {
     came_s: u64,
 }
 
-/// What is kept for the first in the queue.
+/// The backfill reservation for the head of the queue.
 #[derive(Debug, Clone)]
 struct Kept {
     number: u64,
     from_s: u64,
-    /// By node: what is free at that time beside it.
+    /// GPUs per node that remain free once the reserved gang starts.
     beside: Vec<u32>,
 }
 
@@ -109,7 +108,7 @@ struct Found {
     violations: u64,
 }
 
-/// Runs gangs through one policy, at a load in per cent of all devices.
+/// Simulates gangs with one policy. `load` is demand as a percentage of GPU capacity.
 #[must_use]
 pub fn run(racks: Racks, lay: &mut dyn Lay, load: u8, seed: u64) -> Ganged {
     let mut world = World {
@@ -142,12 +141,13 @@ pub fn run(racks: Racks, lay: &mut dyn Lay, load: u8, seed: u64) -> Ganged {
     world.outcome(all, end_s)
 }
 
-/// How often a size is drawn, of a million.
+/// The relative frequency of a gang size.
 fn weight(size: u32) -> u64 {
     1_000_000 / u64::from(size)
 }
 
-/// Gangs that have come by `now_s`, in even steps: so many that they ask for `load` hundredths of a device all the time.
+/// Returns the number of arrivals by `now_s`, at the constant rate that sustains a demand of `load` hundredths of a
+/// GPU.
 fn due(sizes: &[u32], load: u64, now_s: u64) -> u64 {
     let gangs: u64 = sizes.iter().copied().map(weight).sum();
     let devices: u64 = sizes.iter().map(|size| weight(*size) * u64::from(*size)).sum();
@@ -181,7 +181,7 @@ impl Gang {
 }
 
 impl Racks {
-    /// Whether a gang fits into what is free.
+    /// Whether a gang fits, given the free GPUs per node.
     fn fits(&self, free: &[u32], devices: u32) -> bool {
         match devices <= self.devices {
             true => free.iter().any(|free| *free >= devices),
@@ -195,7 +195,7 @@ impl Racks {
 }
 
 impl World<'_> {
-    /// Lets time pass, and whatever is over end.
+    /// Advances the clock, finishing due gangs and scheduling queued ones.
     fn advance(&mut self, until_s: u64) {
         while self.running.peek().is_some_and(|next| next.0.0 <= until_s) {
             let Some(Reverse((end_s, _, shares))) = self.running.pop() else {
@@ -222,7 +222,7 @@ impl World<'_> {
         }
     }
 
-    /// Begins those that fit now, from the head of the queue.
+    /// Starts the queued gangs that now fit, in queue order.
     fn serve(&mut self) {
         let mut at = 0;
         while at < self.waiting.len().min(LOOKED_AT_MAX) {
@@ -236,7 +236,7 @@ impl World<'_> {
         }
     }
 
-    /// Begins a gang beside what is kept for another one, or on it if it is over in time.
+    /// Starts a gang if it fits. It may use another gang's reserved GPUs only if it finishes before they are needed.
     fn begin(&mut self, gang: Gang) -> bool {
         let end_s = self.now_s + gang.lasts_s;
         let kept = self
@@ -273,7 +273,7 @@ impl World<'_> {
         true
     }
 
-    /// Goes over a grant again.
+    /// Verifies a placement independently of the policy.
     fn is_right(&self, open: &[u32], shares: &Shares, devices: u32) -> bool {
         let one_node = devices > self.racks.devices || shares.len() == 1;
         let in_order = shares.windows(2).all(|pair| pair[0].0 < pair[1].0);
@@ -295,7 +295,7 @@ impl World<'_> {
         found.racks.1 += u64::from(gang.devices.div_ceil(rack));
     }
 
-    /// Keeps what the first in the queue needs at the time when it fits soonest.
+    /// Reserves GPUs for the head of the queue at its earliest possible start.
     fn keep(&mut self) {
         let Some(first) = self.waiting.front().copied() else {
             return;
@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_policy_keeps_gangs_whole_and_starves_none_and_the_planner_keeps_them_together() {
+    fn all_policies_are_valid_and_the_planner_spans_the_fewest_racks() {
         let racks = Racks {
             nodes: 20,
             devices: 8,

@@ -1,8 +1,7 @@
-//! The policies of a replay: the scheduler's own, and what others do, for comparison.
+//! Placement policies for replay: the scheduler's packer, and baselines that are never used for real leases.
 //!
-//! The run asks them request by request. The others look at every node each time and are scored as the FGD paper's
-//! artifact scores them ("Beware of Fragmentation", USENIX ATC 2023); equal scores go to the first name. The one rule:
-//! only the scheduler's own policy is used for leases.
+//! The baselines scan every node and score it as the artifact of the FGD paper does ("Beware of Fragmentation", USENIX
+//! ATC 2023). Ties go to the first node by name.
 
 use std::collections::HashMap;
 
@@ -14,23 +13,23 @@ use super::MixKnowledge;
 use super::arrival::Draws;
 use crate::trace::{Inventory, Trace};
 
-/// CPU and device milli of the largest node that the artifact scales by.
+/// The artifact normalizes scores by its largest node, in milli-CPUs and milli-GPUs.
 const SCALE_CPU: f64 = 128_000.0;
 const SCALE_MILLI: f64 = 8_000.0;
-/// Share of the requests whose shapes FGD calls typical.
+/// Fraction of requests covered by FGD's typical shapes.
 const TYPICAL: f64 = 0.95;
 
-/// Places one request after the other.
+/// An online placement algorithm.
 pub trait Place {
-    /// A request has come. Each comes once, however often it is tried.
+    /// Observes an arrival. Called once per request, however often placement is retried.
     fn come(&mut self, request: &Request) {
         let _ = request;
     }
 
-    /// Places a request on one of the nodes that it may have; `None` when it fits on none.
-    fn place(&mut self, request: &Request, may: &dyn Fn(u32) -> bool) -> Option<Grant>;
+    /// Places a request on a node that passes the filter. Returns `None` if it fits on none.
+    fn place(&mut self, request: &Request, allowed: &dyn Fn(u32) -> bool) -> Option<Grant>;
 
-    /// What was granted is over.
+    /// Releases a grant's resources.
     fn give_back(&mut self, grant: &Grant);
 }
 
@@ -50,7 +49,7 @@ pub enum PolicyName {
 }
 
 impl PolicyName {
-    /// Makes the policy over the nodes of an inventory, all of them empty.
+    /// Instantiates the policy with all nodes of `inventory` empty.
     #[must_use]
     pub fn make(self, inventory: &Inventory, trace: &Trace, mix: MixKnowledge, seed: u64) -> Box<dyn Place> {
         let score = match self {
@@ -88,13 +87,13 @@ impl Place for Packer {
     }
 }
 
-/// A shape that is typical for the list, and how often it comes.
+/// A common request shape and its relative frequency.
 struct Typical {
     request: Request,
     share: f64,
 }
 
-/// The most popular shapes that make up most of a list; memory does not count.
+/// Returns the most common shapes that together cover [`TYPICAL`] of the trace, ignoring memory.
 fn typical(trace: &Trace) -> Vec<Typical> {
     let mut counts: HashMap<Request, u64> = HashMap::new();
     for request in &trace.requests {
@@ -134,18 +133,18 @@ struct Free {
     memory_mib: u32,
     devices: Vec<u16>,
     model: u8,
-    /// Rises with each change.
+    /// Incremented on each change, to invalidate cached scores.
     version: u64,
 }
 
-/// A node's version, and what it scored then with which device; none when the request did not fit.
+/// A node's version, with its score and best device at that version, or `None` if the request did not fit.
 type Known = (u64, Option<(i64, usize)>);
 
-/// A policy that looks at every node.
+/// A baseline policy that scores every node.
 struct Scan {
     nodes: Vec<Free>,
     score: Score,
-    /// By request: what each node scored at which version, and with which device.
+    /// Per-node scores for each request shape.
     known: HashMap<Request, Vec<Known>>,
 }
 
@@ -222,7 +221,7 @@ impl Place for Scan {
 }
 
 impl Score {
-    /// How good a node is for a request, and which device is best.
+    /// Returns a node's score for a request (higher is better) and its best device.
     fn of(&self, node: &Free, request: &Request) -> (i64, usize) {
         let tightest = node
             .able(request)
@@ -279,7 +278,7 @@ impl Free {
         self.memory_mib >= request.memory_mib && self.serves(request)
     }
 
-    /// Takes what is asked: from `device` and on, in order; whole devices from the first.
+    /// Allocates a request. A single-GPU request gets `device`, and a larger one gets the first devices that fit.
     fn take(&mut self, request: &Request, device: usize) -> Vec<usize> {
         let mut devices: Vec<usize> = match request.devices {
             0 => Vec::new(),
@@ -296,7 +295,7 @@ impl Free {
         devices
     }
 
-    /// Free milli that the typical requests cannot use, on average.
+    /// Returns the expected free milli-GPUs that a typical request cannot use.
     fn fragmented(&self, typical: &[Typical]) -> f64 {
         let all = self.milli();
         let lost = |request: &Request| match self.serves(request) {

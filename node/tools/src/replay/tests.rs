@@ -1,4 +1,4 @@
-//! The replay over the recorded trace, and over a small one of our own.
+//! Replays the openb trace and small synthetic traces.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +7,7 @@ use super::*;
 
 #[holdfast_test_macros::needs_data]
 #[test]
-fn the_recorded_trace_is_packed_as_well_as_is_claimed() {
+fn openb_allocation_meets_the_documented_figures() {
     let folder = holdfast_base::testing::data_path("openb");
     let mut inventory = Inventory::read(&folder.join("openb_node_list_gpu_node.csv")).unwrap();
     assert_eq!((inventory.nodes.len(), inventory.milli()), (1_213, 6_212_000));
@@ -40,7 +40,7 @@ fn the_recorded_trace_is_packed_as_well_as_is_claimed() {
 }
 
 #[test]
-fn every_policy_keeps_the_rules() {
+fn every_policy_passes_the_checker() {
     let folder = tempfile::tempdir().unwrap();
     let (nodes, pods) = (folder.path().join("n.csv"), folder.path().join("p.csv"));
     let mut text = "sn,cpu_milli,memory_mib,gpu,model\n".to_owned();
@@ -86,7 +86,7 @@ fn every_policy_keeps_the_rules() {
 }
 
 #[test]
-fn a_request_for_more_than_all_devices_has_come_and_was_not_placed() {
+fn oversized_request_counts_as_unplaced() {
     let folder = tempfile::tempdir().unwrap();
     let nodes = folder.path().join("n.csv");
     std::fs::write(&nodes, "sn,cpu_milli,memory_mib,gpu,model\nn1,9000,9000,2,A\n").unwrap();
@@ -111,7 +111,7 @@ fn a_request_for_more_than_all_devices_has_come_and_was_not_placed() {
 }
 
 #[test]
-fn a_device_of_a_model_that_no_node_has_is_refused_and_not_misplaced() {
+fn request_for_an_absent_model_is_rejected() {
     let mut inventory = Inventory::default();
     inventory.models.push("A".to_owned());
     let request = holdfast_scheduler::pack::Request {

@@ -1,11 +1,10 @@
-//! The same requests as leases of a real cluster: through its API, its log and its scheduler, on modelled hosts.
+//! Replays a trace as leases on modelled hosts, through a real cluster's API, log and scheduler.
 //!
-//! `holdfast replay --through-cluster` calls it. Requests come one at a time, as in the replay by the packer alone; one that
-//! has to wait is given back before the next one comes, and nothing else ends. The one rule: what became of a request is
-//! read from the event log, and believed only when [`super::check`] has gone over it.
+//! Requests arrive one at a time. A lease that would queue is released before the next arrives, and no other lease
+//! ends. Placements are read from the event stream and verified by [`super::check`].
 //!
-//! A lease has at least one device, so requests for none are left out; and what a lease asks for it asks for each of its
-//! devices, so that CPU and memory are rounded up to equal parts.
+//! CPU-only requests are skipped, because a lease needs a GPU. Leases specify CPU and memory per GPU, so both are
+//! rounded up to a multiple of the GPU count.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,31 +30,31 @@ use crate::fleet::pool::{Pool, PoolError};
 use crate::fleet::{model_name, place_of, slot_of};
 use crate::trace::{Inventory, Trace};
 
-/// Every lease lasts longer than any replay, 1 day.
+/// One day, which outlasts any replay.
 const LASTS_MS: u64 = 24 * 3_600_000;
-/// What each model costs, in micro-units for an hour. One price for all: none is taken because it is cheap.
+/// Micro-units per GPU-hour. All models cost the same, so that price does not affect placement.
 const PRICE_MICROS: u64 = 1_000_000;
 
-/// Why a replay came to no end.
+/// A failure of a replay through a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ThroughError {
     /// The cluster failed.
     #[error(transparent)]
     Pool(#[from] PoolError),
-    /// A model of the file has no name that a cluster takes.
+    /// A GPU model in the input is not a valid name.
     #[error("invalid model name in the nodes or requests")]
     Model(#[from] ParseIdError),
-    /// A request is none that a lease could make.
+    /// The cluster rejected a request as invalid.
     #[error("request row {row} is not a valid lease: {why}")]
     Request {
-        /// Its row, from 0.
+        /// Its zero-based row.
         row: u32,
-        /// What is wrong with it.
+        /// The reason for the rejection.
         why: String,
     },
 }
 
-/// The requests of a trace as leases make them.
+/// Rounds each request's CPU and memory up to a multiple of its GPU count.
 #[must_use]
 pub fn as_leases(trace: &Trace) -> Trace {
     let equal = |all: u32, devices: u16| all.div_ceil(devices.max(1).into()).saturating_mul(devices.into());
@@ -70,11 +69,11 @@ pub fn as_leases(trace: &Trace) -> Trace {
     }
 }
 
-/// Runs the requests of `order` that ask for devices through a cluster on this machine. `listed` is the file of the nodes;
-/// `tell` is told how many are done, of all.
+/// Replays the GPU requests in `order` on a local cluster that models the hosts in the given file. The callback
+/// receives progress as (done, total).
 ///
 /// # Errors
-/// When the cluster cannot be started or asked, or when a request can be no lease.
+/// The cluster cannot be started or reached, or a request is not a valid lease.
 pub async fn run(
     program: &Path,
     listed: &Path,
@@ -104,7 +103,8 @@ pub async fn run(
     Ok(measure(inventory, &trace, order, &grants, took_us))
 }
 
-/// Gives all models one price, those of the nodes that take no work too: a lease of any model is offered at a price for each.
+/// Sets one price for all models. That includes those of the cordoned nodes, since a lease for any model is quoted for
+/// each.
 async fn price(pool: &Pool, models: &[Name]) -> Result<(), PoolError> {
     let known = first_tariff().prices.into_iter().map(|price| price.model);
     let models: BTreeSet<Name> = models.iter().cloned().chain(known).collect();
@@ -114,7 +114,7 @@ async fn price(pool: &Pool, models: &[Name]) -> Result<(), PoolError> {
         micros_per_device_hour: PRICE_MICROS,
     };
     let tariff = Tariff {
-        // A new cluster has the first.
+        // A new cluster starts at version 1.
         version: 2,
         currency: "USD".to_owned(),
         prices: models.into_iter().map(price).collect(),
@@ -123,7 +123,7 @@ async fn price(pool: &Pool, models: &[Name]) -> Result<(), PoolError> {
     Ok(())
 }
 
-/// Who leases, and what it hears of its leases.
+/// Submits leases and follows their events.
 struct Tenant<'a> {
     pool: &'a Pool,
     hosts: usize,
@@ -141,7 +141,7 @@ impl<'a> Tenant<'a> {
         }
     }
 
-    /// Leases what a request asks for; `None` when it would have to wait.
+    /// Submits a request as a lease. Returns `None` if it cannot be placed immediately.
     async fn ask(&mut self, row: u32, request: &Request, models: &[Name]) -> Result<Option<Grant>, ThroughError> {
         let asked = self.pool.lane.issue(lease_of(request, models)).await;
         let lease = match asked {
@@ -166,14 +166,14 @@ impl<'a> Tenant<'a> {
                     let released = self.pool.lane.issue(Command::ReleaseLease { lease }).await;
                     released.map_err(PoolError::from)?;
                 }
-                // Nothing of it is left in the way of the next.
+                // The released lease can no longer block the next request.
                 Event::LeaseEnded { .. } => return Ok(None),
                 _ => {}
             }
         }
     }
 
-    /// The next event of a lease.
+    /// Waits for the next event of `lease`.
     async fn hear(&mut self, lease: LeaseId) -> Result<Event, PoolError> {
         loop {
             if let Item::Event(event) = self.events.next().await?
@@ -184,7 +184,7 @@ impl<'a> Tenant<'a> {
         }
     }
 
-    /// A placement as the checker knows it. One on no listed host is on none.
+    /// Converts a single-node placement to a grant. An unlisted host gets an invalid index, which the checker reports.
     fn grant(&self, request: &Request, allocations: &[Allocation]) -> Option<Grant> {
         let [part] = allocations else { return None };
         let node = place_of(part.node, self.hosts).and_then(|place| u32::try_from(place).ok());
@@ -198,7 +198,7 @@ impl<'a> Tenant<'a> {
     }
 }
 
-/// The order of a request.
+/// Builds the lease command for a trace request.
 fn lease_of(request: &Request, models: &[Name]) -> Command {
     let devices = u32::from(request.devices);
     let mut order = LeaseOrder::new(devices, LASTS_MS, vec!["sleep".to_owned(), "infinity".to_owned()]);

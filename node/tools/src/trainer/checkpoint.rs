@@ -1,8 +1,7 @@
-//! How the trainer saves itself: the contract that any tenant's program can follow.
+//! Saves and loads checkpoints, using the protocol that any workload can follow.
 //!
-//! `step-N.tmp/` is made, its files are written and synced, the manifest is written last, and the folder is
-//! renamed to `step-N/`. The run loop saves and loads through here. The rule kept here: a folder named `step-N`
-//! was complete when it got that name, and still nobody trusts it without checking the manifest.
+//! Files are written and fsynced in `step-N.tmp/`, the manifest last, and the directory is then renamed to `step-N/`.
+//! The rename publishes only complete checkpoints, but readers still verify the manifest.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,33 +11,29 @@ use holdfast_storage::disk::RealDisk;
 use holdfast_transfer::manifest;
 use holdfast_transfer::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_of, step_name};
 
-/// Checkpoints that are kept; older ones are removed after a newer one is complete.
+/// Older checkpoints are removed only after a newer one is complete.
 const KEPT: usize = 2;
 
-/// Why saving or loading failed.
+/// A failure to save or load a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CheckpointError {
-    /// A file or folder could not be written.
+    /// A file or directory could not be written.
     #[error("cannot write the checkpoint {path}")]
     Write {
-        /// Where.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The folder of checkpoints, or a file in it, could not be read.
+    /// The checkpoint directory, or a file in it, could not be read.
     #[error("cannot read the checkpoints in {path}")]
     Read {
-        /// Where.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// Saves these files as the checkpoint of a step. Durable when it returns.
+/// Durably saves `files` as the checkpoint of `step`, then prunes old checkpoints.
 pub(crate) fn save(place: &Path, step: u64, files: &[(&str, Vec<u8>)]) -> Result<(), CheckpointError> {
     let folder = place.join(step_name(step));
     write_folder(place, &folder, step, files).map_err(|source| CheckpointError::Write {
@@ -70,7 +65,7 @@ fn write_folder(place: &Path, folder: &Path, step: u64, files: &[(&str, Vec<u8>)
     }
     write_synced(&temporary.join(MANIFEST_NAME), &manifest.to_bytes())?;
     File::open(&temporary)?.sync_all()?;
-    // A folder of this step that is still there failed its check when this run began.
+    // An existing directory for this step must have failed verification at startup.
     remove_if_there(folder)?;
     fs::rename(&temporary, folder)?;
     File::open(place)?.sync_all()
@@ -96,7 +91,7 @@ fn remove_old(place: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The newest complete checkpoint: its step and where it lies.
+/// Returns the step and directory of the newest verified checkpoint.
 pub(crate) fn newest(place: &Path) -> Result<Option<(u64, PathBuf)>, CheckpointError> {
     let found = manifest::newest_verified(&RealDisk, place).map_err(|source| CheckpointError::Read {
         path: place.to_owned(),
@@ -105,7 +100,7 @@ pub(crate) fn newest(place: &Path) -> Result<Option<(u64, PathBuf)>, CheckpointE
     Ok(found.map(|(folder, read)| (read.manifest.step, folder)))
 }
 
-/// The content of one of its files.
+/// Reads one file of a checkpoint.
 pub(crate) fn load(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
     let path = folder.join(name);
     fs::read(&path).map_err(|source| CheckpointError::Read { path, source })

@@ -1,24 +1,23 @@
-//! The network: two hidden layers with rectified units, squared error, gradient descent with momentum.
+//! A network with two ReLU hidden layers, trained on squared error by SGD with momentum.
 //!
-//! The run loop calls `step` once for each step. The rule kept here: every sum has one fixed order and uses only
-//! single-precision addition and multiplication (no fused operations, no library functions), so a step gives the
-//! same bits on any machine and in any build.
+//! Sums have a fixed order and use only basic `f32` arithmetic, without fused operations or library functions, so each
+//! step is bit-identical on every machine and in every build.
 
 /// Inputs of the network.
 const INPUTS: usize = 16;
 /// Outputs of the network.
 const OUTPUTS: usize = 4;
-/// Examples in one step.
+/// Examples per step.
 const BATCH: usize = 8;
 const LEARNING_RATE: f32 = 0.02;
 const MOMENTUM: f32 = 0.875;
 
-/// Streams of the generator, so that weights, teacher and examples are drawn independently of each other.
+/// Independent random streams for the weights, the target function and the examples.
 const STREAM_WEIGHTS: u64 = 1;
 const STREAM_TEACHER: u64 = 2;
 const STREAM_EXAMPLES: u64 = 3;
 
-/// Numbers from a seed (SplitMix64): the n-th number of a stream needs no state of the ones before it.
+/// A SplitMix64 generator keyed by seed, stream and position, so that resuming needs no generator state.
 struct Numbers {
     state: u64,
 }
@@ -49,7 +48,7 @@ fn mix(mut bits: u64) -> u64 {
     bits ^ (bits >> 31)
 }
 
-/// One fully connected layer: where its weights lie in the flat vector.
+/// A fully connected layer's shape and its offsets in the flat parameter vector.
 #[derive(Clone, Copy)]
 struct Layer {
     inputs: usize,
@@ -58,8 +57,7 @@ struct Layer {
     biases_at: usize,
 }
 
-/// The network with its optimiser's state. Weights and velocities are flat vectors, so a checkpoint is two
-/// slices of numbers.
+/// The network and its optimizer state. Both are flat vectors, so a checkpoint is two arrays.
 pub(crate) struct Model {
     seed: u64,
     layers: [Layer; 3],
@@ -70,7 +68,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    /// A fresh network.
+    /// Creates a randomly initialized network.
     pub(crate) fn new(seed: u64, hidden: usize) -> Self {
         let sizes = [INPUTS, hidden, hidden, OUTPUTS];
         let mut at = 0;
@@ -101,7 +99,7 @@ impl Model {
         model
     }
 
-    /// Trains on the examples of this step and returns their mean squared error before the change.
+    /// Trains on this step's batch and returns its mean squared error before the update.
     pub(crate) fn step(&mut self, step: u64) -> f32 {
         let mut gradient = vec![0.0; self.weights.len()];
         let mut examples = Numbers::new(self.seed, STREAM_EXAMPLES, step);
@@ -119,7 +117,7 @@ impl Model {
         loss / (BATCH * OUTPUTS) as f32
     }
 
-    /// The right answer for an input: a fixed piecewise linear function of it.
+    /// Returns the training target, a fixed piecewise linear function of the input.
     fn teach(&self, input: &[f32]) -> [f32; OUTPUTS] {
         let mut numbers = Numbers::new(self.seed, STREAM_TEACHER, 0);
         std::array::from_fn(|_| {
@@ -131,7 +129,7 @@ impl Model {
         })
     }
 
-    /// Adds this example's slopes to the gradient; returns its squared error.
+    /// Accumulates one example's gradient and returns its squared error.
     fn learn(&self, input: &[f32], wanted: &[f32; OUTPUTS], gradient: &mut [f32]) -> f32 {
         let mut activations = vec![input.to_vec()];
         for (index, layer) in self.layers.iter().enumerate() {
@@ -164,8 +162,8 @@ impl Model {
             .collect()
     }
 
-    /// Adds the layer's slopes to the gradient; returns those of its inputs. An input of zero is a rectified
-    /// unit that was off, so no slope passes it.
+    /// Accumulates the layer's parameter gradient and returns the gradient of its input. A zero input is an inactive
+    /// ReLU, which passes no gradient.
     fn backward(&self, layer: Layer, input: &[f32], slopes: &[f32], gradient: &mut [f32]) -> Vec<f32> {
         let mut below = vec![0.0; layer.inputs];
         for (output, slope) in slopes.iter().enumerate() {
@@ -185,12 +183,12 @@ impl Model {
     }
 }
 
-/// Numbers as little-endian bytes, the form of the checkpoint's files.
+/// Encodes floats as little-endian bytes, the checkpoint file format.
 pub(crate) fn to_bytes(numbers: &[f32]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
-/// Fills the numbers from bytes; false when the count differs.
+/// Decodes `bytes` into `numbers`. Returns false if the lengths do not match.
 pub(crate) fn fill_from(numbers: &mut [f32], bytes: &[u8]) -> bool {
     if bytes.len() != numbers.len() * 4 {
         return false;
@@ -215,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bits_of_the_weights_are_the_same_in_every_build() {
+    fn weights_are_bit_identical_in_every_build() {
         let mut model = Model::new(7, 8);
         for step in 1..=50 {
             model.step(step);
@@ -224,14 +222,14 @@ mod tests {
         assert_eq!(
             &hash[..16],
             GOLDEN_50_STEPS,
-            "a change here changes what a resumed run ends with"
+            "changed arithmetic alters the final weights of resumed runs"
         );
     }
 
     const GOLDEN_50_STEPS: &str = "611b6352f383c9df";
 
     #[test]
-    fn numbers_survive_their_bytes() {
+    fn floats_round_trip_through_bytes() {
         let numbers = [0.0, -1.5, f32::MIN_POSITIVE, 3.25e7];
         let mut back = [0.0; 4];
         assert!(fill_from(&mut back, &to_bytes(&numbers)));

@@ -1,7 +1,7 @@
-//! The run: resume, train, save, stop.
+//! The training loop, with checkpoint, resume and graceful stop.
 //!
-//! `main` calls `train` once. The rule kept here: what is printed has happened. `checkpoint step=N` comes after
-//! the sync and the rename, `resumed step=N` after the weights of that step are in memory.
+//! Progress is printed only after the fact: `checkpoint step=N` follows the fsync and rename, and `resumed step=N`
+//! follows loading the weights.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -19,42 +19,42 @@ const WEIGHTS_NAME: &str = "weights.bin";
 const VELOCITIES_NAME: &str = "velocities.bin";
 const RUN_NAME: &str = "run.json";
 
-/// Longest time that a stop signal waits for the pause between steps.
+/// Maximum delay in noticing a stop signal while pausing between steps.
 const PAUSE_SLICE: Duration = Duration::from_millis(20);
 
 /// How a run ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// All steps are done; the BLAKE3 of the weights, in hexadecimal.
+    /// All steps completed.
     Finished {
-        /// The digest that was printed.
+        /// The BLAKE3 hash of the weights, in hexadecimal.
         hash: String,
     },
-    /// It was told to stop after this step, and saved itself.
+    /// The run stopped on a signal, after checkpointing if enabled.
     Stopped {
-        /// The last step done.
+        /// The last completed step.
         step: u64,
     },
 }
 
-/// Why a run failed.
+/// A training failure.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
     /// Saving or loading failed.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    /// The checkpoint is of a run with another seed or size.
+    /// The checkpoint belongs to a run with a different seed or size.
     #[error("the checkpoint of step {step} belongs to another run: it has {found}, this run has {wanted}")]
     OtherRun {
         /// The checkpoint's step.
         step: u64,
-        /// What the checkpoint was made with.
+        /// The checkpoint's parameters.
         found: String,
-        /// What this run was started with.
+        /// This run's parameters.
         wanted: String,
     },
     /// Standard output is closed.
-    #[error("cannot print")]
+    #[error("cannot write to stdout")]
     Print(#[from] io::Error),
 }
 
@@ -64,7 +64,7 @@ extern "C" fn on_terminate(_: nix::libc::c_int) {
     STOPPED.store(true, Ordering::Relaxed);
 }
 
-/// Whether the work has been told to stop.
+/// Whether a stop has been requested.
 pub(crate) struct StopFlag(Source);
 
 enum Source {
@@ -75,7 +75,7 @@ enum Source {
 }
 
 impl StopFlag {
-    /// Takes SIGTERM from now on.
+    /// Installs the SIGTERM handler.
     pub(crate) fn install() -> Result<Self, nix::Error> {
         let action = SigAction::new(SigHandler::Handler(on_terminate), SaFlags::SA_RESTART, SigSet::empty());
         // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
@@ -91,7 +91,7 @@ impl StopFlag {
     }
 }
 
-/// Trains until all steps are done or the work is told to stop.
+/// Trains until all steps complete or a stop is requested.
 pub(crate) fn train(flags: &Flags, stop: &StopFlag, out: &mut impl Write) -> Result<Ending, RunError> {
     let mut model = Model::new(flags.seed, flags.hidden as usize);
     let place = flags.checkpoint_dir.as_deref();
@@ -124,7 +124,7 @@ pub(crate) fn train(flags: &Flags, stop: &StopFlag, out: &mut impl Write) -> Res
     Ok(Ending::Finished { hash })
 }
 
-/// What distinguishes this run from another that could have left its checkpoint here.
+/// Returns the parameters that a checkpoint must match, as JSON.
 fn run_text(flags: &Flags) -> String {
     format!("{{\"seed\":{},\"hidden\":{}}}", flags.seed, flags.hidden)
 }
@@ -168,7 +168,7 @@ fn save(
     Ok(())
 }
 
-/// Waits between steps, in slices, so that a signal to stop is seen soon.
+/// Sleeps between steps, waking periodically to check for a stop signal.
 fn pause(step_ms: u64, stop: &StopFlag) {
     let mut left = Duration::from_millis(step_ms);
     while !left.is_zero() && !stop.is_set() {
@@ -186,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    /// Sets the flag once the given line has been printed: a signal that arrives at that very moment.
+    /// Simulates a signal that arrives just as `line` is printed.
     struct StopAt {
         flag: Arc<AtomicBool>,
         line: &'static str,
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_checkpoint_is_passed_over_for_the_one_before() {
+    fn truncated_checkpoint_falls_back_to_the_previous_one() {
         let place = tempfile::tempdir().unwrap();
         let flags = flags(Some(place.path()));
         run(&flags, "checkpoint step=40").0.unwrap();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn old_checkpoints_are_removed_and_leftovers_do_no_harm() {
+    fn old_checkpoints_and_temporary_files_are_removed() {
         let place = tempfile::tempdir().unwrap();
         std::fs::create_dir(place.path().join("step-20.tmp")).unwrap();
         std::fs::write(place.path().join("step-20.tmp/junk"), b"junk").unwrap();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_of_another_run_is_refused() {
+    fn checkpoint_of_another_run_is_rejected() {
         let place = tempfile::tempdir().unwrap();
         run(&flags(Some(place.path())), "").0.unwrap();
         let mut other = flags(Some(place.path()));

@@ -1,4 +1,4 @@
-//! The instance behind the proxies: it answers at once, or streams an event every second at `/stream`.
+//! The stub instance behind the proxies. It responds immediately, or streams an event every second at `/stream`.
 
 use std::convert::Infallible;
 use std::time::Duration;

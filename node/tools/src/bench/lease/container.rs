@@ -14,7 +14,7 @@ use tokio::process::Command;
 use crate::bench::{BenchError, ms, percentile};
 use crate::local::LocalCluster;
 
-/// Of the tenant and of the catalog image.
+/// Name of both the tenant and the catalog image.
 const NAME: &str = "bench";
 /// Runs of a command behind one median.
 const RUNS: usize = 11;

@@ -1,8 +1,7 @@
-//! Moves: running requests that go on elsewhere, so that the first in the queue has a place.
+//! Defragmentation: migrates running requests to make room for the head of the queue.
 //!
-//! The churn asks here when the first one has to wait although others could make room. The one rule: as in the scheduler, a
-//! request is moved only when it has run for a while, has a place to go to, and the wait that is saved is worth several
-//! times the work that is lost.
+//! As in the scheduler, a request migrates only if it has run for a minimum time, it fits elsewhere, and the wait saved
+//! is several times the progress lost.
 
 use std::cmp::Reverse;
 
@@ -11,21 +10,21 @@ use holdfast_scheduler::pack::{Grant, Request};
 use super::{Churn, Run, milli, us};
 use crate::replay::check::{fits, give_back};
 
-/// Work that is done again after a move.
+/// Progress lost per migration.
 const LOST_US: u64 = us(60);
-/// Time that a request has run at least before it is moved.
+/// Minimum run time before a request may migrate.
 const RUN_US_MIN: u64 = us(600);
-/// Requests that are moved for one at most.
+/// Maximum migrations for one queued request.
 const MOVED_MAX: usize = 4;
-/// Nodes that are tried at most, those that cost least first.
+/// Maximum nodes to try, cheapest first.
 const TRIED_MAX: usize = 16;
-/// The wait that is saved has to be so many times the work that is lost.
+/// Minimum ratio of wait saved to progress lost.
 const WORTH: u64 = 4;
-/// Room is looked for at most this often.
+/// Minimum time between attempts.
 const EVERY_US: u64 = us(1);
 
 impl Churn<'_> {
-    /// Moves others so that the first in the queue begins, if that is worth it.
+    /// Migrates requests so that the head of the queue can start, if the gain justifies the cost.
     pub(super) fn make_room(&mut self) {
         let Some(kept) = self.kept.filter(|_| self.now_us >= self.moves_us) else {
             return;
@@ -57,7 +56,7 @@ impl Churn<'_> {
         }
     }
 
-    /// The fewest settled runs of a node without which a request fits there, the small ones first.
+    /// Selects eligible runs to migrate off `node`, smallest first, until `request` fits.
     fn in_the_way(&self, node: u32, request: &Request) -> Option<Vec<Run>> {
         let mut free = self.nodes[node as usize].clone();
         let settled = |run: &&Run| self.now_us >= run.began_us + RUN_US_MIN && run.end_us > self.now_us + LOST_US;
@@ -72,7 +71,7 @@ impl Churn<'_> {
         (!moved.is_empty()).then_some(moved)
     }
 
-    /// Moves what is in the way of a request on a node; false, and nothing has changed, if some of it has no place to go to.
+    /// Migrates the runs that block `request` on `node`. Returns false, changing nothing, unless all fit elsewhere.
     fn clear(&mut self, node: u32, request: &Request) -> bool {
         let Some(moved) = self.in_the_way(node, request) else {
             return false;
@@ -92,7 +91,7 @@ impl Churn<'_> {
             if let Some(at) = self.runs[node as usize].iter().position(here) {
                 self.end(node, at);
             }
-            // What is done again is no use of the devices.
+            // Recomputing lost progress does not count as utilization.
             let again = u128::from(milli(&grant)) * u128::from(LOST_US);
             self.used = self.used.saturating_sub(again);
             self.run(run.row, run.end_us + LOST_US, grant);
@@ -102,7 +101,7 @@ impl Churn<'_> {
     }
 }
 
-/// Work that is lost when these are moved: milli of devices times milliseconds.
+/// Returns the progress lost by migrating these runs, in milli-GPU milliseconds.
 fn cost(moved: &[Run]) -> u64 {
     moved.iter().map(|run| milli(&run.grant) * (LOST_US / 1000)).sum()
 }

@@ -1,7 +1,6 @@
-//! How policies lay a gang over what is free: the scheduler's own planner, and best fit and FGD for comparison.
+//! Gang placement policies: the scheduler's planner, with best fit and FGD as baselines.
 //!
-//! The gangs' world asks them with what is free on each node. The others place a gang piece by piece, as large as a node
-//! can hold. The one rule: a gang that fits is laid whole.
+//! The baselines place a gang greedily in pieces of at most one node. Every policy must place all of a gang that fits.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +13,29 @@ use holdfast_scheduler::plan::{Ask, plan};
 
 use super::{Racks, SIZES, Shares};
 
-/// Lays gangs.
+/// A gang placement algorithm.
 pub trait Lay {
-    /// Lays a gang over what is free on each node, in the order of the nodes. It is asked only for what fits.
+    /// Places a gang, given the free GPUs per node. The result is sorted by node. The caller ensures that the gang
+    /// fits.
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares;
 }
 
-/// A policy.
+/// The available gang placement policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
     /// The scheduler's planner.
     Planner,
-    /// Each piece where least is left.
+    /// Places each piece on the node with the fewest GPUs left over.
     BestFit,
-    /// Each piece where fragmentation grows least.
+    /// Fragmentation gradient descent: places each piece where fragmentation grows least.
     Fgd,
 }
 
 impl Policy {
-    /// All of them.
+    /// All policies.
     pub const ALL: [Self; 3] = [Self::Planner, Self::BestFit, Self::Fgd];
 
-    /// The word for it.
+    /// Returns the policy's name in reports.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -45,7 +45,7 @@ impl Policy {
         }
     }
 
-    /// Makes the policy.
+    /// Instantiates the policy for a topology.
     #[must_use]
     pub fn make(self, racks: Racks) -> Box<dyn Lay> {
         let node = racks.devices;
@@ -63,7 +63,7 @@ impl Policy {
     }
 }
 
-/// Gang after gang, each piece on the node with the lowest score: of the node's size, what is free, and the piece.
+/// Places each piece on the node with the lowest `score(node size, free GPUs, piece size)`.
 struct Pieces {
     node: u32,
     score: fn(u32, u32, u32) -> i64,
@@ -73,7 +73,7 @@ impl Lay for Pieces {
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
         let (mut free, mut left, mut shares) = (free.to_vec(), devices, BTreeMap::new());
         while left > 0 {
-            // Where no node has room for the whole piece, it is as large as the freest one has.
+            // Shrink the piece if no node has room for all of it.
             let piece = left.min(self.node).min(free.iter().copied().max().unwrap_or(0));
             let fits = (0..free.len()).filter(|node| piece > 0 && free[*node] >= piece);
             let Some(node) = fits.min_by_key(|node| ((self.score)(self.node, free[*node], piece), *node)) else {
@@ -87,8 +87,8 @@ impl Lay for Pieces {
     }
 }
 
-/// Devices free on a node that the next piece cannot use, on average, in millionths: all of them when it is larger. FGD knows
-/// how often each comes.
+/// Returns the expected number of a node's free GPUs that the next piece cannot use, in millionths. A piece that does
+/// not fit can use none. FGD knows the size distribution in advance.
 fn fragmented(node: u32, free: u32) -> i64 {
     let weight = |size: u32| i64::from(1_000_000 / size);
     let pieces = SIZES.map(|size| (size.min(node), weight(size) * i64::from(size.div_ceil(node))));
@@ -101,10 +101,10 @@ fn fragmented(node: u32, free: u32) -> i64 {
     lost * 1_000_000 / all * i64::from(free)
 }
 
-/// The scheduler's planner over pictures of what is free.
+/// Runs the scheduler's planner on synthetic cluster views.
 struct Planner {
     model: ModelName,
-    /// By node, and by how much is free on it.
+    /// Precomputed views, indexed by node and then by free GPU count.
     nodes: Vec<Vec<SharedNode>>,
     node: u32,
 }
@@ -114,11 +114,11 @@ const ASKS: LeaseId = LeaseId { cell: 0, index: 2 };
 
 impl Planner {
     fn new(racks: Racks) -> Self {
-        let model: ModelName = "gpu".parse().expect("a short word is a name");
+        let model: ModelName = "gpu".parse().expect("a fixed, valid name");
         let shared = |node: u32, free: u32| {
             let id = NodeId(node.into());
-            let picture = Picture::over([(id, picture(racks, &model, node, free))]);
-            picture.nodes.into_values().next().expect("it was put there")
+            let view = Picture::over([(id, picture(racks, &model, node, free))]);
+            view.nodes.into_values().next().expect("the view has one node")
         };
         let nodes = (0..racks.nodes).map(|node| (0..=racks.devices).map(|free| shared(node, free)).collect::<Vec<_>>());
         Self {
@@ -146,11 +146,11 @@ fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodePicture
     };
     let word = |letter: char, number: u32| format!("{letter}{number}");
     NodePicture {
-        label: word('n', node).parse().expect("a letter and a number are a name"),
-        // The planner keeps gangs within zones: here these are the racks.
+        label: word('n', node).parse().expect("a letter and digits form a valid name"),
+        // Model racks as zones, since the planner packs gangs by zone.
         zone: word('r', node / racks.rack)
             .parse()
-            .expect("a letter and a number are a name"),
+            .expect("a letter and digits form a valid name"),
         labels: std::sync::Arc::default(),
         votes: false,
         takes: Takes::Work,
