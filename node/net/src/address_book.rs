@@ -1,8 +1,7 @@
-//! Where each node is, and which nodes are not spoken to any more.
+//! Peer addresses ([`AddressBook`]) and the deny list of removed nodes ([`Admission`]).
 //!
-//! Owns [`AddressBook`] (committed addresses, and those that authenticated peers were heard from) and [`Admission`] (removed nodes).
-//! `boot.rs` keeps both in step with applied state; the transport reads them at each dial and each handshake. The one rule: an address
-//! is only a place to try, and who answers there is decided by the certificate alone.
+//! Both follow the applied state. An address is only a hint for dialling: a peer's identity always comes from its
+//! certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,12 +14,12 @@ use tokio::sync::watch;
 use crate::Lane;
 use crate::learners::Learners;
 
-/// A place where a node may answer.
+/// An address at which a node may be listening.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
-    /// As committed: a host name or address, and a port.
+    /// A host name or IP address and a port, as committed to the log.
     Named(String, u16),
-    /// As heard: the address that the node's own packets came from.
+    /// The observed source address of the node's packets.
     Heard(SocketAddr),
 }
 
@@ -28,13 +27,13 @@ pub enum Place {
 struct Entry {
     committed: Option<NodeAddress>,
     heard: BTreeMap<Lane, SocketAddr>,
-    /// Where another member hears the node's main socket from.
+    /// The node's main address, as observed by another member.
     told: Option<SocketAddr>,
-    /// Which place to try first; the newest knowledge comes first, and each failure turns to the next.
+    /// Index of the address to try first, modulo their number. It points at the newest and advances on each failure.
     turn: BTreeMap<Lane, usize>,
 }
 
-/// Addresses by node id, shared by everything that dials.
+/// Known addresses by node ID.
 #[derive(Debug, Default)]
 pub struct AddressBook {
     entries: RwLock<BTreeMap<NodeId, Entry>>,
@@ -48,7 +47,7 @@ impl AddressBook {
         &self.learners
     }
 
-    /// Takes over a committed address. An unchanged one keeps what was learned since.
+    /// Records a committed address. It is tried first only if it has changed.
     pub fn commit(&self, node: NodeId, address: &NodeAddress) {
         self.change(node, |entry| {
             if entry.committed.as_ref() != Some(address) {
@@ -58,17 +57,17 @@ impl AddressBook {
         });
     }
 
-    /// Notes that an authenticated packet of `node` came from `from`: its sockets send from where they listen.
+    /// Records the source address of an authenticated packet. Nodes send from the sockets on which they listen.
     pub fn hear(&self, node: NodeId, lane: Lane, from: SocketAddr) {
         self.change(node, |entry| {
             if entry.heard.insert(lane, from) != Some(from) {
-                // New knowledge: the heard place stands after the committed one, so the turn moves to it.
+                // Try the new address first. It is listed after the committed one.
                 entry.turn.insert(lane, usize::from(entry.committed.is_some()));
             }
         });
     }
 
-    /// Notes where another member hears a node's main socket from.
+    /// Records a node's main address as reported by another member.
     pub fn tell(&self, node: NodeId, from: SocketAddr) {
         self.change(node, |entry| {
             if entry.told.replace(from) != Some(from) {
@@ -79,7 +78,7 @@ impl AddressBook {
         });
     }
 
-    /// Where the main sockets of others were heard from.
+    /// The main addresses that this node has observed itself.
     pub fn heard(&self) -> Vec<(NodeId, SocketAddr)> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
         let heard = entries.iter();
@@ -94,12 +93,12 @@ impl AddressBook {
         entries.keys().copied().collect()
     }
 
-    /// Notes that the place tried first did not answer.
+    /// Moves on to the next address after a failed dial.
     pub fn failed(&self, node: NodeId, lane: Lane) {
         self.change(node, |entry| *entry.turn.entry(lane).or_default() += 1);
     }
 
-    /// Where to try, best first.
+    /// The addresses to dial, best first.
     pub fn places(&self, node: NodeId, lane: Lane) -> Vec<Place> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
         let Some(entry) = entries.get(&node) else {
@@ -145,8 +144,10 @@ impl AddressBook {
     }
 }
 
-/// The nodes that were removed. Anybody else with a certificate of the authority is a member: it may have joined after the last entry
-/// that this replica has applied, and refusing it could cost the quorum that would teach us better.
+/// The deny list of removed nodes.
+///
+/// Any other node with a certificate from the cluster CA is admitted. It may have joined after this replica's last
+/// applied entry, and rejecting it could cost the quorum that the replica needs to catch up.
 #[derive(Debug)]
 pub struct Admission {
     removed: watch::Sender<BTreeSet<NodeId>>,
@@ -165,7 +166,7 @@ impl Default for Admission {
 }
 
 impl Admission {
-    /// Takes over the set from applied state.
+    /// Replaces the set of removed nodes.
     pub fn set_removed(&self, removed: BTreeSet<NodeId>) {
         self.removed.send_if_modified(|old| {
             let differs = *old != removed;
@@ -174,7 +175,7 @@ impl Admission {
         });
     }
 
-    /// Whether nothing is to be said to the node, nor heard from it.
+    /// Whether the node was removed, which blocks traffic in both directions.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.removed.borrow().contains(&node)
     }
@@ -205,7 +206,7 @@ impl Admission {
     pub async fn until_removed(&self, node: NodeId) {
         let mut changes = self.removed.subscribe();
         if changes.wait_for(|removed| removed.contains(&node)).await.is_err() {
-            // The set is gone with the daemon; nobody will be removed any more.
+            // The sender was dropped at shutdown, so no removal can follow.
             std::future::pending::<()>().await;
         }
     }
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_came_back_elsewhere_is_tried_where_it_was_heard_first() {
+    fn a_newly_observed_address_is_tried_first() {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
         let (from, place) = heard(99);
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_turns_to_the_next_place_and_then_back() {
+    fn failures_rotate_through_the_addresses() {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
         let (from, place) = heard(99);
@@ -268,14 +269,14 @@ mod tests {
         assert_eq!(book.places(NODE, Lane::Main)[0], named(10));
         book.failed(NODE, Lane::Main);
         assert_eq!(book.places(NODE, Lane::Main)[0], place);
-        // Hearing the same again is no news.
+        // Observing the same address again does not reset the rotation.
         book.failed(NODE, Lane::Main);
         book.hear(NODE, Lane::Main, from);
         assert_eq!(book.places(NODE, Lane::Main)[0], named(10));
     }
 
     #[test]
-    fn what_others_tell_is_one_more_place_to_try() {
+    fn a_reported_address_is_tried_on_the_main_lane() {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
         let ((first, heard_at), (second, told_at)) = (heard(98), heard(99));
@@ -283,12 +284,12 @@ mod tests {
         book.tell(NODE, second);
         assert_eq!(book.places(NODE, Lane::Main), [told_at, named(10), heard_at]);
         assert_eq!(book.places(NODE, Lane::Lease), [named(11)]);
-        // Only what a node has heard itself does it tell others.
+        // Reported addresses are not passed on.
         assert_eq!(book.heard(), [(NODE, first)]);
     }
 
     #[test]
-    fn only_removed_nodes_are_refused() {
+    fn only_removed_nodes_are_rejected() {
         let admission = Admission::default();
         assert!(!admission.is_removed(NODE));
         admission.set_removed(BTreeSet::from([NODE]));

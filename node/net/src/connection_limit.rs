@@ -1,16 +1,17 @@
-//! Places for strangers: connections that have not shown yet that they may be here.
+//! Limits concurrent connections from untrusted clients.
 //!
-//! Each costs a file, a handshake and memory, whoever opens it. The HTTPS server and the client lane ask here before they take one on. The one
-//! rule: no source has more than half of all places, so that nobody alone can keep others out.
+//! Each costs a file descriptor, a handshake and memory before it authenticates. One source may hold at most half of
+//! the permits, so it cannot lock others out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Bits of an IPv6 address that name who has it; the rest is the owner's to choose.
+/// IPv6 addresses with the same prefix of this length count as one source, because a host can choose the remaining
+/// bits.
 const V6_OWNER_BITS: u32 = 64;
 
-/// How many strangers there may be, and are.
+/// A semaphore for connections, with a cap per source.
 #[derive(Debug)]
 pub struct Places {
     most: usize,
@@ -23,7 +24,7 @@ struct Taken {
     by_source: BTreeMap<IpAddr, usize>,
 }
 
-/// One place, until it is dropped.
+/// A permit for one connection, released on drop.
 #[derive(Debug)]
 pub struct Place {
     places: Arc<Places>,
@@ -31,7 +32,7 @@ pub struct Place {
 }
 
 impl Places {
-    /// So many places.
+    /// Creates a limit with the given number of permits.
     pub fn new(most: usize) -> Arc<Self> {
         Arc::new(Self {
             most,
@@ -39,7 +40,7 @@ impl Places {
         })
     }
 
-    /// Takes a place; `None` when there is none for this source.
+    /// Takes a permit, unless the total or the source's cap is reached.
     pub fn take(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
         let source = owner(from);
         let mut taken = self.held();
@@ -55,7 +56,7 @@ impl Places {
         })
     }
 
-    /// How many are taken.
+    /// The number of permits in use.
     pub fn taken(&self) -> usize {
         self.held().all
     }
@@ -94,15 +95,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_source_has_half_of_all_places_however_many_addresses_it_has() {
+    fn one_source_gets_at_most_half_of_the_permits() {
         let places = Places::new(4);
         let take = |text: &str| places.take(text.parse().unwrap());
         let (first, _second) = (take("2001:db8::1").unwrap(), take("2001:db8::2").unwrap());
         assert!(take("2001:db8::3").is_none());
         let _others = (take("10.0.0.1").unwrap(), take("::ffff:10.0.0.2").unwrap());
-        assert!(take("10.0.0.3").is_none(), "all are taken");
+        assert!(take("10.0.0.3").is_none(), "all permits are in use");
         drop(first);
         assert!(take("2001:db8::4").is_some());
-        assert_eq!(places.taken(), 3, "what is dropped is free again");
+        assert_eq!(places.taken(), 3, "a dropped permit is released");
     }
 }

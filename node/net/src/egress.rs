@@ -14,8 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use reqwest::Url;
 
-/// IPv4 networks that are not the public internet, from IANA's registry of special addresses, and the one address outside of it
-/// under which a cloud talks to its own machines (Azure).
+/// Non-public IPv4 networks: IANA's special-purpose registry, plus Azure's platform address 168.63.129.16.
 const NOT_PUBLIC_V4: [Ipv4Net; 16] = [
     v4(0, 0, 0, 0, 8),
     v4(10, 0, 0, 0, 8),
@@ -35,7 +34,8 @@ const NOT_PUBLIC_V4: [Ipv4Net; 16] = [
     v4(240, 0, 0, 0, 4),
 ];
 
-/// The public part of IPv6, and what of it leads elsewhere: protocol assignments with Teredo, examples, 6to4.
+/// IPv6 global unicast. The exceptions below are protocol assignments (including Teredo), documentation ranges and
+/// 6to4.
 const PUBLIC_V6: Ipv6Net = v6(0x2000, 0, 3);
 const NOT_PUBLIC_V6: [Ipv6Net; 4] = [
     v6(0x2001, 0, 23),
@@ -52,45 +52,44 @@ const fn v6(first: u16, second: u16, bits: u8) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::new(first, second, 0, 0, 0, 0, 0, 0), bits)
 }
 
-/// Where webhooks may lead.
+/// The destinations allowed for tenants' URLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// Networks that the operator has opened; nothing but these is posted to in clear.
+    /// Networks that the operator allows besides the public internet. Only these may be reached over plain HTTP.
     pub networks: Vec<IpNet>,
 }
 
 impl Reach {
-    /// Whether events may be posted to an address.
+    /// Whether a connection to `address` is allowed.
     pub fn permits(&self, address: IpAddr, encrypted: bool) -> bool {
         let address = address.to_canonical();
         self.networks.iter().any(|network| network.contains(&address)) || (encrypted && is_public(address))
     }
 
-    /// Why an address is not posted to, and who can change that.
+    /// The error message for a forbidden address.
     pub fn refusal(address: IpAddr) -> String {
         format!(
-            "{address} is not an address that webhooks may reach: only the public internet over https:// is, and what an operator names under `networks` in [webhooks] of the nodes' configuration"
+            "{address} is not an allowed destination; use a public https:// URL, or ask an operator to add its network to `networks` in [webhooks] of the nodes' configuration"
         )
     }
 
-    /// Reads a URL as far as can be judged before its name is looked up.
+    /// Parses a URL and applies the checks that need no DNS lookup.
     ///
     /// # Errors
-    /// What is wrong with it, for a person.
+    /// A user-facing message if the URL is invalid or forbidden.
     pub fn judge(&self, url: &str) -> Result<Url, String> {
-        let url = Url::parse(url).map_err(|error| format!("the URL cannot be read: {error}"))?;
+        let url = Url::parse(url).map_err(|error| format!("invalid URL: {error}"))?;
         let encrypted = url.scheme() == "https";
         if !encrypted && (url.scheme() != "http" || self.networks.is_empty()) {
             return Err(
-                "a webhook's URL begins with https://; http:// is for networks that the operator has named".to_owned(),
+                "a webhook's URL must start with https://; http:// works only for networks that the operator allows"
+                    .to_owned(),
             );
         }
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(
-                "the URL has a user name or a password, which everybody who sees the events would see".to_owned(),
-            );
+            return Err("the URL must not contain a user name or password, because events would expose it".to_owned());
         }
-        // The parser has brought every way to write an address into one form.
+        // The parser has normalized other notations, such as `0x7f.1`.
         let host = url.host_str().unwrap_or_default();
         match host.trim_matches(['[', ']']).parse::<IpAddr>() {
             Ok(address) if !self.permits(address, encrypted) => Err(Self::refusal(address)),
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_inside_is_reached_however_it_is_written() {
+    fn internal_addresses_are_rejected_in_any_notation() {
         let reach = Reach::default();
         for url in [
             "https://127.0.0.1/",
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_the_operator_names_is_reached_in_clear_too_and_no_other() {
+    fn only_configured_networks_allow_plain_http() {
         let reach = Reach {
             networks: vec!["10.2.0.0/16".parse().unwrap()],
         };

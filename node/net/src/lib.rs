@@ -30,12 +30,12 @@ use holdfast_proto::id::NodeId;
 /// The ALPN protocol of client connections.
 pub const CLIENT_ALPN: &[u8] = b"holdfast/client/1";
 
-/// A kind of traffic. Each has its own connections, so that none waits behind another.
+/// A traffic class. Each has its own connections, to avoid head-of-line blocking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
     /// Votes, appends, heartbeats.
     Raft,
-    /// Forwarded commands, read indexes, questions to the leader.
+    /// Forwarded commands, read indexes and other requests to the leader.
     Control,
     /// Raft snapshots.
     Snapshot,
@@ -43,25 +43,25 @@ pub enum Class {
     Events,
     /// Node-lease renewals.
     Lease,
-    /// Checkpoints and other bulk.
+    /// Checkpoints and other bulk data.
     Transfer,
     /// Requests to services' instances, and gateways' load reports.
     Gateway,
 }
 
-/// A socket of a node. Renewals and bulk share none with Raft.
+/// One of a node's three UDP sockets. Node-lease renewals and bulk data never share Raft's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Raft, control, snapshots.
     Main,
-    /// Renewals only.
+    /// Node-lease renewals.
     Lease,
-    /// Bulk only.
+    /// Transfers, events and gateway traffic.
     Bulk,
 }
 
 impl Class {
-    /// The classes that every release speaks.
+    /// The classes that every release supports.
     pub const ALL: [Self; 6] = [
         Self::Raft,
         Self::Control,
@@ -71,12 +71,12 @@ impl Class {
         Self::Transfer,
     ];
 
-    /// [`Self::ALL`] and those that came later.
+    /// [`Self::ALL`], plus the classes that older releases lack.
     pub(crate) fn supported() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().chain([Self::Gateway])
     }
 
-    /// The protocol name that both sides must offer; its number rises when the bytes change meaning.
+    /// The ALPN protocol name. Its version increases with incompatible wire changes.
     pub fn alpn(self) -> &'static [u8] {
         match self {
             Self::Raft => b"holdfast/raft/1",
@@ -89,12 +89,12 @@ impl Class {
         }
     }
 
-    /// The class that a protocol name stands for.
+    /// Looks up a class by its ALPN protocol name.
     pub fn from_alpn(alpn: &[u8]) -> Option<Self> {
         Self::supported().find(|class| class.alpn() == alpn)
     }
 
-    /// The socket that carries it.
+    /// The socket that carries this class.
     pub fn lane(self) -> Lane {
         match self {
             Self::Raft | Self::Control | Self::Snapshot => Lane::Main,
@@ -103,11 +103,11 @@ impl Class {
         }
     }
 
-    /// Largest frame that is read; a larger one ends the stream before any of it is stored.
+    /// The maximum frame size. A larger frame ends the stream before any of it is buffered.
     pub fn frame_bytes_max(self) -> usize {
         match self {
-            // An append carries up to 4,096 entries; bytes are bounded where it is built.
-            // Events come in whole entries, and one may fill half a segment.
+            // An append carries up to 4,096 entries, and its sender bounds the bytes. Events are sent in whole entries,
+            // and one may fill half a segment.
             Self::Raft | Self::Events => 64 * 1024 * 1024,
             Self::Control => 8 * 1024 * 1024,
             // The listing of a checkpoint directory is one frame.
@@ -118,7 +118,7 @@ impl Class {
     }
 }
 
-/// Why something could not be said to a node, or was not answered.
+/// A failure to send a request or receive its response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NetError {
     /// No address is known.
@@ -127,29 +127,29 @@ pub enum NetError {
         /// The node.
         node: NodeId,
     },
-    /// No connection, so nothing was said.
+    /// Connecting failed, so nothing was sent.
     #[error("cannot reach node {node}: {why}")]
     Unreachable {
         /// The node.
         node: NodeId,
-        /// What went wrong.
+        /// The cause.
         why: String,
     },
-    /// The node was removed from the cluster; nothing is said to it.
+    /// The node was removed from the cluster, so nothing was sent.
     #[error("node {node} was removed from the cluster")]
     Removed {
         /// The node.
         node: NodeId,
     },
-    /// The connection ended in the middle: the call may or may not have been executed.
+    /// The connection was lost. The call may or may not have been executed.
     #[error("lost connection to node {node}: {why}")]
     Lost {
         /// The node.
         node: NodeId,
-        /// What went wrong.
+        /// The cause.
         why: String,
     },
-    /// The other side answered that it will not do it.
+    /// The peer rejected the request.
     #[error("node {node} rejected the request: {why}")]
     Refused {
         /// The node.
@@ -168,7 +168,7 @@ pub enum NetError {
 }
 
 impl NetError {
-    /// Whether the call certainly had no effect on the other side.
+    /// Whether the request is known never to have reached the peer.
     pub fn is_unsent(&self) -> bool {
         matches!(
             self,
@@ -177,49 +177,50 @@ impl NetError {
     }
 }
 
-/// A service's reason not to answer; its text travels to the asker.
+/// A service's reason for rejecting a request. The caller receives it as [`NetError::Refused`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refusal(pub String);
 
-/// The asking side. Cheap to share; every method may be called from any task.
+/// The client side of node-to-node RPC, shared between tasks.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends one request and waits for its answer. Deadlines are the caller's: it drops the future.
+    /// Sends a request and waits for the response. There is no timeout; drop the future to cancel.
     fn call(&self, to: NodeId, class: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>>;
 
     /// Opens an ordered stream of frames in both directions.
     fn open(&self, to: NodeId, class: Class) -> BoxFuture<'static, Result<Channel, NetError>>;
 }
 
-/// An ordered stream of frames in both directions. Dropping a half ends it abruptly.
+/// An ordered, bidirectional stream of frames. Dropping an unfinished half resets it.
 pub struct Channel {
-    /// Frames to the other side.
+    /// Frames to the peer.
     pub sink: Box<dyn FrameSink>,
-    /// Frames from the other side.
+    /// Frames from the peer.
     pub source: Box<dyn FrameSource>,
 }
 
 /// The sending half of a channel.
 pub trait FrameSink: Send {
-    /// Sends one frame; waits while the other side does not keep up.
+    /// Sends one frame, waiting under backpressure.
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), NetError>>;
 
-    /// Says that no more frames come.
+    /// Ends the stream cleanly.
     fn finish(&mut self) -> BoxFuture<'_, Result<(), NetError>>;
 }
 
 /// The receiving half of a channel.
 pub trait FrameSource: Send {
-    /// The next frame, or `None` once the other side has finished. Not cancel-safe: a dropped future may lose part of a frame.
+    /// The next frame, or `None` once the peer has finished. Not cancel-safe: a dropped future may lose part of a
+    /// frame.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, NetError>>;
 }
 
-/// The answering side of one class.
+/// The server side of one traffic class.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one request of node `from`.
+    /// Handles a request from node `from`.
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>>;
 
-    /// Serves one channel that node `from` opened, until it ends. A class without channels keeps this default.
+    /// Serves a channel from node `from` until it ends. The default drops it.
     fn channel(self: Arc<Self>, from: NodeId, channel: Channel) -> BoxFuture<'static, ()> {
         let _ = from;
         drop(channel);
@@ -232,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_class_is_found_by_its_protocol_name() {
+    fn alpn_names_round_trip() {
         for class in Class::supported() {
             assert_eq!(Class::from_alpn(class.alpn()), Some(class));
         }

@@ -1,7 +1,8 @@
-//! The real transport: QUIC with mutual TLS, on three sockets; the main one also takes clients, who show a token instead.
+//! The production [`Transport`]: QUIC with mutual TLS.
 //!
-//! Owns the endpoints. `boot.rs` binds it once; everybody else sees [`Transport`]. The one rule: Raft, renewals and bulk never share a
-//! socket, and classes never share a connection, so nothing small waits behind anything big.
+//! Raft, node-lease renewals and bulk data each have a socket (a [`Lane`]), and each traffic class has its own
+//! connections, so small messages never queue behind large ones. The main socket also accepts clients, which
+//! authenticate with a bearer token.
 
 pub mod client;
 mod lane;
@@ -37,7 +38,7 @@ use crate::router::Router;
 use crate::tls::{TlsError, peer_client, peer_server};
 use crate::{Channel, Class, Lane, NetError, Transport};
 
-/// Connections of clients at once: each has some tens of kilobytes before it has shown anything.
+/// Maximum concurrent client connections. Each costs tens of kilobytes before it authenticates.
 const CLIENTS_MAX: usize = 4_096;
 
 /// Why the sockets could not be opened.
@@ -48,54 +49,54 @@ pub enum BindError {
     Listen {
         /// The address.
         at: SocketAddr,
-        /// What the socket is for.
+        /// The socket's lane.
         lane: Lane,
-        /// What the system said.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
     /// TLS could not be set up.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The TLS stack lacks what QUIC needs.
+    /// The TLS configuration lacks QUIC's initial cipher suite.
     #[error("cannot set up QUIC")]
     Quic(#[from] NoInitialCipherSuite),
 }
 
-/// Where to listen. Port 0 takes a free one.
+/// The listen address and ports. Port 0 picks a free one.
 #[derive(Debug, Clone, Copy)]
 pub struct Listen {
-    /// The address, perhaps unspecified.
+    /// The IP address, which may be a wildcard.
     pub ip: IpAddr,
-    /// Port of Raft, control, snapshots and events.
+    /// The port for Raft, control requests and snapshots.
     pub main_port: u16,
-    /// Port of renewals.
+    /// The port for node-lease renewals.
     pub lease_port: u16,
-    /// Port of bulk.
+    /// The port for transfers, events and gateway traffic.
     pub bulk_port: u16,
 }
 
-/// What the transport is made of.
+/// Arguments of [`Quic::bind`].
 pub struct QuicSetup<'a> {
-    /// Who this node is.
+    /// This node's certificate and key.
     pub identity: &'a Identity,
-    /// Where to listen.
+    /// The listen address and ports.
     pub listen: Listen,
-    /// Where the others are.
+    /// Peer addresses.
     pub book: Arc<AddressBook>,
-    /// Who was removed.
+    /// The deny list of removed nodes.
     pub admission: Arc<Admission>,
-    /// Who answers.
+    /// Dispatches incoming requests.
     pub router: Arc<Router>,
-    /// Where tasks run.
+    /// Runs the main lane.
     pub runtime: Handle,
-    /// Where tasks of the lease lane run: a thread of its own, so that a busy node still renews.
+    /// Runs the lease lane on a dedicated thread, so that a busy node still renews its node lease.
     pub lease_runtime: Handle,
-    /// Where the tasks of bulk transfers run, and of clients that read much: their encryption must not keep heartbeats waiting.
+    /// Runs the bulk lane and high-volume client connections, so that their encryption does not delay heartbeats.
     pub bulk_runtime: Handle,
 }
 
-/// The real transport.
+/// The QUIC transport.
 pub struct Quic {
     main: Arc<Dialler>,
     lease: Arc<Dialler>,
@@ -104,7 +105,7 @@ pub struct Quic {
 }
 
 impl Quic {
-    /// Opens the sockets and begins to answer.
+    /// Binds the sockets and starts serving.
     pub fn bind(setup: &QuicSetup<'_>) -> Result<Self, BindError> {
         let prober = Prober::new(setup.identity, setup.admission.clone())?;
         let bind = |lane, port, runtime| bind_lane(setup, lane, port, runtime, prober.process);
@@ -116,30 +117,31 @@ impl Quic {
         })
     }
 
-    /// The port that a lane really listens on.
+    /// The port to which a lane is bound.
     pub fn port(&self, lane: Lane) -> io::Result<u16> {
         Ok(self.lane(lane).endpoint.local_addr()?.port())
     }
 
-    /// Finds out which node of the cluster answers at a main address, and remembers it. For nodes that all came back elsewhere.
+    /// Identifies the member at a main address and records the address. This reconnects a cluster whose nodes have all
+    /// changed address.
     pub async fn meet(&self, host: &str, port: u16) -> Result<NodeId, String> {
         self.main
             .meet(&Place::Named(host.to_owned(), port), Class::Control)
             .await
     }
 
-    /// The smoothed round-trip time of the live connection to a node: bulk backs off when that of Raft grows.
+    /// The smoothed round-trip time of the open connection to a node, if any.
     pub fn round_trip(&self, to: NodeId, class: Class) -> Option<Duration> {
         Some(self.lane(class.lane()).live(to, class)?.rtt())
     }
 
-    /// Closes every connection and socket, and waits until the peers know.
+    /// Closes all connections, waiting up to a second per socket for them to drain.
     pub async fn close(&self) {
         for lane in [&self.main, &self.lease, &self.bulk] {
             lane.endpoint.close(VarInt::from_u32(0), b"shutting down");
         }
         for lane in [&self.main, &self.lease, &self.bulk] {
-            // A peer that is gone does not say goodbye.
+            // A dead peer never acknowledges the close.
             let _ = tokio::time::timeout(Duration::from_secs(1), lane.endpoint.wait_idle()).await;
         }
     }

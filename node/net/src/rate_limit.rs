@@ -1,35 +1,35 @@
-//! How fast bulk may go, so that it never delays what keeps the cluster alive.
+//! Adaptive rate limit for bulk transfers.
 //!
-//! One bulk flow on a shared link raised the round trip of small packets from 0.24 ms to over 100 ms (measured):
-//! enough to start elections. The courier asks before each piece. Sans-io: the time comes in, a wait goes out. The
-//! rule kept here: when Raft's round trips grow, bulk gives way at once and comes back slowly.
+//! One bulk flow on a shared link was measured to raise the round-trip time (RTT) of small packets from 0.24 ms to over
+//! 100 ms, enough to trigger elections. The rate therefore halves when Raft's RTT rises, and recovers by 10 % per step.
+//! Sans-io: the caller passes the time and does the waiting.
 
-/// Never slower than this, or a checkpoint would never leave: 1 MiB/s.
+/// The minimum rate, 1 MiB/s, so that checkpoints always make progress.
 const FLOOR_BYTES_PER_S: u64 = 1 << 20;
-/// Bulk gives way when round trips are this many times the best seen, plus [`SLACK_US`].
+/// The link counts as congested when the RTT exceeds this multiple of its minimum, plus [`SLACK_US`].
 const SLOW_FACTOR: u64 = 3;
-/// Round trips of a quiet loopback differ by this much for no reason.
+/// Allows for RTT jitter, which reaches this even on an idle loopback.
 const SLACK_US: u64 = 2000;
-/// How much may be sent at once after a pause.
+/// The burst allowed after a pause, as time at the current rate.
 const BURST_MS: u64 = 50;
 /// Rates change at most this often, so that one burst of measurements counts once.
 const STEP_MS: u64 = 200;
 
-/// A byte budget over time.
+/// A token bucket for bytes, whose rate adapts to congestion.
 #[derive(Debug)]
 pub struct Budget {
     max_bytes_per_s: u64,
     bytes_per_s: u64,
-    /// When everything that was allowed so far is paid for, in microseconds.
+    /// The time at which all reserved bytes will have been sent at the allowed rate.
     paid_us: u64,
     best_us: Option<u64>,
     stepped_ms: u64,
-    /// Bytes taken since then.
+    /// Bytes reserved since the last rate adjustment.
     taken: u64,
 }
 
 impl Budget {
-    /// A budget that allows at most this rate.
+    /// Creates a limiter that starts at its maximum rate.
     pub fn new(max_bytes_per_s: u64) -> Self {
         let max_bytes_per_s = max_bytes_per_s.max(FLOOR_BYTES_PER_S);
         Self {
@@ -42,7 +42,7 @@ impl Budget {
         }
     }
 
-    /// Takes so many bytes from the budget; returns how long to wait before sending them, in milliseconds.
+    /// Reserves `bytes` and returns how many milliseconds to wait before sending them.
     pub fn take(&mut self, now_ms: u64, bytes: u64) -> u64 {
         let now_us = now_ms.saturating_mul(1000);
         self.taken = self.taken.saturating_add(bytes);
@@ -52,7 +52,7 @@ impl Budget {
         from_us.saturating_sub(now_us).div_ceil(1000)
     }
 
-    /// Takes in a round trip of Raft's traffic, in microseconds.
+    /// Adjusts the rate to a sample of Raft's RTT.
     pub fn observe_round_trip(&mut self, now_ms: u64, round_trip_us: u64) {
         let best_us = *self.best_us.get_or_insert(round_trip_us);
         self.best_us = Some(best_us.min(round_trip_us));
@@ -71,7 +71,7 @@ impl Budget {
         };
     }
 
-    /// The rate that is allowed now.
+    /// The current rate limit.
     pub fn bytes_per_s(&self) -> u64 {
         self.bytes_per_s
     }
@@ -90,13 +90,13 @@ mod tests {
         assert_eq!(budget.take(1000, 100 * MIB), 0, "the burst allowance is only 5 MiB");
         assert_eq!(budget.take(1000, MIB), 1000);
         assert_eq!(budget.take(2010, 0), 0);
-        // A long pause saves up no more than the burst.
+        // A long pause accumulates only the burst allowance.
         assert_eq!(budget.take(100_000, 6 * MIB), 0);
         assert_eq!(budget.take(100_000, MIB), 10);
     }
 
     #[test]
-    fn bulk_gives_way_when_round_trips_grow_and_comes_back_slowly() {
+    fn the_rate_backs_off_under_congestion_and_recovers() {
         let mut budget = Budget::new(100 * MIB);
         budget.observe_round_trip(1000, 300);
         budget.observe_round_trip(2000, 30_000);

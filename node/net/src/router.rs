@@ -1,7 +1,6 @@
-//! Who answers what: services by class, and within the control class by the kind of the frame.
+//! Dispatches requests to services by traffic class, and control requests by frame kind.
 //!
-//! Owns two tables that are filled while a node boots and read by the transport at each request. The one rule: what is not registered
-//! is refused with a text, never ignored.
+//! Services are registered at startup. A request without a service is rejected with a reason.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -13,17 +12,17 @@ use holdfast_proto::id::NodeId;
 
 use crate::{Channel, Class, Refusal, Service};
 
-/// Takes a client's connection, and with it the encryption of all that it reads, off the thread of consensus. Commands stay there: each
-/// would wake three more threads on its way.
+/// Moves a client's connection, and so its encryption, off the consensus thread. Connections that only send commands
+/// stay there, because each command would otherwise wake three more threads.
 pub type SendAway = Arc<dyn Fn() + Send + Sync>;
 
-/// Serves programs that are no nodes. They show no certificate: who speaks, they say and prove on the channel.
+/// Serves clients. They present no certificate and authenticate on the channel.
 pub trait Door: Send + Sync + 'static {
-    /// Serves one channel that a client opened, until it ends. One that carries much sends its connection away first.
-    fn serve(self: Arc<Self>, channel: Channel, send_away: SendAway) -> BoxFuture<'static, ()>;
+    /// Serves a client's channel until it ends. Should offload the connection before sending much data.
+    fn serve(self: Arc<Self>, channel: Channel, offload: SendAway) -> BoxFuture<'static, ()>;
 }
 
-/// Services by class. Each is set at most once; a request that comes before is refused and may be repeated.
+/// Services by class, each registered at most once. Requests that arrive earlier are rejected and may be retried.
 #[derive(Default)]
 pub struct Router {
     services: BTreeMap<Class, OnceLock<Arc<dyn Service>>>,
@@ -31,7 +30,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// A table with a free place for every class.
+    /// Creates a router without services.
     pub fn new() -> Self {
         Self {
             services: Class::supported().map(|class| (class, OnceLock::new())).collect(),
@@ -39,12 +38,12 @@ impl Router {
         }
     }
 
-    /// Opens the door for clients. Returns false when it is open already.
+    /// Registers the client service. Returns false if there is one already.
     pub fn open_door(&self, door: Arc<dyn Door>) -> bool {
         self.door.set(door).is_ok()
     }
 
-    /// The door for clients, once it is open.
+    /// The client service, if registered.
     pub fn door(&self) -> Option<Arc<dyn Door>> {
         self.door.get().cloned()
     }
@@ -56,7 +55,7 @@ impl Router {
             .is_some_and(|place| place.set(service).is_ok())
     }
 
-    /// The service of a class, or the text of a refusal.
+    /// The service of a class, or a rejection if none is registered.
     pub fn service(&self, class: Class) -> Result<Arc<dyn Service>, Refusal> {
         let service = self.services.get(&class).and_then(OnceLock::get);
         service
@@ -65,14 +64,14 @@ impl Router {
     }
 }
 
-/// Services by the kind in a frame's header: the control class carries many small questions.
+/// Dispatches control requests by the kind in their frame header.
 #[derive(Default)]
 pub struct KindRouter {
     kinds: BTreeMap<u16, Arc<dyn Service>>,
 }
 
 impl KindRouter {
-    /// Adds the service of one kind of frame; it replaces an earlier one.
+    /// Sets the service for a frame kind, replacing any earlier one.
     #[must_use]
     pub fn with(mut self, kind: u16, service: Arc<dyn Service>) -> Self {
         self.kinds.insert(kind, service);
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_is_refused_until_it_is_registered_and_registered_once() {
+    fn a_class_is_rejected_until_registered_and_registers_once() {
         let router = Router::new();
         assert!(router.service(Class::Raft).is_err());
         assert!(router.register(Class::Raft, Arc::new(Echo)));

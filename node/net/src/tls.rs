@@ -1,12 +1,12 @@
-//! TLS of the cluster: who is let in, on both sides of every connection.
+//! rustls configurations for node-to-node mutual TLS, the HTTPS server, its clients and joining nodes.
 //!
-//! Owns the rustls configurations: node to node (mutual, QUIC), the HTTPS server, its clients, and a joining machine. Called by
-//! [`crate::quic`], the HTTP interface and the command line. The one rule: between nodes, a certificate counts only when the cluster's
-//! authority signed it, its key hashes to the node id in its name, and the cluster id is ours; a dialled node must also be the one meant.
+//! A peer's certificate must be signed by the cluster CA, carry this cluster's ID, and have a key that hashes to the
+//! node ID in its name. A dialled peer must also be the intended node. Session resumption is disabled because it would
+//! skip these checks.
 //!
-//! Between nodes the date of a certificate decides nothing: who belongs is for the log to say, and a removed node is refused whatever it
-//! shows. So neither a clock that stepped nor a cluster that was off for years keeps nodes apart, and each can have its certificate
-//! renewed, because that needs a connection. Clients do judge the date: they know of no removals. Sessions are never resumed, because a resumed one would skip these checks.
+//! Nodes ignore each other's validity periods: the Raft log decides membership, and removed nodes are always rejected.
+//! After a clock step or years of downtime, nodes can thus still connect, which they need to renew their certificates.
+//! Clients cannot see removals, so they do check expiry.
 
 pub mod custom;
 
@@ -31,13 +31,13 @@ use rustls::{
 use crate::address_book::Admission;
 use crate::{CLIENT_ALPN, Class};
 
-/// Why a configuration could not be made.
+/// A failure to build a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The TLS stack refused a part.
+    /// rustls rejected a certificate, key or setting.
     #[error("cannot set up TLS")]
     Setup(#[source] Error),
-    /// The authority cannot be used as a root.
+    /// The cluster CA cannot be used as a trust root.
     #[error("cannot use the cluster CA as a trust root")]
     Verifier(#[source] rustls::client::VerifierBuilderError),
 }
@@ -54,8 +54,8 @@ fn roots(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsE
 
 /// The server side of node-to-node connections, for the classes of one socket.
 ///
-/// A socket that also serves `clients` lets them in without a certificate, under their own protocol name. A connection that speaks for
-/// a node shows one under every other name, or is dropped before anything is read from it (see `quic/serve.rs`).
+/// With `clients`, the handshake needs no certificate. The accept loop then closes, unread, any connection without one
+/// unless it uses [`CLIENT_ALPN`].
 pub fn peer_server(
     identity: &Identity,
     admission: Arc<Admission>,
@@ -113,7 +113,7 @@ pub fn peer_client(identity: &Identity, admission: Arc<Admission>, class: Class)
     Ok(config)
 }
 
-/// The HTTPS server. Clients prove themselves by bearer tokens, not by certificates.
+/// The HTTPS server. Clients authenticate with bearer tokens.
 pub fn https_server(identity: &Identity) -> Result<ServerConfig, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -124,7 +124,7 @@ pub fn https_server(identity: &Identity) -> Result<ServerConfig, TlsError> {
     Ok(config)
 }
 
-/// An HTTPS client of a known cluster: any node of it will do, wherever it is reached.
+/// An HTTPS client that accepts any node of the cluster, at any address.
 pub fn https_client(authority: &CertificateDer<'static>, cluster: ClusterId) -> Result<ClientConfig, TlsError> {
     let verifier = ClusterVerifier {
         inner: server_verifier(authority)?,
@@ -133,7 +133,7 @@ pub fn https_client(authority: &CertificateDer<'static>, cluster: ClusterId) -> 
     client_without_certificate(Arc::new(verifier))
 }
 
-/// A client of the client lane of a known cluster, under the same rule; it proves itself by its bearer token.
+/// A QUIC client that accepts any node of the cluster, at any address. It authenticates with a bearer token.
 pub fn lane_client(authority: &CertificateDer<'static>, cluster: ClusterId) -> Result<ClientConfig, TlsError> {
     let verifier = ClusterVerifier {
         inner: server_verifier(authority)?,
@@ -150,13 +150,13 @@ pub fn lane_client(authority: &CertificateDer<'static>, cluster: ClusterId) -> R
     Ok(config)
 }
 
-/// An HTTPS client of servers that are not the cluster's, judged by this machine's roots of trust.
+/// An HTTPS client for external servers, which uses the system's trust roots.
 pub fn web_client() -> Result<ClientConfig, TlsError> {
     let verifier = rustls_platform_verifier::Verifier::new(provider()).map_err(TlsError::Setup)?;
     client_without_certificate(Arc::new(verifier))
 }
 
-/// An HTTPS client that knows no more than the fingerprint in a join token. The authority that the other side shows must have it.
+/// An HTTPS client that pins the CA fingerprint from a join token.
 pub fn joining_client(authority_fingerprint: [u8; 32]) -> Result<ClientConfig, TlsError> {
     client_without_certificate(Arc::new(PinnedVerifier {
         authority_fingerprint,
@@ -164,13 +164,13 @@ pub fn joining_client(authority_fingerprint: [u8; 32]) -> Result<ClientConfig, T
     }))
 }
 
-/// Whether an error, or one of its causes, is that the other side showed another authority than the one expected: a join token of
-/// another cluster, or a man in the middle.
+/// Whether an error was caused by the server presenting an unexpected CA. That suggests a join token of another
+/// cluster, or a man in the middle.
 pub fn is_another_authority(error: &(dyn std::error::Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<Error>() {
         return matches!(error, Error::InvalidCertificate(CertificateError::UnknownIssuer));
     }
-    // The source of an I/O error is that of the error inside it, so what is inside must be looked at by itself.
+    // `io::Error::source` skips the wrapped error, so check that separately.
     let inside = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
     inside.is_some_and(|inside| is_another_authority(inside)) || error.source().is_some_and(is_another_authority)
 }
@@ -201,7 +201,7 @@ fn name_of(name: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(name.to_owned()).map_err(|_| TlsError::Setup(Error::General("not a DNS name".into())))
 }
 
-/// What every peer must be, whichever side it is on.
+/// Checks that a peer belongs to this cluster and has not been removed.
 #[derive(Debug)]
 struct Members {
     cluster: ClusterId,
@@ -228,7 +228,7 @@ impl Members {
         Ok(subject)
     }
 
-    /// The time at which a certificate is judged: one at which it is valid.
+    /// Clamps `now` to the certificate's validity period, which disables the expiry check.
     fn judged_at(subject: &Subject, now: UnixTime) -> UnixTime {
         let seconds = |date: i64| u64::try_from(date).unwrap_or(0);
         let at = now.as_secs().min(seconds(subject.not_after_s));
@@ -241,11 +241,11 @@ struct PeerVerifier {
     members: Members,
     client: Option<Arc<dyn ClientCertVerifier>>,
     server: Option<Arc<WebPkiServerVerifier>>,
-    /// Whether the socket also serves clients, who show none.
+    /// Whether the socket also serves clients, which present no certificate.
     clients: bool,
 }
 
-/// Node-to-node connections speak TLS 1.3 only.
+/// Node-to-node connections use TLS 1.3 only.
 fn no_tls12() -> Result<HandshakeSignatureValid, Error> {
     Err(Error::General("TLS 1.2 is not supported between nodes".into()))
 }
@@ -309,7 +309,7 @@ impl ServerCertVerifier for PeerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let subject = self.members.check(end_entity)?;
         let inner = self.server.as_ref().ok_or(Error::General("not a client".into()))?;
-        // The name holds node id and cluster id, so this also proves that the dialled node is the one meant.
+        // The name contains the node and cluster IDs, so this also proves that the intended node responded.
         inner.verify_server_cert(
             end_entity,
             intermediates,
@@ -390,8 +390,8 @@ impl ServerCertVerifier for ClusterVerifier {
     }
 }
 
-/// Verifies a server by the fingerprint of the authority in its chain. The validity in time is not judged here: a machine whose clock is
-/// wrong learns so from the answer, which names both times.
+/// Verifies a server by the fingerprint of the CA in its chain. Ignores the validity period, so that a machine with a
+/// wrong clock gets the join response that reports both times.
 #[derive(Debug)]
 struct PinnedVerifier {
     authority_fingerprint: [u8; 32],
@@ -482,7 +482,7 @@ mod tests {
         Authority::found(CLUSTER, OsClock.wall_ms()).unwrap()
     }
 
-    /// Sends one secret byte over HTTPS sockets; gives what the server read, or the client's error.
+    /// Sends one byte over TLS. Returns what the server read, and the client's result.
     fn send_secret(server: ServerConfig, client: ClientConfig) -> (Option<u8>, std::io::Result<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
@@ -515,15 +515,15 @@ mod tests {
             joining_client(pinned).unwrap(),
         );
         assert!(is_another_authority(&sent.unwrap_err()));
-        assert_eq!(read, None, "nothing was sent to a stranger");
+        assert_eq!(read, None, "nothing is sent to another cluster");
     }
 
     #[test]
-    fn a_stranger_that_shows_our_authority_without_its_signature_is_refused() {
+    fn a_chain_that_only_includes_the_pinned_ca_is_rejected() {
         let (ours, theirs) = (authority(), authority());
         let key = NodeKey::generate().unwrap();
         let certificate = theirs.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
-        // Its own certificate, with our authority's beside it.
+        // The chain includes our CA, which did not sign the leaf.
         let stranger = Identity::assemble(&key, certificate, ours.certificate().clone()).unwrap();
         let pinned = fingerprint(ours.certificate()).unwrap();
         let (read, sent) = send_secret(https_server(&stranger).unwrap(), joining_client(pinned).unwrap());
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_refuses_a_certificate_that_ran_out_and_is_shown_the_renewed_one_at_once() {
+    fn clients_reject_an_expired_certificate_until_it_is_renewed() {
         const YEAR_MS: u64 = 365 * 86_400_000;
         let (ours, key, now_ms) = (authority(), NodeKey::generate().unwrap(), OsClock.wall_ms());
         let issue = |at_ms| ours.issue(&key.spki(), CLUSTER, &[], at_ms).unwrap();
@@ -550,7 +550,7 @@ mod tests {
         assert!(send_secret(server, client).1.is_ok());
         assert!(
             node.renew(folder.path(), member(&ours).chain().remove(0)).is_err(),
-            "another node's"
+            "another node's certificate is rejected"
         );
     }
 

@@ -1,10 +1,11 @@
-//! The manifest of a checkpoint: the contract between the work and the node.
+//! The checkpoint manifest: the contract between a workload and its node.
 //!
-//! The work makes `step-N.tmp/`, writes its files there, syncs them, writes `manifest.json` last, and renames
-//! the folder to `step-N/`. The manifest names every file with its size and BLAKE3 digest, so a folder that was
-//! cut short by a crash is recognised and passed over. The trainer writes manifests with this module; the node
-//! reads them with it. The rule kept here: a tenant's folder is untrusted, so names cannot leave it, links are
-//! not followed, and sizes are bounded before anything is read.
+//! The workload writes and fsyncs its files in `step-N.tmp/`, writes `manifest.json` last, and renames the directory to
+//! `step-N/`. The manifest lists every file's size and BLAKE3 digest, so a checkpoint truncated by a crash is detected
+//! and skipped.
+//!
+//! The directory is untrusted tenant data: names cannot escape it, symlinks are not followed, and sizes are checked
+//! before reading.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,16 +17,16 @@ use holdfast_proto::id::Digest;
 use holdfast_storage::disk::{Disk, DiskFile};
 use serde::{Deserialize, Serialize};
 
-/// The manifest's own file name; it is written last.
+/// The manifest's file name.
 pub const MANIFEST_NAME: &str = "manifest.json";
 
-/// Most bytes of one manifest: 15,000 files at about 200 bytes each, and within one frame of the transport.
+/// Maximum manifest size: 15,000 files at about 200 bytes each. It fits in one transport frame.
 pub const MANIFEST_BYTES_MAX: u64 = 3 << 20;
 
-/// Most files in one checkpoint.
+/// Maximum number of files in a checkpoint.
 pub const FILES_MAX: usize = 15_000;
 
-/// Most bytes of one file's name, path separators included.
+/// Maximum length of a file's relative path.
 pub const NAME_BYTES_MAX: usize = 512;
 
 /// Bytes read at a time while hashing or copying.
@@ -40,7 +41,7 @@ pub fn digest_of(bytes: &[u8]) -> Digest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ManifestFile {
-    /// Path below the checkpoint's folder, `/` between its parts.
+    /// The `/`-separated path, relative to the checkpoint directory.
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
@@ -48,19 +49,19 @@ pub struct ManifestFile {
     pub blake3: Digest,
 }
 
-/// What a complete checkpoint consists of. Unknown keys are the work's own business and are kept in the bytes.
+/// The contents of `manifest.json`. Unknown keys are ignored, but preserved in [`ReadManifest::bytes`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The step after which the work saved itself; the folder is named after it.
+    /// The training step, which must match the directory name.
     pub step: u64,
-    /// Every file, in the order in which the work wrote them.
+    /// Every file, in the order written.
     pub files: Vec<ManifestFile>,
 }
 
-/// A manifest that was read and found sound, with the bytes that its digest covers.
+/// A validated manifest with its original bytes and their digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadManifest {
-    /// What it says.
+    /// The parsed contents.
     pub manifest: Manifest,
     /// The file as it was written.
     pub bytes: Vec<u8>,
@@ -68,66 +69,66 @@ pub struct ReadManifest {
     pub digest: Digest,
 }
 
-/// Why a folder is not a complete checkpoint.
+/// Why a directory is not a complete checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     /// The manifest or a file could not be opened or read.
-    #[error("cannot read {name} of the checkpoint")]
+    #[error("cannot read checkpoint file {name}")]
     Read {
-        /// Which file.
+        /// The file name.
         name: String,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The manifest is larger than the bound.
+    /// The manifest exceeds [`MANIFEST_BYTES_MAX`], or the sum of its file sizes overflows.
     #[error("the manifest is larger than {MANIFEST_BYTES_MAX} bytes")]
     TooLarge,
     /// The manifest is not JSON of the expected form.
     #[error("the manifest is not well-formed")]
     Malformed(#[source] serde_json::Error),
     /// Too many files.
-    #[error("the manifest names {0} files; at most {FILES_MAX} are taken")]
+    #[error("the manifest lists {0} files; the limit is {FILES_MAX}")]
     TooManyFiles(usize),
-    /// A name that is absolute, climbs out, repeats, or holds control characters.
-    #[error("the manifest names a file {name:?}, which {reason}")]
+    /// A file name is invalid, duplicated or escapes the directory.
+    #[error("file name {name:?} in the manifest {reason}")]
     BadName {
         /// The name.
         name: String,
-        /// What is wrong with it.
+        /// The problem, as a phrase that follows the name.
         reason: &'static str,
     },
-    /// The folder's name and the manifest disagree.
-    #[error("the folder is of step {folder}, its manifest of step {manifest}")]
+    /// The directory name and the manifest have different steps.
+    #[error("directory step-{folder} contains the manifest of step {manifest}")]
     OtherStep {
-        /// From the folder's name.
+        /// The step in the directory name.
         folder: u64,
-        /// From the manifest.
+        /// The step in the manifest.
         manifest: u64,
     },
-    /// A file does not have the size that the manifest gives.
+    /// A file's size differs from the manifest.
     #[error("{name} has {found} bytes, the manifest says {expected}")]
     OtherSize {
-        /// Which file.
+        /// The file name.
         name: String,
         /// Size found.
         found: u64,
         /// Size expected.
         expected: u64,
     },
-    /// A file does not have the content that the manifest gives.
+    /// A file's digest differs from the manifest.
     #[error("{name} does not match its digest in the manifest")]
     OtherContent {
-        /// Which file.
+        /// The file name.
         name: String,
     },
 }
 
 impl Manifest {
-    /// Reads and checks a manifest from its bytes.
+    /// Parses and validates a manifest.
     ///
     /// # Errors
-    /// When it is too large, malformed, or names what no checkpoint may hold.
+    /// When it is too large, is malformed or has an invalid file name.
     pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         if bytes.len() as u64 > MANIFEST_BYTES_MAX {
             return Err(ManifestError::TooLarge);
@@ -144,7 +145,7 @@ impl Manifest {
         }
         let mut seen = BTreeSet::new();
         for file in &self.files {
-            let reason = bad_name(&file.name).or_else(|| (!seen.insert(&file.name)).then_some("is there twice"));
+            let reason = bad_name(&file.name).or_else(|| (!seen.insert(&file.name)).then_some("is listed twice"));
             if let Some(reason) = reason {
                 return Err(ManifestError::BadName {
                     name: file.name.clone(),
@@ -159,18 +160,18 @@ impl Manifest {
         total.map(|_| ()).ok_or(ManifestError::TooLarge)
     }
 
-    /// The manifest's file content.
+    /// Serializes the manifest as JSON.
     pub fn to_bytes(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).expect("strings and integers always serialise")
     }
 
-    /// Size of all files together; `parse` has made sure that it fits.
+    /// The total size of all files. `parse` rejects a sum that overflows.
     pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 }
 
-/// Why a name is not taken, if it is not.
+/// Returns the reason if a file name is invalid.
 fn bad_name(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Some("is empty or too long");
@@ -179,7 +180,7 @@ fn bad_name(name: &str) -> Option<&'static str> {
         return Some("is the manifest itself");
     }
     if name.chars().any(char::is_control) {
-        return Some("holds control characters");
+        return Some("contains control characters");
     }
     let mut parts = name.split('/');
     if parts.any(|part| part.is_empty() || part == "." || part == "..") {
@@ -188,10 +189,10 @@ fn bad_name(name: &str) -> Option<&'static str> {
     None
 }
 
-/// Reads the manifest of a folder; the files are not looked at.
+/// Reads a directory's manifest without checking the files.
 ///
 /// # Errors
-/// When there is none, or it is not sound.
+/// When the manifest is missing or invalid.
 pub fn read_manifest(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, ManifestError> {
     let (file, bytes) = open_beneath(disk, folder, MANIFEST_NAME)?;
     if bytes > MANIFEST_BYTES_MAX {
@@ -209,11 +210,10 @@ pub fn read_manifest(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, Man
     })
 }
 
-/// Reads the manifest and checks every file against it: the folder is a complete checkpoint, or the error says
-/// why not.
+/// Reads the manifest and verifies every file against it.
 ///
 /// # Errors
-/// When anything is missing, short, or different.
+/// When the manifest is invalid, or a file is missing or does not match.
 pub fn verify(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, ManifestError> {
     let read = read_manifest(disk, folder)?;
     if let Some(step) = folder.file_name().and_then(|name| name.to_str()).and_then(step_of)
@@ -241,7 +241,7 @@ pub(crate) fn verify_file(disk: &dyn Disk, folder: &Path, expected: &ManifestFil
     Ok(())
 }
 
-/// Reads a file from its begin, at most so many bytes, gives each part away with its offset, and returns the digest of all.
+/// Reads up to `bytes_max` bytes of a file, passes each chunk and its offset to the callback, and returns the digest.
 pub(crate) fn read_through(
     file: &dyn DiskFile,
     bytes_max: u64,
@@ -249,10 +249,10 @@ pub(crate) fn read_through(
 ) -> io::Result<Digest> {
     let mut hasher = blake3::Hasher::new();
     let most = bytes_max.min(READ_BYTES);
-    let mut buffer = vec![0; usize::try_from(most).expect("a part fits into memory")];
+    let mut buffer = vec![0; usize::try_from(most).expect("a chunk fits in memory")];
     let mut offset = 0;
     while offset < bytes_max {
-        let wanted = usize::try_from((bytes_max - offset).min(most)).expect("a part fits into memory");
+        let wanted = usize::try_from((bytes_max - offset).min(most)).expect("a chunk fits in memory");
         let read = file.read_at(&mut buffer[..wanted], offset)?;
         if read == 0 {
             break;
@@ -264,11 +264,11 @@ pub(crate) fn read_through(
     Ok(Digest(*hasher.finalize().as_bytes()))
 }
 
-/// Opens a file of a checkpoint for reading and checks its size. The path is resolved below the folder, without
-/// links: the folder is the tenant's, the reader may be root.
+/// Opens a checkpoint file and checks its size. Follows no symlinks, because the tenant controls the directory and the
+/// reader may be root.
 ///
 /// # Errors
-/// When it is missing, not a regular file, behind a link, or of another size.
+/// When the file is missing, is not a regular file, is behind a symlink or has the wrong size.
 pub fn open_file(
     disk: &dyn Disk,
     folder: &Path,
@@ -298,22 +298,21 @@ fn read_error(name: &str) -> impl Fn(io::Error) -> ManifestError + '_ {
     }
 }
 
-/// The step of a complete checkpoint's folder name (`step-40` → 40). Only the canonical form counts, so no two
-/// names mean one step.
+/// Parses a checkpoint's directory name (`step-40` → 40). Accepts only the canonical form, so each step has one name.
 pub fn step_of(folder_name: &str) -> Option<u64> {
     let step = folder_name.strip_prefix("step-")?.parse().ok()?;
     (step_name(step) == folder_name).then_some(step)
 }
 
-/// The folder name of a step.
+/// The directory name of a step.
 pub fn step_name(step: u64) -> String {
     format!("step-{step}")
 }
 
-/// The steps that have a folder in this place, newest first, complete or not.
+/// Lists a directory's `step-N` entries, newest first, without verifying them.
 ///
 /// # Errors
-/// When the place cannot be listed; one that does not exist has no steps.
+/// When listing fails. A missing directory counts as empty.
 pub fn steps_in(disk: &dyn Disk, place: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let names = match disk.list(place) {
         Ok(names) => names,
@@ -326,11 +325,10 @@ pub fn steps_in(disk: &dyn Disk, place: &Path) -> io::Result<Vec<(u64, PathBuf)>
     Ok(steps)
 }
 
-/// The newest checkpoint in this place that is complete and matches its manifest. One that was cut short is
-/// passed over for the one before it.
+/// Finds the newest checkpoint that matches its manifest, skipping incomplete ones.
 ///
 /// # Errors
-/// When the place cannot be listed.
+/// When the directory cannot be listed.
 pub fn newest_verified(disk: &dyn Disk, place: &Path) -> io::Result<Option<(PathBuf, ReadManifest)>> {
     let steps = steps_in(disk, place)?;
     Ok(steps

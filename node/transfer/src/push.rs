@@ -1,8 +1,7 @@
-//! The sending side of a transfer, without any IO: what to ask next, and what an answer means.
+//! The sender's side of the transfer protocol, as a sans-io state machine.
 //!
-//! The courier drives one [`Push`] for each checkpoint and receiver: it carries the asks and brings back the replies,
-//! in any order. The rule kept here: a piece follows the answer to the one before it in the same file, and every
-//! answer's file and offset are compared with what was asked, so bytes never land where they do not belong.
+//! A [`Push`] offers a manifest, sends the missing files in pieces and then commits. Each file has at most one piece in
+//! flight. Replies may arrive in any order, and their file and offset are checked against the request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,32 +11,32 @@ use holdfast_proto::id::Fence;
 use crate::manifest::ReadManifest;
 use crate::wire::{CheckpointName, Need, PIECE_BYTES, Reply, Request};
 
-/// Files that are sent at once. Four cover the round trip of a metro path; more would only lengthen queues.
+/// Files sent concurrently. Four cover the round-trip time within a metro area; more would only lengthen queues.
 pub const FILES_IN_FLIGHT: usize = 4;
-/// Offers of one checkpoint before the push gives up: each follows a restart of the receiver or damaged bytes.
+/// Maximum offers per push. An offer is repeated when the receiver has lost it or found corrupt data.
 const OFFERS_MAX: u32 = 4;
-/// Answers in a row that moved a file back or sideways before the push gives up.
+/// Maximum consecutive offset mismatches before the push fails.
 const REWINDS_MAX: u32 = 16;
 
-/// Where the body of an ask comes from.
+/// The data that the caller must load as a request's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Body {
-    /// There is none.
+    /// No body.
     Empty,
     /// The bytes of the manifest.
     Manifest,
-    /// A part of a file.
+    /// A byte range of a file.
     Part {
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
-        /// First byte.
+        /// The start of the range.
         offset: u64,
-        /// How many.
+        /// The length of the range.
         bytes: u32,
     },
 }
 
-/// One request to carry.
+/// A request for the caller to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ask {
     /// The request.
@@ -46,19 +45,19 @@ pub struct Ask {
     pub body: Body,
 }
 
-/// Why a push ended without the checkpoint being held.
+/// Why a push failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// The store was shown a newer token: this start is over.
+    /// This attempt has been fenced by a newer token.
     #[error("store has seen a newer fencing token, {}.{}", shown.token, shown.attempt)]
     Stale {
         /// The newer token.
         shown: Fence,
     },
-    /// The receiver asked for, or spoke of, bytes that the manifest does not have.
+    /// Protocol violation: the reply was unexpected, or referred to bytes outside the manifest.
     #[error("receiver referred to bytes outside the manifest")]
     Nonsense,
-    /// The same bytes were refused or damaged again and again.
+    /// The limit on repeated offers or offset mismatches was reached.
     #[error("checkpoint is still incomplete on the receiver after {OFFERS_MAX} offers")]
     NoProgress,
 }
@@ -75,7 +74,7 @@ enum Phase {
     Committing,
 }
 
-/// One checkpoint on its way to one store.
+/// The transfer of one checkpoint to one store.
 #[derive(Debug)]
 pub struct Push {
     name: CheckpointName,
@@ -83,17 +82,17 @@ pub struct Push {
     phase: Phase,
     offers: u32,
     rewinds: u32,
-    /// Files that wait for their turn.
+    /// Files whose next piece is ready to send.
     queue: VecDeque<Need>,
-    /// Files with a piece under way: file → (offset, bytes).
+    /// Unacknowledged pieces: file index → (offset, length).
     flying: BTreeMap<u32, (u64, u32)>,
     outcome: Option<Result<(), PushError>>,
-    /// Rises with each new offer; answers to asks of an earlier round are dropped.
+    /// Incremented whenever the push restarts with a new offer.
     round: u32,
 }
 
 impl Push {
-    /// A push that has not begun.
+    /// Creates a push whose first request is the offer.
     pub fn new(name: CheckpointName, read: Arc<ReadManifest>) -> Self {
         Self {
             name,
@@ -108,17 +107,17 @@ impl Push {
         }
     }
 
-    /// The round that asks belong to now. An answer counts only in the round of its ask: the courier drops the others.
+    /// The current round. The caller must drop replies to requests from earlier rounds.
     pub fn round(&self) -> u32 {
         self.round
     }
 
-    /// How it ended, once it has: the receiver holds the checkpoint durably, or never will by this push.
+    /// The result, once the push has ended. `Ok` means that the checkpoint is durable on the receiver.
     pub fn outcome(&self) -> Option<&Result<(), PushError>> {
         self.outcome.as_ref()
     }
 
-    /// The next request; `None` while answers must come first.
+    /// The next request, or `None` while waiting for replies or after the end.
     pub fn next_ask(&mut self) -> Option<Ask> {
         if self.outcome.is_some() {
             return None;
@@ -167,7 +166,7 @@ impl Push {
         })
     }
 
-    /// Takes in an answer to one of the asks of this round.
+    /// Handles a reply to a request of the current round.
     pub fn reply(&mut self, reply: &Reply) {
         if self.outcome.is_some() {
             return;
@@ -190,10 +189,10 @@ impl Push {
         }
     }
 
-    /// An answer is lost: what became of the request is unknown, and the receiver is asked again where it stands.
+    /// Handles a lost reply by restarting with an offer, which reveals the receiver's progress.
     pub fn lost(&mut self) {
         if self.outcome.is_none() {
-            // A lost connection costs nobody an offer; the courier decides how long it goes on.
+            // Connection failures do not count against `OFFERS_MAX`; the replicator limits those retries.
             self.offers = self.offers.saturating_sub(1);
             self.restart();
         }
@@ -212,7 +211,7 @@ impl Push {
     }
 
     fn took(&mut self, file: u32, offset: u64) -> Result<(), PushError> {
-        // An answer to a piece from before a new offer says nothing about this one.
+        // Ignore acknowledgements of pieces sent before the latest offer.
         let Some((from, bytes)) = self.flying.remove(&file) else {
             return Ok(());
         };
@@ -221,7 +220,7 @@ impl Push {
         }
         self.rewinds = 0;
         if Some(offset) < self.bytes_of(file) {
-            // To the front: a file that has begun is finished before another is opened.
+            // Finish this file before starting another.
             self.queue.push_front(Need { file, offset });
         }
         Ok(())

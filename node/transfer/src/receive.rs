@@ -1,8 +1,7 @@
-//! The answering side of transfers: one node's store, asked by others.
+//! The server side of the transfer protocol.
 //!
-//! The transport hands every request of the transfer class to [`Receiver`]. The rules kept here: the transport's word
-//! for who asks counts, never the message's; only a member of the lease may push, and only as the start it is; only
-//! nodes that hold or run the lease may read.
+//! Requests are authorized by the peer's transport identity. Only nodes that run the lease may push, with a fencing
+//! token that is not stale. Only those nodes and the holders of its checkpoints may read.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -17,25 +16,25 @@ use crate::store::{Committed, Offered, Placed, Store, StoreError};
 use crate::threads::Threads;
 use crate::wire::{Reply, Request};
 
-/// Who may do what with a lease's checkpoints, as this node's replica knows it.
+/// Authorizes access to a lease's checkpoints, based on the local replica.
 pub trait Access: Send + Sync + 'static {
-    /// Whether `from` may push and fence as this start of the lease.
+    /// Whether `from` may push checkpoints and advance the store's fence with this token.
     fn may_push(&self, from: NodeId, lease: LeaseId, fence: Fence) -> Permission;
 
     /// Whether `from` may read the lease's checkpoints.
     fn may_read(&self, from: NodeId, lease: LeaseId) -> Permission;
 }
 
-/// An answer of [`Access`].
+/// An authorization decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permission {
-    /// Yes.
+    /// The request is allowed.
     Granted,
-    /// This replica has not applied what the asker speaks of; the asker tries again.
+    /// This replica may be lagging, so the caller should retry.
     NotYet,
-    /// No, because a newer start of the lease is in the log: this one.
+    /// The log has a newer attempt of the lease, with this fence.
     Stale(Fence),
-    /// No.
+    /// The request is forbidden.
     Denied,
 }
 
@@ -56,10 +55,10 @@ impl<RT: Threads> Receiver<RT> {
         }
     }
 
-    /// Answers one message of node `from`. Blocks on the disk.
+    /// Handles a request from node `from`. Blocks on disk I/O.
     ///
     /// # Errors
-    /// A refusal with its text, when the message is not sound, the asker is not permitted, or the disk fails.
+    /// When the request is invalid or forbidden, or the disk fails.
     pub fn answer(&self, from: NodeId, message: &Bytes) -> Result<Bytes, Refusal> {
         let (request, body) = Request::decode(message).map_err(|error| Refusal(error.to_string()))?;
         if let Some(reply) = self.permit(from, &request)? {
@@ -108,7 +107,7 @@ impl<RT: Threads> Receiver<RT> {
         Ok(Reply::Bytes { file, offset }.encode(&part))
     }
 
-    /// Passes a request, or answers it without the store.
+    /// Returns `None` if the request may proceed, or else the reply to send.
     fn permit(&self, from: NodeId, request: &Request) -> Result<Option<Reply>, Refusal> {
         let permission = match request {
             Request::Fence { lease, fence } => self.access.may_push(from, *lease, *fence),
@@ -126,7 +125,7 @@ impl<RT: Threads> Receiver<RT> {
     }
 }
 
-/// Answers of the protocol stay answers; everything else is a refusal with its reasons.
+/// Converts store errors to replies where the protocol has one, and to rejections otherwise.
 fn reply_or_refuse(answered: Result<Reply, StoreError>) -> Result<Reply, Refusal> {
     match answered {
         Err(StoreError::Stale { shown }) => Ok(Reply::Stale { shown }),

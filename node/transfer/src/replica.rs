@@ -1,8 +1,7 @@
-//! What transfers know of the cluster: this node's replica of the state, and the way to propose.
+//! Transfer decisions based on the replicated state: authorization, replication targets, restore points and retention.
 //!
-//! One [`Replica`] answers for the receiver (who may push, who may read), for the watcher (where to, and the commit)
-//! and for the store (what to keep). The rule kept here: a replica that is behind says so. It refuses for good only
-//! what its own state contradicts.
+//! The local replica may lag, so it denies only requests that its state contradicts and has the caller retry the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,14 +21,14 @@ use crate::target;
 use crate::target::Candidate;
 use crate::watch::Commits;
 
-/// Committed checkpoints of each member that a store keeps: the newest, and one more in case it turns out damaged. As many
-/// of those that name the store itself: it may be the only one left when the holders of all newer ones are gone.
+/// Committed checkpoints retained per rank: the newest, and a fallback in case it is corrupt. A store also retains this
+/// many of those that list it as a holder, in case the holders of all newer ones are lost.
 const KEPT: usize = 2;
 
-/// Gives the state after the last applied entry.
+/// Returns the latest applied state.
 pub type StateView = Arc<dyn Fn() -> Arc<State> + Send + Sync>;
 
-/// This node's knowledge of the cluster.
+/// Reads the local replica's state and proposes commands as this node.
 pub struct Replica {
     own: NodeId,
     state: StateView,
@@ -37,23 +36,23 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// The knowledge of node `own`.
+    /// Creates the handle for node `own`.
     pub fn new(own: NodeId, state: StateView, propose: Arc<dyn Propose>) -> Self {
         Self { own, state, propose }
     }
 
-    /// This node.
+    /// This node's ID.
     pub fn own(&self) -> NodeId {
         self.own
     }
 
-    /// The state now.
+    /// The latest applied state.
     pub fn state(&self) -> Arc<State> {
         (self.state)()
     }
 
-    /// The stores that keep a token for this lease: those that hold something of it, and the one that its next
-    /// checkpoint will go to. Only those that are heard; a silent one cannot be asked, and the log compares as well.
+    /// The other stores to fence before an attempt starts: holders of the lease's checkpoints, and the next replication
+    /// target. Unreachable nodes can be skipped, because the state machine checks the token too.
     pub fn gates(&self, lease: LeaseId) -> Vec<NodeId> {
         let state = self.state();
         let checkpoints = state
@@ -72,9 +71,11 @@ impl Replica {
             .collect()
     }
 
-    /// The saved state that this start resumes from. The first attempt of a placement takes what the log gave it; a
-    /// later one takes the newest that was committed since, this member's own before that of rank 0, as long as
-    /// somebody who holds it can be heard. What a member saved before another one saved what the log gave is behind it.
+    /// The checkpoint from which an attempt resumes.
+    ///
+    /// A placement's first attempt uses the one assigned in the log. Later attempts use the newest committed checkpoint
+    /// with a reachable holder, preferring their own rank to rank 0. They never go back before the assigned step, even
+    /// if another rank wrote it.
     pub fn restore_point(&self, lease: LeaseId, fence: Fence) -> Option<Checkpoint> {
         let state = self.state();
         let lease = state.leases.get(&lease)?;
@@ -106,7 +107,7 @@ impl Replica {
             .map(|checkpoint| self.nearest_first(&state, checkpoint))
     }
 
-    /// The same checkpoint with the holders that can be heard in front: asking a dead one costs seconds of a failover.
+    /// Sorts the holders: this node, then reachable ones. Trying a dead holder adds seconds to a failover.
     fn nearest_first(&self, state: &State, checkpoint: &Checkpoint) -> Checkpoint {
         let mut checkpoint = checkpoint.clone();
         checkpoint
@@ -115,7 +116,7 @@ impl Replica {
         checkpoint
     }
 
-    /// Removes from the store what no lease will resume from. Blocks on the disk.
+    /// Deletes checkpoints from which no lease will resume. Blocks on disk I/O.
     ///
     /// # Errors
     /// When the disk fails.
@@ -123,6 +124,7 @@ impl Replica {
         for id in store.leases()? {
             let state = self.state();
             match state.leases.get(&id) {
+                // This replica has not applied the lease's creation yet.
                 None if id.index > state.applied.index => {}
                 None => store.forget(id)?,
                 Some(lease) if lease.status.is_ended() => store.forget(id)?,
@@ -137,7 +139,7 @@ impl Replica {
     }
 }
 
-/// The fence of the newest start that the log has accepted.
+/// The fence of the newest attempt accepted in the log.
 fn newest_fence(placement: &Placement) -> Fence {
     Fence {
         token: placement.token,
@@ -153,10 +155,10 @@ fn is_ready(state: &State, node: NodeId) -> bool {
         .is_some_and(|node| node.status == NodeStatus::Ready)
 }
 
-/// Which checkpoints of a lease are kept.
+/// The checkpoints of a lease that garbage collection retains.
 struct Keep {
     digests: BTreeSet<Digest>,
-    /// Later steps are on their way to being committed.
+    /// The newest committed step. Later ones are retained because their commit may be pending.
     newest_step: Option<u64>,
 }
 
@@ -223,7 +225,7 @@ impl Access for Replica {
             .checkpoints
             .iter()
             .any(|checkpoint| checkpoint.holders.contains(&from));
-        // A member of a placement that is not applied here yet asks as nobody does.
+        // Any known node may belong to a placement that this replica has not applied yet.
         let is_known = state.nodes.contains_key(&from);
         match (is_member || is_holder, is_known) {
             (true, _) => Permission::Granted,
@@ -234,7 +236,7 @@ impl Access for Replica {
 }
 
 impl Replica {
-    /// Proposes what only a member of a lease's placement may say.
+    /// Proposes a command with this node as the principal.
     fn say(&self, command: Command) -> BoxFuture<'_, Outcome> {
         self.propose.propose(by_node(self.own, command))
     }
@@ -279,7 +281,7 @@ fn targets(state: &State, own: NodeId, lease: LeaseId) -> Vec<NodeId> {
         .iter()
         .all(|candidate| candidate.node == own || !candidate.ready);
     if others_are_silent {
-        // Silent is not alone: the checkpoint waits for one of them rather than being committed with one copy.
+        // An empty list would commit the checkpoint with a single copy. Keep trying the unreachable nodes instead.
         candidates.iter_mut().for_each(|candidate| candidate.ready = true);
     }
     let newest = state.leases.get(&lease).and_then(|lease| lease.checkpoints.last());

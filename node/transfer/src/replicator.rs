@@ -1,8 +1,7 @@
-//! Carries checkpoints between this node's store and those of others.
+//! Replicates checkpoints between the local store and other nodes.
 //!
-//! The executor calls it before a start (`fence`, `restore`) and the watcher calls it for each new checkpoint
-//! (`save`). It moves the sans-io [`Push`] and the pieces of a fetch over the transport, at the pace that the budget
-//! allows. The rule kept here: what it reports as held was verified and synced by the store that said so.
+//! Drives the sans-io [`Push`] over the transport with rate limiting, timeouts and retries. A node counts as a holder
+//! only after it has verified and fsynced the checkpoint.
 
 mod fetch;
 
@@ -27,77 +26,77 @@ use crate::store::{Held, Store, StoreError};
 use crate::threads::Threads;
 use crate::wire::{CheckpointName, Reply, Request, WireError};
 
-/// Longest wait for an answer that takes the other side no more than one write.
+/// Timeout for requests that cost the peer at most one write.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// Longest wait for a commit, in which the other side reads and syncs everything.
+/// Timeout for a commit, in which the peer verifies and fsyncs every file.
 const COMMIT_WAIT: Duration = Duration::from_secs(300);
-/// Longest wait for a gate to acknowledge a token: a dead one must not hold up the start of the work.
+/// Timeout for fencing a store. It is short so that a dead node does not hold up the workload.
 const FENCE_WAIT: Duration = Duration::from_millis(1000);
-/// Losses in a row before a push or a fetch gives this store up for now.
+/// Maximum consecutive retries against one store.
 const LOSSES_MAX: u32 = 5;
-/// The same for a store that has not answered at all: it is probably dead, and there may be another.
+/// The limit before a store's first response. It is probably dead, and another may be available.
 const LOSSES_MAX_UNHEARD: u32 = 1;
-/// Wait after a lost connection, times the number of losses in a row.
+/// The step of the linear backoff between retries.
 const LOSS_WAIT: Duration = Duration::from_millis(100);
 
-/// Why one store did not come to hold a checkpoint, or did not give one.
+/// Why a transfer to or from one peer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CarryError {
-    /// The other node could not be reached, or was lost too often.
+    /// The transport failed, or the peer rejected a request.
     #[error("cannot transfer the checkpoint")]
     Net(#[source] NetError),
-    /// It did not answer in time.
+    /// A request timed out.
     #[error("timed out waiting for node {0}")]
     Silent(NodeId),
-    /// Its replica is behind.
+    /// The peer's replica is lagging.
     #[error("node {0} has not seen this attempt yet")]
     Behind(NodeId),
-    /// Its answer is not one of the protocol.
+    /// The peer sent an invalid response.
     #[error("invalid response from node {node}")]
     Answer {
         /// The node.
         node: NodeId,
-        /// What is wrong with it, when it is its form.
+        /// The decoding error, if the response was malformed.
         #[source]
         source: Option<WireError>,
     },
-    /// The protocol ended without success.
+    /// The push protocol failed.
     #[error(transparent)]
     Push(#[from] PushError),
-    /// The own store failed.
+    /// The local store failed.
     #[error("local checkpoint store failed")]
     Store(#[from] StoreError),
-    /// The other store does not have it.
+    /// The peer does not have the checkpoint.
     #[error("checkpoint not found on node {0}")]
     NotHeld(NodeId),
 }
 
-/// Why a checkpoint was not saved, restored or fenced.
+/// Why saving, restoring or fencing failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CourierError {
-    /// A newer start of the lease exists: this one must not run or save any more.
+    /// A newer attempt of the lease exists, so this one must neither run nor save checkpoints.
     #[error("fenced by a newer attempt of the lease")]
     Stale {
         /// The newer token.
         shown: Fence,
     },
-    /// The own store failed, or the work's folder is not a checkpoint.
+    /// The local store failed, or the workload's directory is not a valid checkpoint.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Not one other store took it, or had it; the last reason.
+    /// The transfer failed with every peer. Holds the last error.
     #[error("no other node accepted or had the checkpoint")]
     Nobody(#[source] Option<Box<CarryError>>),
 }
 
-/// What became of showing a token.
+/// The result of fencing the stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shown {
-    /// Stores that did not acknowledge it in time. What an old start pushes there lies on a path of its own, and only
-    /// the log could make it visible, which compares the token itself.
+    /// Stores that did not acknowledge the token in time. This is safe: a stale attempt pushes to its own directory,
+    /// and the state machine rejects its commit.
     pub silent: Vec<NodeId>,
 }
 
-/// Carries checkpoints for one node. Cheap to clone.
+/// Pushes and fetches checkpoints for one node. Cheap to clone.
 pub struct Courier<RT = TokioRuntime> {
     own: NodeId,
     store: Arc<Store>,
@@ -107,7 +106,7 @@ pub struct Courier<RT = TokioRuntime> {
     runtime: PhantomData<fn() -> RT>,
 }
 
-// Derived, it would ask a clone of the runtime.
+// A derived impl would require `RT: Clone`.
 impl<RT> Clone for Courier<RT> {
     fn clone(&self) -> Self {
         Self {
@@ -122,7 +121,7 @@ impl<RT> Clone for Courier<RT> {
 }
 
 impl<RT: Threads> Courier<RT> {
-    /// Carries for node `own`, whose store this is, at no more than this rate.
+    /// Creates the replicator of node `own`. Pushes are limited to `max_bytes_per_s`.
     pub fn new(
         own: NodeId,
         store: Arc<Store>,
@@ -141,12 +140,12 @@ impl<RT: Threads> Courier<RT> {
         }
     }
 
-    /// The own store.
+    /// The local store.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
 
-    /// Takes in a round trip of Raft's traffic: bulk gives way when they grow.
+    /// Feeds a sample of Raft's round-trip time to the rate limiter, which backs off when it rises.
     pub fn observe_round_trip(&self, round_trip_us: u64) {
         let now_ms = self.clock.boot_ms();
         self.budget
@@ -155,10 +154,10 @@ impl<RT: Threads> Courier<RT> {
             .observe_round_trip(now_ms, round_trip_us);
     }
 
-    /// Shows the coming token to the own store and to the gates, before anything of that start runs.
+    /// Records an attempt's fencing token in the local store and on the given nodes. Must precede the attempt's start.
     ///
     /// # Errors
-    /// [`CourierError::Stale`] when a store was shown a newer one; a store error when the own disk fails.
+    /// [`CourierError::Stale`] if a store has seen a newer token, or a store error if the local disk fails.
     pub async fn fence(&self, lease: LeaseId, fence: Fence, gates: &[NodeId]) -> Result<Shown, CourierError> {
         let store = self.store.clone();
         blocking::<RT, _>(move || store.show(lease, fence))
@@ -184,11 +183,11 @@ impl<RT: Threads> Courier<RT> {
         Ok(Shown { silent })
     }
 
-    /// Saves a complete checkpoint of local work: into the own store, then into the first of the targets that takes
-    /// it. Without targets (a cluster of one) the own store is all there is.
+    /// Copies a workload's checkpoint into the local store, then pushes it to the first target that accepts it. Without
+    /// targets, as in a single-node cluster, the local copy suffices.
     ///
     /// # Errors
-    /// When the folder is not a complete checkpoint, the start is over, or no target took it.
+    /// When the checkpoint is incomplete, the attempt is fenced or every target fails.
     pub async fn save(
         &self,
         name: CheckpointName,
@@ -226,11 +225,11 @@ impl<RT: Threads> Courier<RT> {
         }
     }
 
-    /// Brings a checkpoint into a folder of local work, as the start `fence`: from the own store when it is there,
-    /// else from a holder, through the own store. The folder shows it whole or not at all.
+    /// Atomically restores a checkpoint into a workload's directory. If the local store lacks it, fetches it from a
+    /// holder first, under the token `fence`.
     ///
     /// # Errors
-    /// When no holder gave it, the start is over, or the own disk fails.
+    /// When every holder fails, the attempt is fenced or the local disk fails.
     pub async fn restore(
         &self,
         lease: LeaseId,
@@ -250,7 +249,7 @@ impl<RT: Threads> Courier<RT> {
             self.fetch_from_any(name, checkpoint).await?;
         }
         match self.bring(lease, manifest, into).await {
-            // The own copy has rotted. Others may have it whole, and it must not stand in their way.
+            // Discard the corrupt local copy first, or it would shadow the fetched one.
             Err(StoreError::Manifest(flaw)) => {
                 tracing::warn!(%lease, step = name.step, %flaw, "local checkpoint copy is corrupt; fetching it again");
                 let store = self.store.clone();
@@ -279,7 +278,7 @@ impl<RT: Threads> Courier<RT> {
         Err(CourierError::Nobody(last))
     }
 
-    /// Pushes a checkpoint of the own store to another.
+    /// Pushes a checkpoint from the local store to one peer.
     async fn push(&self, to: NodeId, name: CheckpointName, read: Arc<ReadManifest>) -> Result<(), CarryError> {
         let (store, digest) = (self.store.clone(), read.digest);
         let found = blocking::<RT, _>(move || store.find(name.lease, digest)).await?;
@@ -313,7 +312,7 @@ impl<RT: Threads> Courier<RT> {
                 }
                 Err(error) if losses < losses_max(&error, heard) => {
                     losses += 1;
-                    // What is still under way belongs to the lost round; the next one must not wait for it.
+                    // Cancel the failed round's requests, so that the next round does not wait for them.
                     flying.clear();
                     push.lost();
                     RT::sleep(LOSS_WAIT * losses).await;
@@ -323,7 +322,7 @@ impl<RT: Threads> Courier<RT> {
         }
     }
 
-    /// Carries one ask of a push and brings back its answer.
+    /// Loads a push request's body, sends it and returns the reply.
     async fn carry(&self, to: NodeId, held: Arc<Held>, ask: Ask) -> Result<Reply, CarryError> {
         let body = match ask.body {
             Body::Empty => Vec::new(),
@@ -343,7 +342,7 @@ impl<RT: Threads> Courier<RT> {
         self.ask(to, &ask.request, &body, wait).await.map(|(reply, _)| reply)
     }
 
-    /// Waits until the budget allows so many bytes.
+    /// Waits until the rate limit allows `bytes`.
     async fn pace(&self, bytes: u64) {
         let now_ms = self.clock.boot_ms();
         let wait_ms = self
@@ -377,7 +376,7 @@ impl<RT: Threads> Courier<RT> {
     }
 }
 
-/// How often in a row the same node is asked again after this error; 0 when asking again cannot help.
+/// The retry limit for an error; 0 if it is permanent.
 fn losses_max(error: &CarryError, heard: bool) -> u32 {
     match error {
         CarryError::Behind(_) => LOSSES_MAX,
@@ -399,7 +398,7 @@ fn stale(error: StoreError) -> CourierError {
     }
 }
 
-/// Runs work on the store away from the async tasks.
+/// Runs a store operation on a blocking thread.
 async fn blocking<RT: Threads, T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {

@@ -1,8 +1,6 @@
-//! What a start of a lease needs of transfers: the token shown, the saved state brought, and the watch kept.
+//! Checkpoint handling for each run (one attempt of a lease on this node): fence, restore, then watch.
 //!
-//! The executor's surroundings call `prepare` before they report a member as prepared, and `follow` at each look at
-//! what runs here. The rule kept here: fence first, run second. No saved state is brought before every gate that can
-//! be heard has refused the starts before this one.
+//! Fencing comes first, so that every reachable store rejects earlier attempts before the checkpoint is restored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,12 +20,11 @@ use crate::replicator::{Courier, CourierError};
 use crate::threads::Threads;
 use crate::watch::{LOOK_EVERY, LOOK_EVERY_UNASKED, Watched, Watcher};
 
-/// Time between two looks at what the store may give up.
+/// Interval between garbage collections of the store.
 const HOUSE_EVERY: Duration = Duration::from_secs(10);
 
-/// A watcher that runs.
 struct Watching {
-    /// Closed once the watcher has ended.
+    /// Signals that the run has ended. Closed once the watcher has exited.
     ended: watch::Sender<bool>,
     task: AbortHandle,
 }
@@ -35,7 +32,7 @@ struct Watching {
 /// Starts a task, from any thread.
 pub type Spawn = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
 
-/// Transfers for the starts on this node.
+/// Manages the checkpoint watchers of this node's runs.
 pub struct Starts<RT = TokioRuntime> {
     courier: Courier<RT>,
     replica: Arc<Replica>,
@@ -44,7 +41,7 @@ pub struct Starts<RT = TokioRuntime> {
 }
 
 impl<RT: Threads> Starts<RT> {
-    /// Transfers whose tasks are started this way.
+    /// Creates a manager that starts its watchers with `spawn`.
     pub fn new(courier: Courier<RT>, replica: Arc<Replica>, spawn: Spawn) -> Self {
         Self {
             courier,
@@ -54,7 +51,7 @@ impl<RT: Threads> Starts<RT> {
         }
     }
 
-    /// What `prepare` needs, for a task of its own.
+    /// Returns a handle with which another task can prepare runs.
     pub fn preparing(&self) -> Preparing<RT> {
         Preparing {
             courier: self.courier.clone(),
@@ -62,10 +59,12 @@ impl<RT: Threads> Starts<RT> {
         }
     }
 
-    /// Keeps a watcher beside each start that may save itself. A start that is over is looked at once more, and its
-    /// watcher ends by itself. `runs` are those that have a folder here, over or not; `folder_of` says which
-    /// `HOLDFAST_CHECKPOINT_DIR` one has.
+    /// Starts a watcher for each active run. The watcher of an ended run scans once more and exits.
+    ///
+    /// `runs` lists every run with a directory on this node, ended or not. The callback returns a run's
+    /// `HOLDFAST_CHECKPOINT_DIR`.
     pub fn follow(&mut self, state: &State, runs: &[RunKey], folder_of: impl Fn(RunKey) -> PathBuf) {
+        // Keep an exited watcher's entry until its run ends, so that it is not restarted.
         self.watching
             .retain(|_, watching| !watching.ended.is_closed() || !*watching.ended.borrow());
         for run in runs {
@@ -76,7 +75,7 @@ impl<RT: Threads> Starts<RT> {
                     let (ended, when_ended) = watch::channel(false);
                     let (watch, task) = abortable(watcher.run(when_ended));
                     (self.spawn)(Box::pin(async move {
-                        // How it ended is said by its silence.
+                        // Exiting closes the `ended` channel, so the result is not needed.
                         let _ = watch.await;
                     }));
                     self.watching.insert(*run, Watching { ended, task });
@@ -92,7 +91,7 @@ impl<RT: Threads> Starts<RT> {
         }
     }
 
-    /// Removes what no lease will resume from, again and again. Runs until it is dropped.
+    /// Periodically deletes checkpoints from which no lease will resume. Runs until dropped.
     pub async fn keep_house(courier: Courier<RT>, replica: Arc<Replica>) {
         loop {
             let (store, replica) = (courier.store().clone(), replica.clone());
@@ -116,13 +115,13 @@ impl<RT> Drop for Starts<RT> {
     }
 }
 
-/// How a start stands in the log.
+/// A run's phase in the replicated state.
 enum Standing<'a> {
-    /// It was accepted and its end is not known.
+    /// Accepted, and not known to have ended.
     Runs(&'a Lease, &'a Placement, &'a Member),
-    /// It is being prepared.
+    /// Still being prepared.
     Before,
-    /// It has ended, or a newer one exists.
+    /// Ended or superseded.
     Over,
 }
 
@@ -149,7 +148,6 @@ impl<'a> Standing<'a> {
     }
 }
 
-/// What the watcher of a start that runs must know.
 fn watched(lease: &Lease, placement: &Placement, member: &Member, folder: PathBuf) -> Watched {
     let is_asked = lease.requested.workload.checkpoints;
     Watched {
@@ -166,17 +164,17 @@ fn watched(lease: &Lease, placement: &Placement, member: &Member, folder: PathBu
     }
 }
 
-/// Prepares starts.
+/// Fences the stores and restores a checkpoint before a run starts.
 pub struct Preparing<RT = TokioRuntime> {
     courier: Courier<RT>,
     replica: Arc<Replica>,
 }
 
 impl<RT: Threads> Preparing<RT> {
-    /// Shows the coming token to the gates, then brings the newest saved state into the start's own folder.
+    /// Fences the stores, then restores the checkpoint to resume from, if any, into the run's directory.
     ///
     /// # Errors
-    /// When a newer start exists, or the saved state could not be brought.
+    /// When a newer attempt exists, or the restore fails.
     pub async fn prepare(&self, lease: LeaseId, fence: Fence, folder: &Path) -> Result<(), CourierError> {
         let shown = self.courier.fence(lease, fence, &self.replica.gates(lease)).await?;
         if !shown.silent.is_empty() {

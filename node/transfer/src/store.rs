@@ -1,10 +1,13 @@
-//! A node's store of checkpoints: whole, verified, durable, and fenced.
+//! A node's durable, fenced checkpoint store. All calls block on disk I/O.
 //!
-//! `<root>/lease-N/` holds the newest token shown (`fence.json`), complete checkpoints
-//! (`t<era>.<index>-e<epoch>-a<attempt>-r<rank>/step-N/`) and, under `incoming/`, those that are still arriving. The
-//! receiver, the watcher of local work and the fetcher write it; restores read it. All calls block. The rules kept
-//! here: a checkpoint gets its place by one rename after everything in it was verified and synced; nothing older
-//! than the newest token shown gets a place; files in place are never written again, so they may be linked.
+//! `<root>/lease-N/` contains:
+//!
+//! - `fence.json`: the highest fencing token seen
+//! - `t<era>.<index>-e<epoch>-a<attempt>-r<rank>/step-N/`: complete checkpoints
+//! - `incoming/`: partial transfers
+//!
+//! A checkpoint is published by one atomic rename, after its files are verified and fsynced, and only if its token is
+//! not stale. Published files are immutable, so checkpoints can share them through hard links.
 
 mod durable;
 mod staging;
@@ -24,28 +27,28 @@ use crate::wire::{CheckpointName, Need, PIECE_BYTES};
 const FENCE_NAME: &str = "fence.json";
 const INCOMING_NAME: &str = "incoming";
 
-/// Why the store did not do something.
+/// Why a store operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// A newer token was shown; nothing of this one is taken any more.
+    /// The attempt has been fenced by a newer token.
     #[error("store has seen a newer fencing token, {}.{}", shown.token, shown.attempt)]
     Stale {
-        /// The newest token shown.
+        /// The highest token seen.
         shown: Fence,
     },
-    /// The manifest or what it names is not sound.
+    /// The manifest or one of its files is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// The manifest is of another step than its name.
+    /// The checkpoint's name and manifest have different steps.
     #[error("the manifest of step {manifest} was offered as step {named}")]
     OtherStep {
-        /// From the name.
+        /// The step in the name.
         named: u64,
-        /// From the manifest.
+        /// The step in the manifest.
         manifest: u64,
     },
-    /// The same start saved the same step twice with different content.
-    #[error("step {step} of this start is held with other content")]
+    /// One attempt saved the same step twice with different content.
+    #[error("this attempt already saved step {step} with different content")]
     Conflict {
         /// The step.
         step: u64,
@@ -53,13 +56,13 @@ pub enum StoreError {
     /// No offer of this checkpoint is open.
     #[error("this checkpoint was not offered")]
     NotOffered,
-    /// A file that the manifest does not have.
+    /// The file index is out of range.
     #[error("the manifest has no file {0}")]
     NoSuchFile(u32),
-    /// More bytes than the manifest gives the file.
+    /// A piece extends past the file's size in the manifest.
     #[error("file {file} would exceed its size in the manifest")]
     TooLong {
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
     },
     /// The checkpoint is not in this store.
@@ -68,38 +71,38 @@ pub enum StoreError {
     /// The file system failed.
     #[error("cannot {action} {path}")]
     Disk {
-        /// What was attempted.
+        /// The operation.
         action: &'static str,
-        /// On what.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
 }
 
-/// What an offer was answered with.
+/// The result of [`Store::offer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Offered {
-    /// It is here already, whole.
+    /// The checkpoint is already stored.
     Held,
-    /// These files are missing or not whole.
+    /// These files are missing or incomplete.
     Needed(Vec<Need>),
 }
 
-/// What became of a piece.
+/// The result of writing a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
-    /// Written; the file ends here now.
+    /// The piece was written. Holds the file's new length.
     Took(u64),
-    /// Not written; the file ends here.
+    /// The offset did not match, so nothing was written. Holds the file's length.
     At(u64),
 }
 
-/// What a commit was answered with.
+/// The result of [`Store::commit`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Committed {
-    /// In its place, verified and durable.
+    /// The checkpoint is verified, published and durable.
     Held,
     /// These files did not match; they were removed and must be sent again.
     Corrupt(Vec<u32>),
@@ -108,30 +111,30 @@ pub enum Committed {
 /// A complete checkpoint in the store.
 #[derive(Debug, Clone)]
 pub struct Held {
-    /// Where it lies.
+    /// Its directory.
     pub folder: PathBuf,
     /// Its manifest.
     pub read: ReadManifest,
 }
 
-/// The store.
+/// The checkpoints and fencing tokens on this node's disk.
 #[derive(Debug)]
 pub struct Store {
-    /// Folders of local work are on it, too.
+    /// Also used for workloads' directories.
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    /// Tokens shown, as on disk. Held while a token is written or a checkpoint gets its place, so that no place is
-    /// given to a token that has just become old.
+    /// Caches each lease's `fence.json`. Locked while writing a token or publishing a checkpoint, so that a token
+    /// cannot become stale between the check and the rename.
     fences: Mutex<BTreeMap<LeaseId, Fence>>,
-    /// Manifests of open offers, so that a piece does not read one from disk.
+    /// Caches the manifests of open offers, to avoid a disk read per piece.
     open: Mutex<BTreeMap<CheckpointName, Arc<ReadManifest>>>,
 }
 
 impl Store {
-    /// Opens the store of a node, which is made when it is missing.
+    /// Opens the store, creating it if needed.
     ///
     /// # Errors
-    /// When the folder cannot be made.
+    /// When the directory cannot be created.
     pub fn open(disk: Arc<dyn Disk>, root: PathBuf) -> Result<Self, StoreError> {
         durable::create_folder(&*disk, &root)?;
         Ok(Self {
@@ -142,15 +145,16 @@ impl Store {
         })
     }
 
-    /// The disk that it is on, and that local work saves itself on.
+    /// The disk of the store and of workloads' directories.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
-    /// Shows a token: from now on nothing older is taken. Durable when it returns.
+    /// Durably records a fencing token. Older ones are rejected from then on.
     ///
     /// # Errors
-    /// [`StoreError::Stale`] when a newer one was shown; a disk error means that the token may or may not count.
+    /// [`StoreError::Stale`] if the store has seen a newer token. After a disk error, the token may or may not be
+    /// recorded.
     pub fn show(&self, lease: LeaseId, fence: Fence) -> Result<(), StoreError> {
         let mut fences = self.fences();
         let shown = self.shown_in(&mut fences, lease)?;
@@ -167,10 +171,10 @@ impl Store {
         Ok(())
     }
 
-    /// The newest token shown for a lease.
+    /// The highest fencing token seen for a lease.
     ///
     /// # Errors
-    /// When the disk does not say.
+    /// When `fence.json` cannot be read.
     pub fn shown(&self, lease: LeaseId) -> Result<Fence, StoreError> {
         self.shown_in(&mut self.fences(), lease)
     }
@@ -197,7 +201,7 @@ impl Store {
         Ok(bytes)
     }
 
-    /// Refuses a token that is older than the newest shown.
+    /// Rejects a stale token.
     fn check(&self, name: &CheckpointName) -> Result<(), StoreError> {
         let shown = self.shown(name.lease)?;
         if name.fence < shown {
@@ -207,10 +211,10 @@ impl Store {
         }
     }
 
-    /// All complete checkpoints of a lease; one whose manifest cannot be read is passed over.
+    /// Lists a lease's complete checkpoints, skipping those with an unreadable manifest.
     ///
     /// # Errors
-    /// When the folder cannot be listed.
+    /// When a directory cannot be listed.
     pub fn held(&self, lease: LeaseId) -> Result<Vec<Held>, StoreError> {
         let folder = self.lease_folder(lease);
         let mut held = Vec::new();
@@ -229,18 +233,18 @@ impl Store {
         Ok(held)
     }
 
-    /// The checkpoint with this manifest, if it is here.
+    /// Finds a checkpoint by its manifest's digest.
     ///
     /// # Errors
-    /// When the folder cannot be listed.
+    /// When a directory cannot be listed.
     pub fn find(&self, lease: LeaseId, manifest: Digest) -> Result<Option<Held>, StoreError> {
         Ok(self.held(lease)?.into_iter().find(|held| held.read.digest == manifest))
     }
 
-    /// Reads a part of a file of a checkpoint that is here; at most [`PIECE_BYTES`].
+    /// Reads at most [`PIECE_BYTES`] from a file of a stored checkpoint.
     ///
     /// # Errors
-    /// When it is not here, or cannot be read.
+    /// When the file is missing or unreadable.
     pub fn read(&self, held: &Held, file: u32, offset: u64, bytes: u32) -> Result<Vec<u8>, StoreError> {
         let wanted = file_of(&held.read.manifest, file)?;
         let (opened, size) = manifest::open_file(&*self.disk, &held.folder, wanted)?;
@@ -256,10 +260,10 @@ impl Store {
         Ok(buffer)
     }
 
-    /// Takes a checkpoint from a folder of local work into the store: copied, verified, synced, in its place.
+    /// Copies a checkpoint from a workload's directory, then verifies, fsyncs and publishes it.
     ///
     /// # Errors
-    /// When the folder is not a complete checkpoint, the token is old, or the disk fails.
+    /// When the checkpoint is incomplete, the token is stale or the disk fails.
     pub fn take_in(&self, name: CheckpointName, folder: &Path) -> Result<ReadManifest, StoreError> {
         let read = manifest::read_manifest(&*self.disk, folder)?;
         if let Offered::Needed(needs) = self.offer(name, &read.bytes)? {
@@ -279,11 +283,10 @@ impl Store {
         Ok(read)
     }
 
-    /// Copies a checkpoint out of the store into a folder of local work, checking every byte on the way. The copy
-    /// appears whole, by one rename.
+    /// Copies a checkpoint into a workload's directory, verifying every file. The copy appears atomically.
     ///
     /// # Errors
-    /// When it is not here, does not match its manifest any more, or the disk fails.
+    /// When the checkpoint is missing or corrupt, or the disk fails.
     pub fn restore(&self, lease: LeaseId, manifest: Digest, into: &Path) -> Result<(), StoreError> {
         let held = self.find(lease, manifest)?.ok_or(StoreError::NotHeld)?;
         let step = held.read.manifest.step;
@@ -312,7 +315,7 @@ impl Store {
         durable::sync_folder(&*self.disk, into)
     }
 
-    /// Removes the checkpoint with this manifest: it was found damaged.
+    /// Deletes every copy of a corrupt checkpoint, identified by its manifest's digest.
     ///
     /// # Errors
     /// When the disk fails.
@@ -322,11 +325,11 @@ impl Store {
             .try_for_each(|held| durable::remove_folder(&*self.disk, &held.folder))
     }
 
-    /// Removes every complete checkpoint of a lease that is not to be kept, and offers of older tokens. Whoever decides
-    /// that knows of the starts up to `known`: what a later one saved stays.
+    /// Deletes the lease's checkpoints for which `keep` is false, and offers with stale tokens. Checkpoints of attempts
+    /// newer than `known` are retained, because the caller's replica has not seen those attempts.
     ///
     /// # Errors
-    /// When the disk fails; what was removed stays removed.
+    /// When the disk fails. Earlier deletions are not undone.
     pub fn retain(&self, lease: LeaseId, known: Fence, keep: impl Fn(&ReadManifest) -> bool) -> Result<(), StoreError> {
         for held in self.held(lease)? {
             let saved_by = held.folder.parent().and_then(staging::fence_of);
@@ -340,7 +343,7 @@ impl Store {
             .into_iter()
             .filter(|path| is_start(path))
         {
-            // Fails, and should, on a folder that still holds a checkpoint.
+            // Removes only empty directories, so failure is expected.
             let _ = self.disk.remove_dir(&start);
         }
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
@@ -351,7 +354,7 @@ impl Store {
             .map(|name| self.incoming_folder(name))
             .collect();
         for folder in durable::list(&*self.disk, &lease_folder.join(INCOMING_NAME))? {
-            // An offer of the present token that a restart has forgotten is continued by the next one.
+            // Keep partial transfers with the current token: they can resume after a restart.
             if !current.contains(&folder) && staging::fence_of(&folder).is_none_or(|fence| fence < shown) {
                 durable::remove_folder(&*self.disk, &folder)?;
             }
@@ -359,7 +362,7 @@ impl Store {
         Ok(())
     }
 
-    /// Removes everything of a lease that has ended, its token too.
+    /// Deletes all data of an ended lease, including its fencing token.
     ///
     /// # Errors
     /// When the disk fails.
@@ -374,7 +377,7 @@ impl Store {
         Ok(())
     }
 
-    /// The leases that have a folder here.
+    /// The leases that have a directory in the store.
     ///
     /// # Errors
     /// When the store cannot be listed.
@@ -385,7 +388,7 @@ impl Store {
     }
 
     fn fences(&self) -> MutexGuard<'_, BTreeMap<LeaseId, Fence>> {
-        // Entries mirror files that are written whole, so a panicking holder leaves nothing half done.
+        // Entries mirror atomically written files, so a poisoned lock still holds consistent data.
         self.fences.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -394,7 +397,7 @@ impl Store {
     }
 }
 
-/// Whether this is the folder of one start's checkpoints.
+/// Whether `path` is the directory of one attempt's checkpoints.
 fn is_start(path: &Path) -> bool {
     path.file_name()
         .and_then(|name| name.to_str())

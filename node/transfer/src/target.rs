@@ -1,8 +1,7 @@
-//! Which store a checkpoint goes to.
+//! Chooses the store to which a checkpoint is replicated.
 //!
-//! Pure: the watcher asks with what its replica knows. The rules kept here: another zone before the same zone, a
-//! store that has the lease's earlier checkpoints before one that has not (most of the bytes are there already), and
-//! otherwise the choice is spread over the nodes by the lease's id, so that no single store takes everything.
+//! Prefers another zone, then a holder of the lease's previous checkpoint, which has most of the bytes already.
+//! Rendezvous hashing on the lease ID breaks ties and spreads the load.
 
 use holdfast_proto::id::{LeaseId, NodeId, ZoneId};
 
@@ -13,7 +12,7 @@ pub struct Candidate {
     pub node: NodeId,
     /// Its failure domain.
     pub zone: ZoneId,
-    /// It is heard and may be given things to keep.
+    /// Whether it is reachable and may receive checkpoints.
     pub ready: bool,
 }
 
@@ -72,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn another_zone_comes_first_and_a_silent_node_not_at_all() {
+    fn other_zones_come_first_and_unreachable_nodes_are_excluded() {
         check(
             &[(1, "a", true), (2, "a", true), (3, "b", true), (4, "b", false)],
             &[],

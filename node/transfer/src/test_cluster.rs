@@ -63,7 +63,7 @@ impl Cluster {
         }
     }
 
-    /// A node with a store that answers, and its courier.
+    /// Adds a node that serves its store, and returns its replicator.
     pub(crate) fn node(&self, id: u64) -> Courier {
         let own = NodeId(id);
         let store =
@@ -77,17 +77,17 @@ impl Cluster {
         self.network.remove(NodeId(id));
     }
 
-    /// The folder that work saves itself in.
+    /// The workload's checkpoint directory.
     pub(crate) fn work(&self) -> PathBuf {
         self.place.path().join("work")
     }
 
-    /// Makes a complete checkpoint as work does: whole, then renamed.
+    /// Writes a checkpoint as a workload does: to a temporary directory, which is then renamed.
     pub(crate) fn checkpoint(&self, step: u64, files: &[(&str, Vec<u8>)]) -> PathBuf {
         self.checkpoint_bent(step, files, |_| {})
     }
 
-    /// The same, with something done to the folder before it is renamed.
+    /// Like `checkpoint`, but lets the caller corrupt the directory before the rename.
     pub(crate) fn checkpoint_bent(&self, step: u64, files: &[(&str, Vec<u8>)], bend: impl Fn(&Path)) -> PathBuf {
         let temporary = self.work().join(format!("{}.tmp", step_name(step)));
         write(&temporary, step, files);

@@ -1,7 +1,6 @@
-//! Where transfers run: an async runtime that also has threads for work on the disk.
+//! Runs blocking disk I/O from async code, on tokio or in the simulator, where it takes no time.
 //!
-//! The production node carries on tokio, the simulator on a runtime of its own, where the disk takes no time. The rule kept
-//! here: work that was begun is finished, whether somebody waits for it or not.
+//! Once started, an operation runs to completion even if its future is dropped.
 
 use std::future::Future;
 
@@ -10,12 +9,13 @@ use openraft_rt_tokio::TokioRuntime;
 
 /// A runtime with threads that may block.
 pub trait Threads: AsyncRuntime {
-    /// Runs work away from the async tasks. None when the runtime shuts down; a panic of the work goes on here.
+    /// Runs `work` on a blocking thread and propagates its panic. Returns `None` if the runtime is shutting down.
     fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static)
     -> impl Future<Output = Option<T>> + Send;
 }
 
-/// On tokio's pool: the runtime's own way starts a thread for each call, which a look at every lease's folder would do all day.
+/// Uses tokio's blocking pool. `AsyncRuntime`'s own method starts a thread per call, which is too costly for polling
+/// every lease's directory.
 impl Threads for TokioRuntime {
     async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         match tokio::task::spawn_blocking(work).await {

@@ -1,8 +1,7 @@
-//! Watches one start of a lease for new checkpoints, saves them, and has them committed.
+//! Polls a workload's directory for new checkpoints, replicates them and proposes their commit.
 //!
-//! The executor spawns one [`Watcher`] beside the work and tells it when the work has ended. The rules kept here: a
-//! checkpoint is proposed only after another store has acknowledged it as durable; the newest comes first, and one
-//! that was overtaken while it was on its way is not missed; a folder that is not sound is tried once.
+//! A checkpoint is proposed only after its replication target reports it durable. The newest is handled first, but a
+//! transfer in progress is completed even if a newer one appears. An invalid directory is tried only once.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,81 +25,81 @@ use crate::store::StoreError;
 use crate::threads::Threads;
 use crate::wire::CheckpointName;
 
-/// Time between two looks at the folder of work that said it saves itself. A look lists one folder.
+/// Poll interval for workloads that declare checkpoints. Each poll lists one directory.
 pub const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Time between two looks for work that did not say so, and may do it still.
+/// Poll interval for other workloads, which may still write checkpoints.
 pub const LOOK_EVERY_UNASKED: Duration = Duration::from_secs(1);
-/// Wait after a save or a proposal that failed for a reason that may pass, doubled with each failure.
+/// Initial exponential backoff after a transient failure to save or propose.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// Unsound folders that are remembered.
+/// Maximum number of invalid directories remembered.
 const UNSOUND_MAX: usize = 64;
-/// Longest reason that goes into the log.
+/// Maximum length of a reason written to the Raft log.
 const REASON_CHARS: usize = 300;
 
-/// What the watcher needs of the cluster.
+/// The watcher's interface to the replicated state.
 pub trait Commits: Send + Sync + 'static {
-    /// The stores to try for this lease, best first, by what this replica knows now.
+    /// The lease's replication targets, best first, according to the local replica.
     fn targets(&self, lease: LeaseId) -> Vec<NodeId>;
 
-    /// Proposes the checkpoint as committed.
+    /// Proposes the checkpoint's commit.
     fn commit(&self, lease: LeaseId, fence: Fence, checkpoint: Checkpoint) -> BoxFuture<'_, Outcome>;
 
-    /// Has the tenant told that a step's folder is not a sound checkpoint, and why.
+    /// Reports to the tenant that an invalid checkpoint was skipped, and why.
     fn pass_over(&self, lease: LeaseId, fence: Fence, step: u64, reason: String) -> BoxFuture<'_, Outcome>;
 }
 
-/// What is watched.
+/// The attempt and directory that a [`Watcher`] polls.
 #[derive(Debug, Clone)]
 pub struct Watched {
     /// The lease.
     pub lease: LeaseId,
-    /// The start.
+    /// The attempt's fencing token.
     pub fence: Fence,
-    /// The member of the gang.
+    /// The rank within the gang.
     pub rank: u32,
-    /// The work's `HOLDFAST_CHECKPOINT_DIR`.
+    /// The workload's `HOLDFAST_CHECKPOINT_DIR`.
     pub folder: PathBuf,
-    /// The newest step that is committed already, such as the one that the start resumed from.
+    /// The newest step already committed, such as the one from which the attempt resumed.
     pub restored: Option<u64>,
-    /// Time between two looks.
+    /// The poll interval.
     pub look_every: Duration,
 }
 
-/// How watching ended.
+/// Why a watcher exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchEnd {
-    /// The work has ended and its last checkpoint is committed, or there was none, or it was given up.
+    /// The workload has ended. Its last checkpoint, if any, was committed or abandoned.
     Finished,
-    /// A newer start of the lease exists: nothing of this one is taken any more.
+    /// A newer attempt of the lease has fenced this one.
     Stale,
 }
 
-/// What may be saved next, judged from one look at the folder. Sans-io.
+/// Tracks the steps that have been handled, to select the next checkpoint.
 #[derive(Debug, Default)]
 pub struct Course {
-    /// The newest step that is done with: committed, refused, or restored from.
+    /// The newest step that was committed, rejected or restored.
     done: Option<u64>,
-    /// Folders that are not checkpoints, by step, and are not looked at again while their manifests stay the same.
+    /// Manifest fingerprints of invalid directories, by step. Each is skipped until its manifest changes.
     unsound: BTreeMap<u64, Digest>,
 }
 
-/// A folder that says it is a checkpoint.
+/// A `step-N` directory that has a manifest, but whose files are not verified yet.
 #[derive(Debug)]
 pub struct Seen {
-    /// The step that it is named after.
+    /// The step in its name.
     pub step: u64,
-    /// Where it is.
+    /// Its path.
     pub path: PathBuf,
-    /// Tells whether its manifest has changed.
+    /// A fingerprint for detecting changes: the digest of the manifest, or of its parse error.
     pub mark: Digest,
-    /// What is wrong with its manifest, if that shows without a look at the files.
+    /// The error, if the manifest itself is invalid.
     pub flaw: Option<ManifestError>,
 }
 
 impl Seen {
-    /// `None` for a folder that has no manifest, or none any more.
+    /// Returns `None` if the manifest is missing or unreadable.
     fn at(disk: &dyn Disk, step: u64, path: PathBuf) -> Option<Self> {
         let (mark, flaw) = match manifest::read_manifest(disk, &path) {
             Ok(read) => {
@@ -116,7 +115,7 @@ impl Seen {
 }
 
 impl Course {
-    /// A course that begins after the step that the start resumed from.
+    /// Creates a tracker that ignores steps up to and including `restored`.
     pub fn new(restored: Option<u64>) -> Self {
         Self {
             done: restored,
@@ -124,9 +123,9 @@ impl Course {
         }
     }
 
-    /// The newest checkpoint in the folder that is not done with yet. Blocks on the disk.
+    /// Finds the newest checkpoint that has not been handled. Blocks on disk I/O.
     pub fn look(&self, disk: &dyn Disk, folder: &Path) -> Option<Seen> {
-        // A folder that cannot be listed now is listed again at the next look.
+        // The next poll retries a failed listing.
         let steps = manifest::steps_in(disk, folder).ok()?;
         let newer = steps
             .into_iter()
@@ -136,15 +135,15 @@ impl Course {
             .find(|seen| self.unsound.get(&seen.step) != Some(&seen.mark))
     }
 
-    /// Nothing up to this step is looked at again.
+    /// Marks this step and all earlier ones as handled.
     pub fn finish(&mut self, step: u64) {
         self.done = self.done.max(Some(step));
     }
 
-    /// This folder is not a checkpoint.
+    /// Skips an invalid directory until its fingerprint changes.
     pub fn reject(&mut self, step: u64, mark: Digest) {
         self.unsound.insert(step, mark);
-        // Work that makes so many gets no older ones saved either: what is remembered stays small.
+        // Bound the map by abandoning all steps up to its oldest entry.
         if self.unsound.len() > UNSOUND_MAX
             && let Some((oldest, _)) = self.unsound.pop_first()
         {
@@ -153,27 +152,26 @@ impl Course {
     }
 }
 
-/// Watches one start.
+/// Replicates and commits the checkpoints of one attempt.
 pub struct Watcher<RT = TokioRuntime> {
     courier: Courier<RT>,
     commits: Arc<dyn Commits>,
     watched: Watched,
 }
 
-/// What became of one try.
 enum Try {
     /// There was nothing to do.
     Idle,
-    /// A checkpoint is done with.
+    /// A checkpoint was committed, rejected or skipped.
     Done,
-    /// It may work later.
+    /// A transient failure.
     Later,
-    /// The start is over.
+    /// The attempt has been fenced.
     Stale,
 }
 
 impl<RT: Threads> Watcher<RT> {
-    /// A watcher that has not looked yet.
+    /// Creates a watcher, which does nothing until [`Self::run`].
     pub fn new(courier: Courier<RT>, commits: Arc<dyn Commits>, watched: Watched) -> Self {
         Self {
             courier,
@@ -182,11 +180,10 @@ impl<RT: Threads> Watcher<RT> {
         }
     }
 
-    /// Watches until `ended` is true and the last checkpoint is dealt with, or the start is over. A caller that does
-    /// not want to wait for the last one drops the future: every step may be cut off.
+    /// Polls until `ended` is true and the last checkpoint is handled, or until the attempt is fenced. Cancel-safe:
+    /// drop the future to stop early.
     pub fn run(self, ended: watch::Receiver<bool>) -> BoxFuture<'static, WatchEnd> {
-        // Boxed here, where it holds for any runtime that it may move between threads: for a given one the compiler fails to
-        // see it.
+        // Box while `RT` is generic: the compiler cannot prove the future `Send` for a concrete runtime.
         Box::pin(self.watch(ended))
     }
 
@@ -194,7 +191,7 @@ impl<RT: Threads> Watcher<RT> {
         let mut course = Course::new(self.watched.restored);
         let mut retry = RETRY_FIRST;
         loop {
-            // Read before the look: a checkpoint made before the end is seen by a look after it.
+            // Read the flag before scanning, so that a checkpoint written just before exit is not missed.
             let has_ended = *ended.borrow_and_update();
             let tried;
             (course, tried) = self.turn(course).await;
@@ -214,7 +211,7 @@ impl<RT: Threads> Watcher<RT> {
             if has_ended {
                 RT::sleep(wait).await;
             } else if let Select2::Second(Err(_)) = RT::select2(RT::sleep(wait), ended.changed()).await {
-                // Without anyone who could say that the work has ended, it has.
+                // Treat a dropped sender as the end of the workload.
                 return WatchEnd::Finished;
             }
         }
@@ -229,7 +226,7 @@ impl<RT: Threads> Watcher<RT> {
         let found;
         (course, found) = match looked.await {
             Some(looked) => looked,
-            // The runtime shuts down.
+            // The runtime is shutting down.
             None => return (Course::new(self.watched.restored), Try::Later),
         };
         let Some(Seen { step, path, mark, flaw }) = found else {
@@ -268,7 +265,8 @@ impl<RT: Threads> Watcher<RT> {
         (course, tried)
     }
 
-    /// Work that believes itself saved, and is not, loses everything with its node: whoever leases it is told, once for each folder.
+    /// Skips an invalid checkpoint and reports it once. Otherwise the tenant would rely on it, and lose all progress if
+    /// the node failed.
     async fn pass_over(&self, step: u64, mark: Digest, flaw: &str, course: &mut Course) -> Try {
         let Watched { lease, fence, .. } = self.watched;
         let reason = flaw.replace(char::is_control, " ");
@@ -291,8 +289,8 @@ impl<RT: Threads> Watcher<RT> {
                 course.finish(step);
                 Try::Done
             }
-            // Refused for good: it is older than a committed one, or this start is over, which the executor learns
-            // from the log itself.
+            // Rejection is permanent: a newer checkpoint is committed, or the attempt has ended, which the executor
+            // learns from the log.
             Outcome::Refused { rejection, .. } => {
                 tracing::info!(%lease, step, %rejection, "checkpoint rejected");
                 course.finish(step);

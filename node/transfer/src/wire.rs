@@ -1,12 +1,12 @@
-//! Transfers as bytes: what one node asks another's store, and the answers.
+//! Messages of the checkpoint transfer protocol.
 //!
-//! Parties: the node where work runs pushes; the store of a node in another zone receives; a node that will start
-//! the work fetches. Every request stands alone and may be repeated: what was received lies on the receiver's disk,
-//! so a lost answer, a new connection or a restart of either side continues where the disk says. Not a goal: hiding
-//! bytes from the nodes themselves (the transport encrypts between them), or deltas within a file.
+//! A workload's node pushes to a store in another zone, and a node that resumes the workload fetches from there.
+//! Requests are self-contained and idempotent. Progress is kept on the receiver's disk, so a transfer survives lost
+//! replies, reconnects and restarts of either side. Data is encrypted only in transit, and there are no deltas within a
+//! file.
 //!
-//! Layout: the length of the head as four bytes, big-endian; the head, a checksummed frame; then the body, which the
-//! head describes. The rule kept here: an answer about bytes echoes their file and offset, and both sides check it.
+//! A message is a 4-byte big-endian header length, the header (a checksummed frame) and the body. Replies about file
+//! data carry the file index and offset, which both sides check.
 
 // rkyv derives archived copies of the enums, whose fields it leaves undocumented; every field here is documented.
 #![allow(missing_docs)]
@@ -15,162 +15,161 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_proto::frame::{self, FrameError};
 use holdfast_proto::id::{Digest, Fence, LeaseId};
 
-/// Kind of a request's head among the frames between nodes.
+/// The frame kind of a request header.
 const KIND_REQUEST: u16 = frame::kind::NODE + 0x60;
-/// Kind of a reply's head.
+/// The frame kind of a reply header.
 const KIND_REPLY: u16 = frame::kind::NODE + 0x61;
 
 /// Bytes of one piece. A round trip moves one piece of each file in flight; 2 MiB keeps a 1 ms path busy at more than
 /// 10 Gb/s and stays within one frame of the transport.
 pub const PIECE_BYTES: u32 = 2 << 20;
 
-/// One checkpoint of one start of one lease.
+/// Identifies a checkpoint of one attempt of a lease.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
 pub struct CheckpointName {
     /// The lease.
     pub lease: LeaseId,
-    /// The start that saved it; a store refuses one that is older than any it was shown.
+    /// The fencing token of the attempt that saved it. Stores reject stale ones.
     pub fence: Fence,
-    /// The member of the gang that saved it.
+    /// The rank that saved it.
     pub rank: u32,
     /// The step after which it was saved.
     pub step: u64,
 }
 
-/// A file that is not there yet, and how much of it is.
+/// A file that the receiver lacks in whole or in part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Need {
-    /// Place in the manifest.
+    /// The file's index in the manifest.
     pub file: u32,
-    /// Bytes that are there.
+    /// The number of bytes already received.
     pub offset: u64,
 }
 
-/// What is asked of a store.
+/// A request to a store.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Request {
-    /// Take nothing older than this any more. Answered by `Fenced` or `Stale`, durable either way.
+    /// Fences off older tokens. Replies: `Fenced` or `Stale`, both with a durable token.
     Fence {
         /// The lease.
         lease: LeaseId,
-        /// The coming token.
+        /// The token of the attempt that is about to start.
         fence: Fence,
     },
-    /// Here is a manifest (the body): what of it is missing? Answered by `Held`, `Needed` or `Stale`.
+    /// Starts or resumes a push. The body is the manifest. Replies: `Held`, `Needed` or `Stale`.
     Offer {
         /// The checkpoint.
         name: CheckpointName,
     },
-    /// Bytes of a file (the body). Answered by `Took`, `At`, `NotOffered` or `Stale`.
+    /// Appends the body to a file. Replies: `Took`, `At`, `NotOffered` or `Stale`.
     Piece {
         /// The checkpoint.
         name: CheckpointName,
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
-        /// Where the bytes belong.
+        /// The body's offset in the file.
         offset: u64,
     },
-    /// Everything was sent: check it against the manifest and keep it. Answered by `Held`, `Corrupt`, `NotOffered` or
-    /// `Stale`.
+    /// Verifies and publishes the checkpoint. Replies: `Held`, `Corrupt`, `NotOffered` or `Stale`.
     Commit {
         /// The checkpoint.
         name: CheckpointName,
         /// Digest of its manifest.
         manifest: Digest,
     },
-    /// The manifest of a checkpoint that is held. Answered by `Manifest` or `NotHeld`.
+    /// Reads a stored checkpoint's manifest. Replies: `Manifest` or `NotHeld`.
     Manifest {
         /// The lease.
         lease: LeaseId,
         /// Digest of the manifest.
         manifest: Digest,
     },
-    /// Bytes of a checkpoint that is held. Answered by `Bytes` or `NotHeld`.
+    /// Reads a byte range of a stored file. Replies: `Bytes` or `NotHeld`.
     Read {
         /// The lease.
         lease: LeaseId,
         /// Digest of the manifest.
         manifest: Digest,
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
-        /// First byte wanted.
+        /// The start of the range.
         offset: u64,
-        /// Most bytes wanted.
+        /// The maximum length.
         bytes: u32,
     },
 }
 
-/// What a store answers.
+/// A store's reply.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Reply {
-    /// The newest token that this store was shown.
+    /// The fencing token was recorded.
     Fenced {
-        /// The token.
+        /// The highest token that the store has seen.
         shown: Fence,
     },
-    /// The whole checkpoint is here: verified and durable.
+    /// The checkpoint is stored, verified and durable.
     Held,
-    /// These files are missing or not whole.
+    /// These files are missing or incomplete.
     Needed {
-        /// Which, and from where.
+        /// The files, with the offsets from which to resume.
         files: Vec<Need>,
     },
     /// The piece was written.
     Took {
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
-        /// Where the file ends now.
+        /// The file's new length.
         offset: u64,
     },
-    /// The piece was not written: the file ends elsewhere.
+    /// The piece was not written, because its offset differs from the file's length.
     At {
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
-        /// Where it ends.
+        /// The file's length, from which to resume.
         offset: u64,
     },
     /// These files did not match the manifest and were removed.
     Corrupt {
-        /// Places in the manifest.
+        /// Their indexes in the manifest.
         files: Vec<u32>,
     },
-    /// The store was shown a newer token; it takes nothing of this one any more.
+    /// The attempt has been fenced by a newer token.
     Stale {
         /// The newer token.
         shown: Fence,
     },
     /// No offer of this checkpoint is open here: offer it again.
     NotOffered,
-    /// The manifest is the body.
+    /// The body is the manifest.
     Manifest,
-    /// The bytes are the body.
+    /// The body is the requested range.
     Bytes {
-        /// Place in the manifest.
+        /// The file's index in the manifest.
         file: u32,
-        /// Where they belong.
+        /// The body's offset in the file.
         offset: u64,
     },
-    /// This store does not have it.
+    /// The checkpoint is not in this store.
     NotHeld,
-    /// This node's replica has not applied what the asker speaks of: ask again.
+    /// The receiver's replica may be lagging, so the caller should retry.
     NotYet,
 }
 
-/// Why bytes are not a message of this protocol.
+/// Why a message could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Shorter than its head says.
+    /// The message ends before its header does.
     #[error("truncated transfer message")]
     Short,
-    /// The head is not sound.
+    /// The header is invalid.
     #[error("invalid transfer message header")]
     Head(#[from] FrameError),
 }
 
 impl Request {
-    /// The message with its body.
+    /// Encodes the request with its body.
     pub fn encode(&self, body: &[u8]) -> Bytes {
         join(&frame::encode(KIND_REQUEST, self), body)
     }
@@ -178,7 +177,7 @@ impl Request {
     /// Splits a message into the request and its body.
     ///
     /// # Errors
-    /// When it is not one.
+    /// When the message is truncated or not a valid request.
     pub fn decode(message: &Bytes) -> Result<(Self, Bytes), WireError> {
         let (head, body) = split(message)?;
         Ok((frame::decode(KIND_REQUEST, &head)?, body))
@@ -186,7 +185,7 @@ impl Request {
 }
 
 impl Reply {
-    /// The message with its body.
+    /// Encodes the reply with its body.
     pub fn encode(&self, body: &[u8]) -> Bytes {
         join(&frame::encode(KIND_REPLY, self), body)
     }
@@ -194,7 +193,7 @@ impl Reply {
     /// Splits a message into the reply and its body.
     ///
     /// # Errors
-    /// When it is not one.
+    /// When the message is truncated or not a valid reply.
     pub fn decode(message: &Bytes) -> Result<(Self, Bytes), WireError> {
         let (head, body) = split(message)?;
         Ok((frame::decode(KIND_REPLY, &head)?, body))
@@ -202,7 +201,7 @@ impl Reply {
 }
 
 fn join(head: &[u8], body: &[u8]) -> Bytes {
-    let length = u32::try_from(head.len()).expect("heads are small");
+    let length = u32::try_from(head.len()).expect("a header's length fits in u32");
     let mut out = BytesMut::with_capacity(4 + head.len() + body.len());
     out.put_u32(length);
     out.put_slice(head);
@@ -226,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_reads_back_with_its_body() {
+    fn messages_round_trip_with_their_bodies() {
         let request = Request::Fence {
             lease: LeaseId::from_index(7),
             fence: Fence::default(),
@@ -242,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn mutated_heads_are_errors_and_never_panic() {
+    fn corrupt_headers_are_errors_and_never_panic() {
         let good = Reply::Corrupt { files: vec![1, 2, 3] }.encode(b"xyz");
         let head = 4 + u32::from_be_bytes(good[..4].try_into().unwrap()) as usize;
         for index in 0..head {
@@ -253,6 +252,6 @@ mod tests {
         for length in 0..head {
             assert!(Reply::decode(&good.slice(..length)).is_err());
         }
-        assert!(Request::decode(&good).is_err(), "a reply is no request");
+        assert!(Request::decode(&good).is_err(), "a reply must not decode as a request");
     }
 }

@@ -170,7 +170,7 @@ async fn a_checkpoint_goes_to_another_node_and_from_there_to_a_third() {
     assert_eq!(read.digest, saved.manifest);
     assert_eq!(std::fs::read(folder.join("large")).unwrap(), large);
 
-    // The holder lets nobody but the lease's member push, whatever the message says.
+    // Only the lease's node may push, whatever token the message carries.
     let stranger = CheckpointName {
         step: 41,
         fence: fence(60),

@@ -17,7 +17,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A pooled connection is closed after this long without a request.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// Starts a client for URLs that tenants choose. It connects only to names that `reach` permits, and follows no redirect. Check
+/// Starts a client for URLs that tenants choose. It connects only to names that the policy permits, and follows no redirect. Check
 /// each URL with [`Reach::judge`] too, because an IP address is not looked up, and with [`permit`](super::proxy::permit),
 /// because a proxy looks names up.
 ///
@@ -37,7 +37,8 @@ pub fn guarded(reach: Arc<Reach>, proxy: Option<&Proxy>, encrypted: bool) -> Res
         .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?))
 }
 
-/// Looks names up, and forgets the addresses that may not be reached: whatever a name leads to later, this is what is connected to.
+/// Drops forbidden addresses from DNS results. The client connects to exactly these results, which prevents DNS
+/// rebinding.
 struct Guard {
     reach: Arc<Reach>,
     proxy: Option<Proxy>,
@@ -66,16 +67,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_that_leads_inside_leads_nowhere() {
+    async fn a_name_that_resolves_to_an_internal_address_is_rejected() {
         let resolved = async |networks: &[&str]| {
-            let guard = Guard {
+            let resolver = Guard {
                 reach: Arc::new(Reach {
                     networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
                 }),
                 proxy: None,
                 encrypted: true,
             };
-            guard.resolve("localhost".parse().unwrap()).await.map(Iterator::count)
+            resolver
+                .resolve("localhost".parse().unwrap())
+                .await
+                .map(Iterator::count)
         };
         assert!(resolved(&[]).await.unwrap_err().to_string().contains("networks"));
         assert_eq!(resolved(&["127.0.0.1/32"]).await.unwrap(), 1);

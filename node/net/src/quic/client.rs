@@ -1,7 +1,6 @@
-//! A client's socket: connects to any node of a known cluster, without being one.
+//! The QUIC socket with which clients connect to any node of a known cluster.
 //!
-//! Owns one endpoint and the configuration of the client lane. `holdfast_client::lane` dials with it. The one rule: the server is
-//! verified by the cluster's authority, whatever host it was dialled at; the client's token goes to nobody else.
+//! The server is verified against the cluster CA, whatever its host name, so only members see the client's token.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,9 +14,8 @@ use super::tune;
 use super::wire::{CHANNEL, CLIENT, StreamSink, StreamSource, with_causes};
 use crate::{Channel, Class};
 
-/// How long a node may take to answer a dial.
 const DIAL_WAIT: Duration = Duration::from_secs(3);
-/// The name in the handshake; any node of the cluster will do, and the certificate is checked for that.
+/// A placeholder server name. The verifier checks the cluster's name instead.
 const ANY_NODE: &str = "node.holdfast";
 
 /// A socket that dials nodes.
@@ -27,10 +25,10 @@ pub struct ClientSocket {
 }
 
 impl ClientSocket {
-    /// Opens a socket; must be called inside a tokio runtime. `tls` is that of [`crate::tls::lane_client`].
+    /// Opens a socket; must be called inside a tokio runtime. `tls` comes from [`crate::tls::lane_client`].
     ///
     /// # Errors
-    /// When no socket can be had, or the TLS configuration lacks what QUIC needs.
+    /// When binding fails, or `tls` does not support QUIC.
     pub fn open(tls: rustls::ClientConfig) -> io::Result<Self> {
         let crypto = QuicClientConfig::try_from(tls).map_err(io::Error::other)?;
         let mut config = ClientConfig::new(Arc::new(crypto));
@@ -40,10 +38,10 @@ impl ClientSocket {
         Ok(Self { endpoint, config })
     }
 
-    /// Opens a channel to the node at `address` (`host:port`). The error is a text for a person.
+    /// Opens a channel to the node at `address` (`host:port`).
     ///
     /// # Errors
-    /// When nobody answers there, or it is no node of the cluster.
+    /// A user-facing message if the server is unreachable or not a member of the cluster.
     pub async fn dial(&self, address: &str) -> Result<Channel, String> {
         let dialled = tokio::time::timeout(DIAL_WAIT, self.connect(address)).await;
         dialled.unwrap_or_else(|_| Err(format!("no response from {address}; check that UDP is not blocked")))

@@ -1,8 +1,6 @@
-//! One socket: its connections to other nodes, dialled when needed and kept.
+//! A socket's pool of outgoing connections: at most one per node and traffic class, dialled on demand.
 //!
-//! Owns the endpoint of a lane and at most one live connection per node and class. Called by [`super::Quic`] for each call. The one
-//! rule: a dial belongs to the lane and not to its first caller, so a caller that gives up after 100 ms does not keep a slow handshake
-//! from ever finishing.
+//! Each dial runs in its own task, so a slow handshake completes even if every caller times out after 100 ms.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,12 +22,13 @@ use crate::learners::Learners;
 use crate::tls::dialled_name;
 use crate::{Class, NetError};
 
-/// How long one place may take to answer a dial. In one metro a handshake takes milliseconds; the rest is for busy machines.
+/// Timeout for dialling one address. A handshake within a metro area takes milliseconds; the rest is margin for busy
+/// machines.
 pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
 
 type Dialled = Option<Result<Connection, NetError>>;
 
-/// Where the one connection to a node and class stands.
+/// The state of the connection for one node and class.
 enum Slot {
     Idle,
     Dialling(watch::Receiver<Dialled>),
@@ -49,7 +48,6 @@ pub(super) struct Dialler {
     pub(super) slots: Slots,
 }
 
-/// The slots of a lane.
 #[derive(Default)]
 pub(super) struct Slots(Mutex<BTreeMap<(NodeId, Class), Slot>>);
 
@@ -63,7 +61,7 @@ impl Slots {
 }
 
 impl Dialler {
-    /// Makes one call. A connection that turns out dead before anything was said is dialled again, once.
+    /// Sends a request on a new stream and reads the response.
     pub(super) async fn call(self: Arc<Self>, to: NodeId, class: Class, request: Bytes) -> Result<Bytes, NetError> {
         let (mut send, mut recv) = self.open(to, class, CALL).await?;
         write_frame(&mut send, to, class, request).await?;
@@ -71,7 +69,8 @@ impl Dialler {
         read_answer(&mut recv, to, class).await
     }
 
-    /// Opens a stream of one kind.
+    /// Opens a stream of the given kind. Redials once if the pooled connection is dead, which is safe because no
+    /// request has been sent.
     pub(super) async fn open(
         self: &Arc<Self>,
         to: NodeId,
@@ -115,7 +114,7 @@ impl Dialler {
         result.unwrap_or_else(|| Err(ended(to)))
     }
 
-    /// Gives the live connection, or the dial under way, or begins a dial.
+    /// Returns the open connection or the dial in progress, starting a dial if there is neither.
     fn take_turn(self: &Arc<Self>, to: NodeId, class: Class) -> Result<Slot, NetError> {
         if self.admission.is_removed(to) {
             return Err(NetError::Removed { node: to });
@@ -192,7 +191,7 @@ impl Dialler {
             .map_err(|error| error.to_string())
     }
 
-    /// Finds out which node of the cluster answers at a place, and remembers it.
+    /// Identifies the member at an address and records the address.
     pub(super) async fn meet(&self, place: &Place, class: Class) -> Result<NodeId, String> {
         let attempt = async {
             let at = resolve(place).await?;

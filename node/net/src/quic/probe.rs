@@ -1,7 +1,8 @@
 //! Lets a starting node find out whether another process already runs under its identity.
 //!
-//! A probe has its own ALPN protocol, so that it is answered during a quarantine and never changes the address book: a copy of a
-//! node must not divert the original's traffic. The response is text: a process id, then the addresses known for the prober.
+//! A probe has its own ALPN protocol, so that it is served during a quarantine and never changes the address book: a
+//! copy of a node must not divert the original's traffic. The response is text: a process id, then the addresses known
+//! for the prober.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
@@ -30,7 +31,7 @@ const RESPONSE_BYTES_MAX: usize = 4_096;
 /// The probing side of one process.
 pub(super) struct Prober {
     me: NodeId,
-    /// Random, and so tells this process from another with the same certificate.
+    /// A random ID that distinguishes this process from another with the same certificate.
     pub(super) process: u64,
     config: ClientConfig,
 }
@@ -73,7 +74,7 @@ pub(super) async fn respond(connection: &Connection, peer: NodeId, process: u64,
 }
 
 impl Quic {
-    /// Asks `peer` at which addresses it knows this node; `None` if it does not respond.
+    /// Fetches the addresses that `peer` has for this node; `None` if it does not respond.
     pub async fn known_at(&self, peer: NodeId) -> Option<Vec<Place>> {
         let places = self.main.book.places(peer, Lane::Main);
         let probes = places.iter().map(|place| {
@@ -113,7 +114,7 @@ impl Quic {
         false
     }
 
-    /// Checks that no other process with this node's certificate responds at any of `places`.
+    /// Checks that no other process with this node's certificate responds at any of the addresses.
     ///
     /// # Errors
     /// The address of such a process, as soon as one is found.

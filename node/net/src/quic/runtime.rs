@@ -1,10 +1,7 @@
-//! quinn on one chosen runtime of ours.
+//! Runs quinn's tasks, timers and sockets on a chosen tokio runtime, without spurious wakeups.
 //!
-//! Owns what quinn asks a runtime for: tasks, time and sockets. Made when a lane is bound. The one rule: what quinn no longer waits for
-//! does not wake a sleeping node.
-//!
-//! A connection is encrypted by the task that drives it. Whose connection it is shows in its handshake only, so that task can go on on another
-//! runtime afterwards: what clients and learners read is not encrypted on the thread of consensus.
+//! A connection's driver task does its encryption. The peer is known only after the handshake, so that task can migrate
+//! to another runtime. This keeps encryption for clients and learners off the consensus thread.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -23,11 +20,12 @@ use tokio::time::{Sleep, sleep_until};
 
 use crate::learners::Learners;
 
-/// The most that the kernel hands over as one datagram, however many it has joined.
+/// The most that the kernel coalesces into one read with generic receive offload (GRO).
 const JOINED_BYTES_MAX: usize = 65_535;
 
-/// A timer that is taken out when it is set anew. tokio's own stays where it was when it is set to later, and wakes the thread for
-/// nothing: each question sets one to when it would be sent again, and the answer sets it back.
+/// A timer whose reset cancels the old deadline. When postponed, tokio's timer still wakes the thread at the old
+/// deadline. That would happen on every call, because the request arms the retransmission timer and the response
+/// postpones it.
 #[derive(Debug)]
 struct Alarm {
     handle: Handle,
@@ -47,8 +45,8 @@ impl AsyncTimer for Alarm {
     }
 }
 
-/// A socket as quinn's, that asks for no more memory than one read can fill: quinn makes room for 64 joined datagrams of the largest size,
-/// which is six times what the kernel joins.
+/// Caps quinn's receive buffer at what one read can fill. quinn allocates for 64 full-size segments, six times what the
+/// kernel coalesces.
 #[derive(Debug)]
 struct Snug {
     inner: Arc<dyn AsyncUdpSocket>,
@@ -90,7 +88,7 @@ impl AsyncUdpSocket for Snug {
     }
 }
 
-/// Where the tasks of a connection run. A task moves between two polls.
+/// Selects the runtime for a connection's tasks. They migrate between polls.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Destination(Arc<Mutex<Route>>);
 
@@ -100,17 +98,17 @@ enum Route {
     #[default]
     Home,
     Fixed(Handle),
-    /// The learners' runtime for as long as the node is one.
+    /// The learners' runtime while the node is a learner, otherwise the lane's.
     Peer(NodeId, Arc<Learners>),
 }
 
 thread_local! {
-    /// That of the connection that is being started in this thread: quinn spawns its task before it returns.
+    /// The affinity of the connection being started on this thread. quinn spawns the driver task before it returns.
     static STARTING: RefCell<Option<Destination>> = const { RefCell::new(None) };
 }
 
 impl Destination {
-    /// Accepts or dials a connection whose task goes here.
+    /// Runs `start`, which accepts or dials a connection, and applies this affinity to the driver task.
     pub(super) fn start<T>(&self, start: impl FnOnce() -> T) -> T {
         STARTING.set(Some(self.clone()));
         let started = start();
@@ -128,7 +126,7 @@ impl Destination {
         *self.route() = Route::Peer(peer, learners.clone());
     }
 
-    /// Runs a task here; `home` is the lane's runtime.
+    /// Spawns a task with this affinity; `home` is the lane's runtime.
     pub(super) fn spawn(&self, home: &Handle, task: Task) {
         let away = self.away();
         away.as_ref().unwrap_or(home).spawn(Travelling {
@@ -152,7 +150,7 @@ impl Destination {
     }
 }
 
-/// A task that follows its destination.
+/// A task that respawns itself on another runtime when its affinity changes.
 struct Travelling {
     task: Option<Task>,
     destination: Destination,
@@ -178,11 +176,11 @@ impl Future for Travelling {
     }
 }
 
-/// Runs an endpoint's tasks on one chosen runtime, whoever calls: renewals have a thread of their own.
+/// Runs an endpoint's tasks on its lane's runtime instead of the caller's.
 #[derive(Debug)]
 pub(super) struct OnRuntime {
     pub(super) handle: Handle,
-    /// The largest packet that is received.
+    /// The maximum size of a received packet.
     pub(super) packet_bytes_max: usize,
 }
 
@@ -235,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connections_task_goes_on_where_it_is_sent_and_any_other_stays() {
+    fn a_connection_task_migrates_with_its_affinity() {
         let (here, there) = (threads("here"), threads("there"));
         let quinn = OnRuntime {
             handle: here.handle().clone(),
@@ -253,12 +251,12 @@ mod tests {
         destination.start(|| quinn.spawn(Box::pin(task)));
         turn.send(()).unwrap();
         assert_eq!(told.blocking_recv().unwrap(), "here");
-        // A task moves between polls. The only worker runs this once the poll that answered has returned.
+        // A task migrates between polls. The only worker runs this after the previous poll has returned.
         here.block_on(here.spawn(async {})).unwrap();
         destination.say(there.handle());
         turn.send(()).unwrap();
         assert_eq!(told.blocking_recv().unwrap(), "there");
-        // A peer's connection follows its vote, in both directions.
+        // The connection migrates on both promotion and demotion of the peer.
         let learners = Arc::new(Learners::default());
         learners.run_on(there.handle());
         for (learner, thread) in [(2, "here"), (1, "there"), (2, "here")] {
@@ -273,9 +271,9 @@ mod tests {
         assert!(STARTING.take().is_none());
     }
 
-    /// Seen in other systems: a driver that said that it sends batches refused them, and nothing was sent any more.
+    /// Some drivers advertise segmentation offload (GSO) but reject batches, which must not stop all sending.
     #[tokio::test]
-    async fn once_the_system_refuses_a_batch_packets_are_sent_one_by_one() {
+    async fn a_rejected_batch_disables_segmentation_offload() {
         let other = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let quinn = OnRuntime {
             handle: Handle::current(),
@@ -295,7 +293,7 @@ mod tests {
             segment_size: Some(1),
             src_ip: None,
         };
-        // No system takes a thousand packets at once. What was in them is lost, as it may be on any way.
+        // No kernel accepts 1,000 segments at once. They are dropped like any lost packet.
         socket.try_send(&packets).unwrap();
         assert_eq!(socket.max_transmit_segments(), 1);
         packets.contents = b"alone";

@@ -1,8 +1,7 @@
-//! The answering side of a socket: accepts connections and hands their streams to services.
+//! A socket's accept loop, which dispatches incoming streams to services.
 //!
-//! Owns the accept loop of one lane. Started once per lane. The one rule: the speaker of every stream is the node in the connection's
-//! verified certificate; when that node is removed, its connections are closed at once. A client speaks for no node: whatever it sends
-//! goes to the door, and nowhere else.
+//! Every stream is attributed to the node in the connection's verified certificate, and removing that node closes its
+//! connections. Clients have no node identity and can reach only the client service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,29 +23,29 @@ use crate::learners::Learners;
 use crate::router::{Router, SendAway};
 use crate::{CLIENT_ALPN, Channel, Class, Lane};
 
-/// A peer that has opened a stream must have said what it wants by then.
+/// Timeout for receiving the request on a new stream, and for a client to open a channel.
 const REQUEST_WAIT: Duration = Duration::from_secs(30);
 /// Channels that one client connection may have open.
 const CLIENT_CHANNELS_MAX: usize = 16;
 /// Requests that one gateway may have open on this node's instances; each is a stream.
 const RELAYED_MAX: VarInt = VarInt::from_u32(4_096);
-/// What may be on its way to a client unacknowledged: what a subscriber that says nothing can cost.
+/// The send window of a client connection, which bounds the memory that a stalled subscriber holds.
 const CLIENT_SEND_BYTES: u64 = 2 * 1_024 * 1_024;
-/// Application code with which connections of a node's protocols that show no certificate are closed.
+/// QUIC close code: a node-to-node protocol was used without a certificate.
 const STRANGER: VarInt = VarInt::from_u32(3);
-/// Application code with which clients are turned away that are too many.
+/// QUIC close code: the client connection limit was reached.
 const CROWDED: VarInt = VarInt::from_u32(4);
-/// Application code with which a removed node's connections are closed.
+/// QUIC close code: the peer was removed from the cluster.
 const REMOVED: VarInt = VarInt::from_u32(2);
 
-/// What the accept loop of one lane works with.
+/// Accepts and serves the connections of one lane.
 pub(super) struct Serving {
     pub(super) lane: Lane,
     pub(super) book: Arc<AddressBook>,
     pub(super) admission: Arc<Admission>,
     pub(super) router: Arc<Router>,
     pub(super) runtime: Handle,
-    /// Where the connections of clients go that read much, with their encryption: how much that is, is no matter of consensus.
+    /// Runs high-volume client connections, so that their encryption does not delay consensus.
     pub(super) clients: Handle,
     pub(super) learners: Arc<Learners>,
     pub(super) strangers: Arc<Places>,
@@ -59,7 +58,8 @@ impl Serving {
     pub(super) async fn run(self: Arc<Self>, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
             let serving = self.clone();
-            // Only the handshake proves who calls, but it is also the costly part, so the address decides where it runs.
+            // The handshake identifies the peer but is also the costly part, so guess its runtime from the source
+            // address.
             let mut heard = self.book.heard().into_iter();
             let likely = heard.find_map(|(node, at)| (at == incoming.remote_address()).then_some(node));
             let destination = Destination::default();
@@ -77,7 +77,7 @@ impl Serving {
                             serving.serve_client(connection, send_away).await;
                         }
                         Ok(connection) => serving.serve(connection, destination).await,
-                        // Strangers are expected on an open port; the verifier has logged why a node was refused.
+                        // Failed handshakes are normal on an open port. The verifier logs rejected nodes.
                         Err(error) => tracing::debug!(%error, "cannot accept a connection"),
                     }
                 });
@@ -117,7 +117,7 @@ impl Serving {
                 _ = connection.closed() => return,
             }
             while let Ok((send, recv)) = connection.accept_bi().await {
-                // Whoever sends Raft's requests is a voter, whatever this replica has applied so far.
+                // Only voters send Raft requests, even if this replica still lists the peer as a learner.
                 let runtime = if class == Class::Control {
                     self.runtime_of(peer)
                 } else {
@@ -132,7 +132,8 @@ impl Serving {
         }
     }
 
-    /// A client that opens no channel, or none any more, is let go: it costs memory, and has shown nothing.
+    /// Serves a client's channels. A connection without any is closed after a timeout, because it holds memory without
+    /// being authenticated.
     async fn serve_client(self: Arc<Self>, connection: Connection, send_away: SendAway) {
         let Some(_place) = self.strangers.take(connection.remote_address().ip()) else {
             return connection.close(CROWDED, b"too many clients on this node; try another node");
@@ -156,7 +157,7 @@ impl Serving {
             }
         }
         connection.close(VarInt::from_u32(0), b"");
-        // Each ends by itself once its stream has.
+        // Each task ends when its stream does.
         channels.detach_all();
     }
 
@@ -232,7 +233,7 @@ fn certified(connection: &Connection) -> Option<NodeId> {
     Some(Subject::read(chain.first()?).ok()?.node)
 }
 
-/// The protocol name that a handshake agreed on.
+/// The negotiated ALPN protocol.
 fn protocol(connection: &Connection) -> Option<Vec<u8>> {
     connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }

@@ -15,10 +15,10 @@ use super::*;
 use crate::{Refusal, Service};
 
 const CLUSTER: ClusterId = ClusterId([3; 16]);
-/// Far beyond what any of this takes, for machines that are very busy.
+/// Generous, for heavily loaded machines.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Answers with the asker's id and the request, and counts.
+/// Responds with the caller's ID and the request, and counts calls and channels.
 #[derive(Default)]
 struct Echo {
     served: AtomicUsize,
@@ -53,7 +53,7 @@ impl Service for Echo {
     }
 }
 
-/// The TLS stack reads the real clock, so the certificates must be of today.
+/// rustls reads the real clock, so certificates are issued at the real time.
 fn now_ms() -> u64 {
     OsClock.wall_ms()
 }
@@ -139,7 +139,6 @@ impl Node {
             .unwrap()
     }
 
-    /// Asks until it is answered.
     async fn insist(&self, to: NodeId, class: Class) {
         tokio::time::timeout(PATIENCE, async { while self.ask(to, class).await.is_err() {} })
             .await
@@ -169,7 +168,7 @@ fn pair(authority: &Authority) -> (Node, Node) {
 }
 
 #[tokio::test]
-async fn members_talk_on_every_class_and_know_who_speaks() {
+async fn calls_identify_the_caller_on_every_class() {
     let (a, b) = pair(&authority());
     for class in Class::ALL {
         assert_eq!(
@@ -192,9 +191,9 @@ async fn members_talk_on_every_class_and_know_who_speaks() {
     );
 }
 
-/// What a node that died never acknowledged must not hold up the request that finds out that it has restarted.
+/// Unacknowledged packets to a crashed node must not block the request that detects its restart.
 #[tokio::test]
-async fn a_new_connection_may_have_ten_packets_under_way() {
+async fn the_initial_congestion_window_is_ten_packets() {
     let (a, b) = pair(&authority());
     for class in Class::ALL {
         a.ask(b.id, class).await.unwrap();
@@ -208,7 +207,7 @@ async fn a_new_connection_may_have_ten_packets_under_way() {
 }
 
 #[tokio::test]
-async fn a_call_takes_the_ends_of_its_stream_and_asks_nobody_to_stop() {
+async fn calls_cause_no_stop_sending_frames() {
     let (a, b) = pair(&authority());
     for _ in 0..20 {
         a.ask(b.id, Class::Control).await.unwrap();
@@ -218,7 +217,7 @@ async fn a_call_takes_the_ends_of_its_stream_and_asks_nobody_to_stop() {
 }
 
 #[tokio::test]
-async fn a_channel_keeps_order_both_ways_and_ends_in_order() {
+async fn a_channel_preserves_order_and_ends_cleanly() {
     let (a, b) = pair(&authority());
     let Channel { mut sink, mut source } = a.quic.open(b.id, Class::Raft).await.unwrap();
     let sender = tokio::spawn(async move {
@@ -240,18 +239,18 @@ async fn a_channel_keeps_order_both_ways_and_ends_in_order() {
 }
 
 #[tokio::test]
-async fn an_abandoned_channel_is_an_error_and_not_an_end() {
+async fn dropping_a_sink_resets_the_channel() {
     let (a, b) = pair(&authority());
     let Channel { mut sink, mut source } = a.quic.open(b.id, Class::Raft).await.unwrap();
     sink.send(Bytes::from_static(b"x")).await.unwrap();
     assert_eq!(source.next().await.unwrap().unwrap(), "x");
     drop(sink);
-    // The other side saw an abrupt end, and so ends its own half abruptly.
+    // The peer sees the reset and resets its own half.
     assert!(source.next().await.is_err());
 }
 
 #[tokio::test]
-async fn a_frame_over_the_limit_is_refused_by_the_sender() {
+async fn the_sender_rejects_an_oversized_frame() {
     let (a, b) = pair(&authority());
     let huge = Bytes::from(vec![0; Class::Lease.frame_bytes_max() + 1]);
     assert!(matches!(
@@ -279,7 +278,7 @@ async fn an_announced_length_over_the_limit_ends_the_stream() {
     assert_eq!(b.served(), 0);
 }
 
-/// Dials `to` with a hand-made TLS client and asks; the error, if any, is the text.
+/// Sends a request to `to` with a custom TLS configuration.
 async fn ask_as_stranger(to: &Node, class: Class, tls: rustls::ClientConfig, name: &str) -> Result<(), String> {
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
@@ -302,7 +301,7 @@ async fn ask_as_stranger(to: &Node, class: Class, tls: rustls::ClientConfig, nam
 }
 
 #[tokio::test]
-async fn nobody_without_a_certificate_is_served_on_any_protocol() {
+async fn every_class_requires_a_certificate() {
     let authority = authority();
     let (a, _b) = pair(&authority);
     for class in Class::ALL {
@@ -315,15 +314,15 @@ async fn nobody_without_a_certificate_is_served_on_any_protocol() {
 }
 
 #[tokio::test]
-async fn nobody_of_another_authority_is_served_on_any_protocol() {
-    // The other authority even claims the same cluster id.
+async fn every_class_rejects_another_ca() {
+    // Both CAs use the same cluster ID.
     let (ours, other) = (authority(), authority());
     let (a, _b) = pair(&ours);
     let stranger = start(&member(&other, CLUSTER), ANYWHERE, &Handle::current());
     stranger.knows(&a);
     for class in Class::ALL {
         assert!(stranger.ask(a.id, class).await.is_err(), "{class:?}");
-        // Even when it does not care whom it talks to, it is turned away by the other side.
+        // With a client that trusts our CA, it is the server that must reject the handshake.
         let key = NodeKey::generate().unwrap();
         let theirs = other.issue(&key.spki(), CLUSTER, &[], now_ms()).unwrap();
         let tls = hand_made(&ours, theirs, &key, class);
@@ -337,7 +336,7 @@ async fn nobody_of_another_authority_is_served_on_any_protocol() {
     assert_eq!(a.served(), 0);
 }
 
-/// A client that trusts `roots` and shows `certificate`.
+/// A client that trusts `roots` and presents `certificate`.
 fn hand_made(
     roots: &Authority,
     certificate: CertificateDer<'static>,
@@ -357,9 +356,9 @@ fn hand_made(
     tls
 }
 
-/// Seen in other systems: two clusters of one name merged, and the data of one was wiped.
+/// Two clusters that merged by accident would lose the data of one.
 #[tokio::test]
-async fn a_cluster_of_the_same_authority_but_another_id_is_refused_on_every_protocol() {
+async fn every_class_rejects_another_cluster_id() {
     let authority = authority();
     let (a, _b) = pair(&authority);
     let stranger = start(&member(&authority, ClusterId([4; 16])), ANYWHERE, &Handle::current());
@@ -373,7 +372,7 @@ async fn a_cluster_of_the_same_authority_but_another_id_is_refused_on_every_prot
 }
 
 #[tokio::test]
-async fn another_node_at_the_dialled_address_is_refused_on_every_protocol() {
+async fn every_class_rejects_the_wrong_node_at_an_address() {
     let (a, b) = pair(&authority());
     let meant = NodeId(b.id.0 ^ 1);
     a.book.commit(meant, &b.address());
@@ -385,10 +384,10 @@ async fn another_node_at_the_dialled_address_is_refused_on_every_protocol() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_names_another_node_than_its_key_is_refused_on_every_protocol() {
+async fn every_class_rejects_a_node_id_that_does_not_match_the_key() {
     let authority = authority();
     let (a, b) = pair(&authority);
-    // Signed by the right authority, but for node b's name over a key of its own.
+    // Signed by the cluster CA, with node b's name but a different key.
     let key = NodeKey::generate().unwrap();
     let forged = forge(&authority, &key, b.id);
     for class in Class::ALL {
@@ -416,7 +415,7 @@ fn forge(authority: &Authority, key: &NodeKey, claimed: NodeId) -> CertificateDe
 }
 
 #[tokio::test]
-async fn a_removed_node_is_refused_on_every_protocol_and_its_connections_end() {
+async fn a_removed_node_is_disconnected_and_rejected() {
     let (a, b) = pair(&authority());
     for class in Class::ALL {
         b.ask(a.id, class).await.unwrap();
@@ -429,7 +428,7 @@ async fn a_removed_node_is_refused_on_every_protocol_and_its_connections_end() {
             .unwrap()
             .is_err()
     );
-    // From here on every connection of b's was closed or will be refused; one that still lives is closed by the same signal.
+    // Connections close asynchronously, so wait for each.
     for class in Class::ALL {
         tokio::time::timeout(PATIENCE, async { while b.ask(a.id, class).await.is_ok() {} })
             .await
@@ -447,7 +446,7 @@ async fn a_removed_node_is_refused_on_every_protocol_and_its_connections_end() {
     assert_eq!(a.served(), before);
 }
 
-/// Seen in other systems: a leader kept its dead connection to a follower that had restarted, which then called for elections.
+/// A leader that kept a dead connection to a restarted follower would cause needless elections.
 #[test]
 fn a_peer_that_restarted_on_the_same_address_is_reached_by_the_second_call() {
     let authority = authority();
@@ -459,14 +458,14 @@ fn a_peer_that_restarted_on_the_same_address_is_reached_by_the_second_call() {
     a.knows(&b);
     runtime.block_on(a.ask(b.id, Class::Raft)).unwrap();
 
-    // Its sockets vanish without a word, as with kill -9.
+    // Drop the sockets without closing the connections, as kill -9 would.
     let listen = b.listen();
     drop(b);
     first_life.shutdown_timeout(PATIENCE);
     let second_life = tokio::runtime::Runtime::new().unwrap();
     let b = start(&other, listen, second_life.handle());
 
-    // The first may be lost on the old connection: the restarted node answers it with a reset, long before the idle time.
+    // The first call may use the old connection. A stateless reset fails it long before the idle timeout.
     let first = runtime.block_on(a.ask(b.id, Class::Raft));
     if let Err(NetError::Lost { why, .. }) = &first {
         assert!(why.contains("reset"), "{why}");
@@ -476,7 +475,7 @@ fn a_peer_that_restarted_on_the_same_address_is_reached_by_the_second_call() {
 }
 
 #[tokio::test]
-async fn a_peer_that_came_back_elsewhere_is_reached_once_it_was_heard() {
+async fn a_peer_that_moved_is_reached_at_its_observed_address() {
     let authority = authority();
     let (one, other) = (member(&authority, CLUSTER), member(&authority, CLUSTER));
     let runtime = Handle::current();
@@ -494,7 +493,7 @@ async fn a_peer_that_came_back_elsewhere_is_reached_once_it_was_heard() {
 }
 
 #[tokio::test]
-async fn a_member_is_met_by_address_alone_and_a_stranger_is_not() {
+async fn discovery_by_address_finds_only_members() {
     let authority = authority();
     let (a, b) = pair(&authority);
     a.book.forget(b.id);
@@ -509,7 +508,7 @@ async fn a_member_is_met_by_address_alone_and_a_stranger_is_not() {
 async fn nodes_connect_whatever_the_date_of_their_certificates() {
     const DAY_MS: u64 = 86_400_000;
     let authority = authority();
-    // To a machine whose clock stepped back, certificates begin tomorrow; those of a cluster that was off for long have run out.
+    // Not yet valid, as after a backward clock step, and expired, as after a long shutdown.
     for issued_ms in [now_ms() + DAY_MS, now_ms() - 1_000 * DAY_MS] {
         let of = |key: &NodeKey| {
             let certificate = authority.issue(&key.spki(), CLUSTER, &[], issued_ms).unwrap();
@@ -523,7 +522,7 @@ async fn nodes_connect_whatever_the_date_of_their_certificates() {
     }
 }
 
-/// A way to a port of this machine, on which so many datagrams of a thousand are lost in either direction.
+/// Starts a UDP proxy to a local port that drops datagrams in both directions. Returns the proxy's port.
 async fn way_to(port: u16, lost_permille: Arc<AtomicUsize>) -> u16 {
     let near = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let far = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -547,7 +546,7 @@ async fn way_to(port: u16, lost_permille: Arc<AtomicUsize>) -> u16 {
             if (draw >> 33) % 1_000 < lost_permille.load(Ordering::SeqCst) as u64 {
                 continue;
             }
-            // What cannot be sent is lost too.
+            // A failed send is one more lost packet.
             let _ = match dialler {
                 Some(dialler) if is_back => near.send_to(&back[..length], dialler).await,
                 _ => far.send(&there[..length]).await,
@@ -557,9 +556,9 @@ async fn way_to(port: u16, lost_permille: Arc<AtomicUsize>) -> u16 {
     at
 }
 
-/// Seen in other systems: packets that were lost under load were taken for too large, and a transfer crept on in small ones.
+/// MTU discovery can mistake packet loss for a black hole, which must not stall a transfer.
 #[tokio::test]
-async fn bulk_arrives_whole_where_one_packet_of_twenty_is_lost() {
+async fn bulk_transfer_survives_five_percent_packet_loss() {
     let (a, b) = pair(&authority());
     let mut address = b.address();
     address.bulk_port = way_to(address.bulk_port, Arc::new(AtomicUsize::new(50))).await;
@@ -582,9 +581,9 @@ async fn bulk_arrives_whole_where_one_packet_of_twenty_is_lost() {
     assert!(returned == pieces, "{} pieces came back", returned.len());
 }
 
-/// Seen in other systems: a network blocked UDP for a while, and a client saw time-outs until it was started anew.
+/// Recovering from a temporary UDP block must not require a restart.
 #[tokio::test]
-async fn a_way_that_lets_no_udp_through_is_named_as_such_and_taken_again_once_it_does() {
+async fn blocked_udp_is_reported_and_recovers() {
     let (a, b) = pair(&authority());
     let lost_permille = Arc::new(AtomicUsize::new(1_000));
     let mut address = b.address();
@@ -600,7 +599,7 @@ async fn a_way_that_lets_no_udp_through_is_named_as_such_and_taken_again_once_it
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn a_bind_error_names_the_port() {
     let authority = authority();
     let a = start(&member(&authority, CLUSTER), ANYWHERE, &Handle::current());
     let identity = member(&authority, CLUSTER);
@@ -621,7 +620,7 @@ async fn a_taken_port_is_named() {
     );
 }
 
-/// Gives a client back what it sends.
+/// Echoes a client's frames.
 struct Mirror;
 
 impl crate::router::Door for Mirror {
@@ -641,7 +640,7 @@ fn client_of(authority: &Authority) -> rustls::ClientConfig {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_served_at_the_door() {
+async fn the_client_service_requires_no_certificate() {
     let authority = authority();
     let node = start(&member(&authority, CLUSTER), ANYWHERE, &Handle::current());
     assert!(node.router.open_door(Arc::new(Mirror)));
@@ -651,7 +650,7 @@ async fn a_client_without_a_certificate_is_served_at_the_door() {
     channel.sink.send(Bytes::from_static(b"hello")).await.unwrap();
     assert_eq!(channel.source.next().await.unwrap(), Some(Bytes::from_static(b"hello")));
 
-    // It shows its token to nodes of its cluster only.
+    // A client must not connect, and so send its token, to another cluster.
     let strangers = client::ClientSocket::open(client_of(&self::authority())).unwrap();
     assert!(strangers.dial(&at).await.is_err());
 }

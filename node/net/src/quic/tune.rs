@@ -1,8 +1,7 @@
-//! How each socket and connection is tuned, and why.
+//! QUIC tuning: socket buffers, MTU, windows and timeouts.
 //!
-//! Owns socket buffers, MTU, windows, time-outs, and the keys that must survive a restart. Called when lanes are bound. The one rule:
-//! what a peer's sleeping connection needs in order to learn that this node has restarted (reset tokens and connection ids) is derived
-//! from the node's key, so the first packet after a restart is answered with a reset and the peer dials again at once.
+//! The keys for reset tokens and connection IDs are derived from the node key. A restarted node can therefore respond
+//! to a packet of an old connection with a stateless reset, and the peer redials at once.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -19,28 +18,28 @@ use quinn_proto::HashedConnectionIdGenerator;
 
 use crate::{Class, Lane};
 
-/// Largest packet on the main and the bulk lane, where the way carries it (loopback, jumbo frames): at 6,500 bytes QUIC costs half the
-/// CPU of 1,452. Above about 6,550 a batch of ten segments passes 64 KiB, `sendmsg` fails with EMSGSIZE, and quinn-udp takes that for
-/// success: silent loss.
+/// Maximum packet size on the main and bulk lanes, if the path allows it (loopback, jumbo frames). At 6,500 bytes QUIC
+/// uses half as much CPU as at 1,452. Above about 6,550, a batch of ten segments exceeds 64 KiB and is silently lost:
+/// `sendmsg` fails with EMSGSIZE, which quinn-udp treats as success.
 const MTU_MAX: u16 = 6_500;
 /// Socket buffers of the bulk lane; the system's default loses packets.
 const BULK_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Socket buffers of the main and the lease lane: a large append, or the renewals of many nodes, arrive in one burst.
 const MAIN_BUFFER_BYTES: usize = 2 * 1024 * 1024;
-/// So many packets may wait for one acknowledgement (for 25 ms at most), where others send one for every second packet. Questions and
-/// answers are short here and acknowledge each other; a packet that only acknowledges wakes both ends for nothing.
+/// Packets that may await one ACK (for at most 25 ms); the default is an ACK for every second packet. Short requests
+/// and responses piggyback their ACKs, and an ACK-only packet would needlessly wake both ends.
 const UNACKNOWLEDGED_PACKETS: u32 = 10;
-/// What may be under way before anything is acknowledged: ten packets, as RFC 9002 has it for small ones. quinn's 12,000 bytes are less than
-/// two of ours. What was sent to a node that died counts until it is acknowledged, so that a request to its next start stayed behind
-/// it for seconds, and did not find out that a new connection is needed.
+/// The initial congestion window: ten packets, as RFC 9002 recommends for small ones. quinn's 12,000 bytes hold fewer
+/// than two of ours. Unacknowledged packets to a crashed node would fill that and delay, by seconds, the request that
+/// detects its restart.
 pub(super) const FIRST_WINDOW_BYTES: u64 = 10 * MTU_MAX as u64;
-/// How long packets stay small after large ones seem to have vanished. quinn waits for a minute, most of which a transfer would pay
-/// twice the CPU.
+/// Delay before MTU discovery resumes after a suspected black hole. quinn's default would double a transfer's CPU cost
+/// for a minute.
 const BLACK_HOLE_WAIT: Duration = Duration::from_secs(10);
-/// Lower than quinn's 333 ms, so that a lost first packet is sent again after 0.3 s and not 1 s.
+/// Lower than quinn's 333 ms, so that a lost first packet is retransmitted after 0.3 s instead of 1 s.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
-/// Keys that stay the same over restarts.
+/// The stateless reset key, which is stable across restarts.
 pub(super) struct ResetKey(Secret<[u8; 32]>);
 
 impl HmacKey for ResetKey {
@@ -72,24 +71,24 @@ pub(super) fn endpoint_config(identity: &Identity, lane: Lane) -> EndpointConfig
     if lane != Lane::Lease {
         config
             .max_udp_payload_size(MTU_MAX)
-            .expect("the limit is above the least that QUIC allows");
+            .expect("MTU_MAX is above QUIC's minimum");
     }
     config
 }
 
-/// How connections of the lane's accepting side behave. Idle times here are the upper bound; the dialling side shortens them.
+/// Settings for incoming connections. The idle timeout is an upper bound, which the dialling side lowers.
 pub(super) fn accepting(lane: Lane) -> TransportConfig {
     let mut config = base(lane);
     config.max_idle_timeout(Some(idle(Duration::from_secs(30))));
     config
 }
 
-/// How connections of a class behave on the dialling side.
+/// Settings for outgoing connections of a class.
 pub(super) fn dialling(class: Class) -> TransportConfig {
     let mut config = base(class.lane());
-    // A dead peer that sends no reset is noticed after the idle time, as long as something keeps the connection busy.
+    // The idle timeout detects a dead peer that sends no reset. Traffic or keep-alives hold a healthy connection open.
     let (idle_ms, keep_alive_ms) = match class {
-        // Longer than the time between two heartbeats to a learner, so that no ping is needed beside them.
+        // The keep-alive interval exceeds a learner's heartbeat interval, so pings are normally not sent.
         Class::Raft => (2_000, Some(1_200)),
         Class::Lease => (2_000, None),
         Class::Control | Class::Snapshot | Class::Transfer => (10_000, None),
@@ -106,14 +105,14 @@ pub(super) fn client_socket() -> io::Result<(EndpointConfig, UdpSocket)> {
     let mut config = EndpointConfig::default();
     config
         .max_udp_payload_size(MTU_MAX)
-        .expect("the limit is above the least that QUIC allows");
-    // Both families on one socket; a machine without IPv6 takes the other.
+        .expect("MTU_MAX is above QUIC's minimum");
+    // Prefer a dual-stack socket, and fall back to IPv4.
     let socket =
         UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     Ok((config, socket))
 }
 
-/// How a client's connection behaves: it is probed while it is idle, so that a node that died is noticed.
+/// Settings for a client's connection. Keep-alives detect a dead node while it is idle.
 pub(super) fn client() -> TransportConfig {
     let mut config = base(Lane::Main);
     config.max_idle_timeout(Some(idle(Duration::from_secs(10))));
@@ -138,7 +137,7 @@ fn base(lane: Lane) -> TransportConfig {
     if lane != Lane::Lease {
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(MTU_MAX);
-        // Losses in bulk look like packets that are too large for the way; this long after it is tried again.
+        // Packet loss under load can look like an MTU black hole.
         discovery.black_hole_cooldown(BLACK_HOLE_WAIT);
         config.mtu_discovery_config(Some(discovery));
     }
@@ -152,7 +151,7 @@ fn base(lane: Lane) -> TransportConfig {
             config.mtu_discovery_config(None);
         }
         Lane::Bulk => {
-            // Cubic takes every loss for congestion, and fills 6 % of a 20 ms link that loses 0.1 %.
+            // Cubic treats every loss as congestion, and fills 6 % of a 20 ms link that loses 0.1 %.
             config.congestion_controller_factory(Arc::new(BbrConfig::default()));
             config.stream_receive_window(VarInt::from_u32(16 * 1024 * 1024));
             // The most that a transfer requests at once.
@@ -174,7 +173,7 @@ pub(super) fn bind(at: SocketAddr, lane: Lane) -> io::Result<UdpSocket> {
         Lane::Main | Lane::Lease => MAIN_BUFFER_BYTES,
         Lane::Bulk => BULK_BUFFER_BYTES,
     };
-    // Only a privileged process may pass the system's limit; the plain option then takes what is allowed.
+    // Only a privileged process may exceed the system limit. The ordinary options below are clamped to it.
     #[cfg(target_os = "linux")]
     if setsockopt(&socket, sockopt::RcvBufForce, &bytes).is_ok()
         && setsockopt(&socket, sockopt::SndBufForce, &bytes).is_ok()

@@ -1,8 +1,8 @@
-//! Frames on QUIC streams.
+//! Framing on QUIC streams.
 //!
-//! Owns the bytes: a stream begins with one byte that says what it is (one call, or a channel); each frame is a big-endian length of
-//! four bytes and that many bytes; an answer's frame is preceded by one byte that says whether it is an answer or a refusal. Called by
-//! the lane and the serving side. The one rule: a length over the class's limit ends the stream before memory is taken for it.
+//! A stream starts with a kind byte: call or channel. Each frame is a 4-byte big-endian length followed by the payload.
+//! A response frame is preceded by a status byte. A length above the class's limit ends the stream before anything is
+//! allocated.
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
@@ -15,13 +15,13 @@ use crate::{Class, FrameSink, FrameSource, NetError, Refusal};
 pub(super) const CALL: u8 = 0;
 /// First byte of a stream that carries a channel.
 pub(super) const CHANNEL: u8 = 1;
-/// First byte of an answer.
+/// Status byte of a successful response.
 const ANSWERED: u8 = 0;
-/// First byte of a refusal.
+/// Status byte of a rejection, whose frame holds the reason.
 const REFUSED: u8 = 1;
-/// Stands for a client in the errors of its channels, which nobody is told.
+/// A placeholder node ID for errors on client channels.
 pub(super) const CLIENT: NodeId = NodeId(0);
-/// Application code of an abrupt end.
+/// QUIC reset code: the sink was dropped before it finished.
 const ABANDONED: VarInt = VarInt::from_u32(1);
 
 /// Writes one frame.
@@ -77,13 +77,12 @@ pub(super) async fn read_frame(recv: &mut RecvStream, peer: NodeId, class: Class
     read_body(recv, peer, length, first).await.map(Some)
 }
 
-/// Memory for a body whose announced length has not arrived yet. More is taken as more arrives, so a liar costs little. Enough for an
-/// append of 256 proposals, which is then never moved.
+/// Maximum initial allocation for a frame body. An append of 256 proposals fits without reallocation.
 const BODY_BYTES_FIRST: usize = 256 << 10;
 /// The same for transfers, which only nodes send: one batch of chunks.
 const TRANSFER_BYTES_FIRST: usize = 2 << 20;
 
-/// Memory grows with what has really arrived, so an announced length alone costs next to nothing.
+/// Grows the buffer as data arrives, so that a false length cannot force a large allocation.
 async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize, first: usize) -> Result<Bytes, NetError> {
     let mut body = BytesMut::new();
     while body.len() < length {
@@ -103,13 +102,13 @@ async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize, first: us
     Ok(body.freeze())
 }
 
-/// Takes the end of a stream that carries one frame, if it has come with the frame. A stream that is let go before its end asks the
-/// peer to stop: one more packet and its acknowledgement for each call, and each wakes a sleeping node.
+/// Consumes the stream's FIN if it has arrived. Dropping the stream without it sends `STOP_SENDING`, which costs each
+/// call a packet and an ACK, and wakes both nodes.
 pub(super) fn take_end(recv: &mut RecvStream) {
     let _ = recv.read_chunk(1, true).now_or_never();
 }
 
-/// Writes an answer or a refusal, and ends the stream.
+/// Writes a response or a rejection, and finishes the stream.
 pub(super) async fn write_answer(
     send: &mut SendStream,
     peer: NodeId,
@@ -125,7 +124,7 @@ pub(super) async fn write_answer(
     send.finish().map_err(|error| lost(peer, &error))
 }
 
-/// Reads an answer or a refusal.
+/// Reads a response or a rejection.
 pub(super) async fn read_answer(recv: &mut RecvStream, peer: NodeId, class: Class) -> Result<Bytes, NetError> {
     let mut mark = [0];
     recv.read_exact(&mut mark).await.map_err(|error| lost(peer, &error))?;
@@ -140,7 +139,7 @@ pub(super) async fn read_answer(recv: &mut RecvStream, peer: NodeId, class: Clas
     }
 }
 
-/// An error of the stream as one of the transport.
+/// Wraps a stream error in [`NetError::Lost`].
 pub(super) fn lost(node: NodeId, error: &dyn std::error::Error) -> NetError {
     NetError::Lost {
         node,
@@ -148,7 +147,7 @@ pub(super) fn lost(node: NodeId, error: &dyn std::error::Error) -> NetError {
     }
 }
 
-/// An error's text with those of its causes: quinn's outermost says no more than that the connection is lost.
+/// Formats an error with its causes, because quinn's outermost error is only "connection lost".
 pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -172,7 +171,7 @@ pub(super) struct StreamSink {
     pub(super) send: SendStream,
     pub(super) peer: NodeId,
     pub(super) class: Class,
-    /// Whether the end has been said; a sink that is dropped before is abandoned.
+    /// Whether `finish` was called. If not, dropping the sink resets the stream.
     pub(super) finished: bool,
 }
 
@@ -190,7 +189,7 @@ impl FrameSink for StreamSink {
 
 impl Drop for StreamSink {
     fn drop(&mut self) {
-        // Without this quinn would finish the stream, and the other side would take an abrupt end for an orderly one.
+        // quinn finishes a stream on drop, so the peer would mistake an abort for a clean end.
         if !self.finished {
             let _ = self.send.reset(ABANDONED);
         }

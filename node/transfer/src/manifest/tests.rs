@@ -43,7 +43,7 @@ fn parse_names(names: &[&str]) -> Result<Manifest, ManifestError> {
 }
 
 #[test]
-fn a_complete_folder_verifies_and_keeps_its_bytes() {
+fn a_complete_checkpoint_verifies_and_keeps_its_manifest_bytes() {
     let place = tempfile::tempdir().unwrap();
     let folder = write_checkpoint(place.path(), 40, &[("weights.bin", b"abc"), ("shards/0.bin", b"")]);
 
@@ -56,7 +56,7 @@ fn a_complete_folder_verifies_and_keeps_its_bytes() {
 }
 
 #[test]
-fn names_that_leave_the_folder_or_repeat_are_refused() {
+fn escaping_and_duplicate_names_are_rejected() {
     let long = "x".repeat(NAME_BYTES_MAX + 1);
     for bad in [
         "",
@@ -80,7 +80,7 @@ fn names_that_leave_the_folder_or_repeat_are_refused() {
     assert!(matches!(
         parse_names(&["a", "a"]),
         Err(ManifestError::BadName {
-            reason: "is there twice",
+            reason: "is listed twice",
             ..
         })
     ));
@@ -88,7 +88,7 @@ fn names_that_leave_the_folder_or_repeat_are_refused() {
 }
 
 #[test]
-fn sizes_that_overflow_together_are_refused() {
+fn an_overflowing_total_size_is_rejected() {
     let file = |name: &str| ManifestFile {
         name: name.to_owned(),
         bytes: u64::MAX,
@@ -105,7 +105,7 @@ fn sizes_that_overflow_together_are_refused() {
 }
 
 #[test]
-fn a_short_a_changed_and_a_missing_file_are_told_apart() {
+fn truncated_modified_and_missing_files_have_distinct_errors() {
     let place = tempfile::tempdir().unwrap();
     let folder = write_checkpoint(place.path(), 1, &[("weights.bin", b"abcdef")]);
 
@@ -128,7 +128,7 @@ fn a_short_a_changed_and_a_missing_file_are_told_apart() {
 }
 
 #[test]
-fn a_folder_renamed_to_another_step_is_refused() {
+fn a_directory_renamed_to_another_step_is_rejected() {
     let place = tempfile::tempdir().unwrap();
     let folder = write_checkpoint(place.path(), 1, &[("a", b"a")]);
     let renamed = place.path().join("step-2");

@@ -25,7 +25,7 @@ impl Access for Everyone {
     }
 }
 
-/// A sender's folder and a receiver's store, with a wire between them that a test may cut or bend.
+/// A sender's directory and a receiver's store. Tests can drop or corrupt the messages between them.
 struct Pair {
     place: tempfile::TempDir,
     store: Arc<Store>,
@@ -67,7 +67,7 @@ impl Pair {
         pair
     }
 
-    /// Makes the sender's checkpoint of this step; the next push sends it.
+    /// Writes the checkpoint that the next push sends.
     fn source(&mut self, step: u64, files: &[(&str, Vec<u8>)]) {
         self.read = Arc::new(write(&self.folder(step), step, files));
         self.name = name(step);
@@ -77,7 +77,7 @@ impl Pair {
         self.place.path().join("source").join(step_name(step))
     }
 
-    /// The receiver's daemon starts again: memory is gone, the disk stays.
+    /// Restarts the receiver, keeping only its disk.
     fn restart(&mut self) {
         self.store = Arc::new(Store::open(Arc::new(PrivateDisk), self.place.path().join("store")).unwrap());
         self.receiver = Receiver::new(self.store.clone(), Arc::new(Everyone));
@@ -161,7 +161,7 @@ fn write(folder: &Path, step: u64, files: &[(&str, Vec<u8>)]) -> ReadManifest {
 const PIECE: usize = PIECE_BYTES as usize;
 
 #[test]
-fn files_of_every_interesting_size_arrive_whole() {
+fn files_around_the_piece_size_arrive_intact() {
     for bytes in [0, 1, PIECE - 1, PIECE, PIECE + 1, 2 * PIECE, 2 * PIECE + 1] {
         let mut pair = Pair::new(&[("w", content(1, bytes))]);
         assert_eq!(pair.push(), Ok(()), "{bytes}");
@@ -171,7 +171,7 @@ fn files_of_every_interesting_size_arrive_whole() {
 }
 
 #[test]
-fn many_files_and_folders_arrive_and_a_second_push_sends_nothing() {
+fn nested_files_arrive_and_a_second_push_sends_nothing() {
     let files: Vec<(String, Vec<u8>)> = (0..20)
         .map(|n| (format!("a/{}/{n}", n % 3), content(n, 1000)))
         .collect();
@@ -188,7 +188,7 @@ fn many_files_and_folders_arrive_and_a_second_push_sends_nothing() {
 }
 
 #[test]
-fn what_the_store_has_already_is_not_sent_again() {
+fn unchanged_files_are_deduplicated() {
     let mut pair = Pair::new(&[("frozen", content(1, PIECE + 5)), ("head", content(2, 100))]);
     pair.push().unwrap();
     pair.source(
@@ -215,7 +215,7 @@ fn a_damaged_file_in_the_store_is_sent_and_not_linked() {
 }
 
 #[test]
-fn a_transfer_goes_on_where_it_was_after_both_sides_restarted() {
+fn a_transfer_resumes_after_both_sides_restart() {
     let mut pair = Pair::new(&[("a", content(1, 3 * PIECE)), ("b", content(2, 10))]);
     let mut push = Push::new(pair.name, pair.read.clone());
     for _ in 0..4 {
@@ -239,7 +239,7 @@ fn a_transfer_goes_on_where_it_was_after_both_sides_restarted() {
 }
 
 #[test]
-fn an_answer_that_was_lost_is_found_out_by_asking_again() {
+fn a_push_recovers_from_lost_replies() {
     let mut pair = Pair::new(&[("a", content(1, 2 * PIECE))]);
     let mut push = Push::new(pair.name, pair.read.clone());
     let mut asked = 0;
@@ -251,7 +251,7 @@ fn an_answer_that_was_lost_is_found_out_by_asking_again() {
         } else {
             push.reply(&reply)
         }
-        assert!(asked < 50, "it does not come to an end");
+        assert!(asked < 50, "the push does not terminate");
     }
     assert_eq!(push.outcome(), Some(&Ok(())));
     assert!(pair.is_held());
@@ -277,7 +277,7 @@ fn a_corrupted_byte_is_found_and_its_file_is_sent_again() {
 }
 
 #[test]
-fn bytes_that_are_wrong_every_time_never_become_visible() {
+fn persistently_corrupt_data_is_never_committed() {
     let mut pair = Pair::new(&[("a", content(1, 100))]);
     let mut push = Push::new(pair.name, pair.read.clone());
     pair.run(&mut push, &mut |ask, body| {
@@ -290,7 +290,7 @@ fn bytes_that_are_wrong_every_time_never_become_visible() {
 }
 
 #[test]
-fn a_resume_at_another_offset_is_answered_with_the_right_one() {
+fn a_piece_at_the_wrong_offset_returns_the_expected_offset() {
     let mut pair = Pair::new(&[("a", content(1, 1000))]);
     let offer = Ask {
         request: Request::Offer { name: pair.name },
@@ -309,7 +309,7 @@ fn a_resume_at_another_offset_is_answered_with_the_right_one() {
     assert_eq!(
         pair.carry(&piece(500, 500), &mut |_, _| {}).unwrap(),
         at_zero,
-        "the middle is not written at 0"
+        "a piece beyond the end is not written"
     );
     assert_eq!(
         pair.carry(&piece(0, 400), &mut |_, _| {}).unwrap(),
@@ -323,9 +323,9 @@ fn a_resume_at_another_offset_is_answered_with_the_right_one() {
     assert!(too_long.0.contains("exceed its size in the manifest"), "{too_long}");
 }
 
-/// Seen in other systems: after a partition two copies of one work wrote to one volume.
+/// After a partition, two copies of a workload must not both write checkpoints.
 #[test]
-fn an_older_token_is_refused_at_every_step_and_the_newer_one_is_durable() {
+fn a_stale_token_is_rejected_in_every_phase_after_a_restart() {
     let mut pair = Pair::new(&[("a", content(1, 100))]);
     let lease = pair.name.lease;
     let offer = Ask {
@@ -386,7 +386,7 @@ fn a_commit_that_races_with_a_newer_token_loses() {
 }
 
 #[test]
-fn a_receiver_that_asks_for_bytes_that_do_not_exist_ends_the_push() {
+fn an_invalid_reply_fails_the_push() {
     let pair = Pair::new(&[("a", content(1, 10))]);
     for nonsense in [
         Reply::Needed {
@@ -409,7 +409,7 @@ fn a_receiver_that_asks_for_bytes_that_do_not_exist_ends_the_push() {
 }
 
 #[test]
-fn a_manifest_that_leaves_the_store_or_is_of_another_step_is_refused() {
+fn a_manifest_with_an_escaping_path_or_wrong_step_is_rejected() {
     let mut pair = Pair::new(&[("a", content(1, 10))]);
     let offer = Ask {
         request: Request::Offer { name: name(2) },
@@ -438,7 +438,7 @@ fn a_manifest_that_leaves_the_store_or_is_of_another_step_is_refused() {
 }
 
 #[test]
-fn a_node_without_a_part_in_the_lease_is_refused() {
+fn a_node_outside_the_lease_is_rejected() {
     struct Nobody(Permission);
     impl Access for Nobody {
         fn may_push(&self, _: NodeId, _: LeaseId, _: Fence) -> Permission {
@@ -457,18 +457,18 @@ fn a_node_without_a_part_in_the_lease_is_refused() {
         bytes: 1,
     };
     let push = Request::Offer { name: pair.name };
-    let answer = |permission, request: &Request| {
+    let send = |permission, request: &Request| {
         let receiver: Receiver = Receiver::new(pair.store.clone(), Arc::new(Nobody(permission)));
-        let answer = receiver.answer(NodeId(9), &request.encode(&pair.read.bytes));
-        answer.map(|answer| Reply::decode(&answer).unwrap().0)
+        let response = receiver.answer(NodeId(9), &request.encode(&pair.read.bytes));
+        response.map(|bytes| Reply::decode(&bytes).unwrap().0)
     };
     for request in [&read, &push] {
-        let refused = answer(Permission::Denied, request).unwrap_err();
+        let refused = send(Permission::Denied, request).unwrap_err();
         assert!(refused.0.contains("is not involved in this lease"), "{refused}");
-        assert_eq!(answer(Permission::NotYet, request), Ok(Reply::NotYet));
+        assert_eq!(send(Permission::NotYet, request), Ok(Reply::NotYet));
         let newer = fence(50, 1);
         assert_eq!(
-            answer(Permission::Stale(newer), request),
+            send(Permission::Stale(newer), request),
             Ok(Reply::Stale { shown: newer })
         );
     }

@@ -17,7 +17,7 @@ use holdfast_storage::machine::state::{Member, Meter, Node, Placement, Run};
 use super::*;
 use crate::test_cluster::{LEASE, fence};
 
-/// A state with nodes 1 (zone a), 2 (zone b) and 3 (zone c), and a lease whose only member runs on node 1.
+/// Nodes 1 (zone a), 2 (zone b) and 3 (zone c), and a lease whose only rank runs on node 1.
 pub(crate) fn state() -> State {
     let mut state = State::default();
     state.applied.index = 100;
@@ -171,7 +171,7 @@ pub(crate) fn checkpoint(step: u64, holders: &[u64]) -> Checkpoint {
     }
 }
 
-/// Remembers what was proposed, and says that it was applied.
+/// Records proposals and reports them as applied.
 #[derive(Default)]
 pub(crate) struct Log(pub(crate) Mutex<Vec<Envelope>>);
 
@@ -198,7 +198,7 @@ fn attempt(index: u64, attempt: u32) -> Fence {
 }
 
 #[test]
-fn only_the_present_start_of_a_member_may_push() {
+fn pushing_requires_a_placed_node_and_a_current_token() {
     let replica = replica(2, state());
     let may = |from, fence| replica.may_push(NodeId(from), LEASE, fence);
     let newest = attempt(42, 1);
@@ -206,7 +206,7 @@ fn only_the_present_start_of_a_member_may_push() {
     assert_eq!(
         may(1, attempt(42, 2)),
         Permission::Granted,
-        "the coming attempt is shown before it is accepted"
+        "the next attempt fences the stores before it is accepted"
     );
     assert_eq!(may(3, newest), Permission::Denied);
     assert_eq!(may(1, attempt(41, 9)), Permission::Stale(newest));
@@ -219,12 +219,12 @@ fn only_the_present_start_of_a_member_may_push() {
     assert_eq!(
         may(1, attempt(43, 1)),
         Permission::Denied,
-        "a token that nobody was granted"
+        "a token that was never granted"
     );
 }
 
 #[test]
-fn a_lease_that_is_not_applied_yet_is_told_from_one_that_is_gone() {
+fn an_unapplied_lease_is_retried_and_a_deleted_one_denied() {
     let replica = replica(2, state());
     let gone = LeaseId::from_index(13);
     let coming = LeaseId::from_index(101);
@@ -235,7 +235,7 @@ fn a_lease_that_is_not_applied_yet_is_told_from_one_that_is_gone() {
 }
 
 #[test]
-fn members_and_holders_may_read_and_strangers_may_not() {
+fn only_placed_nodes_and_holders_may_read() {
     let mut state = state();
     change(&mut state, |lease| lease.checkpoints.push(checkpoint(1, &[1, 2])));
     let replica = replica(2, state);
@@ -244,27 +244,31 @@ fn members_and_holders_may_read_and_strangers_may_not() {
     assert_eq!(
         replica.may_read(NodeId(3), LEASE),
         Permission::NotYet,
-        "it may be a member that is not applied here"
+        "its placement may not be applied here yet"
     );
     assert_eq!(replica.may_read(NodeId(9), LEASE), Permission::Denied);
 }
 
 #[test]
-fn a_checkpoint_goes_to_another_zone_and_waits_when_all_others_are_silent() {
+fn unreachable_nodes_are_targets_only_as_a_last_resort() {
     let mut state = state();
     change(&mut state, |lease| lease.checkpoints.push(checkpoint(1, &[1, 3])));
     assert_eq!(replica(1, state.clone()).targets(LEASE), [NodeId(3), NodeId(2)]);
     set_status(&mut state, 3, NodeStatus::Unreachable);
     assert_eq!(replica(1, state.clone()).targets(LEASE), [NodeId(2)]);
     set_status(&mut state, 2, NodeStatus::Lost);
-    assert_eq!(replica(1, state.clone()).targets(LEASE).len(), 2, "silent is not alone");
+    assert_eq!(
+        replica(1, state.clone()).targets(LEASE).len(),
+        2,
+        "unreachable nodes remain targets"
+    );
     set_status(&mut state, 2, NodeStatus::Removed);
     set_status(&mut state, 3, NodeStatus::Removed);
     assert!(replica(1, state).targets(LEASE).is_empty());
 }
 
 #[test]
-fn the_gates_are_the_stores_that_hold_something_or_will() {
+fn reachable_holders_and_the_next_target_are_fenced() {
     let mut state = state();
     assert_eq!(replica(1, state.clone()).gates(LEASE).len(), 1);
     change(&mut state, |lease| {
@@ -276,7 +280,7 @@ fn the_gates_are_the_stores_that_hold_something_or_will() {
 }
 
 #[test]
-fn a_first_attempt_resumes_where_the_log_said_and_a_later_one_from_what_was_saved_since() {
+fn only_later_attempts_resume_past_the_assigned_checkpoint() {
     let mut state = state();
     let point = |state: &State, number| {
         replica(1, state.clone())
@@ -300,7 +304,7 @@ fn a_first_attempt_resumes_where_the_log_said_and_a_later_one_from_what_was_save
 }
 
 #[test]
-fn a_member_that_starts_again_does_not_go_back_behind_what_the_placement_resumed_from() {
+fn a_restarted_rank_never_resumes_before_the_assigned_step() {
     let mut state = state();
     change(&mut state, |lease| {
         let of_another = Checkpoint {
@@ -315,7 +319,7 @@ fn a_member_that_starts_again_does_not_go_back_behind_what_the_placement_resumed
 }
 
 #[test]
-fn holders_that_can_be_heard_are_asked_first() {
+fn reachable_holders_are_tried_first() {
     let mut state = state();
     change(&mut state, |lease| {
         lease.placement.as_mut().unwrap().restore = Some(checkpoint(10, &[2, 3]))
@@ -326,7 +330,7 @@ fn holders_that_can_be_heard_are_asked_first() {
 }
 
 #[test]
-fn the_newest_two_are_kept_with_what_is_pinned_and_what_is_on_its_way() {
+fn retention_covers_the_newest_two_and_pinned_and_pending_checkpoints() {
     let mut state = state();
     change(&mut state, |lease| {
         lease.checkpoints = (1..=5).map(|step| checkpoint(step, &[1])).collect();
@@ -344,7 +348,7 @@ fn the_newest_two_are_kept_with_what_is_pinned_and_what_is_on_its_way() {
 }
 
 #[test]
-fn a_store_keeps_the_newest_that_name_it_however_many_newer_ones_others_hold() {
+fn a_store_retains_the_newest_two_that_list_it_as_holder() {
     let mut state = state();
     change(&mut state, |lease| {
         let held_by = |step| if step <= 3 { [1, 2] } else { [1, 3] };
@@ -358,7 +362,7 @@ fn a_store_keeps_the_newest_that_name_it_however_many_newer_ones_others_hold() {
 }
 
 #[test]
-fn the_store_forgets_leases_that_have_ended_and_none_that_are_still_coming() {
+fn garbage_collection_deletes_ended_leases_but_not_unapplied_ones() {
     let place = tempfile::tempdir().unwrap();
     let store = Store::open(Arc::new(PrivateDisk), place.path().join("store")).unwrap();
     let coming = LeaseId::from_index(101);

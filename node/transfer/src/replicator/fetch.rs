@@ -1,8 +1,7 @@
-//! Fetching a checkpoint from a holder into the own store, before the work that resumes from it starts.
+//! Fetches a checkpoint from a holder into the local store.
 //!
-//! The courier calls `fetch` for one holder after the other. What has arrived stays in the store's incoming folder, so
-//! the next holder, or the next try, sends only the rest. The rule kept here: the manifest is judged by the digest
-//! that the log gave, and everything else by the manifest.
+//! Partial data stays in `incoming/`, so a retry or the next holder sends only the rest. The manifest is verified
+//! against the digest in the log, and the files against the manifest.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +15,11 @@ use crate::store::{Committed, Offered, Placed};
 use crate::threads::Threads;
 use crate::wire::{CheckpointName, Need, PIECE_BYTES, Reply, Request};
 
-/// Times that everything is checked before the holder is given up: it sent damaged bytes each time.
+/// A holder is abandoned after its data fails verification this many times.
 const ROUNDS_MAX: u32 = 3;
 
 impl<RT: Threads> Courier<RT> {
-    /// Brings the checkpoint with this manifest from a holder into the own store.
+    /// Fetches the checkpoint whose manifest has `digest`.
     pub(super) async fn fetch(&self, from: NodeId, name: CheckpointName, digest: Digest) -> Result<(), CarryError> {
         let request = Request::Manifest {
             lease: name.lease,
@@ -43,7 +42,7 @@ impl<RT: Threads> Courier<RT> {
                 return Ok(());
             };
             let files: BTreeSet<u32> = needs.iter().map(|need| need.file).collect();
-            assert!(files.len() == needs.len(), "the store asks for each file once");
+            assert!(files.len() == needs.len(), "the store lists each missing file once");
             futures_util::stream::iter(needs)
                 .map(|need| self.fetch_file(from, name, digest, &manifest, need))
                 .buffer_unordered(FILES_IN_FLIGHT)
@@ -111,7 +110,7 @@ impl<RT: Threads> Courier<RT> {
         Ok(())
     }
 
-    /// Asks, and asks again over a new connection when one was lost: reading changes nothing.
+    /// Sends a request and retries transient failures, which is safe because reads are idempotent.
     async fn ask_again(
         &self,
         from: NodeId,

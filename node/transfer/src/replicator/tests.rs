@@ -32,7 +32,7 @@ async fn a_checkpoint_outlives_the_node_that_made_it() {
     assert_eq!((read.manifest.step, read.digest), (40, checkpoint.manifest));
     assert_eq!(fs::read(folder.join("large")).unwrap(), files()[0].1);
 
-    // The heir holds it now and needs nobody to restore it once more.
+    // A second restore uses the local copy.
     cluster.kill(2);
     heir.restore(LEASE, fence(50), &checkpoint, &cluster.place.path().join("again"))
         .await
@@ -40,7 +40,7 @@ async fn a_checkpoint_outlives_the_node_that_made_it() {
 }
 
 #[tokio::test]
-async fn a_dead_target_is_passed_over_for_the_next() {
+async fn a_dead_target_is_skipped() {
     let cluster = Cluster::new();
     let (maker, _, third) = (cluster.node(1), cluster.node(2), cluster.node(3));
     cluster.kill(2);
@@ -52,7 +52,7 @@ async fn a_dead_target_is_passed_over_for_the_next() {
 }
 
 #[tokio::test]
-async fn without_a_store_that_takes_it_nothing_is_said_to_be_saved() {
+async fn saving_fails_if_every_target_fails() {
     let cluster = Cluster::new();
     let (maker, _) = (cluster.node(1), cluster.node(2));
     cluster.kill(2);
@@ -64,7 +64,7 @@ async fn without_a_store_that_takes_it_nothing_is_said_to_be_saved() {
 }
 
 #[tokio::test]
-async fn lost_answers_delay_a_transfer_and_break_nothing() {
+async fn transfers_survive_lost_responses() {
     let cluster = Cluster::new();
     let (maker, _, heir) = (cluster.node(1), cluster.node(2), cluster.node(3));
     cluster.network.drop_response_every(3);
@@ -81,7 +81,7 @@ async fn lost_answers_delay_a_transfer_and_break_nothing() {
 }
 
 #[tokio::test]
-async fn a_holder_whose_copy_has_rotted_is_passed_over_for_the_next() {
+async fn a_holder_with_a_corrupt_copy_is_skipped() {
     let cluster = Cluster::new();
     let (maker, rotten, _, heir) = (cluster.node(1), cluster.node(2), cluster.node(3), cluster.node(4));
     let folder = cluster.checkpoint(1, &[("w", vec![7; 5000])]);
@@ -97,7 +97,7 @@ async fn a_holder_whose_copy_has_rotted_is_passed_over_for_the_next() {
 }
 
 #[tokio::test]
-async fn an_own_copy_that_has_rotted_is_fetched_again() {
+async fn a_corrupt_local_copy_is_fetched_again() {
     let cluster = Cluster::new();
     let (maker, _) = (cluster.node(1), cluster.node(2));
     let folder = cluster.checkpoint(1, &[("w", vec![7; 5000])]);
@@ -129,16 +129,16 @@ async fn a_checkpoint_that_nobody_holds_is_not_restored() {
 }
 
 #[tokio::test]
-async fn a_shown_token_stops_the_old_start_and_a_dead_gate_does_not_stop_the_new_one() {
+async fn fencing_stops_the_old_attempt_and_tolerates_a_dead_store() {
     let cluster = Cluster::new();
-    let (old, _gate, new) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    let (old, _holder, new) = (cluster.node(1), cluster.node(2), cluster.node(3));
     cluster.node(4);
     cluster.kill(4);
-    let shown = new
+    let outcome = new
         .fence(LEASE, fence(50), &[NodeId(2), NodeId(3), NodeId(4)])
         .await
         .unwrap();
-    assert_eq!(shown.silent, [NodeId(4)]);
+    assert_eq!(outcome.silent, [NodeId(4)]);
 
     let late = old
         .save(name(1), cluster.checkpoint(1, &[("w", vec![7])]), &[NodeId(2)])

@@ -12,14 +12,14 @@ use crate::manifest::newest_verified;
 use crate::replica::tests::{Log, change, state};
 use crate::test_cluster::{Cluster, LEASE, fence};
 
-/// The start that the log knows of.
+/// The run that is accepted in the test state.
 const RUN: RunKey = RunKey {
     lease: LEASE,
     epoch: Epoch(1),
     attempt: Attempt(1),
 };
 
-/// Three nodes of which the first runs the lease; its replica's state can be changed.
+/// Three nodes. The first runs the lease, and tests can modify its replica's state.
 struct Scene {
     cluster: Cluster,
     state: Arc<Mutex<Arc<State>>>,
@@ -78,7 +78,7 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn a_start_is_watched_until_the_log_says_that_it_is_over() {
+async fn a_run_is_watched_until_it_ends() {
     let mut scene = Scene::new();
     scene.follow(&[RUN]);
     scene.follow(&[RUN]);
@@ -90,12 +90,12 @@ async fn a_start_is_watched_until_the_log_says_that_it_is_over() {
     assert_eq!(
         scene.committed(),
         [10],
-        "what was saved just before the end is not missed"
+        "a checkpoint written just before exit is committed"
     );
 }
 
 #[tokio::test]
-async fn a_start_whose_folder_is_gone_or_that_has_not_begun_is_not_watched() {
+async fn pending_superseded_and_removed_runs_are_not_watched() {
     let mut scene = Scene::new();
     for attempt in [2, 0].map(Attempt) {
         scene.follow(&[RunKey { attempt, ..RUN }]);
@@ -108,7 +108,7 @@ async fn a_start_whose_folder_is_gone_or_that_has_not_begun_is_not_watched() {
 }
 
 #[tokio::test]
-async fn a_start_is_prepared_by_the_token_first_and_the_saved_state_second() {
+async fn prepare_fences_the_stores_and_restores_the_checkpoint() {
     let scene = Scene::new();
     let folder = scene.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
     let old = crate::wire::CheckpointName {

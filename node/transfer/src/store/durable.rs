@@ -1,7 +1,4 @@
-//! Files that are there or not there, never half there: the few steps that the store is made of.
-//!
-//! Only the store calls this. The rule kept here: a function whose name says that something is written or synced
-//! returns after the disk has it.
+//! Crash-safe file operations. The functions that write, copy or sync return only after an fsync.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,13 +10,13 @@ use holdfast_storage::disk::{Disk, DiskFile, Open};
 use super::{StoreError, disk as failed};
 use crate::manifest::{Manifest, read_through};
 
-/// Makes a folder and its missing parents.
+/// Creates a directory and its missing parents.
 pub(super) fn create_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     disk.create_dir(path)
         .map_err(|error| failed("create directory", path, error))
 }
 
-/// The paths in a folder; none when it does not exist.
+/// Lists a directory. A missing one counts as empty.
 pub(super) fn list(disk: &dyn Disk, path: &Path) -> Result<Vec<PathBuf>, StoreError> {
     match disk.list(path) {
         Ok(names) => Ok(names.iter().map(|name| path.join(name)).collect()),
@@ -28,7 +25,7 @@ pub(super) fn list(disk: &dyn Disk, path: &Path) -> Result<Vec<PathBuf>, StoreEr
     }
 }
 
-/// Removes a folder and all in it, if it is there.
+/// Removes a directory recursively, if it exists.
 pub(super) fn remove_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     match disk.remove_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path, error)),
@@ -36,7 +33,7 @@ pub(super) fn remove_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreErr
     }
 }
 
-/// Writes a small file by a temporary name and a rename, and syncs both.
+/// Replaces a small file atomically and durably, through a temporary file.
 pub(super) fn write_whole(disk: &dyn Disk, folder: &Path, name: &str, content: &[u8]) -> Result<(), StoreError> {
     let temporary = folder.join(format!("{name}.tmp"));
     let written = disk.open(&temporary, Open::Create).and_then(|file| {
@@ -48,7 +45,7 @@ pub(super) fn write_whole(disk: &dyn Disk, folder: &Path, name: &str, content: &
     sync_folder(disk, folder)
 }
 
-/// Copies at most so many bytes to a file below a folder, syncs it, and returns the digest of what was copied.
+/// Copies up to `bytes_max` bytes to the file `name`, fsyncs it and returns their digest.
 pub(super) fn copy_hashed(
     disk: &dyn Disk,
     source: &dyn DiskFile,
@@ -66,33 +63,32 @@ pub(super) fn copy_hashed(
     Ok(digest)
 }
 
-/// Makes the folder that a file lies in.
 pub(super) fn create_parent(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     path.parent().map_or(Ok(()), |parent| create_folder(disk, parent))
 }
 
-/// Renames; durable after the folder is synced.
+/// The rename is durable only after the parent directory is fsynced.
 pub(super) fn rename(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StoreError> {
     disk.rename(from, to).map_err(|error| failed("rename to", to, error))
 }
 
-/// Makes a file's bytes durable, or removes it: after a sync that failed it reads as if it were whole, and may not be there
-/// after a crash, and no later sync would tell.
+/// Fsyncs a file, and removes it on failure. After a failed fsync, reads and later fsyncs can succeed although the data
+/// never reached the disk.
 pub(super) fn sync_file(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     let synced = disk.open(path, Open::Read).and_then(|file| file.sync_data());
     synced.map_err(|error| {
-        // What cannot be removed either is on a disk that takes nothing any more.
+        // If this fails too, the disk no longer accepts writes.
         let _ = disk.remove(path);
         failed("sync", path, error)
     })
 }
 
-/// Makes the names in a folder durable.
+/// Makes a directory's entries durable.
 pub(super) fn sync_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     disk.sync_dir(path).map_err(|error| failed("sync", path, error))
 }
 
-/// Makes the names of all of a checkpoint's files durable, those in folders of their own too.
+/// Fsyncs a checkpoint's directory and all its subdirectories.
 pub(super) fn sync_folders(disk: &dyn Disk, folder: &Path, manifest: &Manifest) -> Result<(), StoreError> {
     let mut folders = BTreeSet::from([folder.to_owned()]);
     for file in &manifest.files {

@@ -1,9 +1,8 @@
-//! Checkpoints that are still arriving: offers, pieces, and the commit that gives them their place.
+//! Stages incoming checkpoints: offer, pieces, then commit.
 //!
-//! What has arrived lies under `incoming/` with its manifest, so a transfer goes on after a crash of either side.
-//! The length of a file is how far it has come; after a power loss its content may still be wrong, which is why the
-//! commit reads everything again. The rule kept here: the content is judged by the manifest alone, never by what the
-//! sender says of a piece.
+//! Partial data and its manifest are kept under `incoming/`, so a transfer resumes after either side crashes. A file's
+//! length records its progress. Its content may be wrong after a power loss, and the sender is not trusted, so the
+//! commit verifies every file against the manifest.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,11 +17,11 @@ use crate::manifest::{MANIFEST_NAME, Manifest, ManifestFile, ReadManifest};
 use crate::wire::{CheckpointName, Need};
 
 impl Store {
-    /// Takes an offer: shows its token, and says what is missing. Files that another checkpoint of the lease has are
-    /// linked, not asked for.
+    /// Starts or resumes a transfer: advances the fence and returns the missing files. Files that another checkpoint of
+    /// the lease contains are hard-linked instead.
     ///
     /// # Errors
-    /// When the token is old, the manifest is not sound, or the disk fails.
+    /// When the token is stale, the manifest is invalid or the disk fails.
     pub fn offer(&self, name: CheckpointName, manifest_bytes: &[u8]) -> Result<Offered, StoreError> {
         let manifest = Manifest::parse(manifest_bytes)?;
         if manifest.step != name.step {
@@ -79,16 +78,17 @@ impl Store {
                 let file = u32::try_from(index).expect("a manifest's files are bounded");
                 needs.push(Need { file, offset });
             } else if file.bytes == 0 {
+                // No piece is sent for an empty file, so create it here.
                 self.open_end(&path)?;
             }
         }
         Ok(needs)
     }
 
-    /// Writes a piece where the file ends; anywhere else it is refused with where that is.
+    /// Appends a piece if `offset` equals the file's length, and returns the length either way.
     ///
     /// # Errors
-    /// When the token is old, there is no open offer, the file would get too long, or the disk fails.
+    /// When the token is stale, no offer is open, the file would exceed its size or the disk fails.
     pub fn place(&self, name: CheckpointName, file: u32, offset: u64, bytes: &[u8]) -> Result<Placed, StoreError> {
         self.check(&name)?;
         let read = self.open_offer(&name)?;
@@ -109,7 +109,6 @@ impl Store {
         Ok(Placed::Took(after))
     }
 
-    /// A file that is written at its end, made when it is missing.
     fn open_end(&self, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
         self.disk
             .open(path, Open::Ensure)
@@ -124,15 +123,14 @@ impl Store {
         source: &dyn DiskFile,
     ) -> Result<(), StoreError> {
         let folder = self.incoming_folder(name);
-        // The source may have grown since its size was checked; what is beyond is not the checkpoint's.
+        // Copy only the manifest's length: the source may have grown since its size was checked.
         durable::copy_hashed(&*self.disk, source, file.bytes, &folder, &file.name).map(|_| ())
     }
 
-    /// Reads everything again, and gives the checkpoint its place when all of it matches the manifest. Durable when
-    /// it returns `Held`.
+    /// Verifies every file and, if all match the manifest, durably publishes the checkpoint.
     ///
     /// # Errors
-    /// When the token is old, there is no open offer of this manifest, or the disk fails.
+    /// When the token is stale, no offer of this manifest is open or the disk fails.
     pub fn commit(&self, name: CheckpointName, manifest: Digest) -> Result<Committed, StoreError> {
         self.check(&name)?;
         let place = self.place_of(&name);
@@ -159,6 +157,7 @@ impl Store {
     }
 
     fn give_place(&self, name: &CheckpointName, folder: &Path, place: &Path) -> Result<(), StoreError> {
+        // The fence may have advanced during verification. Check again, and hold the lock across the rename.
         let mut fences = self.fences();
         let shown = self.shown_in(&mut fences, name.lease)?;
         if name.fence < shown {
@@ -170,8 +169,8 @@ impl Store {
         self.sync_place(name)
     }
 
-    /// Makes the place of a checkpoint durable. Whoever finds it in its place does this, too: it may have been given that a
-    /// moment ago by somebody who is not done yet, or whose sync has failed.
+    /// Makes a checkpoint's rename durable. Also needed when it is found already published, because the publisher's
+    /// fsync may be pending or have failed.
     fn sync_place(&self, name: &CheckpointName) -> Result<(), StoreError> {
         let lease = self.lease_folder(name.lease);
         durable::sync_folder(&*self.disk, &lease.join(start_name(name)))?;
@@ -201,14 +200,13 @@ impl Store {
     }
 }
 
-/// The folder of one start's checkpoints. A start has a folder of its own, so that not even a store that forgot a
-/// token would mix two of them.
+/// Each attempt has its own directory, so their checkpoints stay apart even if the store loses a fencing token.
 fn start_name(name: &CheckpointName) -> String {
     let Fence { token, epoch, attempt } = name.fence;
     format!("t{token}-e{epoch}-a{attempt}-r{}", name.rank)
 }
 
-/// The token in the name of an incoming folder, as far as its order needs it.
+/// Parses the fence from the name of an attempt's directory or an incoming one.
 pub(super) fn fence_of(folder: &Path) -> Option<Fence> {
     let mut parts = folder.file_name()?.to_str()?.split('-');
     let token: FencingToken = parts.next()?.strip_prefix('t')?.parse().ok()?;
@@ -221,8 +219,8 @@ pub(super) fn fence_of(folder: &Path) -> Option<Fence> {
     })
 }
 
-/// Links a file from a checkpoint that is in its place, if its bytes there are still good: a link to a damaged file
-/// would be found out only after everything else was sent.
+/// Hard-links an identical file from a stored checkpoint, and returns whether it did. Verifies it now, because the
+/// commit would detect corruption only after everything else was sent.
 fn link_from(on: &dyn Disk, held: &[Held], wanted: &ManifestFile, folder: &Path) -> bool {
     let source = held.iter().find_map(|held| {
         let file = held
@@ -242,7 +240,7 @@ fn link_from(on: &dyn Disk, held: &[Held], wanted: &ManifestFile, folder: &Path)
     linked
 }
 
-/// Removes the files that do not match, so that they are asked for again, and names them.
+/// Removes files that fail verification, so that they are sent again, and returns their indexes.
 fn remove_corrupt(on: &dyn Disk, folder: &Path, manifest: &Manifest) -> Result<Vec<u32>, StoreError> {
     let mut corrupt = Vec::new();
     for (index, file) in manifest.files.iter().enumerate() {

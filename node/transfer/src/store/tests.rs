@@ -52,7 +52,7 @@ fn store(place: &Path) -> Store {
 }
 
 #[test]
-fn local_work_is_taken_in_and_restored_bit_for_bit() {
+fn import_and_restore_round_trip() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     let read = store.take_in(name(7), &local(place.path(), 7, b"seven")).unwrap();
@@ -64,11 +64,15 @@ fn local_work_is_taken_in_and_restored_bit_for_bit() {
     let (folder, again) = manifest::newest_verified(&RealDisk, &into).unwrap().unwrap();
     assert_eq!(again, read);
     assert_eq!(fs::read(folder.join("part/w")).unwrap(), b"seven");
-    assert_eq!(fs::read_dir(&into).unwrap().count(), 1, "no temporary folder is left");
+    assert_eq!(
+        fs::read_dir(&into).unwrap().count(),
+        1,
+        "no temporary directory is left"
+    );
 }
 
 #[test]
-fn a_folder_that_does_not_match_its_manifest_is_not_taken_in() {
+fn import_rejects_files_that_do_not_match_the_manifest() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     let folder = local(place.path(), 7, b"seven");
@@ -87,7 +91,7 @@ fn a_folder_that_does_not_match_its_manifest_is_not_taken_in() {
 }
 
 #[test]
-fn a_checkpoint_that_rotted_in_the_store_is_not_restored() {
+fn a_corrupt_checkpoint_is_not_restored() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     let read = store.take_in(name(7), &local(place.path(), 7, b"seven")).unwrap();
@@ -99,7 +103,7 @@ fn a_checkpoint_that_rotted_in_the_store_is_not_restored() {
 }
 
 #[test]
-fn one_start_cannot_save_one_step_twice_with_other_content() {
+fn an_attempt_cannot_overwrite_a_step_with_different_content() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     store.take_in(name(7), &local(place.path(), 7, b"seven")).unwrap();
@@ -113,7 +117,7 @@ fn one_start_cannot_save_one_step_twice_with_other_content() {
 }
 
 #[test]
-fn a_token_shown_survives_a_restart_and_never_goes_back() {
+fn the_fence_is_durable_and_monotonic() {
     let place = tempfile::tempdir().unwrap();
     let lease = LeaseId::from_index(12);
     store(place.path()).show(lease, fence(9)).unwrap();
@@ -125,7 +129,7 @@ fn a_token_shown_survives_a_restart_and_never_goes_back() {
 }
 
 #[test]
-fn only_what_is_to_be_kept_is_kept_and_offers_of_old_tokens_go() {
+fn retain_deletes_unwanted_checkpoints_and_stale_offers() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     let lease = name(1).lease;
@@ -161,7 +165,7 @@ fn only_what_is_to_be_kept_is_kept_and_offers_of_old_tokens_go() {
 }
 
 #[test]
-fn what_a_later_start_saved_is_kept_by_who_does_not_know_of_it() {
+fn retain_keeps_checkpoints_of_attempts_unknown_to_the_caller() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     store.take_in(name(7), &local(place.path(), 7, b"seven")).unwrap();
@@ -172,7 +176,7 @@ fn what_a_later_start_saved_is_kept_by_who_does_not_know_of_it() {
 }
 
 #[test]
-fn parts_are_read_within_the_file_only() {
+fn reads_are_clamped_to_the_file() {
     let place = tempfile::tempdir().unwrap();
     let store = store(place.path());
     let read = store.take_in(name(7), &local(place.path(), 7, b"seven")).unwrap();
@@ -184,7 +188,7 @@ fn parts_are_read_within_the_file_only() {
     assert!(matches!(store.read(&held, 1, 0, 1), Err(StoreError::NoSuchFile(1))));
 }
 
-/// Work that has saved itself on a disk in memory, durably.
+/// Writes a durable workload checkpoint to an in-memory disk.
 fn saved_in_memory(seed: u64) -> (MemoryDisk, PathBuf) {
     let (disk, folder) = (MemoryDisk::new(seed), Path::new("/work").join(step_name(7)));
     disk.create_dir(&folder).unwrap();
@@ -211,7 +215,8 @@ fn in_memory(disk: &MemoryDisk) -> Result<Store, StoreError> {
     Store::open(Arc::new(disk.clone()), "/store".into())
 }
 
-/// Has a checkpoint taken in while one thing goes wrong, then once more, and asks for it after a loss of power.
+/// Injects a fault at each disk call of an import in turn, retries on failure, and verifies the checkpoint after a
+/// power loss.
 fn check_at_every_call(fault: fn(u64) -> Faults, restarts: bool) {
     for call in 1.. {
         let (disk, folder) = saved_in_memory(call);
@@ -239,7 +244,7 @@ fn check_at_every_call(fault: fn(u64) -> Faults, restarts: bool) {
 }
 
 #[test]
-fn what_was_taken_in_is_whole_after_a_loss_of_power_in_any_call() {
+fn import_is_durable_despite_power_loss_at_any_call() {
     let power = |call| Faults {
         power_off_after: Some(call - 1),
         ..Faults::default()
@@ -248,7 +253,7 @@ fn what_was_taken_in_is_whole_after_a_loss_of_power_in_any_call() {
 }
 
 #[test]
-fn what_was_taken_in_after_a_call_had_failed_is_whole_after_a_loss_of_power() {
+fn import_is_durable_despite_an_io_error_at_any_call() {
     let error = |call| Faults {
         fail_call: Some(call),
         ..Faults::default()

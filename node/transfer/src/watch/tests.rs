@@ -9,7 +9,7 @@ use holdfast_proto::rejection::Rejection;
 use super::*;
 use crate::test_cluster::{Cluster, LEASE, fence};
 
-/// Answers in the order that a test gives, then with yes; remembers what was proposed.
+/// Records proposals. Returns the scripted outcomes in order, then `Applied`.
 #[derive(Default)]
 struct Log {
     answers: Mutex<VecDeque<Outcome>>,
@@ -69,7 +69,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// A watcher over a folder in which these steps are complete already.
+    /// Starts a watcher on a directory that already contains the steps in `before`.
     fn new(before: &[u64], restored: Option<u64>, answers: Vec<Outcome>) -> Self {
         let cluster = Cluster::new();
         for step in before {
@@ -111,7 +111,7 @@ fn content(step: u64) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn a_new_checkpoint_is_held_elsewhere_before_it_is_proposed() {
+async fn a_checkpoint_is_replicated_before_it_is_proposed() {
     let scene = Scene::new(&[], None, Vec::new());
     scene.cluster.checkpoint(10, &content(10));
     scene.log.wait_for(1).await;
@@ -129,7 +129,7 @@ async fn the_last_checkpoint_before_the_end_is_not_missed() {
 }
 
 #[tokio::test]
-async fn the_newest_comes_first_and_what_was_restored_is_not_saved_again() {
+async fn only_the_newest_step_after_the_restored_one_is_saved() {
     let scene = Scene::new(&[10, 20, 30], Some(10), Vec::new());
     assert_eq!(scene.end().await, (vec![30], WatchEnd::Finished));
     let scene = Scene::new(&[10], Some(10), Vec::new());
@@ -137,7 +137,7 @@ async fn the_newest_comes_first_and_what_was_restored_is_not_saved_again() {
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_is_proposed_again_and_a_refused_one_is_not() {
+async fn an_unknown_outcome_is_retried_and_a_rejection_is_not() {
     let unknown = Outcome::Unknown {
         reason: "no leader".into(),
     };
@@ -154,7 +154,7 @@ async fn an_unknown_outcome_is_proposed_again_and_a_refused_one_is_not() {
 }
 
 #[tokio::test]
-async fn an_unsound_folder_is_passed_over_for_the_one_before_and_does_not_block_the_next() {
+async fn an_invalid_checkpoint_blocks_neither_older_nor_newer_ones() {
     let scene = Scene::new(&[10], None, Vec::new());
     scene.log.wait_for(1).await;
     let bend = |folder: &Path| fs::write(folder.join("w"), b"unsound!").unwrap();
@@ -169,7 +169,7 @@ async fn an_unsound_folder_is_passed_over_for_the_one_before_and_does_not_block_
 }
 
 #[tokio::test]
-async fn each_unsound_folder_is_told_of_once_however_many_there_are() {
+async fn each_invalid_checkpoint_is_reported_once() {
     let bend = |folder: &Path| fs::write(folder.join("w"), b"unsound!").unwrap();
     let scene = Scene::new(&[], None, Vec::new());
     let wrong = scene.cluster.work().join("step-9");
@@ -193,7 +193,7 @@ async fn each_unsound_folder_is_told_of_once_however_many_there_are() {
 }
 
 #[tokio::test]
-async fn a_start_that_is_over_saves_nothing_more() {
+async fn a_fenced_attempt_commits_nothing() {
     let scene = Scene::new(&[], None, Vec::new());
     scene.holder.store().show(LEASE, fence(50)).unwrap();
     scene.cluster.checkpoint(10, &content(10));
@@ -202,7 +202,7 @@ async fn a_start_that_is_over_saves_nothing_more() {
 }
 
 #[tokio::test]
-async fn folders_that_are_not_complete_are_not_looked_at() {
+async fn incomplete_directories_are_ignored() {
     let scene = Scene::new(&[10], None, Vec::new());
     fs::create_dir_all(scene.cluster.work().join("step-11")).unwrap();
     fs::create_dir_all(scene.cluster.work().join("step-12.tmp")).unwrap();

@@ -1,4 +1,4 @@
-//! Which certificate each kind of client gets, and how the files are followed.
+//! Certificate selection by client, and reloading.
 
 #![allow(clippy::unwrap_used)]
 
@@ -65,7 +65,7 @@ fn clients_of_the_cluster_ca_keep_working_under_a_wildcard_certificate() {
 }
 
 #[test]
-fn a_broken_pair_is_named_and_replaces_nothing() {
+fn an_invalid_pair_is_reported_and_not_loaded() {
     let directory = tempfile::tempdir().unwrap();
     let (certificate, key, first) = write_pair(directory.path(), "a");
     let (next_certificate, next_key, second) = write_pair(directory.path(), "b");
