@@ -1,6 +1,4 @@
-//! What is done with the file of a run: it runs again, is told of on a page, and made small.
-//!
-//! The rule: a case that no longer runs as it did says so.
+//! The subcommands that take a saved case: `replay`, `report` and `shrink`.
 
 use std::error::Error;
 use std::path::Path;
@@ -14,11 +12,11 @@ use holdfast_chaos::report::{Report, Verdict, last_told};
 use holdfast_chaos::shrink;
 use holdfast_chaos::world;
 
-/// Says how a run ended, and what a failure is about.
+/// Prints a run's verdict and any failure details, and writes its trace to `dump`.
 pub(crate) fn finish(report: &Report, dump: Option<&Path>) -> Result<Verdict, Box<dyn Error>> {
     if let Some(file) = dump {
         std::fs::write(file, report.history())
-            .map_err(|error| format!("write the trace into {}: {error}", file.display()))?;
+            .map_err(|error| format!("cannot write the trace to {}: {error}", file.display()))?;
     }
     let verdict = report.verdict();
     match verdict {
@@ -30,7 +28,7 @@ pub(crate) fn finish(report: &Report, dump: Option<&Path>) -> Result<Verdict, Bo
     Ok(verdict)
 }
 
-/// Runs a case again, and says so when it does not run as it did.
+/// Reruns a case, and warns if its trace differs from the recorded one.
 fn rerun(file: &Path, complete: bool) -> Result<Report, Box<dyn Error>> {
     let case = Case::read(file)?;
     let mut report = world::run_and_tell(case.seed, &case.options(complete));
@@ -38,14 +36,14 @@ fn rerun(file: &Path, complete: bool) -> Result<Report, Box<dyn Error>> {
     let trace = format!("{:016x}", report.trace);
     if trace != case.trace {
         eprintln!(
-            "note: the case made trace {} with version {}; this program runs it differently",
+            "note: the case recorded trace {} with version {}; this build produces a different trace",
             case.trace, case.program
         );
     }
     Ok(report)
 }
 
-/// Runs a case again; shows what happened up to an event, and keeps what was recorded.
+/// Replays a case, printing the events that lead up to `until` and writing the trace to `dump`.
 pub(crate) fn replay(file: &Path, until: Option<u64>, dump: Option<&Path>) -> Result<Verdict, Box<dyn Error>> {
     let complete = until.is_some() || dump.is_some();
     let mut report = rerun(file, complete)?;
@@ -54,14 +52,14 @@ pub(crate) fn replay(file: &Path, until: Option<u64>, dump: Option<&Path>) -> Re
             println!("{event}");
         }
         if dump.is_none() {
-            // They were shown.
+            // Avoid printing the events twice.
             report.recent.clear();
         }
     }
     finish(&report, dump)
 }
 
-/// Runs a case again, and writes a page about it.
+/// Replays a case and writes a report in the format that the extension of `out` selects.
 pub(crate) fn write_report(file: &Path, out: &Path) -> Result<Verdict, Box<dyn Error>> {
     let render: fn(&Report) -> String = match out.extension().and_then(|ending| ending.to_str()) {
         Some("html") => page::html,
@@ -73,11 +71,11 @@ pub(crate) fn write_report(file: &Path, out: &Path) -> Result<Verdict, Box<dyn E
     std::fs::write(out, render(&report)).map_err(|error| format!("write {}: {error}", out.display()))?;
     println!("{report}");
     println!("written: {}", out.display());
-    // The page is there, whatever it tells of.
+    // The command succeeded even if the reported run failed.
     Ok(Verdict::Pass)
 }
 
-/// Runs the case with ever less in it, as long as it still fails, and keeps the least.
+/// Minimizes a failing case in at most `runs` runs, and writes the smallest one that still fails.
 pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<dyn Error>> {
     let case = Case::read(file)?;
     let mut said = case.plan.steps.len();
@@ -85,7 +83,7 @@ pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<
         let ran = case.again();
         if ran.checker.is_some() && ran.plan.steps.len() < said {
             said = ran.plan.steps.len();
-            eprintln!("{said} faults still fail");
+            eprintln!("still fails with {said} faults");
         }
         ran
     };
@@ -107,7 +105,7 @@ pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<
     println!("from {}", what(&case));
     println!("to   {} after {} runs", what(&shrunk.case), shrunk.runs);
     if shrunk.cut_short {
-        println!("it was stopped, or the runs were used up: with more of them (--runs) a smaller one may be found");
+        println!("interrupted or out of runs; a higher --runs may find a smaller case");
     }
     println!("replay: holdfast-chaos replay {}", out.display());
     Ok(Verdict::Pass)

@@ -1,7 +1,7 @@
 //! Fault injection: the simulator's modules, and faults on real processes.
 //!
-//! [`real`] strikes real processes on this machine, and [`live`] the leader of a cluster whose operator allows it. The simulator's
-//! checkers judge both. `holdfast-chaos` is the program.
+//! [`real`] injects faults into local node processes, and [`live`] kills the leader of a running cluster that allows
+//! drills. The simulator's checkers verify both. The binary is `holdfast-chaos`.
 
 pub mod live;
 pub mod real;

@@ -1,7 +1,7 @@
-//! A drill on a running cluster: its leader is killed on purpose, while clients write and follow the events.
+//! Failover drill: kills the leader of a running cluster while clients write and subscribe to events.
 //!
-//! It has an operator's token and no more: the daemon kills itself, where whoever started it allowed that (`--drills`),
-//! and whatever runs it starts it again. The one rule: before every kill the cluster is asked whether it survives it.
+//! The drill needs only an operator token. The daemon kills itself if it was started with `--drills`, and its service
+//! manager restarts it. Before every kill, the drill checks that the cluster would keep its quorum.
 
 use std::error::Error;
 use std::time::Duration;
@@ -26,7 +26,6 @@ use crate::real::outcome::{ACKNOWLEDGED_MIN, Outcome};
 use crate::real::profile::Profile;
 use crate::report::Verdict;
 
-/// What an operator wants to know before, for `--help`.
 const HELP: &str = "\
 Every voter must allow drills: start it with --drills, or set `drills = true` under [node] in its configuration. Check with
 `holdfast cluster status --address NODE`. The daemon dies as with `kill -9`, and systemd or another service manager must
@@ -36,22 +35,21 @@ each kill. These notes stay in the event log.
 Uses the same operator credentials as `holdfast`. Exit codes: 0 pass, 1 violation, 3 skipped because the cluster would
 not survive the fault, 64 usage error.";
 
-/// Longest wait for writes to be back.
+/// Timeout for writes to recover after a kill.
 const BACK_WITHIN: Duration = Duration::from_secs(60);
-/// Longest wait for a cluster that is well: one look may meet a late heartbeat.
+/// Timeout for the initial health check, which retries because one late heartbeat can fail it.
 const SAFE_WITHIN: Duration = Duration::from_secs(3);
-/// Longest wait for a killed daemon to be started again and up to date.
+/// Timeout for a killed daemon to restart and catch up.
 const WHOLE_WITHIN: Duration = Duration::from_secs(180);
-/// How often the voters are asked meanwhile.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// What clients ask of a cluster that others use.
+/// A light load, because the cluster has other users.
 const LOAD: Load = Load {
     writers: 2,
     pause: Duration::from_millis(100),
     quotas: false,
 };
 
-/// What `live` is given.
+/// Arguments of `live`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub struct LiveArgs {
@@ -72,24 +70,23 @@ pub struct LiveArgs {
     json: bool,
 }
 
-/// What can befall a live cluster.
+/// The faults that can be injected into a live cluster.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum LiveProfile {
     /// Kill the leader's daemon.
     LeaderKill,
 }
 
-/// How a drill ended.
 enum Ended {
-    /// Nothing was to be done, or nothing could be: why.
+    /// Nothing was killed, because this was a dry run or the drill was unsafe.
     Spared(Verdict),
     Struck(Box<Outcome>),
 }
 
-/// Runs it, and says how it ended.
+/// Runs the drill and prints its outcome.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or refuses.
+/// When credentials are missing, or the cluster is unreachable or rejects a request.
 pub fn live(args: LiveArgs) -> Result<Verdict, Box<dyn Error>> {
     let LiveProfile::LeaderKill = args.profile;
     let env = |name: &str| std::env::var(name).ok();
@@ -107,7 +104,7 @@ pub fn live(args: LiveArgs) -> Result<Verdict, Box<dyn Error>> {
 async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Result<Ended, DoorError> {
     let seats = door.seats().await?;
     if let Some(seat) = seats.first() {
-        // Only an operator may see them, and only an operator may have a daemon killed.
+        // Fail early without an operator token: listing tokens needs the same role as killing a daemon.
         seat.client.get::<TokenList>("/v1/tokens").await?;
     }
     let leader = match safe_within(SAFE_WITHIN, &seats, args.blast_radius, &stop).await {
@@ -133,7 +130,7 @@ async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Res
     let (mut backs, mut next) = (Vec::new(), Some(leader));
     while let Some(leader) = next.take() {
         let label = &seats[leader.place].label;
-        // Too few make the run void, which is told at its end.
+        // A timeout is ignored here: too few acknowledged writes make the final verdict void.
         let notes = usize::try_from(ACKNOWLEDGED_MIN).unwrap_or(usize::MAX) * (backs.len() + 1);
         clients.acknowledged(notes, BACK_WITHIN).await;
         match strike(&seats[leader.place], leader.term, &clients).await? {
@@ -141,7 +138,7 @@ async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Res
                 if !args.json {
                     let seconds = back.first_ns as f64 / 1e9;
                     println!(
-                        "{label} was killed in term {}; writes back after {seconds:.2} s",
+                        "{label} was killed in term {}; writes recovered after {seconds:.2} s",
                         leader.term
                     );
                 }
@@ -149,21 +146,18 @@ async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Res
             }
             None => checkers.violate(
                 "heals",
-                format!("writes are not back {BACK_WITHIN:?} after {label} was killed"),
+                format!("writes did not recover within {BACK_WITHIN:?} of killing {label}"),
             ),
         }
         if !args.json {
-            println!("waiting until {label} is started again and up to date, {WHOLE_WITHIN:?} at most");
+            println!("waiting up to {WHOLE_WITHIN:?} for {label} to restart and catch up");
         }
         match safe_within(WHOLE_WITHIN, &seats, args.blast_radius, &stop).await {
             Ok(leader) => {
                 let goes_on = backs.len() as u64 != args.runs && checkers.violations().is_empty() && !*stop.borrow();
                 next = goes_on.then_some(leader);
             }
-            Err(why) => checkers.violate(
-                "heals",
-                format!("{label} was not started again, or does not catch up: {why}"),
-            ),
+            Err(why) => checkers.violate("heals", format!("{label} did not restart or catch up: {why}")),
         }
     }
     let counts = judge(&seats, clients, after, &mut checkers).await;
@@ -173,29 +167,30 @@ async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Res
 }
 
 fn spared(why: &str, json: bool) -> Ended {
-    eprintln!("nothing was done: {why}");
+    eprintln!("drill skipped: {why}");
     if json {
         println!("{}", json!({ "spared": why }));
     }
     Ended::Spared(Verdict::Void)
 }
 
-/// The leader, when every voter allows drills and the cluster survives one.
+/// Returns the leader if every voter allows drills and the cluster would survive its loss.
 async fn safe(seats: &[Seat], radius: u8) -> Result<Leader, String> {
     let voters = look(seats).await;
     let leader = expendable_leader(&voters, radius.into())?;
-    // Leadership moves: whoever has it next must allow it too.
+    // Any voter may become the next leader, so all of them must allow drills.
     let refuses = |voter: &&Voter| voter.view.as_ref().is_some_and(|view| !view.drills);
     match voters.iter().find(refuses) {
         None => Ok(leader),
         Some(voter) => Err(format!(
-            "{} allows no drills: start it with --drills, or set `drills = true` under [node] in its configuration",
+            "{} does not allow drills: start it with --drills, or set `drills = true` under [node] in its configuration",
             voter.label
         )),
     }
 }
 
-/// Waits until a kill would be safe; after one, that shows that it is over. Whoever is told to stop looks once more.
+/// Polls until a kill would be safe, which also shows that the cluster has recovered from the previous one. After a
+/// stop request, it checks only once more.
 async fn safe_within(
     within: Duration,
     seats: &[Seat],
@@ -211,12 +206,12 @@ async fn safe_within(
     }
 }
 
-/// Announces the kill in the log, has it done, and waits for writes.
+/// Announces the kill in the event log, requests it, and waits for writes to recover.
 async fn strike(seat: &Seat, term: u64, clients: &Clients) -> Result<Option<Back>, ClientError> {
     let note = NoteOrder {
-        subject: "drill".parse().expect("it is a name"),
+        subject: "drill".parse().expect("valid name"),
         text: format!(
-            "the daemon of {}, which leads in term {term}, is killed on purpose",
+            "killing the daemon of {}, the leader in term {term}, for a drill",
             seat.label
         ),
     };
@@ -230,7 +225,6 @@ async fn strike(seat: &Seat, term: u64, clients: &Clients) -> Result<Option<Back
     Ok(clients.back(struck_ns, BACK_WITHIN).await)
 }
 
-/// Says what would be done.
 fn announce(seats: &[Seat], leader: Leader, json: bool) {
     let label = &seats[leader.place].label;
     let others = seats
@@ -246,7 +240,7 @@ fn announce(seats: &[Seat], leader: Leader, json: bool) {
         return;
     }
     println!(
-        "would kill the daemon of {label}, which leads in term {}; {} would go on, and whatever runs the daemon must start it again",
+        "would kill the daemon of {label}, the leader in term {}; {} would keep serving, and a service manager must restart the daemon",
         leader.term,
         others.join(" and ")
     );

@@ -1,7 +1,7 @@
-//! `holdfast-chaos`: runs simulated clusters under seeds. `holdfast chaos …` runs this program.
+//! The `holdfast-chaos` binary, which `holdfast chaos …` runs: seeded simulations and fault injection.
 //!
-//! Exit codes: 0 pass, 1 violation, 2 undecided, 3 void (too little happened to prove anything), 64 wrong usage. The
-//! one rule: the last line of `run` begins with `trace` and sixteen digits, and a failure prints the line to replay it.
+//! Exit codes: 0 pass, 1 violation, 2 undecided, 3 void (too little happened to prove anything), 64 usage error. The
+//! last line of `run` starts with `trace` and a 16-digit hash, and a failure prints the command that replays it.
 
 mod kept;
 
@@ -34,11 +34,11 @@ use rustix::time::{ClockId, clock_gettime};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Exit code of wrong usage, as in sysexits.
+/// `EX_USAGE` from sysexits.
 const USAGE: u8 = 64;
-/// Exit code when nobody reads the output, as of `holdfast`.
+/// Exit code when stdout cannot be written, the same as in `holdfast`.
 const NOBODY_READS: i32 = 74;
-/// Blind spots that a sweep tells of: a short one has many, and JSON has all.
+/// Maximum coverage gaps to print, since a short sweep has many. The JSON output is complete.
 const MISSING_TOLD_MAX: usize = 10;
 
 /// Run deterministic cluster simulations with fault injection.
@@ -197,7 +197,7 @@ struct World {
     mutant: Option<Mutant>,
 }
 
-/// Reads a number of voters.
+/// Parses `--nodes`.
 fn replicas(text: &str) -> Result<u8, String> {
     let number = text.parse().ok();
     number
@@ -221,7 +221,8 @@ impl World {
     }
 }
 
-/// `println!` panics when nobody reads any more, as under `head`: that is nobody's fault. A full disk is somebody's, and is told.
+/// Turns `println!` panics into an exit code. A broken pipe, as under `head`, prints nothing. Other errors, such as a
+/// full disk, are reported.
 fn leave_quietly() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -241,7 +242,7 @@ fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
-            // Help that was asked for is no error.
+            // clap returns `--help` and `--version` as errors.
             let wanted = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
             let _ = error.print();
             return ExitCode::from(if wanted { 0 } else { USAGE });
@@ -297,7 +298,7 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
             let told = |report: &Report| {
                 tell(report, &options, keep.as_deref(), json);
                 if let Some(mut file) = traces.as_ref() {
-                    // A full disk shows as lines that are missing.
+                    // A write error shows up as missing lines.
                     let _ = writeln!(file, "{} {:016x}", report.seed, report.trace);
                 }
             };
@@ -335,7 +336,7 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
     }
 }
 
-/// Checks that there are so many seeds, and makes the folder for those that are kept.
+/// Validates the seed range and creates the directory for `--keep`.
 fn prepare(from: u64, count: u64, keep: Option<&Path>) -> Result<(), String> {
     from.checked_add(count)
         .ok_or("--from plus --count overflows the seed range")?;
@@ -343,7 +344,7 @@ fn prepare(from: u64, count: u64, keep: Option<&Path>) -> Result<(), String> {
     std::fs::create_dir_all(folder).map_err(|error| format!("create {}: {error}", folder.display()))
 }
 
-/// Runs one world, with a plan of its seed's own or from a file.
+/// Runs one simulation, with the seed's fault plan or one from a file.
 fn run_once(
     seed: u64,
     world: &World,
@@ -376,7 +377,7 @@ fn read_plan(file: &Path, replicas: u8) -> Result<Plan, String> {
     Ok(plan)
 }
 
-/// Tells of a run of a sweep that did not pass, and keeps it.
+/// Prints and saves a sweep's run unless it passed.
 fn tell(report: &Report, options: &Options, keep: Option<&Path>, json: bool) {
     if report.verdict() == Verdict::Pass {
         return;
@@ -419,11 +420,11 @@ fn sum_up(sweep: &Sweep, json: bool) {
         ..
     } = sweep;
     if seeds < asked {
-        println!("{seeds} of {asked} seeds were run: the time was up, or somebody stopped it");
+        println!("ran {seeds} of {asked} seeds: out of time or interrupted");
     }
     println!("{seeds} seeds: {violations} violations, {void} void, {undecided} undecided, {commands} commands");
-    println!("{simulated_per_cpu:.1} simulated seconds for each second of CPU time");
-    println!("{pairs_met} of {pairs} pairs of a kind of fault and a situation were met; not these:");
+    println!("{simulated_per_cpu:.1} simulated seconds per CPU second");
+    println!("covered {pairs_met} of {pairs} pairs of fault kind and situation; missing:");
     let missing = sweep.coverage.missing();
     for (fault, situation) in missing.iter().take(MISSING_TOLD_MAX) {
         println!("  {fault:?} while {situation:?}");
@@ -433,7 +434,7 @@ fn sum_up(sweep: &Sweep, json: bool) {
     }
 }
 
-/// CPU time of this process, all threads together.
+/// CPU time of this process, summed over its threads.
 fn cpu_ms() -> u64 {
     let spent = clock_gettime(ClockId::ProcessCPUTime);
     u64::try_from(spent.tv_sec * 1_000 + spent.tv_nsec / 1_000_000).unwrap_or(0)
@@ -447,7 +448,7 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
     };
     let asked = all.len();
     let stopped = command::told_to_stop()?;
-    // Bugs make replicas panic, and the checkers say so.
+    // Injected bugs make replicas panic. The checkers report that, so suppress the panic messages.
     std::panic::set_hook(Box::new(|_| ()));
     let hunt = |mutant| {
         let caught = hunt(mutant, seeds, &|| stopped.load(SeqCst))?;
@@ -457,17 +458,14 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
                 .map_or_else(String::new, |value| value.get_name().to_owned());
             match (&caught.seeds, &caught.checker) {
                 (Some(seed), Some(checker)) => println!("{name:<24} caught by {checker} in seed {seed}"),
-                _ => println!("{name:<24} went through {seeds} seeds unseen"),
+                _ => println!("{name:<24} not caught in {seeds} seeds"),
             }
         }
         Some(caught)
     };
     let hunted = Hunted::of(all.into_iter().map_while(hunt).collect());
     if hunted.mutants.len() < asked {
-        eprintln!(
-            "{} of {asked} bugs were hunted: somebody stopped it",
-            hunted.mutants.len()
-        );
+        eprintln!("interrupted after testing {} of {asked} bugs", hunted.mutants.len());
     }
     if json {
         println!("{}", serde_json::to_string(&hunted).expect("plain data serialises"));
@@ -491,7 +489,7 @@ fn read_streams(options: streams::Options, json: bool) -> Result<Verdict, stream
             println!("violation: {violation}");
         }
         println!(
-            "{} subscribers, {} events each, {} leaders killed, {} compactions, {} streams: {} faults in {:.0} s",
+            "{} subscribers, {} events each, {} leaders killed, {} compactions, {} streams: {} violations in {:.0} s",
             options.subscribers,
             outcome.events,
             outcome.leader_changes,
@@ -526,7 +524,7 @@ fn renewals(seed: u64, nodes: u64, changes: u64, json: bool) -> Verdict {
         } = &outcome;
         println!(
             "{nodes} healthy nodes through {leader_changes} leader changes: {moved} leases moved, {frozen} frozen, \
-             {unreachable} given up; {renewals} renewals, at least {margin_ms_min} ms left on any of them"
+             {unreachable} unreachable; {renewals} renewals, at least {margin_ms_min} ms left on any of them"
         );
         println!("trace {trace} seed {seed}");
     }

@@ -1,8 +1,8 @@
-//! Faults on real processes: three nodes of this machine, struck one after the other while clients use them.
+//! Fault injection into real processes: three local nodes under client load, one fault at a time.
 //!
-//! The same checkers judge what clients, the event logs and the work itself saw as in simulated worlds. What a kernel can
-//! do to a process is done for real; what it cannot (steps of one node's clock, reordered packets) is left to those. The
-//! one rule: the cluster is whole before each strike, so that whatever fails is the fault of one.
+//! The simulator's checkers verify the histories recorded by the clients, the event logs and the workloads. Faults that
+//! a shared kernel cannot produce, such as per-node clock jumps and reordered packets, are left to the simulator. The
+//! cluster must be healthy before each fault, so that a failure has a single cause.
 
 pub mod clients;
 pub mod command;
@@ -38,60 +38,58 @@ use crate::check::{Checkers, acknowledged, agreement, attempts, occupancy, regis
 use crate::fault::Target;
 use crate::random::Stream;
 
-/// Longest wait for writes to be back, and for the cluster to be whole. No fault that a majority survives takes so long.
+/// Timeout for writes to recover and for the cluster to become healthy. No fault that leaves a quorum takes this long.
 const WITHIN: Duration = Duration::from_secs(60);
-/// How often the cluster is asked whether it is whole.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Length of the leases, in milliseconds: longer than any run.
+/// Lease duration, longer than any run.
 const LEASE_MS: u64 = 48 * 3_600_000;
-/// What clients ask.
 const LOAD: Load = Load {
     writers: 3,
     pause: Duration::from_millis(20),
     quotas: true,
 };
 
-/// What to do.
+/// Configuration of a run.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The `holdfast` program.
+    /// Path of the `holdfast` binary.
     pub program: PathBuf,
-    /// This program, which leases run as their work.
+    /// Path of the `holdfast-chaos` binary, which leases run as their workload.
     pub work: PathBuf,
-    /// The kind of faults.
+    /// The kind of fault to inject.
     pub profile: Profile,
-    /// How many.
+    /// Number of faults.
     pub runs: u64,
-    /// Their seed.
+    /// Random seed for fault targets and durations.
     pub seed: u64,
-    /// Where the nodes' logs go when something broke.
+    /// Directory in which to save node logs after a violation.
     pub keep: Option<PathBuf>,
 }
 
-/// Why nothing was struck at all.
+/// An error in setting up the test cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RealError {
     /// The cluster could not be started.
-    #[error("cannot start a cluster to strike")]
+    #[error("cannot start the test cluster")]
     Rig(#[from] RigError),
-    /// It cannot be talked to.
-    #[error("cannot talk to the cluster that was started")]
+    /// The cluster is unreachable, or its credentials are invalid.
+    #[error("cannot connect to the test cluster")]
     Door(#[from] DoorError),
-    /// It does not take the work.
-    #[error("the cluster that was started takes no work")]
+    /// A request to create or list workloads failed.
+    #[error("cannot run workloads on the test cluster")]
     Work(#[from] ClientError),
-    /// It did not become whole.
-    #[error("the cluster that was started does not become whole: {0}")]
+    /// The cluster did not become healthy in time.
+    #[error("test cluster is not ready: {0}")]
     Unready(String),
-    /// A folder cannot be made.
-    #[error("cannot make a folder for the work")]
+    /// An IO error, usually on the workloads' heartbeat directory.
+    #[error("cannot access the heartbeat or log directory")]
     Folder(#[from] std::io::Error),
 }
 
-/// Strikes until all runs are done, something breaks, or `stop` says so; then judges what was seen.
+/// Injects faults until all runs are done, one fails, or `stop` is set, then checks the recorded history.
 ///
 /// # Errors
-/// [`RealError`] when there was nothing to strike.
+/// [`RealError`] when the test cluster cannot be set up.
 pub async fn run(options: &Options, stop: watch::Receiver<bool>, tell: impl Fn(String)) -> Result<Outcome, RealError> {
     let mut rig = Rig::start(&options.program, options.profile.needs_volumes()).await?;
     let door = rig.door()?;
@@ -118,7 +116,7 @@ pub async fn run(options: &Options, stop: watch::Receiver<bool>, tell: impl Fn(S
                 backs.extend(struck.leader.then_some(struck.back));
             }
             Err((checker, why)) => {
-                tell(format!("{:4}  BROKEN: {why}", runs + 1));
+                tell(format!("{:4}  FAILED: {why}", runs + 1));
                 checkers.violate(checker, format!("run {} ({}): {why}", runs + 1, strike.blow));
                 break;
             }
@@ -147,7 +145,7 @@ pub async fn run(options: &Options, stop: watch::Receiver<bool>, tell: impl Fn(S
     })
 }
 
-/// Those that judge what clients were told and what all logs and states say.
+/// The checkers that need only client histories, event logs and state hashes.
 fn checkers() -> Checkers {
     Checkers::of(vec![
         Box::new(agreement::Agreement::default()),
@@ -159,7 +157,7 @@ fn checkers() -> Checkers {
     ])
 }
 
-/// Waits until every node votes.
+/// Waits until every node is a voter.
 async fn all_seats(door: &Door) -> Result<Vec<Seat>, RealError> {
     let waiting = async {
         loop {
@@ -170,11 +168,11 @@ async fn all_seats(door: &Door) -> Result<Vec<Seat>, RealError> {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     };
-    let late = |_| RealError::Unready(format!("not all nodes vote after {WITHIN:?}"));
+    let late = |_| RealError::Unready(format!("not all nodes are voters after {WITHIN:?}"));
     Ok(tokio::time::timeout(WITHIN, waiting).await.map_err(late)??)
 }
 
-/// Leases a device for work that is frozen, and one for work that is stopped, when their node is cut off.
+/// Starts two single-GPU workloads: one is frozen when its node is partitioned, the other is stopped.
 async fn lease(door: &Door, seats: &[Seat], work: &Path, beats: &Path) -> Result<(), RealError> {
     let client = door.client(seats.iter().map(|seat| seat.address.clone()).collect())?;
     let command = [
@@ -197,11 +195,11 @@ async fn lease(door: &Door, seats: &[Seat], work: &Path, beats: &Path) -> Result
         }
         Ok(())
     };
-    let late = |_| RealError::Unready(format!("leased work does not run after {WITHIN:?}"));
+    let late = |_| RealError::Unready(format!("workloads did not start within {WITHIN:?}"));
     tokio::time::timeout(WITHIN, waiting).await.map_err(late)?
 }
 
-/// Keeps what the nodes wrote about themselves.
+/// Copies the nodes' log files.
 fn keep_logs(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -216,7 +214,7 @@ fn keep_logs(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The cluster, and who uses it.
+/// Injects faults into the cluster and measures how its clients recover.
 struct Field<'a> {
     rig: &'a mut Rig,
     seats: &'a [Seat],
@@ -224,12 +222,11 @@ struct Field<'a> {
     stop: watch::Receiver<bool>,
 }
 
-/// What came of a strike.
 struct Struck {
-    /// It hit the leader.
+    /// Whether the fault hit the leader.
     leader: bool,
     back: Back,
-    /// For people.
+    /// The progress line to print.
     told: String,
 }
 
@@ -238,7 +235,7 @@ impl Field<'_> {
         *self.stop.borrow()
     }
 
-    /// Waits until every node is up to date and may run work; gives the leader's place.
+    /// Waits until every node is caught up and ready. Returns the leader's index.
     async fn whole(&self) -> Result<usize, String> {
         let mut why = String::new();
         let waiting = async {
@@ -260,10 +257,10 @@ impl Field<'_> {
             }
         };
         let place = tokio::time::timeout(WITHIN, waiting).await;
-        place.map_err(|_| format!("the cluster is not whole after {WITHIN:?}: {why}"))
+        place.map_err(|_| format!("the cluster is not healthy after {WITHIN:?}: {why}"))
     }
 
-    /// Strikes once and mends it. An error is a broken promise: the checker, and what it saw.
+    /// Injects one fault and heals it. An error is a violation: the checker's name and a description.
     async fn one(&mut self, strike: Strike) -> Result<Struck, (&'static str, String)> {
         let serves = |error: RigError| {
             let source = std::error::Error::source(&error).map(|source| format!(": {source}"));
@@ -282,22 +279,22 @@ impl Field<'_> {
         self.rig.strike(victim, strike.blow).await.map_err(serves)?;
         let late = || {
             heals(format!(
-                "writes are not back {WITHIN:?} after {} was struck",
+                "writes did not recover within {WITHIN:?} of the fault on {}",
                 self.rig.label(victim)
             ))
         };
         if strike.blow.downs() {
-            // The others go on without it.
+            // The remaining nodes must recover before the victim is restarted.
             self.clients.back(struck_ns, WITHIN).await.ok_or_else(late)?;
         }
         let until = Duration::from_millis(strike.span_ms);
         let passed = Duration::from_nanos(OsClock.boot_ns() - struck_ns);
-        // Whoever wants to stop does not wait for the end of a long fault.
+        // A stop request cuts a long fault short.
         let _ = tokio::time::timeout(until.saturating_sub(passed), self.stop.wait_for(|stop| *stop)).await;
         self.rig.mend(victim, strike.blow).await.map_err(serves)?;
         let late = || {
             heals(format!(
-                "writes are not back {WITHIN:?} after {} was mended",
+                "writes did not recover within {WITHIN:?} of healing {}",
                 self.rig.label(victim)
             ))
         };
@@ -305,7 +302,7 @@ impl Field<'_> {
         let leader = victim == leads;
         let seconds = |ns: u64| ns as f64 / 1e9;
         let told = format!(
-            "{}{}: {}, {:.1} s; writes back after {:.2} s, everybody's after {:.2} s",
+            "{}{}: {}, {:.1} s; writes recovered after {:.2} s, for all clients after {:.2} s",
             self.rig.label(victim),
             if leader { " (leader)" } else { "" },
             strike.blow,

@@ -1,10 +1,10 @@
-//! The proof run of the event stream: many subscribers, many events, through leaders that die and logs that are cut.
+//! Stress test of event streams: many subscribers read many events across leader kills and log compactions.
 //!
-//! Three production replicas run in this process, each on a runtime of its own that is torn down when the node is killed:
-//! Raft log, machine, event log, ring, filters and streams are the product's, on a real disk, in real time, because the
-//! interface runs on tokio. Only the network and the sockets are left out. Each subscriber speaks the client lane's frames
-//! itself, and hides no repeat as the product's client would. The one rule: a leader counts as changed when another node
-//! leads, and a log as compacted when every node has let events go.
+//! Three production replicas run in this process, each on its own runtime, which is shut down to kill the node. They
+//! use a real disk and real time, because the API runs on tokio. Only the network is in memory. Subscribers speak the
+//! client lane's frame protocol directly, because the production client would hide duplicates.
+//!
+//! A leader change counts once another node leads, and a compaction once every node has deleted events.
 
 mod node;
 mod reader;
@@ -29,48 +29,48 @@ use crate::workload::setup;
 
 /// Events written as one batch.
 const BATCH: u64 = 256;
-/// Batches on their way at once.
+/// Concurrent writers, each with one batch in flight.
 const WRITERS: u64 = 8;
-/// Longest wait for a batch; what became of it is not known then, and it is written again.
+/// After this time a batch's outcome is unknown, and it is retried.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
-/// Time between two looks at how far the writers are.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// How large a run is.
+/// The size of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Subscribers.
+    /// Number of subscribers.
     pub subscribers: u64,
-    /// Events that are written.
+    /// Number of events to write.
     pub events: u64,
-    /// How often the leader is killed.
+    /// Number of leader kills.
     pub leader_changes: u64,
-    /// How often every node lets its oldest events and log entries go.
+    /// Number of times that every node compacts its event log and Raft log.
     pub compactions: u64,
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Outcome {
-    /// What was missed, repeated or told in another order.
+    /// Gaps, duplicates and reorderings.
     pub violations: Vec<String>,
-    /// Events that each subscriber was given: a write whose outcome was unknown may be two.
+    /// Events delivered to each subscriber. A retried write may have produced two.
     pub events: u64,
-    /// Events given to all subscribers together.
+    /// Events delivered to all subscribers in total.
     pub deliveries: u64,
     /// Streams that were opened.
     pub connections: u64,
-    /// Streams that ended because their node had let go of, or stepped over, what came next: another node had it.
+    /// Streams that had to move to another node, because theirs had compacted the next events or skipped them by
+    /// installing a snapshot.
     pub sent_elsewhere: u64,
-    /// Leaders that died.
+    /// Leaders killed.
     pub leader_changes: u64,
-    /// Compactions that let events go on every node.
+    /// Compactions that deleted events on every node.
     pub compactions: u64,
-    /// How long it took.
+    /// Elapsed time.
     pub seconds: f64,
 }
 
-/// Why a run has no outcome.
+/// An error that prevented the run from completing.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ProofError(pub(crate) String);
@@ -81,7 +81,7 @@ impl ProofError {
     }
 }
 
-/// Runs it.
+/// Runs the stress test.
 ///
 /// # Errors
 /// When the nodes cannot be started, or no leader is found.
@@ -100,7 +100,7 @@ pub fn run(options: Options) -> Result<Outcome, ProofError> {
         .map(|_| crowd.spawn(write(cluster.doors(), next.clone(), written.clone(), options.events)))
         .collect();
     let (mut leader_changes, mut compactions) = (0, 0);
-    // Each falls in the middle of its part of the events.
+    // Spread faults evenly: split the events into `all` intervals, and fire in the middle of each.
     let due = |done: u64, all: u64| (2 * done + 1) * options.events / (2 * all.max(1));
     loop {
         let over = writers.iter().all(JoinHandle::is_finished);
@@ -113,7 +113,7 @@ pub fn run(options: Options) -> Result<Outcome, ProofError> {
             match cluster.compact(slowest.unwrap_or(0))? {
                 true => compactions += 1,
                 false if over => break,
-                // Nobody has read a whole segment more than the last time.
+                // The slowest subscriber has not advanced by a full segment since the last compaction.
                 false => std::thread::sleep(LOOK * 50),
             }
         } else if over {
@@ -141,7 +141,7 @@ pub fn run(options: Options) -> Result<Outcome, ProofError> {
     })
 }
 
-/// Writes numbers until all are written; one whose outcome is not known is written again.
+/// Writes numbered events in batches until none are left, retrying any that were not confirmed.
 async fn write(doors: node::Doors, next: Arc<AtomicU64>, written: Arc<AtomicU64>, events: u64) {
     let mut place = 0;
     loop {
@@ -159,7 +159,7 @@ async fn write(doors: node::Doors, next: Arc<AtomicU64>, written: Arc<AtomicU64>
             };
             let notes: Vec<Envelope> = numbers.iter().map(|number| note(node, *number)).collect();
             let bytes = notes.len() * 256;
-            // A node that was killed answers nothing any more.
+            // A killed node never responds.
             let ends = timeout(ANSWER_WAIT, propose.propose_many(notes, bytes, false)).await;
             let mut ends = ends.unwrap_or_default().into_iter();
             numbers.retain(|_| !matches!(ends.next(), Some(Proposed::Applied { .. })));
@@ -168,7 +168,7 @@ async fn write(doors: node::Doors, next: Arc<AtomicU64>, written: Arc<AtomicU64>
     }
 }
 
-/// Writes the last number, which lets subscribers end.
+/// Writes the sentinel number at which subscribers stop.
 fn finish(crowd: &Runtime, cluster: &Cluster, events: u64) {
     let (next, written) = (Arc::new(AtomicU64::new(events)), Arc::default());
     crowd.block_on(write(cluster.doors(), next, written, events + 1));

@@ -1,7 +1,7 @@
-//! Clients of a real cluster: they write notes, set and read quotas, and follow the events, while things fail.
+//! Client load for a real cluster: writes notes, sets and reads quotas, and subscribes to events during faults.
 //!
-//! What they ask and what they are told becomes the observations that the checkers of simulated worlds judge. The one
-//! rule: a client that does not know what became of its command says so; nothing is guessed.
+//! Requests and responses are recorded as observations for the simulator's checkers. A command with an indeterminate
+//! outcome is recorded as unknown, never as a success or a failure.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,45 +24,46 @@ use crate::check::registers::{Ended, Register};
 use crate::check::{Knowledge, Observation};
 use crate::trace::digest;
 
-/// Tenants whose quotas are set and read, each a register of its own.
+/// Number of tenant quotas, each of which the linearizability checker treats as a register.
 const QUOTAS: u8 = 4;
-/// How often quotas are read through each node.
+/// Interval between quota reads on each node.
 const READ_EVERY: Duration = Duration::from_millis(100);
-/// Wait before a broken event stream is asked for again.
+/// Delay before reconnecting a broken event stream.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// How much clients ask.
+/// The load that clients generate.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// Clients that write notes.
+    /// Number of clients that write notes.
     pub writers: usize,
-    /// What each waits between two of them.
+    /// Delay between a client's writes.
     pub pause: Duration,
-    /// Quotas of tenants of their own are set and read too.
+    /// Whether to also set and read the quotas of dedicated test tenants.
     pub quotas: bool,
 }
 
 /// A note that was acknowledged.
 #[derive(Debug, Clone, Copy)]
 pub struct Ack {
-    /// Its writer.
+    /// Index of the writer.
     pub writer: usize,
-    /// When it was sent.
+    /// Boot time at which the request was sent.
     pub sent_ns: u64,
-    /// When its writer knew.
+    /// Boot time at which the acknowledgement arrived.
     pub acked_ns: u64,
 }
 
-/// How long it took until writes were acknowledged again.
+/// Time from a fault until writes were acknowledged again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Back {
-    /// Until one writer's were.
+    /// Until the first writer recovered.
     pub first_ns: u64,
-    /// Until every writer's were.
+    /// Until the last writer recovered.
     pub all_ns: u64,
 }
 
-/// Finds out when writes that were sent after `since_ns` were acknowledged, if every writer had one. `acks` are in order.
+/// Computes the recovery time from writes sent after `since_ns`, or `None` while any writer lacks an acknowledgement.
+/// `acks` must be sorted by `acked_ns`.
 pub fn back(acks: &[Ack], writers: usize, since_ns: u64) -> Option<Back> {
     let from = acks.partition_point(|ack| ack.acked_ns <= since_ns);
     let mut first: Vec<Option<u64>> = vec![None; writers];
@@ -76,47 +77,47 @@ pub fn back(acks: &[Ack], writers: usize, since_ns: u64) -> Option<Back> {
     })
 }
 
-/// How much clients were told.
+/// Totals over all clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
     /// Commands that were acknowledged.
     pub acknowledged: u64,
-    /// Commands that were refused, or reached nobody.
+    /// Commands that were rejected, or that reached no node.
     pub refused: u64,
-    /// Commands whose fate their client does not know.
+    /// Commands with an indeterminate outcome.
     pub unknown: u64,
-    /// Fresh reads that were answered.
+    /// Successful linearizable reads.
     pub reads: u64,
     /// Events that subscribers received.
     pub events: u64,
 }
 
-/// What clients asked and were told, in order.
+/// The clients' requests and responses, in order.
 #[derive(Debug, Default)]
 pub struct History {
-    /// For the checkers.
+    /// Input for the checkers.
     pub observations: Vec<Observation>,
     /// Notes that were acknowledged.
     pub acks: Vec<Ack>,
-    /// Sums.
+    /// Totals.
     pub counts: Counts,
-    /// Events that are gone, as a subscriber was told.
+    /// Cursors at which a subscriber was notified that events had been compacted away.
     pub gone: Vec<Cursor>,
 }
 
-/// What the tasks of all clients share.
+/// State shared by all client tasks.
 struct Shared {
     history: Mutex<History>,
     /// Acknowledged notes so far.
     acked: watch::Sender<u64>,
-    /// How far each subscriber is.
+    /// Each subscriber's cursor.
     positions: watch::Sender<Vec<Cursor>>,
-    /// False once nobody is to ask anything new.
+    /// Cleared to stop clients from sending new requests.
     asking: watch::Sender<bool>,
     calls: AtomicU64,
 }
 
-/// Clients at work. They end when this is dropped.
+/// The running client tasks, which are aborted on drop.
 pub struct Clients {
     shared: Arc<Shared>,
     writers: usize,
@@ -125,10 +126,11 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Lets them begin. Subscribers read on strictly after `after`, one over HTTPS and one over the client lane.
+    /// Starts the clients. Two subscribers read events strictly after `after`, one over HTTPS and one over the QUIC
+    /// client lane.
     ///
     /// # Errors
-    /// [`DoorError`] when the credentials are of no use.
+    /// [`DoorError`] when the credentials are invalid.
     pub fn start(door: &Door, seats: &[Seat], after: Cursor, load: Load) -> Result<Self, DoorError> {
         let shared = Arc::new(Shared {
             history: Mutex::default(),
@@ -138,7 +140,7 @@ impl Clients {
             calls: AtomicU64::new(0),
         });
         let (mut askers, mut subscribers) = (JoinSet::new(), JoinSet::new());
-        // Each begins at another node.
+        // Rotate the addresses so that clients start at different nodes.
         let addresses = |first: usize| {
             let from = seats.iter().cycle().skip(first % seats.len().max(1));
             from.take(seats.len()).map(|seat| seat.address.clone()).collect()
@@ -154,7 +156,7 @@ impl Clients {
         if load.quotas {
             askers.spawn(set_quotas(door.client(addresses(0))?, load.pause, shared.clone()));
             for seat in seats {
-                // A node that is cut off must not answer with what it remembers.
+                // Pin a reader to each node, to catch a partitioned node that serves stale reads.
                 let client = door.client(vec![seat.address.clone()])?.with_these_alone();
                 askers.spawn(read_quotas(client, shared.clone()));
             }
@@ -186,7 +188,7 @@ impl Clients {
         tokio::time::timeout(within, waiting).await.ok().flatten()
     }
 
-    /// Waits until so many notes were acknowledged: what a fault could lose.
+    /// Waits until `notes` notes are acknowledged, so that a fault has writes to lose. Returns false on timeout.
     pub async fn acknowledged(&self, notes: usize, within: Duration) -> bool {
         let mut acked = self.shared.acked.subscribe();
         let waiting = async {
@@ -201,13 +203,13 @@ impl Clients {
         tokio::time::timeout(within, waiting).await.unwrap_or(false)
     }
 
-    /// Lets everybody finish what was asked, and ask nothing new.
+    /// Stops new requests and waits for those in flight.
     pub async fn hush(&mut self) {
         self.shared.asking.send_replace(false);
         while self.askers.join_next().await.is_some() {}
     }
 
-    /// Waits until every subscriber has come to a position.
+    /// Waits until every subscriber has reached `through`. Returns false on timeout.
     pub async fn heard(&self, through: Cursor, within: Duration) -> bool {
         let mut positions = self.shared.positions.subscribe();
         let waiting = positions.wait_for(|positions| positions.iter().all(|at| *at >= through));
@@ -216,7 +218,7 @@ impl Clients {
             .is_ok_and(|heard| heard.is_ok())
     }
 
-    /// Ends everybody; gives what they were told.
+    /// Stops all clients and returns their history.
     #[must_use]
     pub fn end(self) -> History {
         std::mem::take(&mut *self.shared.history())
@@ -225,7 +227,7 @@ impl Clients {
 
 impl Shared {
     fn history(&self) -> MutexGuard<'_, History> {
-        // What was pushed before a panic is whole.
+        // Entries pushed before a panic are still valid.
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -265,7 +267,7 @@ impl Shared {
 
     fn note(&self, writer: usize, sent_ns: u64) {
         let mut history = self.history();
-        // Under the lock, so that they are in order.
+        // Read the clock under the lock to keep `acks` sorted.
         let acked_ns = OsClock.boot_ns();
         history.acks.push(Ack {
             writer,
@@ -289,7 +291,7 @@ impl Shared {
     }
 }
 
-/// An event as somebody received it.
+/// Builds the observation that `subscriber` received an event.
 pub fn received(subscriber: usize, record: &EventRecord) -> Observation {
     Observation::Received {
         subscriber: subscriber as u64,
@@ -299,7 +301,7 @@ pub fn received(subscriber: usize, record: &EventRecord) -> Observation {
     }
 }
 
-/// An event as the log has it. Subscribers are not told whose request it answers, so all have the same principal.
+/// Converts a delivered event to its log record. Subscribers do not see a request's principal, so it is always zero.
 pub fn record(told: Told) -> EventRecord {
     EventRecord {
         cursor: told.id,
@@ -313,12 +315,12 @@ fn key(id: RequestId) -> RequestKey {
     RequestKey { principal: 0, id }
 }
 
-/// Issues a command, and notes what its client knows of it in the end.
+/// Sends a command and records its outcome as the client sees it.
 async fn issue(client: &Client, method: Method, path: &str, order: &impl Serialize, shared: &Shared) -> Knowledge {
     let request = client.draw_request();
     let knowledge = match client.command_as::<Applied>(request, method, path, order).await {
         Ok(answer) => Knowledge::Acknowledged(answer.body.index),
-        // It never left, or a node said no.
+        // Definitely not applied: a node rejected it, or it was never sent.
         Err(ClientError::Refused { .. } | ClientError::Unreachable { .. }) => Knowledge::Refused,
         Err(_) => Knowledge::Unknown,
     };
@@ -331,7 +333,7 @@ async fn write_notes(client: Client, writer: usize, pause: Duration, shared: Arc
     while shared.is_asking() {
         count += 1;
         let order = NoteOrder {
-            subject: "chaos".parse().expect("it is a name"),
+            subject: "chaos".parse().expect("valid name"),
             text: format!("writer {writer}, note {count}"),
         };
         let sent_ns = OsClock.boot_ns();
@@ -350,7 +352,7 @@ fn tenant(quota: u8) -> String {
 async fn set_quotas(client: Client, pause: Duration, shared: Arc<Shared>) {
     let mut value = 0_u32;
     while shared.is_asking() {
-        // Each value is written once, so that a read tells which write it saw.
+        // Values are unique, so that each read identifies the write that it saw.
         value += 1;
         let quota = (value % u32::from(QUOTAS)) as u8;
         let call = shared.called(Register::Quota(quota), Some(value.into()));
@@ -362,6 +364,7 @@ async fn set_quotas(client: Client, pause: Duration, shared: Arc<Shared>) {
         match issue(&client, Method::PUT, &path, &order, &shared).await {
             Knowledge::Acknowledged(_) => shared.returned(call, Ended::Wrote),
             Knowledge::Refused => shared.returned(call, Ended::Nothing),
+            // The call stays open, because the write may still take effect at any time.
             Knowledge::Unknown => {}
         }
         tokio::time::sleep(pause).await;
@@ -397,7 +400,7 @@ async fn subscribe(client: Client, subscriber: usize, after: Cursor, shared: Arc
             Ok(Item::Event(told)) => shared.received(subscriber, &record(*told)),
             Ok(Item::Bookmark(at)) => shared.reached(subscriber, at),
             Ok(Item::Compacted(at)) => shared.history().gone.push(at),
-            // It goes on where it was.
+            // The stream resumes from its last cursor.
             Err(_) => tokio::time::sleep(RETRY_AFTER).await,
         }
     }
@@ -416,8 +419,8 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_back_with_the_first_that_was_sent_after_the_fault() {
-        // The second was on its way when it struck, at 100.
+    fn recovery_counts_only_writes_sent_after_the_fault() {
+        // The second write was in flight when the fault hit at 100.
         let acks = [
             ack(0, 80, 90),
             ack(1, 95, 105),
@@ -433,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_not_back_while_one_writer_waits() {
+    fn recovery_requires_every_writer() {
         let acks = [ack(0, 110, 900), ack(1, 95, 105), ack(0, 910, 920)];
         assert_eq!(back(&acks, 2, 100), None);
         assert_eq!(back(&[], 1, 100), None);

@@ -1,4 +1,4 @@
-//! `holdfast-chaos real`: its command line, its interruption, and what it prints.
+//! The `holdfast-chaos real` subcommand: arguments, interrupt handling and output.
 
 use std::error::Error;
 use std::future::Future;
@@ -15,7 +15,6 @@ use super::profile::Profile;
 use super::{Options, run};
 use crate::report::Verdict;
 
-/// What `real` does and what it cannot, for `--help`.
 const HELP: &str = "\
 Runs three nodes in separate network namespaces; power-loss and disk-error also give each a loop-mounted disk (requires
 mkfs.ext4). Clients write, read and subscribe while workloads record when they run. Their histories are then checked
@@ -26,7 +25,7 @@ Use `run` to simulate those.
 
 The last line is JSON: {\"double_runs\":0,\"failover_s\":{\"p50\":…,\"p99\":…,\"max\":…},\"violations\":0,…}.";
 
-/// What `real` is given.
+/// Arguments of `real`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub struct RealArgs {
@@ -50,10 +49,10 @@ pub struct RealArgs {
     json: bool,
 }
 
-/// Runs it, and says how it ended.
+/// Runs the selected profile and prints its outcome.
 ///
 /// # Errors
-/// What is missing, when nothing could be struck.
+/// When the arguments conflict, a prerequisite is missing, or the test cluster cannot be set up.
 pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
     let work = std::env::current_exe()?;
     let program = work.with_file_name("holdfast");
@@ -90,8 +89,8 @@ pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
     Ok(outcome.map_or(Verdict::Void, |outcome| sum_up(&outcome)))
 }
 
-/// Runs `work` in a runtime of its own. The first Ctrl-C asks it to stop and tell what it has seen, the second one drops
-/// it, which also leaves nothing behind.
+/// Runs `work` on a new runtime. The first Ctrl-C requests a graceful stop. The second drops the future, which still
+/// cleans up, and returns `None`.
 ///
 /// # Errors
 /// Those of `work`.
@@ -111,16 +110,16 @@ where
                 _ = interrupts.next() => {}
             }
             if stop.send_replace(true) {
-                eprintln!("interrupted; nothing is left behind");
+                eprintln!("interrupted; cleaning up");
                 return Ok(None);
             }
-            eprintln!("stopping: everything is mended and judged first; interrupt again to leave at once");
+            eprintln!("stopping: healing faults and checking the history; interrupt again to exit immediately");
         }
     })
 }
 
-/// Says from now on whether this program was told to stop: what runs goes to its end then, and what was found is told. Whoever asks
-/// twice leaves at once.
+/// Returns a flag that the first interrupt sets, so that the caller can finish its current run and report. A second
+/// interrupt exits the process.
 pub fn told_to_stop() -> Result<Arc<AtomicBool>, std::io::Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let told = Arc::new(AtomicBool::new(false));
@@ -130,14 +129,14 @@ pub fn told_to_stop() -> Result<Arc<AtomicBool>, std::io::Error> {
             let mut interrupts = Interrupts::listen();
             interrupts.next().await;
             tell.store(true, SeqCst);
-            eprintln!("stopping after what runs now; interrupt again to leave at once");
+            eprintln!("stopping after the current run; interrupt again to exit immediately");
             std::process::exit(interrupts.next().await.into());
         });
     });
     Ok(told)
 }
 
-/// Prints what broke, and the last line.
+/// Prints violations and undecided checks to stderr, then the JSON summary to stdout.
 pub(crate) fn sum_up(outcome: &Outcome) -> Verdict {
     for violation in &outcome.broken {
         eprintln!("violation: {violation}");

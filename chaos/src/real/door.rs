@@ -1,4 +1,4 @@
-//! The ways into a cluster: as its operator, over HTTPS and the client lane, to any node or to one alone.
+//! Creates operator clients for a cluster, which either fail over between nodes or are pinned to one voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,49 +13,48 @@ use holdfast_proto::id::NodeId;
 
 use super::health::Voter;
 
-/// Time for a voter to say what it knows.
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Why a cluster cannot be reached.
+/// An error in connecting to a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum DoorError {
-    /// The credentials are of no use.
+    /// The credentials are invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The cluster does not answer, or says no.
+    /// The cluster is unreachable or rejected the request.
     #[error(transparent)]
     Client(#[from] ClientError),
 }
 
-/// Makes clients of one cluster.
+/// Creates clients for one cluster.
 #[derive(Debug, Clone)]
 pub struct Door {
     credentials: Credentials,
 }
 
-/// A voter, and a client that asks it alone.
+/// A voter's API endpoint.
 pub struct Seat {
     /// The node.
     pub node: NodeId,
     /// Its label.
     pub label: String,
-    /// Where its interface is.
+    /// Address of its HTTP API.
     pub address: String,
-    /// Asks it.
+    /// A client pinned to this node.
     pub client: Client,
 }
 
 impl Door {
-    /// The cluster of these credentials.
+    /// Uses the cluster and token in `credentials`.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
         Self { credentials }
     }
 
-    /// A client that asks these nodes first, and others when they fail.
+    /// Creates a client that tries `addresses` first and fails over to other nodes.
     ///
     /// # Errors
-    /// [`DoorError`] when the credentials are of no use.
+    /// [`DoorError`] when the credentials are invalid.
     pub fn client(&self, addresses: Vec<String>) -> Result<Client, DoorError> {
         let tls = self.credentials.tls()?;
         let bearer = self.credentials.bearer.as_ref();
@@ -68,7 +67,7 @@ impl Door {
         )?)
     }
 
-    /// The same; it reads events over the client lane.
+    /// Like [`Self::client`], but reads events over the QUIC client lane.
     ///
     /// # Errors
     /// As for [`Door::client`].
@@ -82,10 +81,10 @@ impl Door {
         })
     }
 
-    /// The voters, ordered by label.
+    /// Returns the voters' endpoints, ordered by label.
     ///
     /// # Errors
-    /// [`DoorError`] when nobody tells them.
+    /// [`DoorError`] when the nodes cannot be listed.
     pub async fn seats(&self) -> Result<Vec<Seat>, DoorError> {
         let client = self.client(self.credentials.addresses.clone())?;
         let nodes = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
@@ -101,7 +100,7 @@ impl Door {
     }
 }
 
-/// Asks every voter what it knows, at the same time.
+/// Fetches every voter's local view of the cluster concurrently.
 pub async fn look(seats: &[Seat]) -> Vec<Voter> {
     let asked = seats.iter().map(|seat| async {
         let asking = seat.client.get("/v1/cluster?consistency=stale");

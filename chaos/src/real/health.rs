@@ -1,46 +1,45 @@
-//! Whether a cluster survives that its leader is taken away now, from what each voter says itself. Pure.
+//! Decides from each voter's own status whether the cluster would survive losing its leader.
 //!
-//! Asked before every fault, on this machine as on a live cluster. The one rule: a voter that cannot be asked, or is
-//! behind, counts as away already.
+//! This check precedes every fault. A voter that is unreachable or lagging counts as already down.
 
 use holdfast_client::wire::cluster::ClusterView;
 use holdfast_proto::id::NodeId;
 
-/// Entries that a voter may be behind: about a second of the writes that go on meanwhile.
+/// Maximum replication lag, in entries: about one second of the test's writes.
 const BEHIND_MAX: u64 = 200;
-/// Silence of the leader that is none, in milliseconds: some heartbeats.
+/// Maximum time since a voter's last contact with the leader: a few heartbeats.
 const SILENT_MS_MAX: u64 = 500;
 
-/// A voter, and what it says of the cluster.
+/// A voter and its view of the cluster.
 #[derive(Debug, Clone)]
 pub struct Voter {
     /// The node.
     pub node: NodeId,
     /// Its label.
     pub label: String,
-    /// Nothing when it does not answer.
+    /// `None` if the voter did not respond.
     pub view: Option<ClusterView>,
 }
 
-/// Who leads, and in which term.
+/// The current leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leader {
-    /// The leader's place among the voters that were asked.
+    /// The leader's index among the polled voters.
     pub place: usize,
     /// Its term.
     pub term: u64,
 }
 
-/// The leader, when the cluster goes on without it.
+/// Returns the leader if the cluster would keep its quorum without it.
 ///
-/// `away_max` is how many voters may be away at the same time, the leader counted.
+/// At most `away_max` voters may be down at once, including the leader.
 ///
 /// # Errors
-/// What stands in the way, for a person.
+/// A message that explains why losing the leader is unsafe.
 pub fn expendable_leader(voters: &[Voter], away_max: usize) -> Result<Leader, String> {
     let views = || voters.iter().filter_map(|voter| voter.view.as_ref());
     let Some(term) = views().map(|view| view.term).max() else {
-        return Err("no voter answers".to_owned());
+        return Err("no voter is reachable".to_owned());
     };
     let newest = views().map(|view| view.applied).max().unwrap_or_default();
     let follows = |view: &ClusterView| {
@@ -51,7 +50,7 @@ pub fn expendable_leader(voters: &[Voter], away_max: usize) -> Result<Leader, St
     let leads =
         |voter: &Voter| is_there(voter) && voter.view.as_ref().is_some_and(|view| view.leader == Some(voter.node));
     let Some(place) = voters.iter().position(leads) else {
-        return Err(format!("nobody leads in term {term}, the newest"));
+        return Err(format!("no leader in the latest term, {term}"));
     };
     let away: Vec<&str> = voters
         .iter()
@@ -62,17 +61,17 @@ pub fn expendable_leader(voters: &[Voter], away_max: usize) -> Result<Leader, St
     let majority = voters.len() / 2 + 1;
     let missing = match away.is_empty() {
         true => String::new(),
-        false => format!(" ({} cannot be asked, or is behind)", away.join(", ")),
+        false => format!(" (unreachable or lagging: {})", away.join(", ")),
     };
     if left < majority {
         return Err(format!(
-            "without its leader {left} of {} voters would be left, and a majority is {majority}{missing}",
+            "losing the leader would leave {left} of {} voters, but the quorum is {majority}{missing}",
             voters.len()
         ));
     }
     if away.len() + 1 > away_max {
         return Err(format!(
-            "{} voters would be away at once, {away_max} may be{missing}",
+            "{} voters would be down at once, but the limit is {away_max}{missing}",
             away.len() + 1
         ));
     }
@@ -131,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_cluster_of_three_or_five_can_do_without_its_leader() {
+    fn three_or_five_healthy_voters_survive_leader_loss() {
         let leader = Leader { place: 0, term: 7 };
         for size in [3, 5] {
             assert_eq!(expendable_leader(&cluster(size, |_, _| {}), 1), Ok(leader));
@@ -139,14 +138,14 @@ mod tests {
     }
 
     #[test]
-    fn cluster_of_one_or_two_cannot() {
+    fn one_or_two_voters_do_not_survive_leader_loss() {
         for size in [1, 2] {
             assert!(expendable_leader(&cluster(size, |_, _| {}), 1).is_err());
         }
     }
 
     #[test]
-    fn voter_that_is_behind_silent_or_of_an_old_term_counts_as_away_and_is_named() {
+    fn lagging_partitioned_or_stale_voter_is_reported_as_down() {
         let behind: fn(&mut ClusterView) = |view| view.applied = 10;
         let deaf: fn(&mut ClusterView) = |view| view.leader_heard_ms_ago = Some(5_000);
         let old: fn(&mut ClusterView) = |view| view.term = 6;
@@ -156,16 +155,16 @@ mod tests {
                     change(view);
                 }
             };
-            let why = expendable_leader(&cluster(3, change), 1).expect_err("two of three are no majority without it");
-            assert!(why.contains("n3") && why.contains("a majority is 2"), "{why}");
+            let why = expendable_leader(&cluster(3, change), 1).expect_err("one of three voters is not a quorum");
+            assert!(why.contains("n3") && why.contains("the quorum is 2"), "{why}");
             let five = cluster(5, change);
-            assert!(expendable_leader(&five, 1).is_err_and(|why| why.contains("2 voters would be away")));
+            assert!(expendable_leader(&five, 1).is_err_and(|why| why.contains("2 voters would be down")));
             assert!(expendable_leader(&five, 2).is_ok());
         }
     }
 
     #[test]
-    fn leader_that_was_deposed_is_not_taken_for_one() {
+    fn deposed_leader_is_ignored() {
         let voters = cluster(3, |node, view| {
             if node != 1 {
                 (view.term, view.leader) = (8, Some(NodeId(2)));

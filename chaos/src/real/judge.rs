@@ -1,8 +1,8 @@
-//! Holds what clients were told against what the log of every node says happened.
+//! Verifies the clients' history against every voter's event log.
 //!
-//! The event log of the first voter that tells it is the reference; each other voter's is one more subscriber that must have
-//! received the same. Everything is judged up to one position, the newest when clients had stopped. The one rule: a node that
-//! cannot tell its log after everything was mended is itself a violation.
+//! The first log that can be read is the reference. Each other voter is treated as a subscriber that must have received
+//! the same events. Checks stop at the cursor that was newest when the clients stopped. A node that cannot serve its
+//! log after all faults are healed is also a violation.
 
 use std::time::Duration;
 
@@ -19,14 +19,13 @@ use super::door::Seat;
 use crate::check::{Checkers, Decision, Observation, Place, Seen};
 use crate::trace::digest;
 
-/// Longest wait for a healthy node to catch up, or to tell its log.
+/// Timeout for a healthy node to catch up or to serve its log.
 const WITHIN: Duration = Duration::from_secs(60);
-/// Wait before a node is asked again that is still behind.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// Subscribers that are voters are counted from here on.
+/// First subscriber ID for voters, above those of the real subscribers.
 const VOTERS_FROM: usize = 100;
 
-/// Ends the clients and judges what they saw from `after` on; gives their sums.
+/// Stops the clients, checks their history after the cursor `after`, and returns their totals.
 pub async fn judge(seats: &[Seat], mut clients: Clients, after: Cursor, checkers: &mut Checkers) -> Counts {
     clients.hush().await;
     let through = match newest(seats).await {
@@ -34,7 +33,7 @@ pub async fn judge(seats: &[Seat], mut clients: Clients, after: Cursor, checkers
         Err(error) => {
             checkers.violate(
                 "serves",
-                format!("no fresh answer after everything was mended: {error}"),
+                format!("linearizable read failed after all faults were healed: {error}"),
             );
             return clients.end().counts;
         }
@@ -42,7 +41,7 @@ pub async fn judge(seats: &[Seat], mut clients: Clients, after: Cursor, checkers
     if !clients.heard(through, WITHIN).await {
         checkers.violate(
             "streams",
-            format!("a subscriber does not come to {through} within {WITHIN:?}"),
+            format!("a subscriber did not reach {through} within {WITHIN:?}"),
         );
     }
     let history = clients.end();
@@ -58,22 +57,21 @@ pub async fn judge(seats: &[Seat], mut clients: Clients, after: Cursor, checkers
                 let told = records.iter().map(|record| received(VOTERS_FROM + place, record));
                 told.for_each(|observation| checkers.observe(&observation));
             }
-            Err(why) => checkers.violate("serves", format!("{} does not tell its events: {why}", seat.label)),
+            Err(why) => checkers.violate("serves", format!("cannot read the events of {}: {why}", seat.label)),
         }
     }
-    // Without a log there is nothing to hold it against.
     if known {
         replay(&history, through, checkers);
     }
     counts
 }
 
-/// Gives the checkers what clients saw.
+/// Feeds the clients' history to the checkers, omitting events after `through`.
 fn replay(history: &History, through: Cursor, checkers: &mut Checkers) {
     for gone in &history.gone {
         checkers.violate(
             "streams",
-            format!("a subscriber was told that events up to {gone} are gone"),
+            format!("a subscriber lost events up to {gone} to compaction"),
         );
     }
     let later = |observation: &&Observation| match observation {
@@ -87,7 +85,7 @@ fn replay(history: &History, through: Cursor, checkers: &mut Checkers) {
         .for_each(|observation| checkers.observe(observation));
 }
 
-/// The position of the newest event, in a fresh state.
+/// Returns the cursor of the newest event, using a linearizable read.
 async fn newest(seats: &[Seat]) -> Result<Cursor, String> {
     let asking = async {
         let mut last = "no voter is known".to_owned();
@@ -100,11 +98,11 @@ async fn newest(seats: &[Seat]) -> Result<Cursor, String> {
         }
         Err(last)
     };
-    let late = |_| format!("nothing within {WITHIN:?}");
+    let late = |_| format!("timed out after {WITHIN:?}");
     tokio::time::timeout(WITHIN, asking).await.map_err(late)?
 }
 
-/// The events of one node between two positions.
+/// Reads one node's events in `(after, through]`, waiting for it to catch up.
 async fn log_of(seat: &Seat, after: Cursor, through: Cursor) -> Result<Vec<EventRecord>, String> {
     let reading = async {
         let (mut records, mut next) = (Vec::new(), after);
@@ -121,11 +119,11 @@ async fn log_of(seat: &Seat, after: Cursor, through: Cursor) -> Result<Vec<Event
         Ok::<_, ClientError>(records)
     };
     let read = tokio::time::timeout(WITHIN, reading).await;
-    read.map_err(|_| format!("it is still behind {through}"))?
+    read.map_err(|_| format!("timed out before reaching {through}"))?
         .map_err(|error| error.to_string())
 }
 
-/// What each entry was decided into, from the events in order.
+/// Groups ordered events into one observation per log entry.
 fn decisions(records: &[EventRecord]) -> Vec<Observation> {
     let same_entry = |one: &EventRecord, other: &EventRecord| one.cursor.index == other.cursor.index;
     let decided = |entry: &[EventRecord]| Observation::Decided {
@@ -137,7 +135,7 @@ fn decisions(records: &[EventRecord]) -> Vec<Observation> {
     records.chunk_by(same_entry).map(decided).collect()
 }
 
-/// Has every voter's state hashed after the same entry, and the hashes compared.
+/// Compares the voters' state hashes, retrying until all are taken at the same applied index.
 pub async fn compare_states(seats: &[Seat], checkers: &mut Checkers) {
     let hashing = async {
         loop {
@@ -154,7 +152,7 @@ pub async fn compare_states(seats: &[Seat], checkers: &mut Checkers) {
     let hashes = match tokio::time::timeout(WITHIN, hashing).await {
         Ok(Ok(hashes)) => hashes,
         Ok(Err(why)) => return checkers.violate("serves", why),
-        Err(_) => return checkers.violate("serves", format!("voters do not come to one entry within {WITHIN:?}")),
+        Err(_) => return checkers.violate("serves", format!("applied indexes did not converge within {WITHIN:?}")),
     };
     for (seat, (index, hash)) in seats.iter().zip(hashes) {
         let place = Place {
@@ -174,9 +172,9 @@ pub async fn compare_states(seats: &[Seat], checkers: &mut Checkers) {
     }
 }
 
-/// The entry that a voter has applied, and the hash of its state, as a backup of it says and proves.
+/// Returns a voter's applied index and state hash, from a verified backup of its local state.
 async fn hash_of(seat: &Seat) -> Result<(u64, u64), String> {
-    let told = |why: String| format!("{} does not show its state: {why}", seat.label);
+    let told = |why: String| format!("cannot read the state of {}: {why}", seat.label);
     let mut bytes = Vec::new();
     let take = |piece: &[u8]| {
         bytes.extend_from_slice(piece);
@@ -223,7 +221,7 @@ mod tests {
             event(1, 0, Some(1), level(1)),
             event(1, 1, Some(1), level(2)),
             event(4, 0, None, level(3)),
-            // What comes before the answer in its entry is not the answer.
+            // An unrelated event earlier in the entry must not be taken for the request's outcome.
             event(5, 0, None, Event::SilenceEnded { since: Timestamp(4) }),
             event(5, 1, Some(5), Event::RequestRefused { rejection }),
         ]
@@ -247,25 +245,25 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_were_told_what_the_log_says_are_content() {
+    fn history_that_matches_the_log_passes() {
         let told = [
             (1, Knowledge::Acknowledged(1)),
             (5, Knowledge::Refused),
             (6, Knowledge::Unknown),
         ];
-        // What came behind the position is not judged.
+        // Events after the final cursor are ignored.
         let later = event(9, 0, None, Event::MachineLevelRaised { level: 9 });
         assert_eq!(judged(&told, &[log(), vec![later]].concat()), 0);
     }
 
     #[test]
-    fn acknowledged_command_that_no_log_has_is_caught() {
+    fn outcome_that_contradicts_the_log_is_caught() {
         assert_eq!(judged(&[(7, Knowledge::Acknowledged(3))], &log()), 1);
         assert_eq!(judged(&[(1, Knowledge::Refused)], &log()), 1);
     }
 
     #[test]
-    fn event_that_a_subscriber_missed_is_caught() {
+    fn missed_event_is_caught() {
         let mut heard = log();
         heard.remove(1);
         assert_eq!(judged(&[], &heard), 1);

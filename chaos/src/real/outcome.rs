@@ -1,4 +1,4 @@
-//! What a run over real processes was worth, as people and programs read it.
+//! The summary and verdict of a run against real processes.
 
 use holdfast_tools::bench::percentile;
 use serde::Serialize;
@@ -8,22 +8,22 @@ use super::profile::Profile;
 use crate::check::{Checkers, Violation};
 use crate::report::Verdict;
 
-/// Acknowledged commands for each fault, below which a run proves nothing.
+/// Minimum acknowledged commands per fault. A run with fewer is void.
 pub const ACKNOWLEDGED_MIN: u64 = 5;
 
-/// Seconds, of all that were measured.
+/// Latency percentiles, in seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Seconds {
-    /// Half of them are below.
+    /// Median.
     pub p50: f64,
-    /// All but one of a hundred are below.
+    /// 99th percentile.
     pub p99: f64,
-    /// The longest.
+    /// Maximum.
     pub max: f64,
 }
 
 impl Seconds {
-    /// Of times in nanoseconds; zeros of none.
+    /// Summarizes durations given in nanoseconds, rounding to 10 ms. No samples give zeros.
     pub fn of(times_ns: impl Iterator<Item = u64>) -> Self {
         let mut sorted: Vec<u64> = times_ns.collect();
         sorted.sort_unstable();
@@ -36,42 +36,42 @@ impl Seconds {
     }
 }
 
-/// What happened. Its JSON form is the last line that is printed.
+/// A run's summary, printed as the final JSON line.
 #[derive(Debug, Serialize)]
 pub struct Outcome {
-    /// Starts of a lease's work that ran while another one did.
+    /// Workload attempts that overlapped another attempt of the same lease.
     pub double_runs: usize,
-    /// From a fault of the leader to the first write that was acknowledged and sent after it.
+    /// Time from a fault on the leader until a write sent after it was first acknowledged.
     pub failover_s: Seconds,
-    /// Broken promises, double runs among them.
+    /// Number of violations, including double runs.
     pub violations: usize,
-    /// What no checker could decide.
+    /// Number of inconclusive checks.
     pub undecided: usize,
-    /// The kind of faults.
+    /// The kind of fault injected.
     pub profile: Profile,
-    /// Their seed; none on a live cluster.
+    /// The random seed, if the profile uses one.
     pub seed: Option<u64>,
-    /// Faults that struck.
+    /// Number of faults injected.
     pub runs: u64,
-    /// Faults that struck the leader.
+    /// Number of faults that hit the leader.
     pub leaders: usize,
     /// As `failover_s`, until every client had such a write.
     pub every_client_s: Seconds,
-    /// Starts of work that were seen.
+    /// Number of workload starts observed.
     pub starts: usize,
-    /// What clients were told.
+    /// Client totals.
     #[serde(flatten)]
     pub counts: Counts,
-    /// What broke.
+    /// The violations.
     #[serde(skip)]
     pub broken: Vec<Violation>,
-    /// What could not be decided.
+    /// Descriptions of the inconclusive checks.
     #[serde(skip)]
     pub open: Vec<String>,
 }
 
 impl Outcome {
-    /// Sums a run up, once the checkers have ended.
+    /// Summarizes a run. The checkers must have finished.
     pub fn new(profile: Profile, runs: u64, backs: &[Back], counts: Counts, checkers: &Checkers) -> Self {
         let (broken, open) = (checkers.violations().to_vec(), checkers.undecided());
         Self {
@@ -91,7 +91,7 @@ impl Outcome {
         }
     }
 
-    /// How it ended.
+    /// The verdict. A violation takes precedence over an undecided or void run.
     pub fn verdict(&self) -> Verdict {
         if self.violations > 0 {
             Verdict::Violation
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn last_line_has_the_keys_that_programs_rely_on() {
+    fn json_summary_has_stable_keys() {
         let line = serde_json::to_value(outcome(1, 100, &Checkers::default())).expect("plain data serialises");
         assert_eq!(line["double_runs"], 0);
         assert_eq!(line["violations"], 0);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn run_without_faults_or_traffic_is_void_and_a_violation_outweighs_that() {
+    fn run_without_faults_or_traffic_is_void_unless_it_has_violations() {
         let mut checkers = Checkers::default();
         assert_eq!(outcome(10, 50, &checkers).verdict(), Verdict::Pass);
         assert_eq!(outcome(10, 49, &checkers).verdict(), Verdict::Void);

@@ -1,7 +1,7 @@
-//! What befalls real nodes: a profile and a seed make one strike after the other. Pure.
+//! Generates a deterministic sequence of faults for real nodes from a profile and a seed.
 //!
-//! Whom a strike is meant for and which way a cut goes are the words of simulated plans; the faults are those that can be
-//! made on a real machine. The one rule: each strike draws from a stream of its own number, as the steps of a plan do.
+//! Targets and partition directions are the simulator's types. As in a simulated plan, each fault has its own random
+//! stream, so it does not depend on earlier faults.
 
 use std::fmt;
 
@@ -11,12 +11,11 @@ use serde::Serialize;
 use crate::fault::{Target, Way};
 use crate::random::Stream;
 
-/// Nodes of the cluster, all of which vote.
+/// Cluster size. Every node is a voter.
 pub const NODES: u8 = 3;
-/// Longest time that a process stands still, in milliseconds.
 const PAUSE_MS_MAX: u64 = 60_000;
 
-/// A kind of fault, again and again.
+/// The kind of fault that a run injects repeatedly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Profile {
@@ -40,27 +39,27 @@ pub enum Profile {
     ZoneLoss,
 }
 
-/// What is done to a node.
+/// A fault that can be injected into a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blow {
     /// SIGKILL to the daemon.
     KillDaemon,
-    /// SIGKILL to all that the node has started.
+    /// SIGKILL to all of the node's processes.
     KillNode,
     /// SIGSTOP to the daemon.
     Pause,
-    /// It is cut off from the other nodes.
+    /// A network partition from the other nodes.
     Cut(Way),
-    /// So many of a hundred packets are lost.
+    /// Packet loss, in percent.
     Lose(u8),
-    /// Its disk and all processes are gone at once.
+    /// Discards unsynced writes and kills all processes.
     LosePower,
-    /// Its disk refuses to write.
+    /// Fails every disk write.
     RefuseWrites,
 }
 
 impl Blow {
-    /// Reports whether the node is down until it is started again.
+    /// Whether the node stays down until it is restarted.
     #[must_use]
     pub fn downs(self) -> bool {
         matches!(
@@ -74,51 +73,51 @@ impl fmt::Display for Blow {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::KillDaemon => out.write_str("daemon killed"),
-            Self::KillNode => out.write_str("everything killed"),
-            Self::Pause => out.write_str("daemon stopped"),
-            Self::Cut(Way::Both) => out.write_str("cut off"),
-            Self::Cut(Way::Inward) => out.write_str("hears no node"),
-            Self::Cut(Way::Outward) => out.write_str("heard by no node"),
-            Self::Lose(percent) => write!(out, "loses {percent} % of its packets"),
+            Self::KillNode => out.write_str("all processes killed"),
+            Self::Pause => out.write_str("daemon paused"),
+            Self::Cut(Way::Both) => out.write_str("partitioned"),
+            Self::Cut(Way::Inward) => out.write_str("partitioned (inbound)"),
+            Self::Cut(Way::Outward) => out.write_str("partitioned (outbound)"),
+            Self::Lose(percent) => write!(out, "{percent} % packet loss"),
             Self::LosePower => out.write_str("power lost"),
-            Self::RefuseWrites => out.write_str("disk refuses writes"),
+            Self::RefuseWrites => out.write_str("disk writes fail"),
         }
     }
 }
 
-/// One fault.
+/// A fault with its target and duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Strike {
-    /// Who is meant.
+    /// The node to hit.
     pub target: Target,
-    /// What is done.
+    /// The kind of fault.
     pub blow: Blow,
-    /// How long it lasts, in milliseconds; a node that is down stays so at least until writes are back.
+    /// Duration. A node that is down also stays down until writes have recovered.
     pub span_ms: u64,
 }
 
 impl Profile {
-    /// Reports whether the nodes need disks of their own.
+    /// Whether each node needs its own file system.
     #[must_use]
     pub fn needs_volumes(self) -> bool {
         matches!(self, Self::PowerLoss | Self::DiskError)
     }
 
-    /// Makes the `number`th strike of a seed.
+    /// Generates fault `number` of a seed.
     #[must_use]
     pub fn strike(self, seed: &Stream, number: u64) -> Strike {
         let mut draws = seed.numbered("strike", &[number]);
-        let place = u8::try_from(draws.below(u64::from(NODES))).expect("below a byte");
+        let place = u8::try_from(draws.below(u64::from(NODES))).expect("fits in u8");
         let target = match self == Self::LeaderKill || draws.chance(500) {
             true => Target::Leader,
             false => Target::Replica(place),
         };
         let (blow, span_ms) = match self {
             Self::LeaderKill => (Blow::KillDaemon, 0),
-            // Long enough for some nodes to be declared lost, so that their work moves.
+            // Sometimes long enough for the node to be declared lost, so that its workloads migrate.
             Self::NodeKill | Self::ZoneLoss => (Blow::KillNode, doubling(&mut draws, 1_000, 4)),
             Self::Pause => {
-                // The shorter of two, because one long pause takes the time of a hundred short ones.
+                // Bias towards short pauses, because a long one takes as much time as a hundred short ones.
                 let span_ms = doubling(&mut draws, 100, 10).min(doubling(&mut draws, 100, 10));
                 (Blow::Pause, span_ms.min(PAUSE_MS_MAX))
             }
@@ -128,7 +127,7 @@ impl Profile {
                 (Blow::Cut(way), doubling(&mut draws, 100, 7))
             }
             Self::Loss => {
-                let percent = u8::try_from(draws.between(5, 40)).expect("below a byte");
+                let percent = u8::try_from(draws.between(5, 40)).expect("fits in u8");
                 (Blow::Lose(percent), doubling(&mut draws, 1_000, 4))
             }
             Self::PowerLoss => (Blow::LosePower, draws.below(2_000)),
@@ -138,7 +137,7 @@ impl Profile {
     }
 }
 
-/// A time from `low_ms` on over so many doublings, each of which is as likely as any other.
+/// Draws a roughly log-uniform duration between `low_ms` and `low_ms << doublings`.
 fn doubling(draws: &mut Stream, low_ms: u64, doublings: u64) -> u64 {
     let from = low_ms << draws.below(doublings);
     draws.between(from, 2 * from)
@@ -154,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_strikes_alike_whatever_came_before() {
+    fn fault_depends_only_on_seed_and_number() {
         let seed = Stream::seeded(7);
         assert_eq!(strikes(Profile::Pause)[900], Profile::Pause.strike(&seed, 900));
         assert_ne!(strikes(Profile::Pause)[0], Profile::Pause.strike(&Stream::seeded(8), 0));
     }
 
     #[test]
-    fn every_kill_of_a_leader_hits_the_leader() {
+    fn leader_kill_always_targets_the_leader() {
         let is_meant = |strike: &Strike| (strike.target, strike.blow) == (Target::Leader, Blow::KillDaemon);
         assert!(strikes(Profile::LeaderKill).iter().all(is_meant));
     }
@@ -174,7 +173,7 @@ mod tests {
             strikes.iter().filter(within).count()
         };
         assert_eq!(count(100, PAUSE_MS_MAX), strikes.len());
-        // A node whose daemon is silent for this long is declared lost.
+        // A pause of over 5 s gets the node declared lost.
         assert!(count(100, 1_000) > 300 && count(5_000, PAUSE_MS_MAX) > 100);
         for place in 0..NODES {
             assert!(strikes.iter().any(|strike| strike.target == Target::Replica(place)));
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_cuts_go_either_way_and_never_both() {
+    fn one_way_partitions_block_exactly_one_direction() {
         let strikes = strikes(Profile::OneWay);
         let count = |way| strikes.iter().filter(|strike| strike.blow == Blow::Cut(way)).count();
         assert_eq!(count(Way::Both), 0);

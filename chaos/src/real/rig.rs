@@ -1,8 +1,8 @@
-//! The cluster that is struck: real node processes, each on a network of its own and, where power is to be lost, on a
-//! disk of its own.
+//! The test cluster: real node processes, each in its own network namespace and, for disk faults, on its own file
+//! system.
 //!
-//! The one rule: processes end before their disks are taken away, and both before the folder that they lie in; so nothing
-//! is left behind, whichever way the runner ends.
+//! Dropping it kills the processes, then unmounts their volumes, then removes the directory that holds the mount
+//! points. In that order, nothing leaks however the run ends.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,20 +17,19 @@ use super::profile::{Blow, NODES};
 use super::volume::{Volume, VolumeError};
 use crate::fault::Way;
 
-/// Room for a node's logs, snapshots and reserve; only what is written is taken.
+/// Space for a node's logs, snapshots and disk reserve. The image is sparse.
 const VOLUME_BYTES: u64 = 2 << 30;
-/// Longest time that a daemon may go on with a disk that refuses to write.
+/// A daemon must exit within this time once its disk fails writes.
 const STOPS_WITHIN: Duration = Duration::from_secs(30);
-/// How often it is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Why there is no cluster to strike, or a strike went wrong.
+/// An error in starting the test cluster, or in injecting or healing a fault.
 #[derive(Debug, thiserror::Error)]
 pub enum RigError {
-    /// No network of its own.
+    /// A network namespace operation failed.
     #[error(transparent)]
     Lab(#[from] LabError),
-    /// No disk of its own.
+    /// A volume operation failed.
     #[error(transparent)]
     Volume(#[from] VolumeError),
     /// A node did not start.
@@ -40,22 +39,23 @@ pub enum RigError {
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     /// A daemon cannot be sent a signal.
-    #[error("cannot signal the daemon of {label}: it is gone")]
+    #[error("cannot signal the daemon of {label}: it is not running")]
     Gone {
         /// The node.
         label: String,
     },
-    /// A daemon should have stopped.
-    #[error("{label} goes on for {STOPS_WITHIN:?} although its disk refuses every write")]
+    /// A daemon kept running on a failed disk.
+    #[error("{label} did not exit within {STOPS_WITHIN:?} although every disk write fails")]
     GoesOn {
         /// The node.
         label: String,
     },
 }
 
-/// See the module.
+/// A local three-node cluster that faults can be injected into.
 #[derive(Debug)]
 pub struct Rig {
+    // Declared first, so that they are unmounted before `cluster` removes its directory.
     volumes: Vec<Volume>,
     cluster: LocalCluster,
 }
@@ -64,7 +64,7 @@ impl Rig {
     /// Starts the nodes, one in each zone.
     ///
     /// # Errors
-    /// [`RigError`]; what was started is gone then.
+    /// [`RigError`], after cleaning up anything already started.
     pub async fn start(program: &Path, with_volumes: bool) -> Result<Self, RigError> {
         let lab = Lab::create(usize::from(NODES))?;
         let mut rig = Self {
@@ -72,7 +72,7 @@ impl Rig {
             cluster: LocalCluster::start_in(program, &[], Some(lab)).await?,
         };
         for zone in ["a", "b", "c"] {
-            // One device each, so that leased work is on two nodes, and the third has room for it.
+            // One GPU each, so that the two workloads occupy two nodes and can migrate to the third.
             let spec = LocalSpec::new(&format!("{zone}1"), zone, "1xa100");
             if with_volumes {
                 let at = rig.cluster.path().join(&spec.label);
@@ -83,7 +83,7 @@ impl Rig {
         Ok(rig)
     }
 
-    /// The way in, as its operator.
+    /// Returns a connector with the operator's credentials.
     ///
     /// # Errors
     /// [`RigError`] when the first node wrote no credentials.
@@ -92,13 +92,13 @@ impl Rig {
         Ok(Door::new(found))
     }
 
-    /// A folder that is gone with the cluster.
+    /// A path in the cluster's temporary directory.
     #[must_use]
     pub fn folder(&self, name: &str) -> PathBuf {
         self.cluster.path().join(name)
     }
 
-    /// The place of the node with this label.
+    /// The index of the node with this label, or 0 if there is none.
     #[must_use]
     pub fn place(&self, label: &str) -> usize {
         let found = self.cluster.nodes().iter().position(|node| node.spec.label == label);
@@ -111,21 +111,24 @@ impl Rig {
         &self.cluster.nodes()[place].spec.label
     }
 
-    /// The nodes whose daemon has ended by itself, with how, as text.
+    /// Describes each daemon that has exited unexpectedly.
     pub fn ended(&mut self) -> Vec<String> {
         let mut told = Vec::new();
         for place in 0..self.cluster.nodes().len() {
             if let Some(status) = self.cluster.ended(place) {
-                told.push(format!("the daemon of {} ended by itself: {status}", self.label(place)));
+                told.push(format!(
+                    "the daemon of {} exited unexpectedly: {status}",
+                    self.label(place)
+                ));
             }
         }
         told
     }
 
-    /// Strikes a node.
+    /// Injects a fault into a node.
     ///
     /// # Errors
-    /// [`RigError`] when that cannot be done.
+    /// [`RigError`] when the signal, network change or disk shutdown fails.
     pub async fn strike(&mut self, place: usize, blow: Blow) -> Result<(), RigError> {
         match blow {
             Blow::KillDaemon => self.cluster.kill_daemon(place).await,
@@ -149,10 +152,10 @@ impl Rig {
         Ok(())
     }
 
-    /// Undoes a strike: the node is as it was, or starts again.
+    /// Heals a fault, restarting the node if necessary.
     ///
     /// # Errors
-    /// [`RigError`] when the node does not start, or did not stop where it had to.
+    /// [`RigError`] when the node does not restart, or kept running on a failed disk.
     pub async fn mend(&mut self, place: usize, blow: Blow) -> Result<(), RigError> {
         match blow {
             Blow::Pause => return self.signal(place, Signal::CONT),
@@ -161,7 +164,7 @@ impl Rig {
             Blow::LosePower => self.volumes[place].power_on()?,
             Blow::RefuseWrites => {
                 self.stopped(place).await?;
-                // Supervisors and work have lost their files too.
+                // Supervisors and workloads have lost their files too.
                 self.cluster.kill_all(place).await;
                 self.volumes[place].power_on()?;
             }
@@ -169,7 +172,6 @@ impl Rig {
         Ok(self.cluster.restart(place).await?)
     }
 
-    /// Waits until a daemon has ended by itself.
     async fn stopped(&mut self, place: usize) -> Result<(), RigError> {
         let waiting = async {
             while self.cluster.ended(place).is_none() {
@@ -197,7 +199,7 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        // Then the disks, which nothing uses any more, and the folder that they were mounted in.
+        // Kill the processes first. Dropping the fields then unmounts the volumes and removes the directory.
         self.cluster.end();
     }
 }

@@ -1,8 +1,7 @@
-//! A disk of one's own: an ext4 file system on a loop image, whose power can be lost.
+//! An ext4 file system on a loop image, for injecting power loss.
 //!
-//! `EXT4_IOC_SHUTDOWN` without flushing its journal drops whatever was not synced, as when the plug is pulled; until the
-//! power is back, every write and every sync fails. It needs root, a loop device and `mkfs.ext4`. The one rule: mount and
-//! image are gone when this is dropped.
+//! `EXT4_IOC_SHUTDOWN` without a journal flush discards unsynced data, as a power cut would. Every write and fsync then
+//! fails until the volume is remounted. Requires root, a loop device and `mkfs.ext4`.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +10,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// Why there is no such disk, or it does not do as it is told.
+/// An error in creating, shutting down or remounting a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     /// Only root can mount.
@@ -22,46 +21,46 @@ pub enum VolumeError {
     Failed {
         /// The program.
         program: String,
-        /// What it said.
+        /// Its stderr, or the reason it could not start.
         text: String,
     },
-    /// The kernel refused.
+    /// A system call failed.
     #[error("cannot {what}")]
     Os {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
-        /// What it said.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
 }
 
-/// A file system of its own.
+/// A loop-mounted file system, unmounted and deleted on drop.
 #[derive(Debug)]
 pub struct Volume {
     scratch: TempDir,
-    /// The disk as it is now; another file after each loss of power.
+    /// The current image, replaced by a copy after each power loss.
     image: PathBuf,
     at: PathBuf,
     losses: u64,
 }
 
 impl Volume {
-    /// Makes an empty one of `bytes`, which takes up only what is written, and mounts it at `at`.
+    /// Creates a sparse, empty volume of `bytes` and mounts it.
     ///
     /// # Errors
-    /// [`VolumeError`]; what was made is removed then.
+    /// [`VolumeError`], after removing the image.
     pub fn make(at: &Path, bytes: u64) -> Result<Self, VolumeError> {
         if !rustix::process::geteuid().is_root() {
             return Err(VolumeError::NotRoot);
         }
         let scratch = tempfile::Builder::new().prefix("holdfast-volume-").tempdir();
-        let scratch = scratch.map_err(os("make a folder for an image"))?;
-        fs::create_dir_all(at).map_err(os("make a folder to mount at"))?;
+        let scratch = scratch.map_err(os("create the image directory"))?;
+        fs::create_dir_all(at).map_err(os("create the mount point"))?;
         let image = scratch.path().join("image-0");
         File::create(&image)
             .and_then(|image| image.set_len(bytes))
-            .map_err(os("make an image"))?;
+            .map_err(os("create the image"))?;
         run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image))?;
         let volume = Self {
             scratch,
@@ -73,16 +72,16 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     #[must_use]
     pub fn at(&self) -> &Path {
         &self.at
     }
 
-    /// Pulls the plug: nothing that was not synced comes to the image any more.
+    /// Cuts the power: unsynced writes never reach the image.
     ///
     /// # Errors
-    /// [`VolumeError`] when the kernel refuses.
+    /// [`VolumeError`] when the shutdown ioctl fails.
     pub fn lose_power(&self) -> Result<(), VolumeError> {
         const SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
         /// The journal is not flushed either.
@@ -93,8 +92,8 @@ impl Volume {
         shut.map_err(|error| os("shut a file system down (EXT4_IOC_SHUTDOWN)")(error.into()))
     }
 
-    /// Turns the power on. What came to the disk is copied first, because another process's namespace may hold the old
-    /// mount, and then the kernel would give the dead file system again.
+    /// Restores power by mounting a copy of the image. Another mount namespace may still hold the old mount, in which
+    /// case mounting the same image would return the file system that was shut down.
     ///
     /// # Errors
     /// [`VolumeError`] when it cannot be mounted again.
@@ -102,7 +101,7 @@ impl Volume {
         self.unmount()?;
         self.losses += 1;
         let next = self.scratch.path().join(format!("image-{}", self.losses));
-        // What is not on its own disk yet may look like a hole to `cp`.
+        // `cp` may mistake data that has not been written back yet for a hole.
         let image = File::open(&self.image).and_then(|image| image.sync_all());
         image.map_err(os("sync an image"))?;
         run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&next))?;

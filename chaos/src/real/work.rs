@@ -1,7 +1,7 @@
-//! The work that leases run while their nodes fail: it writes down when it runs, so that two copies at once are seen.
+//! A heartbeat workload that records when it runs, to detect two copies of a lease running at once.
 //!
-//! Every start has a file of its own: the name says when it first ran, the content when it last did, by the boot clock,
-//! which all processes of a machine share. The one rule: what the cluster believes of its work is not asked.
+//! Each start writes its own file, with the start time in the name and the latest heartbeat as the content. Both use
+//! the boot clock, which all local processes share. The check is thus independent of what the cluster reports.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -12,26 +12,26 @@ use std::time::Duration;
 
 use holdfast_base::env::OsClock;
 
-/// How often work notes that it runs: far below the time between a loss and the next start.
+/// Far shorter than the time between losing a node and restarting its workload.
 const BEAT: Duration = Duration::from_millis(10);
 
-/// One start of a lease's work.
+/// One start of a lease's workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
     /// The lease.
     pub lease: String,
-    /// When it first ran.
+    /// Boot time at which it started.
     pub first_ns: u64,
-    /// When it last did.
+    /// Boot time of its last heartbeat.
     pub last_ns: u64,
-    /// Its epoch and attempt, for people.
+    /// `<epoch>-<attempt>`, for messages.
     pub start: String,
 }
 
-/// Runs until it is ended.
+/// Writes heartbeats until the process is killed.
 ///
 /// # Errors
-/// When the folder cannot be written.
+/// When the directory cannot be written.
 pub fn beat(folder: &Path) -> io::Result<Infallible> {
     let word = |name| std::env::var(name).unwrap_or_default();
     let first_ns = OsClock.boot_ns();
@@ -43,10 +43,10 @@ pub fn beat(folder: &Path) -> io::Result<Infallible> {
     }
 }
 
-/// Reads what all starts wrote down.
+/// Reads all heartbeat files, sorted by lease and start time.
 ///
 /// # Errors
-/// When the folder cannot be read.
+/// When the directory cannot be read.
 pub fn runs(folder: &Path) -> io::Result<Vec<Run>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -57,7 +57,7 @@ pub fn runs(folder: &Path) -> io::Result<Vec<Run>> {
             continue;
         };
         let (Ok(first_ns), Ok(last)) = (first.parse(), <[u8; 8]>::try_from(fs::read(&path)?)) else {
-            // It was ended before it noted anything.
+            // Killed before its first heartbeat.
             continue;
         };
         found.push(Run {
@@ -71,12 +71,12 @@ pub fn runs(folder: &Path) -> io::Result<Vec<Run>> {
     Ok(found)
 }
 
-/// Names the starts that began before an earlier one of the same lease had last run.
+/// Describes each run that started before an earlier run of the same lease had ended.
 pub fn doubles(runs: &[Run]) -> Vec<String> {
     let mut sorted: Vec<&Run> = runs.iter().collect();
     sorted.sort_unstable();
     let mut doubles = Vec::new();
-    // The start that ran until latest so far.
+    // The current lease's run with the latest heartbeat so far.
     let mut latest: Option<&Run> = None;
     for run in sorted {
         match latest.filter(|latest| latest.lease == run.lease) {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_and_different_leases_are_right() {
+    fn sequential_runs_and_different_leases_do_not_overlap() {
         let runs = [
             run("lease-1", "1-1", 0, 10),
             run("lease-1", "2-1", 11, 20),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn start_before_the_end_of_an_earlier_one_is_caught() {
+    fn overlapping_runs_are_caught() {
         let frozen_and_thawed = [
             run("lease-1", "1-1", 0, 30_000_000),
             run("lease-1", "2-1", 10_000_000, 90_000_000),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn start_behind_a_short_one_is_held_against_the_long_one_before() {
+    fn long_run_overlaps_every_run_inside_it() {
         let runs = [
             run("lease-1", "1-1", 0, 100),
             run("lease-1", "2-1", 10, 20),
@@ -140,11 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_start_wrote_is_read_and_one_that_never_ran_is_passed_over() {
-        let folder = tempfile::tempdir().expect("there is room for a folder");
-        let write = |name: &str, bytes: &[u8]| fs::write(folder.path().join(name), bytes).expect("it is writable");
+    fn reads_heartbeat_files_and_skips_empty_ones() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        let write = |name: &str, bytes: &[u8]| fs::write(folder.path().join(name), bytes).expect("write the file");
         write("lease-7.2-1.5", &9_u64.to_le_bytes());
         write("lease-7.3-1.6", b"");
-        assert_eq!(runs(folder.path()).expect("it is there"), [run("lease-7", "2-1", 5, 9)]);
+        assert_eq!(
+            runs(folder.path()).expect("read the runs"),
+            [run("lease-7", "2-1", 5, 9)]
+        );
     }
 }

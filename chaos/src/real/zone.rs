@@ -22,7 +22,7 @@ use super::{LEASE_MS, Options, RealError, keep_logs, work};
 use crate::check::Checkers;
 
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
-/// Longer than a node may be silent before it is lost.
+/// Longer than a node may be unreachable before it is lost.
 const PAUSE: Duration = Duration::from_secs(8);
 const WITHIN: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -110,7 +110,7 @@ impl Fleet {
             .ok_or_else(|| RealError::Unready("no leader".to_owned()))
     }
 
-    /// Waits until each of these leases has shown a sign of life in a start that began after `after_ns`. Returns the latest such start.
+    /// Waits until each of these leases has a run that started after `after_ns`. Returns the latest start time.
     async fn running(&self, leases: &BTreeSet<String>, after_ns: u64) -> Result<u64, RealError> {
         let waiting = async {
             loop {
@@ -128,7 +128,7 @@ impl Fleet {
         };
         tokio::time::timeout(WITHIN, waiting)
             .await
-            .map_err(|_| RealError::Unready(format!("leases do not run after {WITHIN:?}")))?
+            .map_err(|_| RealError::Unready(format!("leases did not start within {WITHIN:?}")))?
     }
 
     /// Leases half of the nodes, spread over the zones.
@@ -162,7 +162,7 @@ impl Fleet {
         self.leases().await
     }
 
-    /// Returns its name.
+    /// Pauses and resumes the leader's daemon. Returns its label.
     async fn pause_leader(&self) -> Result<String, RealError> {
         let leader = &self.cluster.nodes()[self.leader().await?];
         let pid = leader.pid().and_then(Pid::from_raw).ok_or_else(|| RigError::Gone {
@@ -181,7 +181,7 @@ impl Fleet {
             .collect()
     }
 
-    /// Returns the zone, its number of leases, and the time until the last of them ran again.
+    /// Kills the leader's zone. Returns the zone, its number of leases, and the time until the last of them ran again.
     async fn lose_zone(&mut self) -> Result<(String, usize, u64), RealError> {
         let zone = self.cluster.nodes()[self.leader().await?].spec.zone.clone();
         let leases = self
@@ -225,6 +225,6 @@ impl Fleet {
         };
         tokio::time::timeout(WITHIN, emptied)
             .await
-            .map_err(|_| RealError::Unready("released leases do not end".to_owned()))?
+            .map_err(|_| RealError::Unready("released leases did not end".to_owned()))?
     }
 }

@@ -1,6 +1,6 @@
-//! Production nodes without processes: each has a runtime, and loses it as a killed process loses its threads.
+//! In-process production nodes. Each has its own runtime, and shutting that down stands in for killing the process.
 //!
-//! The one rule: what a node remembers is in its folder. Nothing else outlives [`Cluster::change_leader`].
+//! Only the killed node's data directory survives [`Cluster::change_leader`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -56,15 +56,15 @@ pub(super) const CHANNEL_FRAMES: usize = 4;
 
 /// Replicas, all of which vote.
 const NODES: u64 = 3;
-/// Longest wait for a leader, for votes, and for files of a node that was killed.
+/// Timeout for elections, membership changes, and a killed node's files to be released.
 const PATIENCE_MS: u64 = 60_000;
 const LOOK: Duration = Duration::from_millis(5);
-/// Segments are small, so that a run crosses many of their ends and compaction finds something to let go.
+/// Small, so that a run crosses many segment boundaries and compaction has segments to delete.
 const SEGMENT_BYTES: u32 = 1 << 20;
 
 type RealReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
 
-/// One life of a node.
+/// A node between its start and its kill.
 struct Life {
     runtime: Runtime,
     parts: LifeParts,
@@ -84,7 +84,7 @@ fn held(lives: &Lives) -> MutexGuard<'_, BTreeMap<NodeId, Life>> {
     lives.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The nodes as writers and subscribers find them.
+/// Gives writers and subscribers access to the running nodes.
 #[derive(Clone)]
 pub(super) struct Doors {
     lives: Lives,
@@ -92,19 +92,19 @@ pub(super) struct Doors {
 }
 
 impl Doors {
-    /// The text of a token that sees everything.
+    /// A subscriber token that can read all events.
     pub(super) fn token(&self) -> String {
         self.bearer.reveal().expose().clone()
     }
 
-    /// The door of a node that runs.
+    /// The subscription service of the running node that the random number `draw` selects.
     pub(super) fn any(&self, draw: u64) -> Option<Arc<dyn Door>> {
         let lives = held(&self.lives);
         let place = usize::try_from(draw % lives.len().max(1) as u64).ok()?;
         lives.values().nth(place).map(|life| life.parts.door.clone())
     }
 
-    /// The node that leads; another one when none is known to, which passes proposals on.
+    /// The leader or, if none is known, another node, which forwards proposals.
     pub(super) fn leader(&self, try_number: usize) -> Option<(NodeId, Arc<dyn Propose>)> {
         let lives = held(&self.lives);
         let leads = lives.iter().find(|(_, life)| life.parts.replica.leadership().is_self);
@@ -113,7 +113,7 @@ impl Doors {
     }
 }
 
-/// Three nodes and their folders.
+/// Three nodes and their data directories.
 pub(super) struct Cluster {
     scratch: TempDir,
     network: Network,
@@ -121,7 +121,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes and makes one cluster of them.
+    /// Starts the nodes and waits until all of them are voters.
     pub(super) fn found() -> Result<Self, ProofError> {
         let doors = Doors {
             lives: Lives::default(),
@@ -139,7 +139,7 @@ impl Cluster {
         let first = nodes[0];
         let (handle, replica) = cluster
             .running(first)
-            .ok_or(ProofError("the first node is gone".to_owned()))?;
+            .ok_or(ProofError("the first node is not running".to_owned()))?;
         let peer = Peer {
             address: setup::address(first).to_string(),
         };
@@ -187,7 +187,7 @@ impl Cluster {
                 Outcome::Unknown { .. } => {}
             }
         }
-        Err(ProofError("the cluster takes no command".to_owned()))
+        Err(ProofError("timed out proposing a command".to_owned()))
     }
 
     fn running(&self, node: NodeId) -> Option<(tokio::runtime::Handle, Arc<RealReplica>)> {
@@ -217,14 +217,14 @@ impl Cluster {
         let give_up = OsClock.boot_ms() + PATIENCE_MS;
         while !holds(self) {
             if OsClock.boot_ms() > give_up {
-                return Err(ProofError(format!("waited in vain for {what}")));
+                return Err(ProofError(format!("timed out waiting for {what}")));
             }
             std::thread::sleep(LOOK);
         }
         Ok(())
     }
 
-    /// Kills the node that leads, waits until another one does, and starts the killed one again.
+    /// Kills the leader, waits for a new one, and restarts the killed node.
     pub(super) fn change_leader(&mut self) -> Result<(), ProofError> {
         self.wait("a leader", |cluster| cluster.leader().is_some())?;
         let Some(killed) = self.leader() else { return Ok(()) };
@@ -247,8 +247,8 @@ impl Cluster {
         self.start(killed)
     }
 
-    /// Has every node write its state down, and let go of log entries behind it and of events that every subscriber has. Tells whether
-    /// events went on all of them.
+    /// Triggers a snapshot and log compaction on every node, and deletes events before the slowest subscriber's index.
+    /// Returns whether every node deleted some events.
     pub(super) fn compact(&self, slowest: u64) -> Result<bool, ProofError> {
         let nodes: Vec<_> = held(&self.doors.lives)
             .values()
@@ -259,7 +259,7 @@ impl Cluster {
             .collect();
         let mut all = true;
         for (handle, replica, events, source) in nodes {
-            // A node that has just begun one is asked in vain, which is as well.
+            // A node that is already taking a snapshot ignores the trigger, which is fine.
             let _ = handle.block_on(replica.raft().trigger().snapshot());
             let before = events.floor();
             let after = Cursor { index: slowest, sub: 0 };
@@ -282,7 +282,7 @@ impl Cluster {
         let (opened, machine) = loop {
             match open(&folder) {
                 Ok(found) => break found,
-                // Somebody may still hold a file of the life before.
+                // A task of the killed node may still hold one of its files.
                 Err(_) if OsClock.boot_ms() < give_up => std::thread::sleep(LOOK),
                 Err(error) => return Err(error),
             }
@@ -324,7 +324,7 @@ impl Cluster {
             authority_key: Arc::new(|| None),
             hashes: Arc::new(Applied(source.clone())),
             on_diverged: Arc::new(|reason| panic!("{reason}")),
-            on_forgot: Arc::new(|by| panic!("{by} found that this disk has forgotten")),
+            on_forgot: Arc::new(|by| panic!("{by} detected that this disk lost acknowledged writes")),
         })
         .await
         .map_err(ProofError::of)?;
@@ -350,7 +350,7 @@ impl Cluster {
     }
 }
 
-/// Reads what a node remembers.
+/// Opens a node's Raft log and state machine.
 fn open(folder: &Path) -> Result<(Opened, Adapter<TokioRuntime>), ProofError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let options = raft_log::Options {
@@ -367,7 +367,7 @@ fn open(folder: &Path) -> Result<(Opened, Adapter<TokioRuntime>), ProofError> {
     Ok((opened, machine.map_err(ProofError::of)?.0))
 }
 
-/// The product's settings; snapshots are taken when the run asks for them, and by themselves as ever.
+/// The production Raft config, with an automatic snapshot every 20,000 entries besides those that the run triggers.
 fn settings() -> Result<Arc<Config>, ProofError> {
     let product = config(ClusterId([9; 16]), Profile::Metro).map_err(ProofError::of)?;
     let config = Config {
@@ -406,7 +406,7 @@ fn interface(
     }))
 }
 
-/// Parts of a node that no subscriber of this run asks for anything.
+/// Stands in for the API backends that subscribers never use.
 struct Absent;
 
 impl Footprint for Absent {
@@ -435,7 +435,7 @@ impl Signing for Absent {
 
 impl Outlet for Absent {
     fn check(&self, _: &str) -> Result<(), String> {
-        Err("nothing is posted from here".to_owned())
+        Err("webhooks are disabled in this test".to_owned())
     }
 
     fn post(&self, url: String, _: Message) -> BoxFuture<'_, Result<(), String>> {

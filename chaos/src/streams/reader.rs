@@ -1,4 +1,4 @@
-//! One subscriber: reads from any node, is cut off or leaves, and goes on strictly behind its last event at another.
+//! A subscriber that keeps reconnecting to random nodes, resuming strictly after its last event.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,28 +15,27 @@ use super::number;
 use crate::check::reading::Reading;
 use crate::random::Stream;
 
-/// Frames after which a subscriber leaves by itself.
+/// Frames to read before disconnecting voluntarily.
 const FRAMES: std::ops::RangeInclusive<u64> = 20..=400;
-/// Wait while a node is down.
+/// Retry delay when no node is running.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What one subscriber has to tell.
+/// The events that one subscriber received, and its connection counts.
 pub(super) struct Account {
     pub(super) reading: Reading,
     pub(super) connections: u64,
     pub(super) sent_elsewhere: u64,
 }
 
-/// Where a subscriber is.
 struct Place {
     account: Account,
     after: Cursor,
-    /// Nodes in a row that had let go of what comes next.
+    /// Consecutive streams whose node did not have the next events.
     gone: usize,
     over: bool,
 }
 
-/// Reads until the number `last` has come.
+/// Reads until the event numbered `last` arrives, publishing its progress in `positions`.
 pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU64]>, last: u64) -> Account {
     let mut draws = Stream::seeded(subscriber);
     let account = Account {
@@ -72,7 +71,7 @@ pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU6
 }
 
 impl Place {
-    /// Reads one stream for some frames, or until it ends.
+    /// Opens one stream and reads up to `frames` frames.
     async fn sit(&mut self, door: Arc<dyn Door>, token: &str, frames: u64, last: u64) {
         let (mut ours, theirs) = duplex(CHANNEL_FRAMES);
         tokio::spawn(door.serve(theirs, Arc::new(|| ())));
@@ -109,7 +108,7 @@ impl Place {
                         return;
                     }
                 }
-                // The answer to the first frame; a refusal ends the channel.
+                // The response to `Subscribe`. A rejection also closes the channel.
                 _ => {}
             }
         }
@@ -121,13 +120,14 @@ impl Place {
             Note::Compacted | Note::Reset => {
                 self.account.sent_elsewhere += 1;
                 self.gone += 1;
-                // Nobody has them any more: the account will show the gap.
+                // Assume that no node has the events. Skip them, so that the checker reports the gap.
                 if self.gone > 20 {
                     self.after = self.after.max(next);
                 }
             }
             Note::TooSlow | Note::TokenEnded => {}
         }
+        // Every other notice ends the stream.
         note == Note::Bookmark
     }
 }

@@ -1,4 +1,4 @@
-//! Runs that are kept, by the program as users call it: a case replays to the same trace, and shrinks to a smaller one.
+//! CLI tests of saved cases: a case replays to the same trace and shrinks to a smaller one.
 
 use std::fs::File;
 use std::path::Path;
@@ -21,7 +21,7 @@ fn faults(folder: &Path, file: &str) -> usize {
 }
 
 #[test]
-fn failure_is_kept_replays_alike_and_shrinks() {
+fn saved_failure_replays_identically_and_shrinks() {
     let folder = tempfile::tempdir().unwrap();
     let run = ["run", "--seed", "2", "--mutant", "gang-torn", "--keep", "two.json"];
     let ran = chaos(folder.path(), &run);
@@ -29,7 +29,7 @@ fn failure_is_kept_replays_alike_and_shrinks() {
     let replayed = chaos(folder.path(), &["replay", "two.json"]);
     assert_eq!(replayed.status.code(), Some(1));
     assert_eq!(last_line(&replayed), last_line(&ran));
-    assert_eq!(String::from_utf8_lossy(&replayed.stderr), "", "the trace is another");
+    assert_eq!(String::from_utf8_lossy(&replayed.stderr), "", "the trace differs");
 
     let page = chaos(folder.path(), &["report", "two.json", "--out", "two.html"]);
     assert_eq!(page.status.code(), Some(0));
@@ -45,23 +45,23 @@ fn failure_is_kept_replays_alike_and_shrinks() {
 }
 
 #[test]
-fn stale_answer_is_shown_with_what_was_before_it_though_it_is_found_at_the_end() {
+fn linearizability_violation_prints_the_trace_up_to_the_stale_read() {
     let folder = tempfile::tempdir().unwrap();
     let told = (1..=20).find_map(|seed| {
         let run = ["run", "--seed", &seed.to_string(), "--mutant", "stale-read"];
         let told = String::from_utf8(chaos(folder.path(), &run).stdout).unwrap();
         told.starts_with("violation: linearizable").then_some(told)
     });
-    let told = told.expect("no seed saw a stale answer");
+    let told = told.expect("no seed produced a stale read");
     let shown = told.lines().take_while(|line| !line.starts_with("make it smaller"));
     let last_ms = shown.last().unwrap().split_whitespace().next().unwrap();
-    // Down to a microsecond, as the violation names its moments.
+    // Truncate to microseconds, the precision of the violation's timestamps.
     let answered = format!("to {}", &last_ms[..last_ms.len() - 3]);
     assert!(told.lines().next().unwrap().contains(&answered), "{answered} in {told}");
 }
 
 #[test]
-fn full_disk_is_told_and_that_nobody_reads_is_not() {
+fn full_disk_is_reported_but_broken_pipe_is_not() {
     let told = |out: Stdio| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-chaos"));
         command.args(["renewals", "--nodes", "3", "--changes", "0"]).stdout(out);
@@ -86,7 +86,7 @@ fn full_disk_is_told_and_that_nobody_reads_is_not() {
 }
 
 #[test]
-fn what_cannot_be_run_is_wrong_usage_and_says_so() {
+fn invalid_input_is_a_usage_error() {
     let folder = tempfile::tempdir().unwrap();
     let said = |arguments: &[&str]| {
         let output = chaos(folder.path(), arguments);

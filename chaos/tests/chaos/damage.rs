@@ -1,4 +1,4 @@
-//! What must come of a disk that goes wrong behind its replica's back; each in a world of its own, under two seeds.
+//! Disk corruption and failure scenarios, each simulated with two seeds.
 
 use holdfast_chaos::damage::{self, Damage, Outcome};
 
@@ -17,28 +17,28 @@ fn holds(damage: Damage) -> Vec<Outcome> {
 }
 
 #[test]
-fn damaged_newest_snapshot_is_passed_over_and_the_log_replayed_from_the_one_before() {
+fn corrupt_snapshot_falls_back_to_the_previous_one() {
     holds(Damage::Snapshot);
 }
 
 #[test]
-fn disk_that_was_rolled_back_is_found_out_when_the_leader_that_knew_is_gone() {
+fn disk_rollback_is_detected_after_a_leader_change() {
     holds(Damage::RolledBack);
 }
 
 #[test]
-fn log_that_was_rolled_back_is_found_out_when_the_replica_starts() {
+fn log_rollback_is_detected_at_startup() {
     holds(Damage::LogRolledBack);
 }
 
-/// Seen in other systems: a slow disk led to one election after another, though the leader lived.
 #[test]
-fn write_that_went_elsewhere_is_found_out_when_the_replica_starts() {
+fn misdirected_write_is_detected_at_startup() {
     holds(Damage::Misdirected);
 }
 
 #[test]
-fn leader_whose_disk_stalls_for_seconds_costs_one_election_at_most() {
+fn stalled_leader_disk_causes_at_most_one_election() {
+    // In other systems, a slow disk has caused repeated elections although the leader was alive.
     for outcome in holds(Damage::Stalled) {
         assert!(outcome.elections <= 1, "{outcome:?}");
         assert!(outcome.silence_ms < 10_000, "{outcome:?}");
@@ -46,14 +46,14 @@ fn leader_whose_disk_stalls_for_seconds_costs_one_election_at_most() {
 }
 
 #[test]
-fn leader_whose_disk_fails_steps_down_and_the_others_go_on() {
+fn leader_with_a_failed_disk_steps_down() {
     for outcome in holds(Damage::Failing) {
         assert!(outcome.silence_ms < 10_000, "{outcome:?}");
     }
 }
 
 #[test]
-fn leader_whose_disk_is_full_steps_down_and_comes_back_once_there_is_room() {
+fn leader_with_a_full_disk_steps_down_and_rejoins_once_space_is_freed() {
     for outcome in holds(Damage::Full) {
         assert!(outcome.silence_ms < 10_000, "{outcome:?}");
     }

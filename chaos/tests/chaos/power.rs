@@ -1,8 +1,7 @@
-//! True losses of power: a file system on a loop image that is shut down in the middle of writes, as when the plug is
-//! pulled, and mounted again.
+//! Raft log durability on a real file system that loses power in the middle of writes, or fills up.
 //!
-//! `EXT4_IOC_SHUTDOWN` without flushing its journal drops whatever was not synced. It needs root, a loop device and
-//! `mkfs.ext4`; without one of them the test says so and passes. `HOLDFAST_POWER_LOSSES=200` does more of them.
+//! `EXT4_IOC_SHUTDOWN` without a journal flush discards unsynced data. The tests are skipped without root, a loop
+//! device and `mkfs.ext4`. Set `HOLDFAST_POWER_LOSSES=200` for more iterations.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -19,7 +18,7 @@ use openraft_rt_tokio::TokioRuntime;
 
 type Log = RaftLog<TokioRuntime>;
 
-/// Small segments, so that the power also goes while one is closed and the next one made.
+/// Small segments, so that power is also lost during segment rotation.
 const OPTIONS: Options = Options {
     segment_bytes: 1 << 20,
     tail_bytes_max: 1 << 20,
@@ -29,10 +28,10 @@ const OPTIONS: Options = Options {
 /// Enough for the log, and quick to copy.
 const IMAGE_BYTES: u64 = 96 << 20;
 
-/// A volume in a folder of its own, or why there is none.
+/// Mounts a volume, or reports the test as skipped.
 fn volume(folder: &tempfile::TempDir) -> Option<Volume> {
     let made = Volume::make(&folder.path().join("at"), IMAGE_BYTES);
-    made.inspect_err(|why| holdfast_base::testing::skip(format!("no file system of its own: {why}")))
+    made.inspect_err(|why| holdfast_base::testing::skip(format!("cannot create a volume: {why}")))
         .ok()
 }
 
@@ -51,7 +50,7 @@ fn id(index: u64) -> LogId {
     }
 }
 
-/// Appends until the disk refuses; `acked` follows what was reported durable.
+/// Appends until a write fails. `acked` counts the entries reported as durable.
 async fn write(log: &mut Log, mut next: u64, acked: &AtomicU64) {
     loop {
         let end = next + 1 + next % 20;
@@ -79,11 +78,11 @@ async fn life(volume: &Volume, dir: &Path, life: u64, acked: &Arc<AtomicU64>) ->
     let promised = acked.load(Ordering::SeqCst);
     assert!(
         next >= promised,
-        "life {life}: the log ends before entry {next}, {promised} were acknowledged"
+        "round {life}: the log ends before entry {next}, {promised} were acknowledged"
     );
     let found = log.try_get_log_entries(0..next).await.unwrap();
-    assert_eq!(found, (0..next).map(entry).collect::<Vec<_>>(), "life {life}");
-    // Enough for the power to go in another place each time, and now and then around the end of a segment.
+    assert_eq!(found, (0..next).map(entry).collect::<Vec<_>>(), "round {life}");
+    // Vary the crash point, so that it sometimes falls near a segment boundary.
     let wanted = promised + 300 + life * 611 % 4_000;
     let (following, mut writing) = (acked.clone(), log.clone());
     let writer = tokio::spawn(async move { write(&mut writing, next, &following).await });
@@ -98,7 +97,7 @@ async fn life(volume: &Volume, dir: &Path, life: u64, acked: &Arc<AtomicU64>) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_acknowledged_is_lost_when_the_power_goes_in_the_middle_of_writes() {
+async fn power_loss_keeps_acknowledged_entries() {
     let folder = tempfile::tempdir().unwrap();
     let Some(mut volume) = volume(&folder) else { return };
     let losses: u64 = std::env::var("HOLDFAST_POWER_LOSSES")
@@ -111,11 +110,11 @@ async fn nothing_acknowledged_is_lost_when_the_power_goes_in_the_middle_of_write
         let found = life(&volume, &dir, number, &acked).await;
         volume.power_on().unwrap();
         println!(
-            "loss {number}: {found} entries were there, {} are acknowledged",
+            "power loss {number}: {found} entries recovered, {} now acknowledged",
             acked.load(Ordering::SeqCst)
         );
         if acked.load(Ordering::SeqCst) > 25_000 {
-            // The image is small; begin anew.
+            // Start over before the small image fills up.
             fs::remove_dir_all(&dir).unwrap();
             acked.store(0, Ordering::SeqCst);
         }
@@ -125,9 +124,8 @@ async fn nothing_acknowledged_is_lost_when_the_power_goes_in_the_middle_of_write
     drop(opened);
 }
 
-/// A full disk, again and again: the log stops, and starts once there is room.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_file_system_stops_the_log_and_it_starts_once_there_is_room() {
+async fn log_stops_on_a_full_disk_and_reopens_once_space_is_freed() {
     let folder = tempfile::tempdir().unwrap();
     let Some(volume) = volume(&folder) else { return };
     let rounds: u64 = std::env::var("HOLDFAST_FULL_DISKS")
@@ -140,7 +138,7 @@ async fn a_full_file_system_stops_the_log_and_it_starts_once_there_is_room() {
         let ballast = volume.at().join("ballast");
         let free = rustix::fs::statvfs(volume.at()).unwrap();
         let room = free.f_bavail * free.f_frsize;
-        // All but a few segments of it.
+        // Leave space for only a few segments.
         let file = File::create(&ballast).unwrap();
         let leave = (3 + round % 3) << 20;
         rustix::fs::fallocate(
@@ -174,9 +172,9 @@ async fn a_full_file_system_stops_the_log_and_it_starts_once_there_is_room() {
         assert!(end >= acked.load(Ordering::SeqCst), "round {round}");
         assert!(
             end > next,
-            "round {round}: something was written before the disk was full"
+            "round {round}: nothing was written before the disk filled up"
         );
-        // Give the segments back.
+        // Free the segments for the next round.
         log.purge(id(end - 1)).await.unwrap();
         log.settle().await.unwrap();
         drop(log);

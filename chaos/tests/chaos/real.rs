@@ -1,4 +1,4 @@
-//! Faults on real processes, through the program that an operator runs. Without root, or a tool, they say so and pass.
+//! CLI tests of `real` and `live`. They are skipped if they need root or a tool that is missing.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -18,7 +18,7 @@ fn holdfast() -> Option<std::path::PathBuf> {
     beside.exists().then_some(beside)
 }
 
-/// The last line of what a program printed, which is JSON.
+/// Parses the final JSON line of stdout.
 fn last_line(output: &Output) -> Value {
     let text = String::from_utf8_lossy(&output.stdout);
     let line = text.lines().last().unwrap_or_default();
@@ -26,7 +26,7 @@ fn last_line(output: &Output) -> Value {
 }
 
 #[test]
-fn writes_go_on_after_the_leader_is_killed_and_nothing_is_left_behind() {
+fn leader_kill_recovers_and_cleans_up() {
     let missing = |tool: &&&str| Command::new(tool).arg("--version").output().is_err();
     if !rustix::process::geteuid().is_root() {
         return holdfast_base::testing::skip("network namespaces need root");
@@ -72,7 +72,7 @@ fn live(cluster: &LocalCluster, more: &[&str]) -> tokio::process::Command {
     command
 }
 
-/// Asks until the cluster would survive it: at first not all nodes vote.
+/// Retries a dry run until it succeeds, since nodes take a while to become voters. Returns the leader's index.
 async fn leader_of_dry_run(cluster: &LocalCluster) -> usize {
     loop {
         let output = live(cluster, &["--dry-run"]).output().await.unwrap();
@@ -86,7 +86,7 @@ async fn leader_of_dry_run(cluster: &LocalCluster) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_live_leader_is_killed_once_the_cluster_can_do_without_it() {
+async fn drill_kills_the_leader_only_when_the_quorum_survives() {
     let Some(program) = holdfast() else { return };
     tokio::time::timeout(WITHIN, drill(&program)).await.unwrap();
 }
@@ -105,10 +105,10 @@ async fn drill(program: &Path) {
     loop {
         let refused = live(&cluster, &["--dry-run"]).output().await.unwrap();
         assert_eq!(refused.status.code(), Some(3), "{refused:?}");
-        // The last look may have met a late heartbeat, and then says that instead.
-        if String::from_utf8_lossy(&refused.stderr).contains("a majority is 2") {
+        // A late heartbeat can produce a different reason, so retry.
+        if String::from_utf8_lossy(&refused.stderr).contains("the quorum is 2") {
             let told = last_line(&refused)["spared"].clone();
-            assert!(told.as_str().unwrap().contains("a majority is 2"), "{told}");
+            assert!(told.as_str().unwrap().contains("the quorum is 2"), "{told}");
             break;
         }
     }
@@ -116,7 +116,7 @@ async fn drill(program: &Path) {
 
     leader_of_dry_run(&cluster).await;
     let ended = |cluster: &mut LocalCluster| (0..3).find(|place| cluster.ended(*place).is_some());
-    assert_eq!(ended(&mut cluster), None, "a dry run kills nobody");
+    assert_eq!(ended(&mut cluster), None, "a dry run must not kill a daemon");
     let drill = live(&cluster, &[]).spawn().unwrap();
     let killed = loop {
         if let Some(place) = ended(&mut cluster) {

@@ -1,4 +1,4 @@
-//! Named situations of the design, each as a plan of its own: what must come of it, and that it really came about.
+//! Failure scenarios with fixed fault plans. Each checks the invariants, and that the scenario really occurred.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,14 @@ use holdfast_proto::device::Grade;
 use holdfast_proto::event::Event;
 use holdfast_proto::node_lease::LeaseTiming;
 
-/// Seeds of worlds without learners: an ordinary one, one whose operator demotes a voter, and one with `timing = "wan"`.
+/// Seeds whose clusters have no learners: an ordinary one, one that demotes a voter, and one with `timing = "wan"`.
 const PLAIN: u64 = 9;
 const DEMOTES: u64 = 10;
 const DISTANT: u64 = 6;
-/// A world with a gang that outlives the loss of a node.
+/// A seed with a gang that outlives the loss of a node.
 const LONG_GANGS: u64 = 14;
 
-/// Runs a plan, and demands that every invariant holds.
+/// Runs a plan and asserts that every invariant holds.
 fn holds(span_ms: u64, steps: &[(u64, Fault)]) -> Counts {
     run(span_ms, steps, false).counts
 }
@@ -63,7 +63,7 @@ fn rolling_restart_loses_no_node() {
         down_ms: 1_000,
     };
     let steps = [(1_000, restart(0)), (5_000, restart(1)), (9_000, restart(2))];
-    // A world with learners also crashes them, at times for longer than a node lease.
+    // Seeds with learners also crash them, sometimes for longer than a node lease.
     let counts = run_seed(PLAIN, 13_000, &steps, false).counts;
     assert!(counts.crashes >= 3 && counts.starts > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
@@ -110,7 +110,7 @@ fn voters_shrink_to_one_and_grow_again() {
 }
 
 #[test]
-fn long_node_lease_outlasts_a_cut_that_would_lose_a_node() {
+fn wan_node_lease_outlasts_a_longer_partition() {
     let report = run_seed(
         DISTANT,
         10_000,
@@ -123,9 +123,9 @@ fn long_node_lease_outlasts_a_cut_that_would_lose_a_node() {
     assert_eq!(report.counts.losses, 0);
 }
 
-/// Seen in other systems: work was started elsewhere while the original went on behind a partition.
+/// Other systems have restarted a workload elsewhere while the original kept running behind a partition.
 #[test]
-fn node_that_is_cut_off_is_lost_its_work_moves_and_it_comes_back_to_the_rest() {
+fn partitioned_node_is_lost_and_its_workloads_migrate() {
     // Whether a workload on a given node lasts until its freeze depends on the random leases.
     let froze = (0..3).any(|place| {
         let counts = holds(12_000, &[(1_500, away(Target::Replica(place), Way::Both, 9_000))]);
@@ -135,9 +135,9 @@ fn node_that_is_cut_off_is_lost_its_work_moves_and_it_comes_back_to_the_rest() {
     assert!(froze, "no unreachable node froze a workload");
 }
 
-/// Seen in other systems: a slow network made a server forget work, which held its devices for weeks beside what had replaced it.
+/// In another system, a slow network orphaned a workload, which held its GPUs for weeks alongside its replacement.
 #[test]
-fn work_exists_once_after_a_time_in_which_nearly_nothing_came_through() {
+fn heavy_packet_loss_does_not_duplicate_workloads() {
     let weather = Weather {
         loss_permille: 900,
         ..Weather::FAIR
@@ -148,7 +148,7 @@ fn work_exists_once_after_a_time_in_which_nearly_nothing_came_through() {
 }
 
 #[test]
-fn work_of_a_lost_node_goes_on_from_the_state_that_it_saved_in_another_zone() {
+fn workload_of_a_lost_node_resumes_from_a_checkpoint_in_another_zone() {
     let burnt = Fault::PowerLoss {
         target: Target::Replica(2),
         down_ms: 9_000,
@@ -159,7 +159,7 @@ fn work_of_a_lost_node_goes_on_from_the_state_that_it_saved_in_another_zone() {
 }
 
 #[test]
-fn power_that_goes_while_only_work_writes_takes_no_node_away_for_good() {
+fn node_recovers_from_power_loss_while_only_workloads_write() {
     let killed = Fault::Kill {
         target: Target::Replica(2),
         down_ms: 3_000,
@@ -174,14 +174,14 @@ fn power_that_goes_while_only_work_writes_takes_no_node_away_for_good() {
 }
 
 #[test]
-fn node_that_returns_while_its_work_is_being_moved_does_not_run_it_twice() {
-    // Lost after five seconds or a little less, and back before its leases run elsewhere.
+fn node_that_returns_during_migration_causes_no_double_run() {
+    // The node is declared lost within five seconds, and returns before its leases run elsewhere.
     let counts = holds(9_000, &[(1_500, away(Target::Replica(2), Way::Both, 5_050))]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
 }
 
 #[test]
-fn renewal_that_arrives_late_does_not_count_from_its_arrival() {
+fn late_renewal_is_not_timed_from_its_arrival() {
     let clog = Fault::Clog {
         target: Target::Replica(2),
         way: Way::Inward,
@@ -194,28 +194,28 @@ fn renewal_that_arrives_late_does_not_count_from_its_arrival() {
     assert!(counts.losses > 0, "{counts:?}");
 }
 
-/// The situation in which a planted bug does harm does none to the product.
+/// Runs the fault plan that exposes a mutant against the unmodified code.
 fn trap_holds(mutant: Mutant) {
-    let plan = mutant.trap().expect("it has one");
+    let plan = mutant.trap().expect("the mutant has a targeted plan");
     let steps: Vec<(u64, Fault)> = plan.steps.iter().map(|step| (step.at_ms, step.fault)).collect();
     let counts = holds(plan.span_ms, &steps);
     assert!(counts.leader_changes > 0 && counts.crashes > 0, "{counts:?}");
 }
 
-/// The product keeps votes and entries in one ordered file, so nothing comes of it.
+/// Safe because votes and entries are written in order to the same file.
 #[test]
-fn node_that_stands_for_election_before_its_entries_are_durable_has_not_acknowledged_them() {
+fn candidate_does_not_acknowledge_unsynced_entries() {
     trap_holds(Mutant::VoteInOwnFile);
 }
 
-/// What it does not know yet is that the node was given up.
+/// Until then, it may not know that the node was declared lost.
 #[test]
-fn new_leader_renews_nobody_before_it_has_applied_an_entry_of_its_own() {
+fn new_leader_grants_no_renewal_before_applying_an_entry_of_its_term() {
     trap_holds(Mutant::RenewalBeforeOwnTerm);
 }
 
 #[test]
-fn new_leader_counts_the_silence_of_a_node_anew() {
+fn new_leader_restarts_node_timeouts() {
     let kill = Fault::Kill {
         target: Target::Leader,
         down_ms: 400,
@@ -232,7 +232,7 @@ fn node_that_returns_in_time_is_not_lost() {
 }
 
 #[test]
-fn leader_that_hears_but_is_not_heard_renews_nobody() {
+fn leader_with_an_outbound_partition_grants_no_renewal() {
     let counts = holds(12_000, &[(1_500, away(Target::Leader, Way::Outward, 9_000))]);
     assert!(counts.leader_changes > 0, "{counts:?}");
 }
@@ -247,7 +247,7 @@ fn leaders_that_flap_lose_nothing() {
 }
 
 #[test]
-fn work_ends_while_its_daemon_is_dead_and_the_next_one_reports_it() {
+fn exit_while_the_daemon_is_down_is_reported_after_restart() {
     let kill = |place| Fault::Kill {
         target: Target::Replica(place),
         down_ms: 1_300,
@@ -258,8 +258,8 @@ fn work_ends_while_its_daemon_is_dead_and_the_next_one_reports_it() {
 }
 
 #[test]
-fn events_that_every_replica_has_stepped_over_once_are_on_all_of_them_in_the_end() {
-    // So long that the others have let go of the entries that it lacks.
+fn events_skipped_by_snapshots_are_backfilled_on_every_replica() {
+    // Each partition lasts until the other replicas have compacted the missing entries.
     let turns = (0..3).map(|place: u8| {
         let at_ms = 1_000 + 16_000 * u64::from(place);
         (at_ms, away(Target::Replica(place), Way::Both, 12_000))
@@ -269,22 +269,22 @@ fn events_that_every_replica_has_stepped_over_once_are_on_all_of_them_in_the_end
 }
 
 #[test]
-fn follower_that_comes_and_goes_unseats_nobody() {
+fn flapping_follower_does_not_depose_the_leader() {
     let turns = (0..8).map(|turn| (1_000 + 3_000 * turn, away(Target::Replica(2), Way::Both, 1_400)));
     let counts = holds(26_000, &turns.collect::<Vec<_>>());
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
-/// Whoever leads first after a long silence gives every node time to be heard.
+/// The first leader after a long outage gives every node a grace period to renew.
 #[test]
-fn time_without_a_leader_is_held_against_no_node() {
-    // This world restarts a learner at 1.3 s. One that is cut off in mid-start renews too late after the partition.
+fn leaderless_period_loses_no_node() {
+    // This seed restarts a learner at 1.3 s. If partitioned during startup, it would renew too late afterwards.
     let alone = (0..3).map(|place| (2_500, away(Target::Replica(place), Way::Both, 30_000)));
     let counts = holds(40_000, &alone.collect::<Vec<_>>());
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
-/// Neither reads nor leases go by a wall clock.
+/// Neither reads nor leases depend on the wall clock.
 #[test]
 fn wall_clocks_that_jump_by_an_hour_change_nothing() {
     let step = |place, by_ms| Fault::ClockStep {
@@ -301,7 +301,7 @@ fn wall_clocks_that_jump_by_an_hour_change_nothing() {
 }
 
 #[test]
-fn a_start_with_fast_clocks_moves_no_stamp_under_any_leader() {
+fn restart_with_fast_clocks_does_not_jump_cluster_time() {
     let (by_ms, down_ms) = (200 * 86_400_000, 1_000);
     let all = || (0..3).map(Target::Replica);
     let mut steps = Vec::from_iter(all().map(|target| (2_000, Fault::ClockStep { target, by_ms })));
@@ -317,18 +317,17 @@ fn a_start_with_fast_clocks_moves_no_stamp_under_any_leader() {
     );
 }
 
-/// A node that cannot be seen now and then is not lost, however often.
 #[test]
-fn node_that_is_unheard_again_and_again_is_not_lost() {
+fn repeated_short_partitions_lose_no_node() {
     let turns = (0..8).map(|turn| (1_000 + 6_000 * turn, away(Target::Replica(1), Way::Both, 2_800)));
     let counts = holds(50_000, &turns.collect::<Vec<_>>());
     assert!(counts.freezes > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
-/// A deposed leader may end or revoke nothing that was renewed under another leader.
+/// A deposed leader must not end or revoke anything that was renewed under its successor.
 #[test]
-fn leader_that_stood_still_wakes_to_a_cluster_that_went_on() {
+fn paused_leader_resumes_safely_after_being_deposed() {
     let pause = Fault::Pause {
         target: Target::Leader,
         span_ms: 12_000,
@@ -337,9 +336,9 @@ fn leader_that_stood_still_wakes_to_a_cluster_that_went_on() {
     assert!(counts.leader_changes > 0 && counts.losses > 0, "{counts:?}");
 }
 
-/// The new node learns before it votes, and there are as many voters as before.
+/// The new node joins as a learner and is then promoted, which restores the number of voters.
 #[test]
-fn machine_that_burns_down_is_replaced_under_load_and_its_work_goes_on() {
+fn destroyed_node_is_replaced_under_load_and_its_workloads_resume() {
     let burn = Fault::Burn {
         target: Target::Replica(2),
     };
@@ -348,9 +347,10 @@ fn machine_that_burns_down_is_replaced_under_load_and_its_work_goes_on() {
     assert_eq!(counts.leader_changes, 0, "{counts:?}");
 }
 
-/// Beyond what clocks may do, work may exist twice; what it saves is taken from the newer copy alone.
+/// A suspend that stops the clocks violates the drift bound, so a workload may run twice. Fencing accepts checkpoints
+/// only from the newer copy.
 #[test]
-fn machine_that_was_paused_with_its_clocks_cannot_save_what_it_did() {
+fn suspended_node_cannot_commit_stale_checkpoints() {
     let suspend = Fault::Suspend {
         target: Target::Replica(2),
         span_ms: 9_000,
@@ -360,7 +360,7 @@ fn machine_that_was_paused_with_its_clocks_cannot_save_what_it_did() {
 }
 
 #[test]
-fn work_leaves_a_card_that_is_lost_and_stays_on_one_that_is_only_hot() {
+fn workload_migrates_off_a_failed_gpu_but_stays_on_a_hot_one() {
     let out_of_the_pool = |error| {
         let cards = (0..3).flat_map(|place| (0..8).map(move |slot| Fault::Card { place, slot, error }));
         let steps: Vec<_> = cards.map(|card| (2_500, card)).collect();

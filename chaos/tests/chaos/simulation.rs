@@ -1,4 +1,5 @@
-//! The first seeds, a tenth of them twice: what the product promises holds under faults, and one seed is one run. And what sweeps have found.
+//! Runs the first seeds to check invariants under faults, and repeats 10 % of them to check determinism. Also runs
+//! regression cases and mutants.
 
 use std::path::Path;
 
@@ -50,51 +51,56 @@ fn fifth(part: u64) {
 }
 
 #[test]
-fn seeds_hold_and_repeat_first_fifth() {
+fn seeds_pass_deterministically_shard_0() {
     fifth(0);
 }
 
 #[test]
-fn seeds_hold_and_repeat_second_fifth() {
+fn seeds_pass_deterministically_shard_1() {
     fifth(1);
 }
 
 #[test]
-fn seeds_hold_and_repeat_third_fifth() {
+fn seeds_pass_deterministically_shard_2() {
     fifth(2);
 }
 
 #[test]
-fn seeds_hold_and_repeat_fourth_fifth() {
+fn seeds_pass_deterministically_shard_3() {
     fifth(3);
 }
 
 #[test]
-fn seeds_hold_and_repeat_last_fifth() {
+fn seeds_pass_deterministically_shard_4() {
     fifth(4);
 }
 
-/// Runs that sweeps have found something with, which is mended; each file is named after its seed. Found were: a follower's
-/// log with a gap (2000529), reads of old state on a leader that was deposed (2000302, 2000654), modelled supervisors that
-/// overslept the deadline of thawed work (3001401), records that a failed sync had dropped and the next start built on
-/// (9000002), a hole in a log of which the power went while it let old segments go (20003536), requests that were rightly
-/// refused, which was taken for a fault (38000026, 40000120), and an exit that waited for a dropped member's checkpoint (62000059).
-/// In 1100740, a restarted daemon reported an exit without its run time. In 1200659, deleting snapshots discarded a lost node's files.
-/// In 1300057, a checker expected a replica on a node that had not registered yet. In 1301319, a step that was committed
-/// twice lost its manifest's digest.
+/// Replays failures found by sweeps. Each file is named after its seed:
+///
+/// - 1100740: a restarted daemon reported an exit without its run time.
+/// - 1200659: deleting snapshots discarded a lost node's files.
+/// - 1300057: a checker expected a replica on a node that had not registered yet.
+/// - 1301319: a step that was committed twice lost its manifest's digest.
+/// - 2000302, 2000654: a deposed leader served stale reads.
+/// - 2000529: a follower's log had a gap.
+/// - 3001401: simulated supervisors missed the deadline of a thawed workload.
+/// - 9000002: a restart relied on records that a failed fsync had dropped.
+/// - 20003536: power loss during compaction left a hole in the log.
+/// - 38000026, 40000120: correctly rejected requests were reported as violations.
+/// - 62000059: an exit waited for a dropped rank's checkpoint.
 #[test]
-fn what_was_found_once_holds() {
+fn regression_cases_pass() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");
-    let files = std::fs::read_dir(&folder).expect("the folder is beside this file");
+    let files = std::fs::read_dir(&folder).expect("open tests/found");
     for file in files {
-        let file = file.expect("its files can be listed").path();
-        let report = Case::read(&file).expect("it holds cases").run(false);
+        let file = file.expect("list tests/found").path();
+        let report = Case::read(&file).expect("read the case").run(false);
         println!("{report}");
         assert!(report.violations.is_empty(), "{}: {}", file.display(), report.failure());
     }
 }
 
-/// Bugs of each kind that the first seeds catch; `holdfast-chaos mutants` plants them all.
+/// A sample of each kind of bug that the first seeds catch. `holdfast-chaos mutants` tests all of them.
 const PLANTED: [Mutant; 12] = [
     Mutant::RenewalBeforeOwnTerm,
     Mutant::DeadlineFromReceipt,
@@ -111,14 +117,14 @@ const PLANTED: [Mutant; 12] = [
 ];
 
 #[test]
-fn planted_bugs_are_caught_within_a_few_seeds() {
+fn mutants_are_caught_within_a_few_seeds() {
     let hunted = PLANTED.iter().filter_map(|planted| hunt(*planted, 6, &|| false));
     let unseen: Vec<_> = hunted.filter(|caught| caught.seeds.is_none()).collect();
     assert_eq!(unseen, []);
 }
 
 #[test]
-fn billing_bugs_are_caught_by_the_checkers_of_money() {
+fn billing_checkers_catch_billing_bugs() {
     for (mutant, checker) in [
         (Mutant::StartingIsFree, "money"),
         (Mutant::ShortLeaseStopsFree, "money"),
@@ -139,7 +145,7 @@ fn billing_bugs_are_caught_by_the_checkers_of_money() {
 }
 
 #[test]
-fn lost_writes_are_caught_by_the_checker_of_volumes() {
+fn volume_checker_catches_lost_writes() {
     for mutant in [Mutant::FinalSnapshotSkipped, Mutant::StaleWorkingCopy] {
         let caught = hunt(mutant, 6, &|| false).unwrap();
         assert_eq!(caught.checker.as_deref(), Some("volumes"), "{mutant:?}");
@@ -147,7 +153,7 @@ fn lost_writes_are_caught_by_the_checker_of_volumes() {
 }
 
 #[test]
-fn bugs_of_arrays_and_dependencies_are_caught_by_the_checker_of_sweeps() {
+fn sweep_checker_catches_array_and_dependency_bugs() {
     for mutant in [
         Mutant::TaskRepeated,
         Mutant::ArrayLimitIgnored,

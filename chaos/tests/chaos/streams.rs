@@ -1,9 +1,9 @@
-//! The event stream through leaders that die and logs that are cut, on production nodes in this process.
+//! A short run of the event stream stress test.
 
 use holdfast_chaos::streams::{Options, run};
 
 #[test]
-fn every_subscriber_is_given_every_event_once_while_leaders_die_and_logs_are_compacted() {
+fn events_are_delivered_exactly_once_across_leader_kills_and_compactions() {
     let outcome = run(Options {
         subscribers: 10,
         events: 20_000,
@@ -14,5 +14,5 @@ fn every_subscriber_is_given_every_event_once_while_leaders_die_and_logs_are_com
     println!("{outcome:?}");
     assert_eq!(outcome.violations, Vec::<String>::new());
     assert_eq!((outcome.leader_changes, outcome.deliveries), (3, 10 * outcome.events));
-    assert!(outcome.connections > 10, "nobody had to come back");
+    assert!(outcome.connections > 10, "no subscriber reconnected");
 }

@@ -1,5 +1,5 @@
-//! The checks of style that a compiler does not make: who may import what, which calls are banned where, and how long
-//! files and functions may grow. A failure names the file, the line and the rule.
+//! Style checks that the compiler does not make: allowed imports, banned calls and file length. A failure names the
+//! file, the line and the rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,7 @@ impl Source {
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the crate lies in the workspace")
+        .expect("the crate is inside the workspace")
         .to_owned()
 }
 
@@ -50,7 +50,7 @@ fn crate_sources(folder: &str) -> impl Iterator<Item = Source> {
         .filter(|source| source.path.contains("/src/"))
 }
 
-/// The part of a file that ships: all before its test module.
+/// The production code of a file: everything before its test module.
 fn shipped(source: &Source) -> &str {
     source
         .text
@@ -180,7 +180,7 @@ fn jobs_do_not_depend_on_the_http_api_nor_the_scheduler_on_nvml() {
 }
 
 #[test]
-fn the_machine_is_pure() {
+fn state_machine_is_pure() {
     let mut wrong = Vec::new();
     let words = [
         "std::time",
@@ -200,7 +200,7 @@ fn the_machine_is_pure() {
         "std::thread",
         "std::env",
     ];
-    let why = "the machine is a pure function of the log";
+    let why = "the state machine must be a pure function of the log";
     ban("storage/src/machine", &words, &[], why, &mut wrong);
     let proto = [
         "std::time",
@@ -212,18 +212,12 @@ fn the_machine_is_pure() {
         "std::env",
         "tokio",
     ];
-    ban(
-        "proto/src",
-        &proto,
-        &[],
-        "the vocabulary has no IO and no clock",
-        &mut wrong,
-    );
+    ban("proto/src", &proto, &[], "proto must not use IO or clocks", &mut wrong);
     assert_clean(&wrong);
 }
 
 #[test]
-fn clocks_and_randomness_come_through_the_seam() {
+fn clocks_and_randomness_are_injected() {
     let mut wrong = Vec::new();
     let why = "read it through node/base/src/env.rs";
     ban(
@@ -244,7 +238,7 @@ fn clocks_and_randomness_come_through_the_seam() {
 }
 
 #[test]
-fn foreign_crates_are_named_in_few_places() {
+fn third_party_crates_stay_behind_their_adapters() {
     let mut wrong = Vec::new();
     let openraft = [
         "storage/src/types.rs",
@@ -285,7 +279,7 @@ fn foreign_crates_are_named_in_few_places() {
 }
 
 #[test]
-fn nothing_unfinished_or_vague_ships() {
+fn no_unfinished_code_or_vague_file_names() {
     let mut wrong = Vec::new();
     for folder in ["proto", "storage", "node", "chaos"] {
         for source in sources(folder) {
@@ -304,7 +298,7 @@ fn nothing_unfinished_or_vague_ships() {
             let name = source.path.rsplit('/').next().unwrap_or_default();
             for vague in ["manager", "handler", "helper", "util", "common", "misc"] {
                 if name.contains(vague) {
-                    wrong.push(format!("{}: `{vague}` names nothing", source.path));
+                    wrong.push(format!("{}: `{vague}` is too vague for a file name", source.path));
                 }
             }
             if name == "mod.rs" {
@@ -316,7 +310,7 @@ fn nothing_unfinished_or_vague_ships() {
 }
 
 #[test]
-fn every_shipped_file_says_what_it_owns() {
+fn every_production_file_has_a_module_comment() {
     let mut wrong = Vec::new();
     for folder in ["proto/src", "storage/src", "node", "chaos/src", "chaos/simulator/src"] {
         for source in crate_sources(folder) {
@@ -329,7 +323,7 @@ fn every_shipped_file_says_what_it_owns() {
 }
 
 #[test]
-fn files_stay_one_thing() {
+fn files_stay_within_the_line_limit() {
     const LINES_MAX: usize = 600;
     let mut wrong = Vec::new();
     for folder in ["storage/src", "node", "chaos/src", "chaos/simulator/src"] {

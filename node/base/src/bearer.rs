@@ -1,7 +1,7 @@
-//! Access tokens as their bearers have them.
+//! Bearer tokens for the API, written as `hfa.<id>.<secret>` in lowercase hexadecimal.
 //!
-//! Owns the text form `hfa.<id>.<secret>`, all lower-case hexadecimal. The log knows the id and the digest of the secret; the secret is
-//! shown once, when the token is made. The one rule: the whole text leaves this type only through [`Bearer::reveal`].
+//! The Raft log stores only the ID and the secret's digest, so the secret is shown once, at creation. `Debug` and
+//! `Display` omit it; use [`Bearer::reveal`] for the full text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,19 +12,19 @@ use crate::env::Entropy;
 use crate::identity::secret::{Secret, same};
 
 const PREFIX: &str = "hfa";
-/// The API key of a service is a token with another prefix, so that people and secret scanners can tell them apart.
+/// Prefix of a service's API key, so that people and secret scanners can distinguish it from an access token.
 const KEY_PREFIX: &str = "hfk";
 const SECRET_BYTES: usize = 32;
 
 /// An access token with its secret.
 #[derive(Debug, Clone)]
 pub struct Bearer {
-    /// Public part.
+    /// The public token ID.
     pub id: TokenId,
     secret: Secret<[u8; SECRET_BYTES]>,
 }
 
-/// A text that is not an access token. It does not say what the text was.
+/// A malformed access token. The error omits the input, which may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not an access token (expected prefix `hfa.`); copy the whole token again, or create one with `holdfast token create`"
@@ -32,7 +32,7 @@ pub struct Bearer {
 pub struct BearerError;
 
 impl Bearer {
-    /// Draws a new token.
+    /// Generates a random token.
     pub fn draw(entropy: &dyn Entropy) -> Self {
         let mut secret = [0; SECRET_BYTES];
         entropy.fill(&mut secret);
@@ -42,17 +42,17 @@ impl Bearer {
         }
     }
 
-    /// Digest of the secret: all that the log ever holds of it.
+    /// The digest that the log stores in place of the secret.
     pub fn digest(&self) -> Digest {
         Digest(*blake3::hash(self.secret.expose()).as_bytes())
     }
 
-    /// Whether `digest` is of this token's secret, in a time that does not depend on where they differ.
+    /// Checks in constant time whether `digest` matches this token's secret.
     pub fn proves(&self, digest: &Digest) -> bool {
         same(&self.digest().0, &digest.0)
     }
 
-    /// The same as the API key of a service.
+    /// Like [`Self::reveal`], but with the prefix of a service's API key.
     #[doc(hidden)]
     pub fn reveal_as_key(&self) -> Secret<String> {
         Secret::new(self.reveal().expose().replacen(PREFIX, KEY_PREFIX, 1))
@@ -67,7 +67,7 @@ impl Bearer {
         }
     }
 
-    /// The whole token, to print it once, store it for its owner, or send it.
+    /// The full token text, including the secret.
     pub fn reveal(&self) -> Secret<String> {
         Secret::new(format!(
             "{PREFIX}.{:016x}.{}",
@@ -98,7 +98,7 @@ impl FromStr for Bearer {
 }
 
 impl fmt::Display for Bearer {
-    /// Writes the public part alone.
+    /// Writes only the token ID.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.id.fmt(out)
     }
@@ -111,7 +111,7 @@ mod tests {
     use crate::env::OsEntropy;
 
     #[test]
-    fn a_token_reads_back_from_its_text_and_proves_its_digest() {
+    fn token_round_trips_and_matches_its_digest() {
         let bearer = Bearer::draw(&OsEntropy);
         let read: Bearer = bearer.reveal().expose().parse().unwrap();
         assert_eq!(read.id, bearer.id);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_are_not_tokens_are_refused_without_being_repeated() {
+    fn malformed_tokens_are_rejected_without_being_echoed() {
         let marker = "7f3a7f3a7f3a7f3a";
         for text in [
             "",
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_form_but_reveal_shows_the_secret() {
+    fn debug_and_display_hide_the_secret() {
         let bearer = Bearer::draw(&OsEntropy);
         let text = bearer.reveal().expose().clone();
         let secret = text.rsplit('.').next().unwrap();

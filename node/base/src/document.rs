@@ -9,14 +9,14 @@ use crate::text;
 /// Longer text before an equals sign is more likely a pasted secret than a key.
 const KEY_BYTES_MAX: usize = 32;
 
-/// A mistake in a document.
+/// An error in a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
     /// The line, from 1.
     pub line: usize,
-    /// The key's dotted path, if the mistake belongs to a key.
+    /// The key's dotted path, if the error belongs to a key.
     pub key: Option<String>,
-    /// What is wrong.
+    /// The error message.
     pub what: String,
 }
 
@@ -29,7 +29,7 @@ impl fmt::Display for Error {
 }
 
 impl Error {
-    /// Locates a mistake at a byte offset of TOML text, under the key that its line sets.
+    /// Locates an error at a byte offset of TOML text, under the key that its line sets.
     pub fn at(text: &str, offset: usize, what: impl Into<String>) -> Self {
         let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         let assigned = text.lines().nth(line).and_then(|line| line.split_once('='));
@@ -57,7 +57,7 @@ impl Error {
         located
     }
 
-    /// The key and the mistake, without the line.
+    /// The key and the error, without the line.
     pub fn detail(&self) -> String {
         let names_key = self.what.starts_with("unknown field") || self.what.starts_with("unknown key");
         let lacks_quotes = self.what.ends_with("expected a string") || self.what.starts_with("invalid unquoted key");

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_as_they_are_written() {
+    fn parses_supported_formats() {
         for (text, ms) in [
             ("2h", 7_200_000),
             ("1h30m", 5_400_000),
@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_span_prints_reads_back() {
+    fn formatted_span_round_trips() {
         for ms in [1, 999, 1_000, 61_001, 7_200_000, 90_061_001] {
             assert_eq!(parse(&Span(ms).to_string()), Ok(Span(ms)));
         }
     }
 
     #[test]
-    fn what_is_no_duration_is_told_without_a_panic() {
+    fn invalid_durations_are_rejected_without_panicking() {
         for text in [
             "",
             "5",

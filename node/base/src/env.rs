@@ -1,7 +1,7 @@
-//! Where a node gets time and randomness from.
+//! Injectable sources of time and randomness.
 //!
-//! Owns the two seams [`Clock`] and [`Entropy`] and their real forms. `boot.rs` makes the real ones and hands them down; tests and the
-//! simulator hand down their own. The one rule: no other production file reads a clock or the system's random source.
+//! No other production file may read a clock or the system's random source, so that tests and the simulator can
+//! substitute their own [`Clock`] and [`Entropy`].
 
 use rustix::time::{ClockId, clock_gettime};
 
@@ -11,15 +11,15 @@ const BOOT_CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const BOOT_CLOCK: ClockId = ClockId::Monotonic;
 
-/// What the time is, in whole milliseconds.
+/// A source of time, in milliseconds.
 ///
-/// Durations are measured on the boot clock, which goes on through a suspend and never steps. The wall clock is only ever shown, put
-/// into certificates, or slewed towards (see `holdfast_consensus::stamp`).
+/// Measure durations on the boot clock, which is monotonic and includes time spent suspended. The wall clock is only
+/// for display, for certificates, and as the target that cluster time slews towards (see `holdfast_consensus::stamp`).
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since this machine started; never goes back.
+    /// Monotonic milliseconds since boot.
     fn boot_ms(&self) -> u64;
 
-    /// Milliseconds of UTC since 1970; may step either way at any moment.
+    /// Unix time in milliseconds. May jump in either direction.
     fn wall_ms(&self) -> u64;
 
     /// Whether an NTP client keeps the wall clock synchronized.
@@ -28,12 +28,12 @@ pub trait Clock: Send + Sync + 'static {
     }
 }
 
-/// Random bytes that nobody can guess.
+/// A source of cryptographically secure random bytes.
 pub trait Entropy: Send + Sync + 'static {
     /// Fills `out`.
     fn fill(&self, out: &mut [u8]);
 
-    /// A random number over the whole range.
+    /// A uniformly random `u64`.
     fn random_u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
@@ -46,12 +46,12 @@ pub trait Entropy: Send + Sync + 'static {
 pub struct OsClock;
 
 impl OsClock {
-    /// Microseconds since this machine started: for measurements, never for rules.
+    /// Microseconds since boot. For measurements only, since it bypasses [`Clock`].
     pub fn boot_us(&self) -> u64 {
         self.boot_ns() / 1_000
     }
 
-    /// Nanoseconds since this machine started: for measurements, never for rules.
+    /// Nanoseconds since boot. For measurements only, since it bypasses [`Clock`].
     pub fn boot_ns(&self) -> u64 {
         let now = clock_gettime(BOOT_CLOCK);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
@@ -86,7 +86,7 @@ impl Clock for OsClock {
     }
 }
 
-/// A clock that stands before zero (a wall clock before 1970) reads as zero.
+/// Reads a clock in milliseconds, clamping negative seconds to zero.
 fn read(clock: ClockId) -> u64 {
     let now = clock_gettime(clock);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_boot_clock_never_goes_back() {
+    fn boot_clock_is_monotonic() {
         let mut last = 0;
         for _ in 0..1_000 {
             let now = OsClock.boot_ms();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn two_draws_differ() {
+    fn random_numbers_differ() {
         assert_ne!(OsEntropy.random_u64(), OsEntropy.random_u64());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-/// An error and its causes, from the outside in.
+/// Formats an error followed by its causes, skipping any cause that the preceding message already ends with.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut said = Vec::new();
@@ -32,7 +32,7 @@ mod tests {
     struct Step(&'static str, #[source] Option<Box<Step>>);
 
     #[test]
-    fn causes_follow_each_other_and_no_colon_follows_a_question() {
+    fn causes_are_joined_by_colons_except_after_a_question_mark() {
         let of = |texts: &[&'static str]| {
             let step = texts
                 .iter()

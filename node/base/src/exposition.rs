@@ -7,13 +7,13 @@ use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-/// The content type of the text.
+/// Content type of the Prometheus text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What a series counts as.
+/// A Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Only rises.
+    /// Increases monotonically.
     Counter,
     /// Goes up and down.
     Gauge,
@@ -34,14 +34,14 @@ struct Family {
 }
 
 impl Exposition {
-    /// Announces a family; its samples follow.
+    /// Starts a metric family, to which subsequent samples belong.
     ///
     /// # Panics
-    /// When it was announced before: two parts of the node then write the same series.
+    /// If the name is already registered, since two components would then write the same series.
     pub fn family(&mut self, name: &str, kind: Kind, help: &str) {
         assert!(
             !self.families.iter().any(|known| known.name == name),
-            "the metric {name} is announced twice"
+            "the metric {name} is registered twice"
         );
         self.families.push(Family {
             name: name.to_owned(),
@@ -54,7 +54,7 @@ impl Exposition {
         });
     }
 
-    /// Adds a sample to the family that was announced last.
+    /// Adds a sample to the most recent family.
     pub fn sample(&mut self, labels: &[(&str, &str)], value: impl fmt::Display) {
         let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
         if let Some(family) = self.families.last_mut() {
@@ -68,7 +68,8 @@ impl Exposition {
         self.sample(&[], value);
     }
 
-    /// Adds labels to the samples so far of the families that start with `prefix`, looked up by the value of their label `key`.
+    /// Adds labels to the existing samples of families that start with `prefix`. `lookup` maps the value of a sample's
+    /// label `key` to the new labels.
     #[doc(hidden)]
     pub fn join_labels(&mut self, prefix: &str, key: &str, lookup: impl Fn(&str) -> Vec<(String, String)>) {
         let families = self.families.iter_mut();
@@ -79,7 +80,7 @@ impl Exposition {
         }
     }
 
-    /// The whole text.
+    /// Encodes all families in the Prometheus text format.
     pub fn into_text(self) -> String {
         let (mut registry, mut out) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_cannot_break_a_line() {
+    fn labels_and_help_are_escaped() {
         let mut text = Exposition::default();
         text.family("holdfast_up", Kind::Gauge, "1 while\nit runs");
         text.sample(&[], 1);
@@ -132,8 +133,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "announced twice")]
-    fn a_family_is_announced_once() {
+    #[should_panic(expected = "registered twice")]
+    fn duplicate_family_panics() {
         let mut text = Exposition::default();
         text.family("a", Kind::Gauge, "");
         text.family("a", Kind::Gauge, "");

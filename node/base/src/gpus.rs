@@ -11,16 +11,16 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 
 const ONE_REQUEST: &str = "one request per lease: 2x(h100|t4) takes either model, two leases take both";
 
-/// How many devices, of which models.
+/// A parsed GPU request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Devices {
-    /// How many; the fewest that will do when more are of use.
+    /// Number of GPUs, or the minimum of an elastic range.
     pub count: u32,
-    /// Most that are of use, when that is more.
+    /// The maximum of an elastic range.
     pub most: Option<u32>,
     /// Accepted models, best first; empty accepts any.
     pub models: Vec<Name>,
-    /// How much of the one device, in thousandths; all of it when absent.
+    /// Size of a fractional GPU, in thousandths. `None` means whole GPUs.
     pub share_milli: Option<u16>,
 }
 
@@ -120,7 +120,7 @@ fn alternatives(text: &str, models: &str, instance: Option<&str>) -> Result<Vec<
     }
     let mut models = Vec::new();
     for word in inner.split(['|', ',']) {
-        // That is how a node gets several models (`--simulate 4xa100,4xt4`).
+        // Users may copy this form from `--simulate 4xa100,4xt4`, where it is valid.
         if word.len() <= NAME_BYTES_MAX && is_request(word.trim()) {
             return Err(wrong(text, word, ONE_REQUEST));
         }
@@ -141,7 +141,7 @@ fn is_request(word: &str) -> bool {
         && word.parse::<Devices>().is_ok()
 }
 
-/// Puts a product name into the alphabet of model names. A valid name stays as it is.
+/// Normalizes a product name to a model name. A valid name is unchanged.
 fn name(text: &str) -> Result<Name, String> {
     let words = text.split([' ', '_', '.', '+']).filter(|word| !word.is_empty());
     let joined = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
@@ -150,7 +150,7 @@ fn name(text: &str) -> Result<Name, String> {
     name.ok_or_else(|| "a model has 1 to 63 letters, digits, and spaces or hyphens between them".to_owned())
 }
 
-/// Reads a MIG profile such as `1g.10gb` into the end of its instances' model: they are devices of their own.
+/// Converts a MIG profile such as `1g.10gb` to a model suffix, since MIG instances are devices with their own model.
 fn instance(profile: &str) -> Option<String> {
     let profile = profile.to_ascii_lowercase();
     let (size, extension) = profile.split_once("gb")?;
@@ -188,7 +188,7 @@ impl<'de> Deserialize<'de> for Model {
 /// Deserializes a [`model`].
 ///
 /// # Errors
-/// When it is none.
+/// When the value is not a valid model.
 pub fn deserialize_model<'de, D: Deserializer<'de>>(from: D) -> Result<Name, D::Error> {
     Ok(Model::deserialize(from)?.0)
 }
@@ -196,7 +196,7 @@ pub fn deserialize_model<'de, D: Deserializer<'de>>(from: D) -> Result<Name, D::
 /// Deserializes a list of [`model`]s.
 ///
 /// # Errors
-/// When an item is none.
+/// When an item is not a valid model.
 pub fn deserialize_models<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Name>, D::Error> {
     Ok(Vec::deserialize(from)?.into_iter().map(|Model(name)| name).collect())
 }
@@ -204,7 +204,7 @@ pub fn deserialize_models<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Name
 /// Deserializes a map whose keys are [`model`]s.
 ///
 /// # Errors
-/// When a key is none.
+/// When a key is not a valid model.
 pub fn deserialize_by_model<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<BTreeMap<Name, T>, D::Error> {
@@ -214,7 +214,6 @@ pub fn deserialize_by_model<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
         .collect()
 }
 
-/// Reads how many devices.
 fn number(text: &str, count: &str) -> Result<u32, String> {
     let digits = !count.is_empty() && count.bytes().all(|byte| byte.is_ascii_digit());
     let number = digits.then(|| count.parse().ok()).flatten();
@@ -223,7 +222,7 @@ fn number(text: &str, count: &str) -> Result<u32, String> {
         .ok_or_else(|| wrong(text, count, &format!("the count must be 1 to {LEASE_DEVICES_MAX}")))
 }
 
-/// Reads `40%` or `12.5%`, a part of one device, in thousandths.
+/// Parses a GPU fraction such as `40%` or `12.5%` into thousandths.
 fn part(text: &str, count: u32, share: &str) -> Result<u16, String> {
     if count != 1 {
         return Err(wrong(text, share, "a fractional GPU requires a count of 1"));
@@ -243,7 +242,7 @@ fn part(text: &str, count: u32, share: &str) -> Result<u16, String> {
     }
 }
 
-/// Thousandths of a device as they are written: `40%`, `12.5%`.
+/// Formats thousandths of a GPU as a percentage: `40%`, `12.5%`.
 pub fn percent(milli: u16) -> String {
     match milli % 10 {
         0 => format!("{}%", milli / 10),
@@ -251,7 +250,7 @@ pub fn percent(milli: u16) -> String {
     }
 }
 
-/// What is wrong with `part`, a piece of `text`, and at which character it begins.
+/// Formats an error with the position of `part`, which must be a subslice of `text`.
 fn wrong(text: &str, part: &str, why: &str) -> String {
     let before = (part.as_ptr() as usize).saturating_sub(text.as_ptr() as usize);
     let at = text.get(..before).map_or(0, |before| before.chars().count()) + 1;

@@ -1,8 +1,7 @@
-//! Who this node is: its data folder, its key, its certificate, and the cluster's authority.
+//! A node's TLS identity: its key, its certificate and the cluster CA, stored under `<data>/identity/`.
 //!
-//! Owns the files under `<data>/identity/` and the values read from them. Called by `init`, `join` and `serve` before anything else
-//! runs; the TLS configurations of `holdfast_net` and of the HTTP interface are made from it. The one rule: identity is born with the
-//! data folder (the node id is the hash of the key), so a wiped disk is a new node, and a name is only a label.
+//! The key is generated with the data directory, and the node ID is its hash. A node with a wiped disk is therefore a
+//! new node, even if it reuses its label.
 
 pub mod ca;
 pub mod certificate;
@@ -26,19 +25,19 @@ use self::resolver::Shown;
 use self::secret::Secret;
 use crate::env::Entropy;
 
-/// Why an identity could not be made or loaded.
+/// An error in creating or loading an identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The folder refused.
+    /// The data directory is unusable.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// A key or certificate could not be made.
+    /// A key or certificate could not be created or parsed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// A certificate is not one of ours.
+    /// A certificate is not a valid node certificate.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    /// The TLS stack does not take the key.
+    /// rustls rejected the private key.
     #[error("cannot use the node's private key")]
     Key(#[source] rustls::Error),
     /// A file could not be read.
@@ -46,7 +45,7 @@ pub enum IdentityError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -55,7 +54,7 @@ pub enum IdentityError {
     Write {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -65,26 +64,26 @@ pub enum IdentityError {
         /// The file.
         path: PathBuf,
     },
-    /// What the node is to begin with could not be put into its folder.
+    /// The node's initial state could not be written.
     #[error("cannot write the cluster state to {path:?}")]
     Prepare {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
-        /// What failed.
+        /// The cause.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The parts of the identity do not belong together.
+    /// The key, the certificate and `node.toml` are inconsistent.
     #[error("node identity in {path:?} is corrupt: {what}")]
     Mismatch {
-        /// The folder.
+        /// The file or directory.
         path: PathBuf,
         /// Which parts differ.
         what: &'static str,
     },
 }
 
-/// A node's identity, complete: it can prove who it is.
+/// The key and certificate chain with which a node authenticates.
 #[derive(Debug)]
 pub struct Identity {
     /// The node.
@@ -97,7 +96,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Puts an identity together and checks that its parts belong to each other.
+    /// Builds an identity, checking that the certificate matches the key.
     pub fn assemble(
         key: &NodeKey,
         certificate: CertificateDer<'static>,
@@ -121,7 +120,7 @@ impl Identity {
         })
     }
 
-    /// Founds a cluster: a new authority, and this node as its first member. Nothing is a node until `node.toml` is written, last.
+    /// Bootstraps a cluster: creates a CA and the first node's identity.
     pub fn found(
         folder: &DataFolder,
         label: &str,
@@ -134,7 +133,8 @@ impl Identity {
         Self::found_as(folder, cluster, label, hosts, wall_ms, |_| Ok(()))
     }
 
-    /// Founds a cluster under an id that is given; `prepare` puts what the node begins with into its folder.
+    /// Like [`Self::found`], with a given cluster ID. `prepare` writes the node's initial state before `node.toml`
+    /// commits the identity.
     pub fn found_as(
         folder: &DataFolder,
         cluster: ClusterId,
@@ -151,7 +151,7 @@ impl Identity {
         Self::settle(folder, label, &key, certificate, authority.certificate().clone())
     }
 
-    /// Settles a node that a cluster has admitted: writes its files, `node.toml` last.
+    /// Stores an admitted node's identity. `node.toml` is written last and is the commit point.
     pub fn settle(
         folder: &DataFolder,
         label: &str,
@@ -190,7 +190,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// The authority, on a node that holds its key; `folder` is the identity's.
+    /// Loads the CA from the identity directory, or returns `None` if this node lacks the CA key.
     pub fn load_authority(&self, folder: &Path) -> Result<Option<Authority>, IdentityError> {
         let path = folder.join("ca.key");
         match std::fs::read_to_string(&path) {
@@ -221,7 +221,7 @@ impl Identity {
         Ok(ms(subject.not_before_s)..ms(subject.not_after_s))
     }
 
-    /// How much of its time the certificate has left, in per cent; 0 when it has run out.
+    /// The certificate's remaining lifetime in percent, or 0 if it has expired.
     pub fn certificate_left(&self, wall_ms: u64) -> Result<i64, IdentityError> {
         let subject = Subject::read(&self.certificate())?;
         let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
@@ -229,7 +229,7 @@ impl Identity {
         Ok((100 * left / all.max(1)).clamp(0, 100))
     }
 
-    /// Goes on with a new certificate for the same key: keeps it in the identity's `folder`, and shows it from now on.
+    /// Stores a renewed certificate for the same key in the identity directory, and uses it for new handshakes.
     pub fn renew(&self, folder: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
         let subject = Subject::read(&certificate)?;
         let path = folder.join(CERTIFICATE_FILE);
@@ -243,12 +243,12 @@ impl Identity {
         Ok(())
     }
 
-    /// The node's certificate, then the authority's.
+    /// The node's certificate, followed by the CA's.
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
         self.shown.chain()
     }
 
-    /// What a TLS server presents: the chain as it is at each handshake.
+    /// A resolver that gives a TLS server the current chain at each handshake.
     pub fn shown(&self) -> Arc<dyn ResolvesServerCert> {
         self.shown.clone()
     }
@@ -262,7 +262,7 @@ impl Identity {
         self.chain().swap_remove(0)
     }
 
-    /// The authority's certificate.
+    /// The CA certificate.
     pub fn authority(&self) -> &CertificateDer<'static> {
         &self.authority
     }
@@ -279,7 +279,7 @@ impl Identity {
         Ok(Digest(*blake3::hash(&spki).as_bytes()))
     }
 
-    /// Fingerprint of the authority, as join tokens carry it.
+    /// The CA fingerprint that join tokens carry.
     pub fn authority_fingerprint(&self) -> Result<[u8; 32], IdentityError> {
         Ok(fingerprint(&self.authority)?)
     }
@@ -290,19 +290,18 @@ impl Identity {
     }
 }
 
-/// The node's certificate, in the identity's folder.
 const CERTIFICATE_FILE: &str = "node.crt";
 
 fn private_key(key: &Secret<Vec<u8>>) -> PrivateKeyDer<'static> {
     PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.expose().clone()))
 }
 
-/// Draws the incarnation of this start of the daemon.
+/// Generates a random ID for this start of the daemon.
 pub fn draw_incarnation(entropy: &dyn Entropy) -> Incarnation {
     Incarnation(entropy.random_u64())
 }
 
-/// Stores the authority's signing key on a node that has become a voter.
+/// Stores the CA's signing key on a voter.
 pub fn write_authority_key(folder: &DataFolder, key: &Secret<String>) -> Result<(), IdentityError> {
     write(folder, "ca.key", key.expose(), 0o600)
 }
@@ -379,7 +378,7 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
 
     #[test]
-    fn a_founded_node_is_the_same_after_a_restart() {
+    fn identity_survives_a_restart() {
         let root = tempfile::tempdir().unwrap();
         let folder = DataFolder::create(root.path(), None).unwrap();
         let (founded, _) = Identity::found(&folder, "gpu-1", &[], NOW_MS, &OsEntropy).unwrap();
@@ -412,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_another_key_is_refused() {
+    fn certificate_for_another_key_is_rejected() {
         let cluster = ClusterId([1; 16]);
         let authority = Authority::found(cluster, NOW_MS).unwrap();
         let (ours, other) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
@@ -446,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_replaced_only_when_it_must_be_and_then_suits_both_clocks() {
+    fn renewal_is_due_only_when_needed_and_covers_both_clocks() {
         let (cluster, key) = (ClusterId([1; 16]), NodeKey::generate().unwrap());
         let authority = Authority::found(cluster, NOW_MS).unwrap();
         let day = |day: i64| NOW_MS.saturating_add_signed(day * 86_400_000);

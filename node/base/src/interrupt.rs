@@ -1,21 +1,21 @@
-//! Signals that end a command of a person: Ctrl-C, an order to end, a terminal that is gone.
+//! Handles the signals that interrupt a CLI command: SIGINT, SIGTERM and SIGHUP.
 //!
-//! Listened to from the moment that there is something in the cluster to tell of, and for as long as the command lives,
-//! so that none is lost between two waits. The one rule: a signal ends the command and nothing in the cluster.
+//! A command starts listening once it has created something in the cluster that it must report, and keeps the listener
+//! so that no signal is lost between waits. A signal ends only the command, never anything in the cluster.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What 128 is added to, as shells do.
+/// Added to the signal number to form the exit code, as shells do.
 const SIGNALLED: u8 = 128;
 
-/// The signals.
+/// A listener for interrupt signals.
 #[derive(Debug)]
 pub struct Interrupts {
     signals: Vec<(u8, Signal)>,
 }
 
 impl Interrupts {
-    /// Listens from now on; until then, and where a signal cannot be listened to, it ends the process by itself.
+    /// Installs the signal handlers. A signal whose handler cannot be installed still terminates the process.
     pub fn listen() -> Self {
         let kinds = [
             (1, SignalKind::hangup()),
@@ -30,7 +30,7 @@ impl Interrupts {
         }
     }
 
-    /// Waits for the next one; gives the exit code that it stands for.
+    /// Waits for the next signal and returns its exit code.
     pub async fn next(&mut self) -> u8 {
         let waits = self
             .signals

@@ -1,12 +1,11 @@
-//! How a machine becomes a node: the join token and what is said with it.
+//! Join tokens, and the request and response with which a machine joins a cluster.
 //!
-//! Owns the token's text form, what a joining machine asks and what it is answered. No IO: the HTTP interface carries the request,
-//! `holdfast_net::tls` checks the authority, and the log decides whether the token is good (unknown, expired, used, revoked, wrong
-//! secret: rejections of `AdmitNode`). The one rule: the secret leaves the joining machine only after the other side has shown the
-//! authority whose fingerprint is in the token.
+//! This module does no IO. The joining machine sends the secret only after `holdfast_net::tls` has checked the server's
+//! CA against the token's fingerprint. The state machine then rejects `AdmitNode` if the token is unknown, expired,
+//! used or revoked, or if the secret is wrong.
 //!
-//! The text is `hf1.<role>.<fingerprint>.<token id>.<secret and check>`: lower-case hexadecimal, no character that a shell minds. The
-//! check is over everything before it, so a mistyped token is told apart from a wrong one without asking anybody.
+//! A token is `hf1.<role>.<fingerprint>.<token id>.<secret and checksum>`, in lowercase hexadecimal that needs no shell
+//! quoting. The checksum covers everything before it, so typos are detected offline.
 
 use std::fmt;
 use std::str::FromStr;
@@ -24,47 +23,45 @@ use crate::identity::certificate::{CertificateError, node_id_of};
 use crate::identity::secret::{Secret, same};
 use crate::identity::{Identity, IdentityError};
 
-/// What every token of this form begins with.
 const PREFIX: &str = "hf1";
-/// Bytes of the check at the token's end.
 const CHECK_BYTES: usize = 4;
-/// A token is 160 characters; anything much longer is not one, and is not echoed.
+/// A token has about 165 characters. Much longer input is rejected without being echoed.
 const TOKEN_BYTES_MAX: usize = 256;
 
-/// Why a text is not a join token.
+/// The reason that a join token is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Characters are missing, added or changed.
     #[error("join token is mistyped or truncated; copy the whole line that `holdfast token create` printed")]
     Mistyped,
-    /// It begins otherwise.
+    /// The prefix is missing.
     #[error("not a join token (expected prefix `hf1.`); create one with `holdfast token create`")]
     NotAToken,
-    /// The other side is not of the token's cluster.
+    /// The server belongs to a different cluster.
     #[error(
         "join token does not match the cluster at {address}; run `holdfast token create` there, or join through a node \
          of the token's cluster"
     )]
     Foreign {
-        /// Where the join was sent.
+        /// The server's address.
         address: String,
     },
 }
 
-/// A join token as its bearer has it. Its text form is shown only by [`JoinToken::reveal`].
+/// A join token with its secret, which only [`JoinToken::reveal`] prints.
 #[derive(Debug, Clone)]
 pub struct JoinToken {
     /// The role that it admits.
     pub role: NodeRole,
-    /// Fingerprint of the cluster's authority.
+    /// Fingerprint of the cluster CA.
     pub authority: [u8; 32],
-    /// Public part.
+    /// The public token ID.
     pub id: TokenId,
     secret: Secret<[u8; 32]>,
 }
 
 impl JoinToken {
-    /// Draws a new token for the cluster whose authority has this fingerprint.
+    /// Generates a random token for the cluster with this CA fingerprint.
     pub fn draw(role: NodeRole, authority: [u8; 32], entropy: &dyn Entropy) -> Self {
         let mut secret = [0; 32];
         entropy.fill(&mut secret);
@@ -76,18 +73,18 @@ impl JoinToken {
         }
     }
 
-    /// Digest of the secret: all that the log ever holds of it.
+    /// The digest that the log stores in place of the secret.
     pub fn digest(&self) -> Digest {
         digest(self.secret.expose())
     }
 
-    /// The whole token, to print it once or to send it.
+    /// The full token text, including the secret.
     pub fn reveal(&self) -> String {
         let body = self.body();
         format!("{body}{}", hex::encode(check(&body)))
     }
 
-    /// Compares the fingerprint that the token carries with an authority that the other side showed.
+    /// Whether a server's CA certificate matches the token's fingerprint.
     pub fn expects(&self, authority: &CertificateDer<'_>) -> Result<bool, CertificateError> {
         Ok(same(&self.authority, &fingerprint(authority)?))
     }
@@ -131,7 +128,7 @@ impl FromStr for JoinToken {
     }
 }
 
-/// The role's word in tokens and on command lines.
+/// The role's name in tokens and in the CLI.
 pub fn role_word(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Replica => "replica",
@@ -172,23 +169,23 @@ pub fn probe(node: NodeId) -> String {
     format!("holdfast probe {node}")
 }
 
-/// What a joining machine sends to `POST /v1/join`, over a connection whose authority it has checked.
+/// The body of `POST /v1/join`. Send it only after verifying the server's CA.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
-    /// The token's public part.
+    /// The token ID.
     pub token: TokenId,
     /// The token's secret, hexadecimal.
     pub secret: String,
     /// The machine's public key (SubjectPublicKeyInfo, DER), hexadecimal.
     pub public_key: String,
-    /// The label that it wants.
+    /// The requested node label.
     pub label: Name,
     /// Its failure domain.
     pub zone: ZoneId,
     /// The role that the token admits.
     pub role: NodeRole,
-    /// Where it will be reached.
+    /// Its advertised address.
     pub address: NodeAddress,
 }
 
@@ -202,19 +199,19 @@ impl fmt::Debug for JoinRequest {
     }
 }
 
-/// Why a join request is not even proposed.
+/// A malformed join request, which is rejected before it is proposed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinRequestError {
-    /// The secret has another form.
+    /// The secret is malformed.
     #[error("the secret is not 64 hexadecimal digits")]
     Secret,
-    /// The public key has another form.
+    /// The public key is malformed.
     #[error("the public key is not hexadecimal")]
     PublicKey,
 }
 
 impl JoinRequest {
-    /// Puts the request of a machine with `key` together.
+    /// Builds the request for the machine that holds `key`.
     pub fn new(token: &JoinToken, key: &NodeKey, label: Name, zone: ZoneId, address: NodeAddress) -> Self {
         Self {
             token: token.id,
@@ -227,7 +224,7 @@ impl JoinRequest {
         }
     }
 
-    /// The command that admits the machine; the log decides it, and with it whether the token is good.
+    /// Builds the `AdmitNode` command. The state machine validates the token when it applies the command.
     pub fn command(&self) -> Result<Command, JoinRequestError> {
         let mut secret = [0; 32];
         hex::decode_to_slice(&self.secret, &mut secret).map_err(|_| JoinRequestError::Secret)?;
@@ -253,18 +250,18 @@ impl JoinRequest {
     }
 }
 
-/// What an admitted machine is given.
+/// The response to a successful join.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JoinAnswer {
-    /// Its certificate, DER, hexadecimal.
+    /// The new node's certificate, as hex-encoded DER.
     pub certificate: String,
-    /// The authority's certificate, DER, hexadecimal.
+    /// The CA certificate, as hex-encoded DER.
     pub authority: String,
-    /// Nodes to begin with, and where they are.
+    /// Seed nodes to contact first.
     pub nodes: Vec<Peer>,
 }
 
-/// A node and where it is reached.
+/// A node and its address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The node.
@@ -273,16 +270,16 @@ pub struct Peer {
     pub address: NodeAddress,
 }
 
-/// Why an answer is not believed.
+/// The reason that a join response failed verification.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinAnswerError {
     /// Not hexadecimal.
     #[error("cannot parse the join response")]
     Unreadable,
-    /// The authority is not the one that the token names.
+    /// The CA does not match the token's fingerprint.
     #[error("cluster CA does not match the join token; check the address")]
     AnotherAuthority,
-    /// The certificate is not ours.
+    /// The certificate does not match this machine's key.
     #[error("certificate in the join response is not for this machine")]
     Identity(#[source] Box<IdentityError>),
     /// The certificate cannot be read.
@@ -326,7 +323,7 @@ impl JoinAnswer {
         })
     }
 
-    /// Checks the answer; gives the node's certificate and the authority's.
+    /// Verifies the response, and returns the node certificate and the CA certificate.
     pub fn verify(
         &self,
         token: &JoinToken,
@@ -359,7 +356,7 @@ impl JoinAnswer {
     }
 }
 
-/// A time in seconds of UTC as people read it.
+/// Converts Unix seconds to a timestamp for display.
 fn date(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000))
 }
@@ -396,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back() {
+    fn token_round_trips() {
         let drawn = token(&authority());
         let read: JoinToken = drawn.reveal().parse().unwrap();
         assert_eq!(
@@ -406,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_with_any_one_character_changed_or_cut_is_mistyped() {
+    fn changed_or_truncated_token_is_mistyped() {
         let text = token(&authority()).reveal();
         for place in 4..text.len() {
             let mut changed = text.clone().into_bytes();
@@ -426,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_tokens_and_never_panic() {
+    fn malformed_tokens_are_rejected_without_panicking() {
         for text in ["", "hf1", "K10abc", "hf2.x", "\u{1f600}", &"x".repeat(10_000)] {
             assert_eq!(text.parse::<JoinToken>().unwrap_err(), TokenError::NotAToken);
         }
@@ -441,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_is_in_no_debug_form() {
+    fn debug_hides_the_secret() {
         let drawn = token(&authority());
         let secret = hex::encode(drawn.secret.expose());
         let key = NodeKey::generate().unwrap();
@@ -450,14 +447,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_expects_its_own_authority_only() {
+    fn token_matches_only_its_own_ca() {
         let (ours, other) = (authority(), authority());
         assert!(token(&ours).expects(ours.certificate()).unwrap());
         assert!(!token(&ours).expects(other.certificate()).unwrap());
     }
 
     #[test]
-    fn each_bad_token_says_which_command_mends_it() {
+    fn token_errors_suggest_a_command() {
         for error in [
             TokenError::Mistyped,
             TokenError::NotAToken,
@@ -478,7 +475,8 @@ mod tests {
         (token, key, request, answer)
     }
 
-    /// Seen in other systems: a member that was added again took its removed id from a peer that lagged; here its own key names it.
+    /// In other systems, a re-added member has taken its removed ID from a lagging peer. Here the ID derives from its
+    /// key.
     #[test]
     fn an_admitted_machine_gets_a_certificate_of_its_own() {
         let (token, key, request, answer) = joined();
@@ -488,14 +486,14 @@ mod tests {
             spec,
         } = request.command().unwrap()
         else {
-            panic!("another command")
+            panic!("expected AdmitNode")
         };
         assert_eq!((shown, secret, spec.node), (token.id, token.digest(), key.node_id()));
         answer.verify(&token, &key, NOW_MS).unwrap();
     }
 
     #[test]
-    fn an_answer_for_another_machine_is_refused() {
+    fn response_for_another_machine_is_rejected() {
         let (token, _, _, answer) = joined();
         assert!(matches!(
             answer.verify(&token, &NodeKey::generate().unwrap(), NOW_MS),
@@ -503,9 +501,9 @@ mod tests {
         ));
     }
 
-    /// Seen in other systems: a join hung and gave no reason; the machine's clock was slow, and the certificate not valid yet.
+    /// In other systems, a join has hung without explanation because a slow clock made the certificate not yet valid.
     #[test]
-    fn a_clock_ten_minutes_slow_joins_and_one_two_hours_slow_is_told_both_times() {
+    fn small_clock_skew_is_tolerated_and_large_skew_is_reported() {
         let (token, key, _, answer) = joined();
         answer.verify(&token, &key, NOW_MS - 600_000).unwrap();
         let refused = answer.verify(&token, &key, NOW_MS - 7_200_000).unwrap_err().to_string();

@@ -7,23 +7,23 @@ use jiff::tz::TimeZone;
 
 use crate::duration;
 
-/// A point in time, some of which depend on when and where they are read.
+/// A point in time, which may be relative to the current time or the local time zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Moment {
-    /// So long from now.
+    /// A delay from now.
     After(Span),
-    /// This very moment.
+    /// An absolute instant.
     At(Timestamp),
-    /// This day and time, where the reader is.
+    /// A local date and time.
     On(DateTime),
-    /// The next time that a clock there shows this.
+    /// The next occurrence of a local time of day.
     Next(Time),
 }
 
-/// Reads a point in time.
+/// Parses a point in time.
 ///
 /// # Errors
-/// A text that says what is right.
+/// A message that lists the accepted formats.
 pub fn parse(text: &str) -> Result<Moment, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("now") {
@@ -116,7 +116,7 @@ impl Moment {
         }
     }
 
-    /// Milliseconds since 1970, read at `now_ms` in a time zone; `None` when no calendar has it.
+    /// Resolves to Unix milliseconds, relative to `now_ms` and `zone`. Returns `None` if out of range.
     pub fn ms(&self, now_ms: u64, zone: &TimeZone) -> Option<u64> {
         let here = |at: DateTime| at.to_zoned(zone.clone()).ok().map(|at| at.timestamp());
         let at = match self {
@@ -157,8 +157,8 @@ mod tests {
     }
 
     #[test]
-    fn moments_read_as_they_are_written() {
-        // 2027-01-15T08:00:00Z, and a place that is an hour ahead.
+    fn parses_supported_formats() {
+        // 2027-01-15T08:00:00Z, in UTC+1.
         let now_ms = 1_800_000_000_000;
         let zone = TimeZone::fixed(jiff::tz::offset(1));
         for (text, after_ms) in [
@@ -216,11 +216,11 @@ mod tests {
         }
     }
 
-    /// Seen in other systems: on the day when clocks change, a nightly job ran thousands of times, or never again.
+    /// In other systems, a DST change has made a nightly job run thousands of times, or never again.
     #[test]
-    fn a_time_that_clocks_skip_or_show_twice_is_one_moment() {
+    fn time_in_a_dst_gap_or_fold_occurs_once() {
         let (berlin, new_york) = ("CET-1CEST,M3.5.0,M10.5.0/3", "EST5EDT,M3.2.0,M11.1.0");
-        // One that is skipped counts on from the hour before; of two the first is meant.
+        // A skipped time uses the offset before the change. A repeated time means its first occurrence.
         for (rules, text, meant) in [
             (berlin, "2027-03-28 02:30", "2027-03-28T01:30:00Z"),
             (berlin, "2027-10-31 02:30", "2027-10-31T00:30:00Z"),
@@ -230,7 +230,7 @@ mod tests {
             let zone = TimeZone::posix(rules).unwrap();
             let meant_ms = parse(meant).unwrap().ms(0, &zone).unwrap();
             assert_eq!(parse(text).unwrap().ms(0, &zone), Some(meant_ms), "{text}");
-            // The same time of day, asked for an hour before: it comes once, and again the day after.
+            // Resolved an hour earlier, the time of day occurs once, and then not until the next day.
             let next = parse(&text[11..]).unwrap();
             assert_eq!(next.ms(meant_ms - 3_600_000, &zone), Some(meant_ms), "{text}");
             let after_ms = next.ms(meant_ms, &zone).unwrap() - meant_ms;

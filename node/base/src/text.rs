@@ -33,7 +33,7 @@ pub fn with_lf(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Replaces what could act on a screen: control characters, and those that turn or hide text.
+/// Replaces control, bidirectional and zero-width characters, which could manipulate a terminal or hide text.
 pub fn plain(text: &str) -> String {
     let acts = |c: char| {
         c.is_control()

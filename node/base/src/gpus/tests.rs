@@ -6,7 +6,7 @@ fn read(text: &str) -> Result<(u32, Vec<String>), String> {
 }
 
 #[test]
-fn devices_read_as_they_are_written() {
+fn parses_supported_formats() {
     for (text, count, models) in [
         ("8xh100", 8, vec!["h100"]),
         ("1xH100", 1, vec!["h100"]),
@@ -44,7 +44,7 @@ fn devices_read_as_they_are_written() {
 }
 
 #[test]
-fn an_elastic_count_has_a_fewest_and_a_most() {
+fn parses_elastic_ranges() {
     let devices: Devices = "2-8xh100".parse().unwrap();
     assert_eq!((devices.count, devices.most), (2, Some(8)));
     for text in [
@@ -60,7 +60,7 @@ fn an_elastic_count_has_a_fewest_and_a_most() {
 }
 
 #[test]
-fn several_shapes_are_no_models() {
+fn multiple_requests_are_rejected() {
     for text in ["2xh100,2xt4", "4x(a100|2xh100)", "h100:2,t4:2", "h100,2xt4"] {
         let told = read(text).unwrap_err();
         assert!(told.contains("one request per lease"), "{told}");
@@ -68,7 +68,7 @@ fn several_shapes_are_no_models() {
 }
 
 #[test]
-fn a_part_of_a_device_reads_in_per_cent() {
+fn parses_fractional_gpus() {
     for (text, milli) in [
         ("1xa100:40%", 400),
         ("a100:40%", 400),
@@ -83,7 +83,7 @@ fn a_part_of_a_device_reads_in_per_cent() {
 }
 
 #[test]
-fn a_mistake_is_told_with_its_place() {
+fn errors_include_the_position() {
     for (text, told) in [
         ("8", "at character 1: a number alone is ambiguous: write 8xany"),
         ("8 h100", "at character 1: missing x between count and model: 8xh100;"),
@@ -116,7 +116,7 @@ fn a_mistake_is_told_with_its_place() {
 }
 
 #[test]
-fn what_is_out_of_range_or_no_request_is_told() {
+fn out_of_range_and_malformed_requests_are_rejected() {
     for text in [
         "0xh100",
         "1025xany",

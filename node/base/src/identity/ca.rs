@@ -1,8 +1,6 @@
-//! The cluster's certificate authority and the nodes' keys.
+//! The cluster CA, created once by `init`, and the node keys that it certifies.
 //!
-//! Owns making and loading the authority (born once, at `init`), issuing node certificates, and generating node keys. Called when a
-//! cluster is founded, when a node joins, and when a certificate is renewed. The one rule: only a public key is ever signed; a
-//! node's private key never leaves its data folder.
+//! The CA needs only a node's public key to issue its certificate, so the private key never leaves the node.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,32 +19,30 @@ use super::secret::Secret;
 use super::sha256;
 use crate::env::{Entropy, OsEntropy};
 
-/// Certificates begin this long before they are issued, so that a peer whose clock is behind accepts them.
+/// Certificates are backdated so that a peer with a slow clock accepts them.
 const BACKDATE: Duration = Duration::from_secs(3_600);
-/// How long a node's certificate lasts.
 pub(super) const NODE_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
-/// How long the authority lasts.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
 
-/// Precedes a signed statement. No certificate begins like this, so neither signature can pass for the other.
+/// Domain separator for signed statements. No certificate starts with it, so neither signature can pass for the other.
 const STATEMENT: &str = "holdfast statement\0";
 
-/// Why a key or certificate could not be made or read.
+/// An error in creating or parsing a key or certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     /// No key pair could be generated.
     #[error("cannot generate a key")]
     Generate(#[source] rcgen::Error),
-    /// The text is no private key in PEM form.
+    /// The text is not a PEM private key.
     #[error("cannot read the private key")]
     ReadKey(#[source] rcgen::Error),
-    /// The authority's certificate is damaged.
+    /// The CA certificate is corrupt.
     #[error("cannot read the cluster CA certificate")]
     ReadAuthority(#[source] rcgen::Error),
-    /// The bytes that ask for a certificate are no public key of a kind that we sign.
+    /// The public key is malformed or of an unsupported type.
     #[error("cannot read the public key to be signed")]
     ReadPublicKey(#[source] rcgen::Error),
-    /// A host name that no certificate can carry.
+    /// A host name is not a valid subject alternative name.
     #[error("host name {host:?} is not valid in a certificate")]
     HostName {
         /// The name.
@@ -63,7 +59,7 @@ pub struct NodeKey {
 }
 
 impl NodeKey {
-    /// Makes a new key, and with it a new node id.
+    /// Generates a key, and thus a new node ID.
     pub fn generate() -> Result<Self, AuthorityError> {
         Ok(Self {
             pair: KeyPair::generate().map_err(AuthorityError::Generate)?,
@@ -77,7 +73,7 @@ impl NodeKey {
         })
     }
 
-    /// The PEM form, for the data folder only.
+    /// The private key as PEM, only for storing in the data directory.
     pub fn to_pem(&self) -> Secret<String> {
         Secret::new(self.pair.serialize_pem())
     }
@@ -87,25 +83,25 @@ impl NodeKey {
         Secret::new(self.pair.serialize_der())
     }
 
-    /// The public half: SubjectPublicKeyInfo, DER.
+    /// The public key (SubjectPublicKeyInfo, DER).
     pub fn spki(&self) -> Vec<u8> {
         rcgen::PublicKeyData::subject_public_key_info(&self.pair)
     }
 
-    /// The node id that this key gives.
+    /// The node ID derived from this key.
     pub fn node_id(&self) -> NodeId {
         node_id_of(&self.spki())
     }
 }
 
-/// The key that signs the certificates of one cluster. It lives on voters.
+/// A cluster's CA certificate and signing key, which voters hold.
 pub struct Authority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Founds an authority for `cluster`.
+    /// Generates a self-signed CA for `cluster`.
     pub fn found(cluster: ClusterId, wall_ms: u64) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
         let mut params = CertificateParams::default();
@@ -123,25 +119,25 @@ impl Authority {
         })
     }
 
-    /// Loads an authority from its certificate and its key.
+    /// Loads a CA from its certificate and key.
     pub fn load(certificate: CertificateDer<'static>, key: &Secret<String>) -> Result<Self, AuthorityError> {
         let key = KeyPair::from_pem(key.expose()).map_err(AuthorityError::ReadKey)?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(AuthorityError::ReadAuthority)?;
         Ok(Self { certificate, issuer })
     }
 
-    /// The authority's own certificate.
+    /// The CA certificate.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// The signing key in PEM form, for the data folder of a voter only.
+    /// The signing key as PEM, only for storing in a voter's data directory.
     pub fn key_pem(&self) -> Secret<String> {
         Secret::new(self.issuer.key().serialize_pem())
     }
 
-    /// Derives a secret for one purpose: whoever holds the key derives the same from the same salt, nobody else can, and it tells nothing of
-    /// the key. `purpose` is a fixed text that no other use has.
+    /// Derives a secret from the CA key and `salt`. Every holder of the key derives the same secret, which reveals
+    /// nothing about the key. `purpose` is the KDF context and must be unique to each use.
     pub fn derive(&self, purpose: &'static str, salt: &[u8]) -> Secret<[u8; 32]> {
         let mut hasher = blake3::Hasher::new_derive_key(purpose);
         hasher.update(self.issuer.key().serialized_der()).update(salt);
@@ -155,8 +151,8 @@ impl Authority {
         rcgen::SigningKey::sign(self.issuer.key(), message.as_bytes()).map_err(AuthorityError::Sign)
     }
 
-    /// Signs the certificate of the node whose public key is `spki`. Besides the node's own name it carries the cluster's name, the
-    /// loopback addresses and `hosts`, so that ordinary HTTPS clients that trust the authority can connect.
+    /// Issues a certificate for the node with public key `spki`. Its subject alternative names are the node name, the
+    /// cluster name, the loopback addresses and `hosts`, so that ordinary HTTPS clients that trust the CA can connect.
     pub fn issue(
         &self,
         spki: &[u8],
@@ -218,7 +214,7 @@ pub fn verify(authority: &CertificateDer<'_>, statement: &str, signature: &[u8])
     })
 }
 
-/// The fingerprint of an authority: SHA-256 of its public key, as `openssl` prints it too. Join tokens carry it.
+/// The CA fingerprint that join tokens carry: the SHA-256 of its public key, which `openssl` can reproduce.
 pub fn fingerprint(authority: &CertificateDer<'_>) -> Result<[u8; 32], super::certificate::CertificateError> {
     Ok(sha256(&spki_of(authority)?))
 }
@@ -260,7 +256,7 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
 
     #[test]
-    fn an_issued_certificate_names_its_node_and_cluster_and_began_an_hour_ago() {
+    fn certificate_names_its_node_and_cluster_and_is_backdated() {
         let cluster = ClusterId([5; 16]);
         let authority = Authority::found(cluster, NOW_MS).unwrap();
         let key = NodeKey::generate().unwrap();
@@ -275,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loaded_authority_has_the_same_fingerprint_and_goes_on_signing() {
+    fn reloaded_ca_keeps_its_fingerprint_and_can_sign() {
         let cluster = ClusterId([5; 16]);
         let first = Authority::found(cluster, NOW_MS).unwrap();
         let again = Authority::load(first.certificate().clone(), &first.key_pem()).unwrap();
@@ -306,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_is_not_signed() {
+    fn malformed_public_key_is_rejected() {
         let authority = Authority::found(ClusterId([5; 16]), NOW_MS).unwrap();
         assert!(matches!(
             authority.issue(b"rubbish", ClusterId([5; 16]), &[], NOW_MS),
@@ -315,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_reads_back_from_its_pem_form() {
+    fn key_round_trips_through_pem() {
         let key = NodeKey::generate().unwrap();
         assert_eq!(NodeKey::from_pem(&key.to_pem()).unwrap().node_id(), key.node_id());
     }

@@ -1,22 +1,21 @@
-//! What a node's certificate says, and how it is read back.
+//! Formats and parses the names in node certificates.
 //!
-//! Owns the names inside certificates: a node's certificate names the node id and the cluster id in one DNS name, so that ordinary name
-//! verification already ties a connection to one node of one cluster. Called by the authority when it issues, and by the TLS
-//! verifiers on every handshake. The one rule: a certificate whose public key does not hash to the node id that it names is no
-//! certificate of ours, whoever signed it.
+//! One DNS name holds both the node ID and the cluster ID, so ordinary hostname verification ties a connection to one
+//! node of one cluster. A certificate whose public key does not hash to its node ID is rejected, regardless of its
+//! signer.
 
 use holdfast_proto::id::{ClusterId, NodeId};
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The last label of every name inside our certificates; it is in no public DNS zone.
+/// Top-level domain of node and cluster names. It does not exist in public DNS.
 const SUFFIX: &str = "holdfast";
 
-/// Why a certificate is not one of a node of ours.
+/// The reason that a certificate is not a valid node certificate.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CertificateError {
-    /// Not a certificate at all.
+    /// Not a DER-encoded X.509 certificate.
     #[error("cannot parse the certificate")]
     Unreadable,
     /// No name of the form `<node>.<cluster>.holdfast`.
@@ -37,16 +36,16 @@ pub enum CertificateError {
 pub struct Subject {
     /// The node.
     pub node: NodeId,
-    /// The cluster whose member it is.
+    /// Its cluster.
     pub cluster: ClusterId,
-    /// Valid from, in seconds of UTC since 1970.
+    /// Start of validity, in Unix seconds.
     pub not_before_s: i64,
-    /// Valid until, in seconds of UTC since 1970.
+    /// End of validity, in Unix seconds.
     pub not_after_s: i64,
 }
 
 impl Subject {
-    /// Reads the subject of `certificate`. The signature is not checked here: that is the verifier's part.
+    /// Parses the subject of `certificate`. Does not check the signature, which is left to the TLS verifier.
     pub fn read(certificate: &CertificateDer<'_>) -> Result<Self, CertificateError> {
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::Unreadable)?;
         let (node, cluster) = dns_names(&parsed)
@@ -92,7 +91,7 @@ pub fn not_after_s(certificate: &CertificateDer<'_>) -> Option<i64> {
     Some(parsed.validity().not_after.timestamp())
 }
 
-/// The cluster that an authority's certificate names.
+/// Parses the cluster ID from a CA certificate's common name.
 pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterId, CertificateError> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::Unreadable)?;
     let mut names = parsed
@@ -108,7 +107,7 @@ pub fn node_name(node: NodeId, cluster: ClusterId) -> String {
     format!("{}.{cluster}.{SUFFIX}", hex_id(node))
 }
 
-/// The DNS name that every node's certificate carries for clients of the HTTP interface, which do not care which node answers.
+/// The DNS name shared by all node certificates, for HTTP API clients that accept any node.
 pub fn cluster_name(cluster: ClusterId) -> String {
     format!("any.{cluster}.{SUFFIX}")
 }
@@ -147,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_name_reads_back() {
+    fn node_name_round_trips() {
         let cluster = ClusterId([0xab; 16]);
         let name = node_name(NodeId(7), cluster);
         assert_eq!(name, format!("0000000000000007.{}.holdfast", "ab".repeat(16)));
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_another_shape_name_no_node() {
+    fn malformed_node_names_are_rejected() {
         for name in [
             "",
             "localhost",
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_is_unreadable() {
+    fn malformed_certificate_is_rejected() {
         assert_eq!(
             Subject::read(&CertificateDer::from(vec![1, 2, 3])),
             Err(CertificateError::Unreadable)

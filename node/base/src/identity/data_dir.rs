@@ -1,8 +1,7 @@
-//! The data folder: what it holds, who may use it, and the lock that keeps a second process out.
+//! The data directory: its layout, its permissions (0700 for directories, 0600 for keys) and its exclusive lock.
 //!
-//! Owns creating and opening the folder, its lock, its modes (0700 for folders, 0600 for keys) and `node.toml`. Called first thing by
-//! `init`, `join` and `serve`. The one rule: a folder is either empty, or holds exactly one node of one cluster, for ever; anything
-//! else is refused with the command that mends it. `node.toml` is written last, so a folder without it was never a node.
+//! A directory is either uninitialized or permanently belongs to one node of one cluster. Any other state is rejected
+//! with advice on how to fix it. `node.toml` is written last, so a directory without it never finished initialization.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -13,7 +12,7 @@ use holdfast_proto::id::{ClusterId, NodeId};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
-/// What `node.toml` says.
+/// The contents of `node.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeFile {
@@ -21,21 +20,21 @@ pub struct NodeFile {
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeId,
-    /// Its label when it was born; the log knows later ones.
+    /// Its initial label. Later changes are recorded only in the log.
     pub label: String,
     /// Whether the node has had Raft data. Once it has, an empty `raft/` means a lost disk, not a new node.
     pub established: bool,
 }
 
-/// Why a data folder cannot be used. Each text says what to do.
+/// The reason that a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// The path cannot be reached or made.
+    /// The path cannot be accessed or created.
     #[error("cannot use {path:?} as the data directory")]
     Unusable {
         /// The path.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -45,7 +44,7 @@ pub enum FolderError {
         /// The path.
         path: PathBuf,
     },
-    /// The folder is another user's.
+    /// Another user owns the directory.
     #[error(
         "data directory {path:?} belongs to user {owner}, but holdfast runs as user {user}; run it as user {owner}, or \
          choose another directory with --data"
@@ -53,9 +52,9 @@ pub enum FolderError {
     AnotherUser {
         /// The path.
         path: PathBuf,
-        /// Owner of the folder.
+        /// UID of the directory's owner.
         owner: u32,
-        /// User of this process.
+        /// Effective UID of this process.
         user: u32,
     },
     /// A running process holds the lock.
@@ -65,10 +64,10 @@ pub enum FolderError {
     InUse {
         /// The path.
         path: PathBuf,
-        /// What the lock file says of its holder.
+        /// The holder's PID, as recorded in the lock file.
         process: String,
     },
-    /// `init` or `join` in a folder that holds a node of the same cluster, or when no cluster was named.
+    /// `init` found an existing node, or `join` found a node of the same cluster.
     #[error(
         "data directory {path:?} already holds node {node} of cluster {cluster}; run `holdfast serve`, or choose \
          another directory with --data"
@@ -76,12 +75,12 @@ pub enum FolderError {
     Occupied {
         /// The path.
         path: PathBuf,
-        /// The node that lives there.
+        /// The existing node.
         node: NodeId,
         /// Its cluster.
         cluster: ClusterId,
     },
-    /// The folder holds a node of another cluster than the one meant.
+    /// The directory holds a node of a different cluster.
     #[error(
         "data directory {path:?} holds node {node} of another cluster ({theirs}, expected {ours}); choose another \
          directory with --data"
@@ -89,20 +88,20 @@ pub enum FolderError {
     AnotherCluster {
         /// The path.
         path: PathBuf,
-        /// The node that lives there.
+        /// The existing node.
         node: NodeId,
         /// Its cluster.
         theirs: ClusterId,
-        /// The cluster that was meant.
+        /// The expected cluster.
         ours: ClusterId,
     },
-    /// The folder has Raft data but no identity.
+    /// The directory has Raft data but no identity.
     #[error("data directory {path:?} has node data but no identity; move it away and rejoin with an empty directory")]
     Remains {
         /// The path.
         path: PathBuf,
     },
-    /// `serve` in an empty folder.
+    /// The directory is missing or uninitialized.
     #[error(
         "data directory {path:?} is not initialized; run `holdfast init` for a new cluster, or `holdfast join HOST:PORT \
          --token TOKEN`"
@@ -111,29 +110,29 @@ pub enum FolderError {
         /// The path.
         path: PathBuf,
     },
-    /// The identity is there but what the node had promised to remember is gone.
+    /// The identity exists but the Raft data is gone, so the node has lost its votes and acknowledged entries.
     #[error(
-        "node {node} has an identity but no data in {path:?} and must not vote again; run `holdfast node remove {node}` \
+        "node {node} has an identity but no data in {path:?} and must not vote again; run `holdfast node delete {node}` \
          on a healthy node, then `holdfast join` here with an empty directory"
     )]
     Wiped {
         /// The path.
         path: PathBuf,
-        /// The node that lived there.
+        /// The node that lost its data.
         node: NodeId,
     },
-    /// `node.toml` cannot be understood.
+    /// `node.toml` cannot be parsed.
     #[error("cannot parse {path:?}")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where it is wrong.
+        /// The parse error.
         #[source]
         source: toml::de::Error,
     },
 }
 
-/// A data folder, locked for this process for as long as the value lives.
+/// A data directory, exclusively locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataFolder {
     root: PathBuf,
@@ -141,7 +140,8 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
-    /// Takes an empty folder for a new node; makes it when it is missing. `cluster` is the one to be joined, when it is known.
+    /// Locks an uninitialized directory for a new node, creating it if necessary. `cluster` is the cluster to join, if
+    /// known.
     pub fn create(root: &Path, cluster: Option<ClusterId>) -> Result<Self, FolderError> {
         make_folder(root).map_err(unusable(root))?;
         let folder = Self::lock(root)?;
@@ -178,7 +178,7 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// Opens the folder of an existing node.
+    /// Opens and locks the directory of an existing node.
     pub fn open(root: &Path) -> Result<(Self, NodeFile), FolderError> {
         if !root.exists() {
             return Err(FolderError::NoNode { path: root.to_owned() });
@@ -201,23 +201,23 @@ impl DataFolder {
         Ok((folder, node))
     }
 
-    /// The folder's path.
+    /// The directory's path.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The path of one part, such as `raft`.
+    /// The path of an entry in the directory, such as `raft`.
     pub fn part(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Writes `node.toml`: from now on the folder holds this node.
+    /// Writes `node.toml`, which binds the directory to this node.
     pub fn write_node_file(&self, node: &NodeFile) -> Result<(), FolderError> {
         let text = toml_text(node);
         write_durably(&self.root.join("node.toml"), text.as_bytes(), 0o644).map_err(unusable(&self.root))
     }
 
-    /// Notes that the node now has Raft data, which it must never be without again.
+    /// Records that the node has Raft data, so that [`Self::open`] detects its loss.
     pub fn mark_established(&self, node: &NodeFile) -> Result<(), FolderError> {
         self.write_node_file(&NodeFile {
             established: true,
@@ -248,7 +248,7 @@ impl DataFolder {
             .map_err(unusable(root))?;
         if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             let mut holder = String::new();
-            // The text is for a person only; a holder that has not written it yet is still a holder.
+            // The PID is only for the error message, and the holder may not have written it yet.
             let _ = lock.read_to_string(&mut holder);
             let process = if holder.trim().is_empty() {
                 "another".to_owned()
@@ -288,7 +288,7 @@ impl DataFolder {
     }
 }
 
-/// Writes a whole file so that after a power loss either the old or the new content is there, never a part.
+/// Replaces a file atomically and durably: after a power loss it has either the old or the new content.
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = OpenOptions::new()
@@ -302,6 +302,7 @@ pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
+    // The rename is durable only after an fsync of the directory.
     File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
@@ -319,7 +320,7 @@ fn unusable(path: &Path) -> impl FnOnce(io::Error) -> FolderError {
 }
 
 fn toml_text(node: &NodeFile) -> String {
-    // Written by hand: the parser is all that we carry of the toml crate. A JSON string is a TOML basic string.
+    // Formatted manually to need only the toml crate's parser. A JSON string is a valid TOML basic string.
     let label = serde_json::Value::from(node.label.as_str());
     format!(
         "cluster = \"{}\"\nnode = \"{}\"\nlabel = {label}\nestablished = {}\n",
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_init_in_one_folder_is_refused_whether_the_first_runs_or_has_ended() {
+    fn second_init_is_rejected_during_and_after_the_first() {
         let folder = tempfile::tempdir().unwrap();
         let first = DataFolder::create(folder.path(), None).unwrap();
         let refused = DataFolder::create(folder.path(), None).unwrap_err();
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_another_cluster_is_refused() {
+    fn directory_of_another_cluster_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         DataFolder::create(folder.path(), None)
             .unwrap()
@@ -379,19 +380,22 @@ mod tests {
         assert!(text(&refused).contains("another cluster"), "{refused}");
     }
 
-    /// Seen in other systems: a node with an empty disk founded a second cluster beside its own.
+    /// In other systems, a node with an empty disk has bootstrapped a second cluster alongside its own.
     #[test]
-    fn serving_an_empty_or_missing_folder_says_how_to_begin() {
+    fn opening_an_empty_or_missing_directory_suggests_init() {
         let folder = tempfile::tempdir().unwrap();
         for path in [folder.path().to_owned(), folder.path().join("missing")] {
             let refused = DataFolder::open(&path).unwrap_err();
             assert!(text(&refused).contains("holdfast init"), "{refused}");
         }
-        assert!(!folder.path().join("missing").exists(), "a refused open makes nothing");
+        assert!(
+            !folder.path().join("missing").exists(),
+            "a failed open must create nothing"
+        );
     }
 
     #[test]
-    fn a_node_file_reads_back() {
+    fn node_file_round_trips() {
         let folder = tempfile::tempdir().unwrap();
         DataFolder::create(folder.path(), None)
             .unwrap()
@@ -402,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_identity_without_data_is_refused() {
+    fn established_identity_without_data_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let created = DataFolder::create(folder.path(), None).unwrap();
         created.write_node_file(&node(false)).unwrap();
@@ -414,13 +418,13 @@ mod tests {
         fs::remove_dir_all(folder.path().join("raft")).unwrap();
         let refused = DataFolder::open(folder.path()).unwrap_err();
         assert!(
-            text(&refused).contains("holdfast node remove n-0000000000000007"),
+            text(&refused).contains("holdfast node delete n-0000000000000007"),
             "{refused}"
         );
     }
 
     #[test]
-    fn raft_data_without_an_identity_is_refused() {
+    fn raft_data_without_an_identity_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let created = DataFolder::create(folder.path(), None).unwrap();
         fs::write(created.part("raft").join("0.seg"), b"x").unwrap();
@@ -436,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_not_a_folder() {
+    fn regular_file_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         fs::write(&path, b"").unwrap();
@@ -445,10 +449,10 @@ mod tests {
     }
 
     #[test]
-    fn another_users_folder_is_refused() {
+    fn directory_of_another_user_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         if !rustix::process::geteuid().is_root() {
-            crate::testing::skip("only root can make a folder of another user");
+            crate::testing::skip("changing a directory's owner requires root");
             return;
         }
         std::os::unix::fs::chown(folder.path(), Some(12_345), None).unwrap();
@@ -457,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_readable_by_their_owner_alone_even_over_an_old_file() {
+    fn stale_temporary_file_does_not_widen_key_permissions() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.key");
         fs::write(path.with_extension("tmp"), b"old").unwrap();
@@ -467,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_node_file_is_named() {
+    fn corrupt_node_file_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let created = DataFolder::create(folder.path(), None).unwrap();
         fs::write(folder.path().join("node.toml"), b"cluster = 1").unwrap();

@@ -1,4 +1,4 @@
-//! The certificate that this node's servers show. A renewed one takes its place at the next handshake, without a restart.
+//! Supplies the node's certificate to its TLS servers. A renewal takes effect at the next handshake, without a restart.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -8,7 +8,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
 
@@ -18,12 +17,12 @@ impl Shown {
         Ok(Self(RwLock::new(Arc::new(CertifiedKey::new(chain, key)))))
     }
 
-    /// The node's certificate, then the authority's.
+    /// The node's certificate, followed by the CA's.
     pub(super) fn chain(&self) -> Vec<CertificateDer<'static>> {
         self.present().cert.clone()
     }
 
-    /// Shows another chain for the same key from now on.
+    /// Replaces the chain, keeping the key.
     pub(super) fn renew(&self, chain: Vec<CertificateDer<'static>>) {
         let renewed = Arc::new(CertifiedKey::new(chain, self.present().key.clone()));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = renewed;

@@ -1,7 +1,6 @@
-//! A value that must never be printed.
+//! Keeps secrets out of logs and error messages.
 //!
-//! Owns [`Secret`], which every private key, token secret and bearer token is wrapped in from the moment it is made or read. The one
-//! rule: its text form is always the same word, whatever the value is.
+//! Wrap every private key and token in [`Secret`] as soon as it is generated or read. It always formats as `[secret]`.
 
 use std::fmt;
 
@@ -15,7 +14,7 @@ impl<T> Secret<T> {
         Self(value)
     }
 
-    /// Lends the value. Each caller must be a place that sends, stores or compares it on purpose.
+    /// Borrows the value. Use this only to send, store or compare it.
     pub fn expose(&self) -> &T {
         &self.0
     }
@@ -33,7 +32,7 @@ impl<T> fmt::Display for Secret<T> {
     }
 }
 
-/// Whether two byte strings are equal, in a time that depends on their lengths alone.
+/// Compares two byte strings in a time that depends only on their lengths.
 pub fn same(left: &[u8], right: &[u8]) -> bool {
     // blake3's Hash compares in constant time; hashing first makes the lengths equal.
     blake3::hash(left) == blake3::hash(right)
@@ -44,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_text_form_shows_the_value() {
+    fn debug_and_display_hide_the_value() {
         let secret = Secret::new("marker-7f3a".to_owned());
         assert_eq!(
             format!("{secret} {secret:?} {:?}", Some(&secret)),
@@ -53,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_bytes_are_the_same_and_others_are_not() {
+    fn comparison_detects_different_bytes_and_lengths() {
         assert!(same(b"abc", b"abc"));
         assert!(!same(b"abc", b"abd"));
         assert!(!same(b"abc", b"ab"));
