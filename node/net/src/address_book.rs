@@ -23,6 +23,16 @@ pub enum Place {
     Heard(SocketAddr),
 }
 
+impl std::fmt::Display for Place {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Named(host, port) if host.contains(':') => write!(out, "[{host}]:{port}"),
+            Self::Named(host, port) => write!(out, "{host}:{port}"),
+            Self::Heard(address) => write!(out, "{address}"),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Entry {
     committed: Option<NodeAddress>,

@@ -231,6 +231,7 @@ where
             };
             let installed = self.raft.install_full_snapshot(offer.vote.into(), snapshot).await;
             let vote = installed.map_err(|_| ReceiveError::Stopped)?.vote;
+            // `holdfast bench replica` counts this line.
             tracing::info!(bytes = offer.bytes, "received a snapshot");
             Ok(vote)
         })

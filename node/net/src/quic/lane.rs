@@ -170,7 +170,7 @@ impl Dialler {
             self.book.failed(to, self.lane);
             NetError::Unreachable {
                 node: to,
-                why: format!("{why} (at {place:?})"),
+                why: format!("{why} (at {place})"),
             }
         })
     }
