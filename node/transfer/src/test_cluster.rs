@@ -68,7 +68,7 @@ impl Cluster {
         let own = NodeId(id);
         let store =
             Arc::new(Store::open(Arc::new(PrivateDisk), self.place.path().join(format!("store-{id}"))).unwrap());
-        let receiver = Arc::new(Receiver::new(store.clone(), Arc::new(Everyone)));
+        let receiver = Arc::new(<Receiver>::new(store.clone(), Arc::new(Everyone)));
         self.network.add_service(own, Class::Transfer, receiver);
         Courier::new(own, store, self.network.transport(own), Arc::new(OsClock), u64::MAX)
     }
