@@ -237,7 +237,7 @@ fn merged(list: &str) -> Result<Vec<IndexRange>, ArrayError> {
     for part in list.strip_suffix(',').unwrap_or(list).split(',') {
         let range = IndexRange::parse(part)?;
         named += range.count();
-        // Bounds the work, with room for overlaps.
+        // Bounds the cost of parsing, while allowing ranges to overlap.
         if named > 2 * u64::from(TASKS_MAX) {
             return Err(ArrayError::TooLarge);
         }

@@ -1,7 +1,6 @@
-//! The GPU models that Holdfast knows by name: what people may ask for, what a card reports, what it costs.
+//! The catalog of known GPU models, with their specifications and default prices.
 //!
-//! The command line and the API parse requests with it, the simulator makes cards from it, and `init` takes the first
-//! prices from it. The rule kept here: a model has one name; every alias and every driver string leads to it.
+//! Each model has one canonical name, to which its aliases and driver strings resolve.
 
 mod alias;
 mod product;
@@ -13,21 +12,21 @@ use crate::tariff::{Price, Tariff};
 pub use self::alias::resolve;
 pub use self::product::{is_instance, model_of};
 
-/// How the cards of one machine reach each other.
+/// The interconnect between the GPUs of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fabric {
-    /// All cards of a machine have full mutual bandwidth.
+    /// All GPUs of a node have full bandwidth to each other.
     NvLink,
-    /// Each card only reaches the host.
+    /// Each GPU connects only to the host.
     Pcie,
 }
 
-/// One model.
+/// A GPU model.
 #[derive(Debug, PartialEq, Eq)]
 pub struct GpuModel {
-    /// The name in requests, on the screen and in prices.
+    /// The canonical name, used in requests, output and prices.
     pub name: &'static str,
-    /// What the driver calls it.
+    /// The product name that the driver reports.
     pub driver_name: &'static str,
     /// Other spellings that people use, lower case and without separators.
     pub aliases: &'static [&'static str],
@@ -35,27 +34,27 @@ pub struct GpuModel {
     pub memory_mib: u32,
     /// CUDA compute capability times ten.
     pub compute_capability: u16,
-    /// How cards of one machine reach each other.
+    /// The interconnect within a node.
     pub fabric: Fabric,
-    /// It corrects memory errors and counts them.
+    /// Whether it has ECC memory.
     pub ecc: bool,
-    /// It has a memory temperature sensor.
+    /// Whether it has a memory temperature sensor.
     pub memory_sensor: bool,
     /// Power limit, milliwatts.
     pub power_limit_mw: u32,
     /// Idle power, milliwatts.
     pub power_idle_mw: u32,
-    /// Core temperature at which the card slows down, °C.
+    /// Core temperature at which the GPU throttles, °C.
     pub slowdown_c: i32,
-    /// Highest clock of the multiprocessors, MHz.
+    /// Maximum SM clock, MHz.
     pub sm_clock_mhz: u32,
-    /// Clock of the memory, MHz.
+    /// Memory clock, MHz.
     pub memory_clock_mhz: u32,
-    /// Speed with double precision, outside of tensor cores, GFLOPS.
+    /// FP64 throughput without tensor cores, GFLOPS.
     pub fp64_gflops: u32,
-    /// It is a part of a card, with its own memory and processors (MIG); `any` takes whole cards first.
+    /// Whether it is a MIG instance. A request for `any` model prefers whole GPUs.
     pub instance: bool,
-    /// Default list price of one card and hour on demand, micro-units.
+    /// Default on-demand price, in micro-units per GPU-hour.
     pub micros_per_hour: u64,
 }
 
@@ -65,7 +64,7 @@ pub const fn has_hbm(compute_capability: u16) -> bool {
     matches!(compute_capability, 70 | 80 | 90 | 100 | 103)
 }
 
-/// A row of the table, so that the table reads as one.
+/// A compact row of [`MODELS`].
 macro_rules! model {
     ($name:literal, $driver:literal, $aliases:expr, $memory:literal, $capability:literal, $fabric:ident, $ecc:literal,
      $power:literal / $idle:literal W, $slowdown:literal C, $sm:literal / $mem:literal MHz, $fp64:literal GFLOPS,
@@ -91,7 +90,7 @@ macro_rules! model {
     };
 }
 
-/// A row for a part of a card: so many of its seven slices, which share its power.
+/// A row for a MIG instance. Its power limit is proportional to its share of the GPU's seven slices.
 macro_rules! part {
     ($name:literal, $driver:literal, $memory:literal, $capability:literal, $slices:literal / 7 of $power:literal W,
      $slowdown:literal C, $sm:literal / $mem:literal MHz, $fp64:literal GFLOPS, $price:literal) => {
@@ -182,18 +181,18 @@ pub static MODELS: &[GpuModel] = &[
         300 / 40 W, 87 C, 1530 / 877 MHz, 7_800 GFLOPS, 550_000),
 ];
 
-/// A name that is no model's.
+/// A model name that is not in the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown GPU model {asked:?}; known models: {}", known_names())]
 pub struct UnknownModel {
-    /// What was asked for, at most 64 characters of it, control characters replaced.
+    /// The requested name, truncated to 64 characters and with control characters replaced.
     pub asked: String,
 }
 
-/// Finds a model by its name, an alias, or the driver's name, whatever the case and the separators.
+/// Finds a model by its name, an alias or the driver's name, ignoring case and separators.
 ///
 /// # Errors
-/// When there is none; the error names those that exist.
+/// If no model matches. The error lists the known models.
 pub fn find(name: &str) -> Result<&'static GpuModel, UnknownModel> {
     // The scheduler looks up canonical names in every pass.
     if let Ok(at) = MODELS.binary_search_by(|model| model.name.cmp(name)) {
@@ -213,7 +212,7 @@ pub fn find(name: &str) -> Result<&'static GpuModel, UnknownModel> {
     found.ok_or_else(|| UnknownModel { asked: printable(name) })
 }
 
-/// No accepted model computes so fast with double precision.
+/// No accepted model has the requested FP64 throughput.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("none of these models reaches {asked} TFLOPS at double precision; the fastest, {fastest}, reaches {most}")]
 pub struct TooSlow {
@@ -222,16 +221,16 @@ pub struct TooSlow {
     most: String,
 }
 
-/// GFLOPS as TFLOPS with one digit, rounded down.
+/// Formats GFLOPS as TFLOPS, rounded down to one decimal.
 fn tflops(gflops: u32) -> String {
     format!("{}.{}", gflops / 1_000, gflops % 1_000 / 100)
 }
 
-/// The accepted models that do so many GFLOPS with double precision at least, in their order; of all that are known here,
-/// cheapest first, when any is accepted.
+/// Filters `accepted` by minimum FP64 throughput, preserving order. An empty list stands for all whole-GPU models,
+/// cheapest first.
 ///
 /// # Errors
-/// When there is none; the error names the fastest.
+/// If none is fast enough. The error names the fastest.
 pub fn fast_enough(accepted: &[Name], gflops_min: u32) -> Result<Vec<Name>, TooSlow> {
     let mut known: Vec<&'static GpuModel> = match accepted {
         [] => MODELS.iter().filter(|model| !model.instance).collect(),
@@ -263,7 +262,7 @@ pub fn fast_enough(accepted: &[Name], gflops_min: u32) -> Result<Vec<Name>, TooS
     }
 }
 
-/// Sorts models by their FP64 rate for the price, best first. Where `price` has none, the default list price counts.
+/// Sorts models by FP64 throughput per price, best first. Falls back to the default price where `price` returns `None`.
 pub fn rank_by_fp64(models: &mut [Name], price: impl Fn(&Name) -> Option<u64>) {
     models.sort_by_cached_key(|name| {
         let micros_per_tflops = |model: &GpuModel| {
@@ -273,7 +272,7 @@ pub fn rank_by_fp64(models: &mut [Name], price: impl Fn(&Name) -> Option<u64>) {
     });
 }
 
-/// Lower case, letters and digits only.
+/// Normalizes a name to at most 64 lowercase ASCII letters and digits.
 #[doc(hidden)]
 pub fn plain(name: &str) -> String {
     name.chars()
@@ -297,15 +296,13 @@ pub fn known_names() -> String {
 }
 
 impl GpuModel {
-    /// The name as the vocabulary's type.
+    /// Returns the canonical name as a [`Name`].
     pub fn model_name(&self) -> Name {
-        self.name
-            .parse()
-            .expect("the catalog's names keep the alphabet; a test parses each")
+        self.name.parse().expect("catalog names are valid; a test parses each")
     }
 }
 
-/// What spot costs of the price on demand, in per cent: its devices may be taken back.
+/// The default spot price, as a percentage of the on-demand price.
 const SPOT_PERCENT: u64 = 40;
 
 /// The prices that a new cluster starts with: every model on demand and spot, in US dollars.
@@ -335,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_alias_and_driver_name_leads_to_its_model_and_to_no_other() {
+    fn every_spelling_resolves_to_exactly_one_model() {
         let mut seen = std::collections::BTreeMap::new();
         for model in MODELS {
             assert_eq!(model.model_name().as_str(), model.name);
@@ -351,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn spelling_does_not_matter() {
+    fn lookup_ignores_case_and_separators() {
         for (spelling, name) in [
             ("H100", "h100"),
             ("RTX 4090", "rtx4090"),
@@ -365,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_model_names_those_that_exist() {
+    fn unknown_model_error_lists_known_models() {
         let text = find("h1\u{1b}00x").unwrap_err().to_string();
         assert!(text.contains("a100, ") && text.contains("v100"), "{text}");
         assert!(!text.contains('\u{1b}'), "{text}");
@@ -374,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn double_precision_rules_out_what_is_too_slow() {
+    fn fp64_minimum_excludes_slow_models() {
         let names = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect::<Vec<Name>>();
         let fast = |accepted: &[&str], gflops| fast_enough(&names(accepted), gflops);
         assert_eq!(fast(&["rtx4090", "h100", "a100"], 9_700), Ok(names(&["h100", "a100"])));
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn double_precision_is_ranked_by_rate_for_the_price() {
+    fn models_rank_by_fp64_per_price() {
         let mut models = ["b300", "l4", "a100", "h100"].map(|name| name.parse::<Name>().unwrap());
         rank_by_fp64(&mut models, |_| None);
         assert_eq!(models.each_ref().map(Name::as_str), ["h100", "a100", "l4", "b300"]);

@@ -237,7 +237,7 @@ pub struct OutputWriter {
     pub attempt: Attempt,
 }
 
-/// Tells final outputs from stale and missing ones, also after the lease is forgotten.
+/// Distinguishes final outputs from stale and missing ones, even after the lease is pruned.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -248,7 +248,7 @@ pub struct OutputHistory {
     pub attempt: Attempt,
     /// Its number of ranks.
     pub ranks: u32,
-    /// Those that have saved their outputs, or had none to save.
+    /// The ranks that have saved their outputs, or had none to save.
     pub saved: Vec<u32>,
     /// One for each rank with outputs.
     pub writers: Vec<OutputWriter>,
@@ -299,7 +299,7 @@ pub enum CheckpointChange {
         /// The checkpoint; its `id` is assigned here.
         checkpoint: ShardedCheckpoint,
     },
-    /// A member tells the tenant what is not protected.
+    /// A rank warns the tenant about unprotected data.
     Warn {
         /// The attempt.
         fence: Fence,

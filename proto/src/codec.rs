@@ -15,7 +15,7 @@ impl Envelope {
         encode(kind::COMMAND + self.command.tag(), self)
     }
 
-    /// Encodes the envelope behind what `out` holds, where it can be read in place; gives its range there.
+    /// Appends the encoded envelope to `out`, aligned for zero-copy reads, and returns its range.
     pub fn encode_behind(&self, out: &mut Vec<u8>) -> Range<usize> {
         out.resize(out.len().next_multiple_of(ALIGNMENT), 0);
         let begin = out.len();
@@ -26,7 +26,7 @@ impl Envelope {
     /// Decodes an envelope whose frame carries the tag of the command inside.
     ///
     /// # Errors
-    /// [`FrameError`] when it is not one, or larger than a command may be.
+    /// [`FrameError`] if the frame is invalid or exceeds the command size limit.
     pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
         if frame.len() > crate::limits::COMMAND_BYTES_MAX {
             return Err(FrameError::TooLarge { got: frame.len() });
@@ -49,7 +49,7 @@ impl EventRecord {
         encode(kind::EVENT + self.event.tag(), self)
     }
 
-    /// Encodes the record behind what `out` holds.
+    /// Appends the encoded record to `out`.
     pub fn encode_behind(&self, out: &mut Vec<u8>) {
         encode_behind(kind::EVENT + self.event.tag(), self, out);
     }
@@ -57,7 +57,7 @@ impl EventRecord {
     /// Decodes a record whose frame carries the tag of the event inside.
     ///
     /// # Errors
-    /// [`FrameError`] when it is not one.
+    /// [`FrameError`] if the frame is invalid.
     pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
         let (got, payload) = open(frame)?;
         let record: Self = decode_payload(payload)?;

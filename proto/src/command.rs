@@ -1,7 +1,7 @@
-//! Commands: what clients and nodes ask of the log, and the envelope that they travel in.
+//! The commands that clients and nodes propose to the Raft log, and their envelope.
 //!
-//! A command is a wish. The rules in `holdfast-storage` decide it when it is applied: into events, or a rejection.
-//! Append only: a tag in [`Command::tag`] is never used for anything else.
+//! The state machine in `holdfast-storage` validates each command when it is applied, and produces events or a
+//! rejection. The enum is append-only, and a [`Command::tag`] is never reused.
 
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
@@ -39,23 +39,23 @@ use crate::time::{Span, Timestamp};
 use crate::webhook::{CreateWebhook, Delivery, RotateWebhook};
 use crate::workload::Checkpoint;
 
-/// A command with what the cluster must know about where it comes from.
+/// A command with its timestamp, caller and origin.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Envelope {
-    /// Time of the entry: set by the leader when it proposes, 0 before.
+    /// The entry's timestamp. 0 until the leader proposes it.
     pub stamp: Timestamp,
-    /// Who asks, as authenticated at the edge.
+    /// The caller, as authenticated by the origin node.
     pub principal: Principal,
-    /// The project that it is asked for.
+    /// The project that the command applies to.
     pub project: Option<ProjectId>,
     /// The node that the command entered through; compared with the peer certificate when it is forwarded.
     pub origin: NodeId,
-    /// Names the request, so that a retry is answered and not executed again. Node duties carry none: their commands
-    /// are idempotent by their content.
+    /// The idempotency key: a retry gets the original response. Commands that nodes issue themselves have none, because
+    /// they are inherently idempotent.
     pub request: Option<RequestId>,
-    /// What is asked.
+    /// The command.
     pub command: Command,
 }
 
@@ -72,7 +72,7 @@ pub fn by_node(node: NodeId, command: Command) -> Envelope {
     }
 }
 
-/// Everything that can be asked.
+/// A requested change to the replicated state.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
@@ -80,93 +80,94 @@ pub fn by_node(node: NodeId, command: Command) -> Envelope {
 pub enum Command {
     /// Tag 1. First entry of a cluster: its identity, its first node, its operator's token and its prices.
     InitCluster(Box<InitCluster>),
-    /// Tag 2. Admits a node that showed a join token; the use of the token is this entry.
+    /// Tag 2. Admits a node and consumes a use of its join token, atomically.
     AdmitNode {
         /// The token's public part.
         token: TokenId,
-        /// Digest of the secret that was shown.
+        /// Digest of the presented secret.
         secret: Digest,
         /// The node.
         spec: NodeSpec,
     },
-    /// Tag 3. Announces a daemon start. Compare-and-swap on the incarnation before it.
+    /// Tag 3. Registers a daemon start, with compare-and-swap on the previous incarnation.
     RegisterNode {
         /// The node.
         node: NodeId,
-        /// This start.
+        /// The new incarnation.
         incarnation: Incarnation,
-        /// The start that the node's own applied state shows; `None` for the first.
+        /// The previous incarnation according to the node's applied state; `None` on the first start.
         replaces: Option<Incarnation>,
-        /// Proof of the boot, to tell a restarted daemon from a restarted machine.
+        /// Distinguishes a daemon restart from a reboot.
         boot: BootProof,
-        /// Where the node is reached from now on.
+        /// The node's current address.
         address: NodeAddress,
     },
-    /// Tag 4. Reports what a node can hold.
+    /// Tag 4. Reports a node's devices and capacity.
     ReportInventory {
         /// The node.
         node: NodeId,
-        /// The start that measured it.
+        /// The reporting incarnation.
         incarnation: Incarnation,
-        /// What it measured.
+        /// The inventory.
         inventory: Inventory,
     },
-    /// Tag 5. The leader has not heard the node for a while.
+    /// Tag 5. The leader has stopped receiving the node's lease renewals.
     MarkNodeUnreachable {
         /// The node.
         node: NodeId,
-        /// The generation that will never be answered again.
+        /// The node lease generation, which will never be renewed again.
         generation: Generation,
     },
-    /// Tag 6. The node's lease has surely ended.
+    /// Tag 6. The node lease is guaranteed to have expired.
     MarkNodeLost {
         /// The node.
         node: NodeId,
         /// The generation that ended.
         generation: Generation,
     },
-    /// Tag 7. The node is heard and hears again.
+    /// Tag 7. The node is reachable again, in both directions.
     ReturnNode {
         /// The node.
         node: NodeId,
-        /// The start that speaks.
+        /// The returning incarnation.
         incarnation: Incarnation,
-        /// The generation that was refused.
+        /// The generation whose renewal was rejected.
         generation: Generation,
-        /// Nonce of that refusal: proves the way back.
+        /// The nonce of that rejection, which proves that the leader's responses reach the node.
         nonce: Nonce,
-        /// What its work did in the silence.
+        /// The node's workloads, and how long each was frozen.
         work: Vec<NodeWork>,
     },
-    /// Tag 8. Keeps new work away from a node, or lets it in again.
+    /// Tag 8. Cordons or uncordons a node.
     CordonNode {
         /// The node.
         node: NodeId,
-        /// True to keep work away.
+        /// Whether the node is unschedulable.
         cordoned: bool,
-        /// Why, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 9. Takes a node out for good.
+    /// Tag 9. Removes a node permanently.
     RemoveNode {
         /// The node.
         node: NodeId,
     },
-    /// Tag 10. Announces a planned silence, so that nobody is frozen or moved by it.
+    /// Tag 10. Announces a quiet period: planned downtime during which the node's workloads are neither frozen nor
+    /// migrated.
     QuietNode {
         /// The node.
         node: NodeId,
-        /// The start that will be silent.
+        /// The announcing incarnation.
         incarnation: Incarnation,
-        /// How long at most, counted from the stamp.
+        /// Maximum duration, from the entry's timestamp.
         span: Span,
     },
-    /// Tag 11. Records who votes, as the consensus layer has it.
+    /// Tag 11. Records the voters of the current Raft membership.
     RecordVoters {
         /// Voters, ordered.
         voters: Vec<NodeId>,
     },
-    /// Tag 12. Makes a join token.
+    /// Tag 12. Creates a join token.
     CreateJoinToken {
         /// Public part.
         token: TokenId,
@@ -174,10 +175,10 @@ pub enum Command {
         secret: Digest,
         /// The role that it admits.
         role: NodeRole,
-        /// Life, counted from the stamp.
+        /// Lifetime, from the entry's timestamp.
         life: Span,
     },
-    /// Tag 13. Makes an access token.
+    /// Tag 13. Creates an access token.
     CreateAccessToken(AccessToken),
     /// Tag 14. Revokes a join or an access token.
     RevokeToken {
@@ -188,7 +189,7 @@ pub enum Command {
     SetTenant {
         /// The tenant.
         tenant: TenantId,
-        /// What it may hold at once.
+        /// The new quota.
         quota: Quota,
     },
     /// Tag 16. Changes the prices for leases placed from now on.
@@ -199,19 +200,19 @@ pub enum Command {
     CommitPlacement {
         /// The lease.
         lease: LeaseId,
-        /// The generation that this placement is: one above the last.
+        /// The new placement's epoch, one above the previous.
         epoch: Epoch,
-        /// All members, ordered by rank.
+        /// One allocation per node, ordered by rank.
         allocations: Vec<Allocation>,
     },
-    /// Tag 19. Says why a lease still waits.
+    /// Tag 19. Records why a lease is still queued.
     DeferPlacement {
         /// The lease.
         lease: LeaseId,
-        /// The reason, for a person.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 20. A member is ready to start. The last member's entry also accepts the attempt, if it may start.
+    /// Tag 20. A rank is ready to start. The last rank's report also accepts the attempt, if it may start.
     ReportPrepared {
         /// The lease.
         lease: LeaseId,
@@ -219,12 +220,12 @@ pub enum Command {
         epoch: Epoch,
         /// The attempt that this one follows; `Attempt(0)` for the first of an epoch.
         follows: Attempt,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
-        /// The start that prepared it, and alone may spawn it.
+        /// The incarnation that prepared it. No other may spawn it.
         incarnation: Incarnation,
     },
-    /// Tag 21. A member runs.
+    /// Tag 21. A rank has started.
     ReportStarted {
         /// The lease.
         lease: LeaseId,
@@ -232,55 +233,56 @@ pub enum Command {
         epoch: Epoch,
         /// The attempt.
         attempt: Attempt,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
     },
-    /// Tag 22. A member has ended, with proof that nothing of it runs.
+    /// Tag 22. A rank has exited, and none of its processes remain.
     ReportExited {
         /// The lease.
         lease: LeaseId,
         /// The placement.
         epoch: Epoch,
-        /// The attempt; the accepted one, or the one that would have followed when preparing failed.
+        /// The accepted attempt, or the upcoming one if preparation failed.
         attempt: Attempt,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
         /// How it ended.
         exit: Exit,
     },
-    /// Tag 23. The tenant gives the lease back.
+    /// Tag 23. Releases a lease.
     ReleaseLease {
         /// The lease.
         lease: LeaseId,
     },
-    /// Tag 24. The tenant asks for more time.
+    /// Tag 24. Extends a lease.
     RenewLease {
         /// The lease.
         lease: LeaseId,
-        /// How much more.
+        /// The additional duration.
         more: Span,
     },
-    /// Tag 25. The leader saw that a lease's time or money is up.
+    /// Tag 25. The leader ends a lease that has reached its expiry, cost cap or start deadline.
     EndLease {
         /// The lease.
         lease: LeaseId,
         /// `Expired`, `Capped` or `NotStarted`.
         reason: EndReason,
-        /// Log index of the renewal that the proposer saw; refused when a later one was applied.
+        /// Log index of the latest renewal that the proposer saw. The command is rejected if a later one has been
+        /// applied.
         renewal: u64,
     },
-    /// Tag 26. A store holds a new saved state.
+    /// Tag 26. Commits a durably stored checkpoint.
     CommitCheckpoint {
         /// The lease.
         lease: LeaseId,
-        /// The placement and start that saved it.
+        /// The placement and attempt that saved it.
         fence: Fence,
-        /// The saved state.
+        /// The checkpoint.
         checkpoint: Checkpoint,
     },
-    /// Tag 27. Devices changed their health.
+    /// Tag 27. Reports changes in device health.
     ReportHealth {
-        /// The node that they are in.
+        /// The devices' node.
         node: NodeId,
         /// The changes.
         edges: Vec<HealthEdge>,
@@ -289,183 +291,182 @@ pub enum Command {
     ReportRollup {
         /// The node.
         node: NodeId,
-        /// A digest for each device.
+        /// One rollup per device.
         rollups: Vec<Rollup>,
     },
-    /// Tag 29. An operator clears a device that was taken out.
+    /// Tag 29. An operator sets a device's health grade, to quarantine or clear it.
     GradeDevice {
         /// The device's node.
         node: NodeId,
         /// The change.
         edge: HealthEdge,
     },
-    /// Tag 30. What one replica's state hashes to at an index, for all to compare.
+    /// Tag 30. Records one replica's state hash, so that the others can detect divergence.
     RecordStateHash {
         /// The position hashed: all events up to and including it.
         at: Cursor,
         /// The hash.
         hash: Digest,
     },
-    /// Tag 31. Turns on rules that every replica supports.
+    /// Tag 31. Raises the cluster version to one that every replica supports.
     RaiseMachineLevel {
-        /// The level from the next entry on.
+        /// The cluster version, effective from the next entry.
         level: u32,
     },
-    /// Tag 32. Sets the cluster's time, after its clocks were wrong.
+    /// Tag 32. Sets cluster time, to recover from wrong clocks.
     SetTime {
-        /// The time from this entry on; never before the last stamp.
+        /// The new time; never before the last entry's timestamp.
         time: Timestamp,
     },
-    /// Tag 33. A voter's wall clock is off the others'.
+    /// Tag 33. Reports clock skew on a voter.
     ReportClockSuspect {
         /// The node.
         node: NodeId,
-        /// Its wall clock less the median, in milliseconds.
+        /// Its wall clock minus the voters' median, in milliseconds.
         offset_ms: i64,
     },
-    /// Tag 34. Writes a note into the log, for people and programs.
+    /// Tag 34. Adds a note to the event log.
     Annotate {
-        /// What the note is about.
+        /// The note's subject.
         subject: Name,
         /// The note.
         text: String,
     },
-    /// Tag 35. Requests a lease under conditions; from level [`crate::condition::LEVEL`] on.
+    /// Tag 35. Requests a lease with conditions. Requires cluster version [`crate::condition::LEVEL`].
     CreateLeaseWith(Box<CreateLeaseWith>),
-    /// Tag 36. Empties a node: no new work, and what it runs ends or moves, at the latest when the time is up.
+    /// Tag 36. Cordons and drains a node. Its leases end or migrate by the deadline.
     DrainNode {
         /// The node.
         node: NodeId,
-        /// How long leases may go on there, counted from the stamp.
+        /// How long leases may stay, from the entry's timestamp.
         span: Span,
-        /// Why, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 37. Stops a lease that has a part on a node which is drained, and sends it to its next placement.
+    /// Tag 37. Evicts a lease from a draining node and requeues it.
     EvictLease {
         /// The lease.
         lease: LeaseId,
-        /// The placement that is given up.
+        /// The placement to stop.
         epoch: Epoch,
         /// The node.
         node: NodeId,
     },
-    /// Tag 38. Says that a drained node holds nothing any more.
+    /// Tag 38. Marks a draining node as drained.
     FinishDrain {
         /// The node.
         node: NodeId,
     },
-    /// Tag 39. Sets bounds of a tenant beyond the number of devices; those not named stay as they are.
+    /// Tag 39. Sets a tenant's limits beyond its device quota. Limits that are not listed are unchanged.
     SetLimits {
         /// The tenant.
         tenant: TenantId,
-        /// Bounds to set; one that binds nothing takes the bound away.
+        /// The limits to set. An unbounded one removes that limit.
         limits: Vec<Limit>,
     },
-    /// Tag 40. Takes a spot lease's devices for a lease with a better right; it goes back into the queue.
+    /// Tag 40. Preempts a spot lease and requeues it.
     PreemptLease {
         /// The spot lease.
         lease: LeaseId,
-        /// The placement that is given up.
+        /// The placement to stop.
         epoch: Epoch,
         /// The lease that waits for the devices.
         by: LeaseId,
     },
-    /// Tag 45. Makes a durable subscription; from level [`crate::subscription::LEVEL`] on.
+    /// Tag 45. Creates a durable subscription. Requires cluster version [`crate::subscription::LEVEL`].
     CreateSubscription(Box<Subscription>),
-    /// Tag 46. Acknowledges all events up to a position. Needs no request id: saying it twice is saying it once.
+    /// Tag 46. Acknowledges all events up to a position. Idempotent, so it needs no request id.
     AcknowledgeEvents {
         /// The subscription.
         key: SubscriptionKey,
-        /// The last position that its reader is done with.
+        /// The last position that the subscriber has processed.
         through: Cursor,
     },
-    /// Tag 47. Forgets a subscription.
+    /// Tag 47. Deletes a subscription.
     RemoveSubscription {
         /// The subscription.
         key: SubscriptionKey,
     },
-    /// Tag 48. Makes a webhook; from level [`crate::webhook::LEVEL`] on.
+    /// Tag 48. Creates a webhook. Requires cluster version [`crate::webhook::LEVEL`].
     CreateWebhook(Box<CreateWebhook>),
-    /// Tag 49. Says what became of a webhook's events. Needs no request id: an old report changes nothing.
+    /// Tag 49. Reports a webhook's delivery result. Stale reports are no-ops, so it needs no request id.
     ReportDelivery {
         /// The webhook.
         key: SubscriptionKey,
-        /// What became of them.
+        /// The result.
         delivery: Delivery,
     },
-    /// Tag 50. Asks for an event that says nothing, for the receiver to take; what waits to be tried again is tried now.
+    /// Tag 50. Sends a test event to a webhook, and skips any pending backoff.
     TestWebhook {
         /// The webhook.
         key: SubscriptionKey,
     },
-    /// Tag 51. Has a webhook's dead letters tried once more, and what waits to be tried again tried now.
+    /// Tag 51. Retries a webhook's dead letters, and skips any pending backoff.
     RetryDeliveries {
         /// The webhook.
         key: SubscriptionKey,
     },
-    /// Tag 60. Books devices for a window of time; from level [`crate::reservation::LEVEL`] on.
+    /// Tag 60. Reserves devices for a time window. Requires cluster version [`crate::reservation::LEVEL`].
     ReserveDevices(Box<ReserveDevices>),
-    /// Tag 61. The tenant gives a reservation back.
+    /// Tag 61. Cancels a reservation.
     CancelReservation {
         /// The reservation.
         reservation: ReservationId,
     },
-    /// Tag 62. Gives a reservation other devices, because some of its own cannot serve it.
+    /// Tag 62. Replaces a reservation's devices when some become unusable.
     MoveReservation(Box<MoveReservation>),
-    /// Tag 63. The leader saw that a reservation's window is over.
+    /// Tag 63. The leader ends a reservation whose window has passed.
     EndReservation {
         /// The reservation.
         reservation: ReservationId,
     },
-    /// Tag 64. Sends a lease that runs to its next placement, though nothing has failed.
+    /// Tag 64. Stops and requeues a healthy running lease.
     DisplaceLease {
         /// The lease.
         lease: LeaseId,
-        /// The placement that is given up.
+        /// The placement to stop.
         epoch: Epoch,
-        /// Why.
+        /// The cause.
         cause: Cause,
     },
-    /// Tag 65. The tenant asks for another size of an elastic lease.
+    /// Tag 65. Resizes an elastic lease.
     ResizeLease {
         /// The lease.
         lease: LeaseId,
-        /// Most devices from now on, within what was requested.
+        /// The new maximum device count, within the requested range.
         devices: u32,
     },
-    /// Tag 59. A saved state cannot be kept: its folder is not a sound checkpoint. Told so that its tenant learns of it.
+    /// Tag 59. Notifies the tenant that an invalid checkpoint was skipped.
     PassOverCheckpoint {
         /// The lease.
         lease: LeaseId,
-        /// The placement and start that saved it.
+        /// The placement and attempt that saved it.
         fence: Fence,
-        /// The step that its folder is named after.
+        /// The step in its directory name.
         step: u64,
-        /// What is wrong with it, for a person.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 52. Has a webhook's events signed with another secret, and posted for as long as the speaker's token works.
+    /// Tag 52. Rotates a webhook's signing secret, and ties its lifetime to the caller's token.
     RotateWebhook(Box<RotateWebhook>),
-    /// Tag 66. Lets leases of a higher priority displace those of a lower one, or no longer; from level
-    /// [`crate::preemption::LEVEL`] on.
+    /// Tag 66. Enables or disables priority preemption. Requires cluster version [`crate::preemption::LEVEL`].
     SetPreemption {
-        /// On which terms; `None` for never.
+        /// The policy; `None` disables it.
         preemption: Option<Preemption>,
     },
-    /// Tag 67. A node says what its operator has labelled it with; from level [`crate::label::LEVEL`] on.
+    /// Tag 67. Reports a node's configured labels. Requires cluster version [`crate::label::LEVEL`].
     ReportLabels {
         /// The node.
         node: NodeId,
-        /// The start that was configured so.
+        /// The reporting incarnation.
         incarnation: Incarnation,
         /// All of its labels, each key once.
         labels: Vec<Label>,
     },
-    /// Tag 68. Books devices under conditions; from level [`crate::reservation::CONDITIONS_LEVEL`] on.
+    /// Tag 68. Reserves devices with conditions. Requires cluster version [`crate::reservation::CONDITIONS_LEVEL`].
     ReserveDevicesWith(Box<ReserveDevicesWith>),
-    /// Tag 69. Has no effect but the stamp of its entry: the log of a cluster with a leader is never silent for long; from
-    /// level [`crate::silence::LEVEL`] on.
+    /// Tag 69. A no-op heartbeat entry, so that a long gap in the log implies a loss of quorum. Requires cluster
+    /// version [`crate::silence::LEVEL`].
     KeepTime,
     /// Tag 70. Any other command, with optional fields.
     Extended(Box<Extended>),
@@ -476,7 +477,7 @@ pub enum Command {
         /// The change.
         change: Box<CheckpointChange>,
     },
-    /// Tag 72. The tenant asks for a graceful stop and a new placement.
+    /// Tag 72. The tenant requests a graceful stop and a new placement.
     MigrateLease {
         /// The lease.
         lease: LeaseId,
@@ -516,23 +517,23 @@ impl From<Action> for Command {
 pub struct InitCluster {
     /// Random identity.
     pub cluster: ClusterId,
-    /// 0 for a new cluster; rises at every restore.
+    /// 0 for a new cluster; incremented by every restore.
     pub era: Era,
     /// The first node.
     pub node: NodeSpec,
     /// The operator's first token.
     pub operator: AccessToken,
-    /// First prices.
+    /// The initial prices.
     pub tariff: Tariff,
 }
 
-/// A request for a lease under conditions.
+/// A lease request with conditions.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct CreateLeaseWith {
     /// The request.
     pub lease: CreateLease,
-    /// What it says beyond that; not empty.
+    /// The conditions; not empty.
     pub conditions: Vec<Condition>,
 }

@@ -1,8 +1,7 @@
-//! Conditions: what a request for a lease says beyond the resource request of the first version.
+//! Scheduling constraints and preferences that supplement a resource request.
 //!
-//! A lease with conditions is requested by `create-lease-with`, and `lease-conditioned` tells of them after
-//! `lease-requested`. Append only: a condition is one box, so that a new one changes the bytes of no other. The rule: a
-//! cluster takes them only at [`LEVEL`], when every replica knows them.
+//! They are submitted with `create-lease-with` and recorded by `lease-conditioned`, which follows `lease-requested`.
+//! [`Condition`] is append-only. Each variant is boxed, so that adding one does not change the layout of the others.
 
 use crate::device::{DeviceKind, Traits};
 use crate::id::{DeviceId, Name, ReservationId};
@@ -11,44 +10,44 @@ use crate::limits::DEVICE_MILLI;
 use crate::time::Timestamp;
 use crate::version;
 
-/// Level of the machine's rules from which on leases may have conditions.
+/// The cluster version that introduced lease conditions.
 pub const LEVEL: u32 = crate::version::CONDITIONS;
 
-/// Level of the machine's rules from which on a lease may say by when it has to start.
+/// The cluster version that introduced start deadlines.
 pub const START_BY_LEVEL: u32 = crate::version::LABELS;
 
-/// Most models, and most zones, that one lease prefers.
+/// Maximum preferred models, and maximum preferred zones, per lease.
 pub const PREFERRED_MAX: usize = 32;
 
-/// Greatest weight of a preference.
+/// Maximum weight of a preference.
 pub const WEIGHT_MAX: u16 = 1_000;
 
-/// Most conditions of one lease.
+/// Maximum conditions per lease.
 pub const CONDITIONS_MAX: usize = 16;
 
-/// One condition.
+/// A scheduling constraint or preference.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 #[serde(tag = "condition", rename_all = "kebab-case")]
 pub enum Condition {
-    /// A part of one device is enough; others may have the rest.
+    /// Uses a fraction of one device, which other leases may share.
     Share(Box<Share>),
-    /// Some models or zones are better than others; none is ruled out by it.
+    /// Prefers some models or zones, without excluding others.
     Prefer(Box<Prefer>),
-    /// It runs on the devices of a reservation, within its window; from level [`version::RESERVATIONS`] on.
+    /// Runs on a reservation's devices, within its window. Requires cluster version [`version::RESERVATIONS`].
     Claim(Box<Claim>),
-    /// Only devices that can do certain things; from level [`version::RESERVATIONS`] on.
+    /// Selects devices by capability. Requires cluster version [`version::RESERVATIONS`].
     Only(Box<Only>),
-    /// Only on nodes with certain labels; from level [`label::LEVEL`] on.
+    /// Selects nodes by label. Requires cluster version [`label::LEVEL`].
     Labelled(Box<Labelled>),
-    /// It is of no use later: it ends by itself when it has not started by then; from level [`START_BY_LEVEL`] on.
+    /// Ends the lease if it has not started by a deadline. Requires cluster version [`START_BY_LEVEL`].
     StartBy(Box<StartBy>),
 }
 
 impl Condition {
-    /// Returns the level of the machine's rules from which on it may be asked for.
+    /// Returns the cluster version that this condition requires.
     #[must_use]
     pub fn level(&self) -> u32 {
         match self {
@@ -60,7 +59,7 @@ impl Condition {
     }
 }
 
-/// What devices have to be, beyond their model.
+/// A device selector: requirements other than the model.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -75,20 +74,20 @@ impl Condition {
     serde::Deserialize,
 )]
 pub struct Only {
-    /// Of this kind; any when absent.
+    /// The device kind; any if unset.
     pub kind: Option<DeviceKind>,
-    /// Least memory, in MiB.
+    /// Minimum memory, in MiB.
     pub memory_mib_min: u32,
-    /// Least CUDA compute capability, times ten.
+    /// Minimum CUDA compute capability, times ten.
     pub compute_capability_min: u16,
-    /// Those of one node have full mutual bandwidth.
+    /// Whether the devices on each node must have full bandwidth to each other, as in one NVLink island.
     pub same_island: bool,
-    /// These, by their UUIDs; any when empty.
+    /// The allowed device UUIDs; any if empty.
     pub devices: Vec<DeviceId>,
 }
 
 impl Only {
-    /// Reports whether a device is one of those, by itself.
+    /// Whether a single device matches. Does not check `same_island`.
     #[must_use]
     pub fn takes(&self, device: DeviceId, traits: Traits) -> bool {
         self.kind.is_none_or(|kind| kind == traits.kind)
@@ -98,17 +97,17 @@ impl Only {
     }
 }
 
-/// What a node has to have.
+/// A node selector.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Labelled {
-    /// All of these labels.
+    /// A node must have all of these labels.
     pub labels: Vec<Label>,
 }
 
-/// By when a lease has to start.
+/// A start deadline.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -123,11 +122,11 @@ pub struct Labelled {
     serde::Deserialize,
 )]
 pub struct StartBy {
-    /// The time at which all its members run at the latest.
+    /// The time by which all ranks must be running.
     pub at: Timestamp,
 }
 
-/// Which reservation a lease runs in.
+/// The reservation that a lease runs in.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -146,27 +145,27 @@ pub struct Claim {
     pub reservation: ReservationId,
 }
 
-/// What is better than what.
+/// Weighted placement preferences.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Prefer {
-    /// Models; those that are not named have no weight.
+    /// Preferred models. Unlisted ones have weight 0.
     pub models: Vec<Weight>,
-    /// Zones; those that are not named have no weight.
+    /// Preferred zones. Unlisted ones have weight 0.
     pub zones: Vec<Weight>,
 }
 
-/// How much something is preferred.
+/// The weight of a preferred model or zone.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Weight {
-    /// What.
+    /// The model or zone.
     pub name: Name,
-    /// How much; weights of model and zone add up.
+    /// Higher is better. Model and zone weights are added.
     pub weight: u16,
 }
 
@@ -189,7 +188,7 @@ fn weight(weights: &[Weight], name: &Name) -> u16 {
     found.map_or(0, |weight| weight.weight)
 }
 
-/// A part of a device.
+/// A fraction of a device.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -218,7 +217,7 @@ pub fn milli(conditions: &[Condition]) -> u16 {
     share.min().unwrap_or(DEVICE_MILLI)
 }
 
-/// Returns what a lease with these conditions prefers.
+/// Returns the placement preferences, if any.
 #[must_use]
 pub fn preferred(conditions: &[Condition]) -> Option<&Prefer> {
     conditions.iter().find_map(|condition| match condition {
@@ -227,7 +226,7 @@ pub fn preferred(conditions: &[Condition]) -> Option<&Prefer> {
     })
 }
 
-/// Returns what the devices of a lease with these conditions have to be.
+/// Returns the device selector, if any.
 #[must_use]
 pub fn only(conditions: &[Condition]) -> Option<&Only> {
     conditions.iter().find_map(|condition| match condition {
@@ -236,7 +235,7 @@ pub fn only(conditions: &[Condition]) -> Option<&Only> {
     })
 }
 
-/// Returns the labels that the nodes of a lease with these conditions have.
+/// Returns the required node labels.
 #[must_use]
 pub fn labels(conditions: &[Condition]) -> &[Label] {
     let found = conditions.iter().find_map(|condition| match condition {
@@ -246,7 +245,7 @@ pub fn labels(conditions: &[Condition]) -> &[Label] {
     found.unwrap_or_default()
 }
 
-/// Returns by when a lease with these conditions has to start.
+/// Returns the start deadline, if any.
 #[must_use]
 pub fn start_by(conditions: &[Condition]) -> Option<Timestamp> {
     conditions.iter().find_map(|condition| match condition {
@@ -255,7 +254,7 @@ pub fn start_by(conditions: &[Condition]) -> Option<Timestamp> {
     })
 }
 
-/// Returns the reservation that a lease with these conditions claims.
+/// Returns the claimed reservation, if any.
 #[must_use]
 pub fn claimed(conditions: &[Condition]) -> Option<ReservationId> {
     conditions.iter().find_map(|condition| match condition {
@@ -264,7 +263,7 @@ pub fn claimed(conditions: &[Condition]) -> Option<ReservationId> {
     })
 }
 
-/// Returns the price of a share of what costs `micros` as a whole, rounded half up once.
+/// Returns `milli` thousandths of the price `micros`, rounded half up.
 #[must_use]
 pub fn share_of(micros: u64, milli: u16) -> u64 {
     let exact = u128::from(micros) * u128::from(milli);
@@ -277,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_costs_its_part_rounded_half_up() {
+    fn fractional_price_rounds_half_up() {
         for (micros, milli, part) in [
             (2_400_000, 400, 960_000),
             (1, 500, 1),

@@ -1,8 +1,8 @@
-//! Devices: what a node can offer, how healthy it is, and what may be asked of it.
+//! Devices, their capabilities and their health grades.
 
 use crate::id::{DeviceId, Name};
 
-/// What a device is. Kinds beyond GPUs are inventory entries declared in a node's config.
+/// The type of a device. Devices other than GPUs are declared in a node's configuration.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -21,7 +21,7 @@ use crate::id::{DeviceId, Name};
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum DeviceKind {
-    /// A graphics processor that runs CUDA work.
+    /// A CUDA GPU.
     Gpu,
     /// A field-programmable gate array.
     Fpga,
@@ -29,7 +29,7 @@ pub enum DeviceKind {
     Other,
 }
 
-/// A device model such as `h100`: a [`Name`], so it is lower case and safe on screens.
+/// A device model such as `h100`: a lowercase [`Name`], which is safe to print.
 pub type ModelName = Name;
 
 /// One device as its node reported it.
@@ -38,9 +38,9 @@ pub type ModelName = Name;
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Device {
-    /// UUID, the same wherever the device is named.
+    /// The device's UUID.
     pub id: DeviceId,
-    /// What it is.
+    /// The device type.
     pub kind: DeviceKind,
     /// Model, for example `a100`.
     pub model: ModelName,
@@ -48,16 +48,16 @@ pub struct Device {
     pub memory_mib: u32,
     /// CUDA compute capability times ten (80 for 8.0); 0 when unknown.
     pub compute_capability: u16,
-    /// Devices of one node with the same island have full mutual bandwidth.
+    /// The interconnect group. Devices of one node in the same island have full bandwidth to each other.
     pub island: u16,
-    /// NUMA node; `None` when the machine does not say.
+    /// NUMA node; `None` if unknown.
     pub numa: Option<u16>,
 }
 
-/// What a device can do, whatever its model is called.
+/// A device's capabilities, independent of its model name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Traits {
-    /// What it is.
+    /// The device type.
     pub kind: DeviceKind,
     /// Memory in MiB; 0 when the kind has none.
     pub memory_mib: u32,
@@ -66,7 +66,7 @@ pub struct Traits {
 }
 
 impl Device {
-    /// Returns what it can do.
+    /// Returns the device's capabilities.
     #[must_use]
     pub fn traits(&self) -> Traits {
         Traits {
@@ -77,7 +77,7 @@ impl Device {
     }
 }
 
-/// How far a device can be trusted with work.
+/// The health state of a device.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -96,20 +96,20 @@ impl Device {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Grade {
-    /// Takes work.
+    /// Schedulable.
     Healthy,
-    /// Keeps what it runs, takes no new work.
+    /// Unschedulable, but running workloads stay.
     Suspect,
-    /// Memory was in use after its lease ended; takes no work until it is empty.
+    /// Memory is still in use after its lease ended. Unschedulable until the memory is freed.
     Dirty,
     /// Out of the pool until an operator or a reset clears it.
     Quarantined,
-    /// Not there any more: fell off the bus, or its node no longer reports it.
+    /// Fell off the bus, or is no longer reported by its node.
     Missing,
 }
 
 impl Grade {
-    /// Reports whether work on the device must stop and move: it is out of the pool, not merely doubted.
+    /// Whether workloads on the device must stop and migrate.
     #[must_use]
     pub fn ends_work(self) -> bool {
         matches!(self, Self::Quarantined | Self::Missing)

@@ -1,30 +1,30 @@
-//! Why a lease that runs has to leave its devices, though neither it nor they have failed.
+//! Reasons to move a healthy running lease off healthy devices.
 //!
-//! It is stopped with its grace, goes back into the queue, and goes on from its saved state. Append only: a cause is one
-//! box, so that a new one changes the bytes of no other.
+//! A displaced lease is stopped with its grace period, is requeued, and resumes from its checkpoint. [`Cause`] is
+//! append-only. Each variant is boxed, so that adding one does not change the layout of the others.
 
 use crate::id::{LeaseId, ReservationId};
 use crate::{preemption, reservation};
 
-/// The cause.
+/// Why a lease is displaced.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 #[serde(tag = "cause", rename_all = "kebab-case")]
 pub enum Cause {
-    /// Its devices are reserved, and it would not be over in time.
+    /// It would overlap a reservation of its devices.
     Reserved(Box<ReservedCause>),
-    /// It fits elsewhere, or on fewer devices, and a lease that waits then has room.
+    /// Moving or shrinking it makes room for a queued lease.
     Room(Box<RoomCause>),
-    /// It goes on with another number of devices.
+    /// It resumes with a different number of devices.
     Resized(Box<ResizedCause>),
-    /// A lease of a higher priority waits for its devices; from level [`preemption::LEVEL`] on.
+    /// A higher-priority lease preempts it. Requires cluster version [`preemption::LEVEL`].
     Outranked(Box<OutrankedCause>),
 }
 
 impl Cause {
-    /// Returns the lease that room is made for, if it is.
+    /// Returns the queued lease that benefits, if any.
     #[must_use]
     pub fn by(&self) -> Option<LeaseId> {
         match self {
@@ -34,7 +34,7 @@ impl Cause {
         }
     }
 
-    /// Returns the level of the machine's rules from which on it may be a cause.
+    /// Returns the cluster version that this cause requires.
     #[must_use]
     pub fn level(&self) -> u32 {
         match self {
@@ -44,7 +44,7 @@ impl Cause {
     }
 }
 
-/// For whom room is made, and whether that is worth it.
+/// A displacement that makes room for another lease, with its estimated cost and gain.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -59,15 +59,15 @@ impl Cause {
     serde::Deserialize,
 )]
 pub struct RoomCause {
-    /// The lease that waits.
+    /// The queued lease.
     pub by: LeaseId,
-    /// Work that the displaced lease is expected to lose, in device milliseconds.
+    /// Progress that the displaced lease is expected to lose, in device-milliseconds.
     pub cost_device_ms: u64,
-    /// How much earlier the lease that waits is expected to have its devices, in device milliseconds.
+    /// Waiting time that the queued lease is expected to save, in device-milliseconds.
     pub gain_device_ms: u64,
 }
 
-/// Who has a better right, and what that costs.
+/// A priority preemption, with its estimated cost.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -82,13 +82,13 @@ pub struct RoomCause {
     serde::Deserialize,
 )]
 pub struct OutrankedCause {
-    /// The lease that waits.
+    /// The higher-priority lease.
     pub by: LeaseId,
-    /// Work that the displaced lease is expected to lose, in device milliseconds.
+    /// Progress that the displaced lease is expected to lose, in device-milliseconds.
     pub cost_device_ms: u64,
 }
 
-/// How many devices it gets.
+/// A displacement that resizes an elastic lease.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -103,11 +103,11 @@ pub struct OutrankedCause {
     serde::Deserialize,
 )]
 pub struct ResizedCause {
-    /// Devices, if they are still free when its work has stopped.
+    /// The target device count, if the devices are still free once the workload has stopped.
     pub devices: u32,
 }
 
-/// Whose devices they are.
+/// A displacement by a reservation.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,

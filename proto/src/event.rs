@@ -1,6 +1,6 @@
-//! Events: the facts that commands were decided into. State is a fold over them, and subscribers read them.
+//! The events that applied commands produce. The state is a fold over them, and subscribers read them.
 //!
-//! Append only: a tag in [`Event::tag`] is written down here and never used for anything else.
+//! The enum is append-only, and an [`Event::tag`] is never reused.
 
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
@@ -40,22 +40,22 @@ use crate::version::{FLEETS, JOBS, SELF_SERVICE};
 use crate::webhook::Webhook;
 use crate::workload::{Checkpoint, Workload};
 
-/// An event with its place in the log.
+/// An event with its position in the log.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct EventRecord {
     /// Position; strictly increasing, the same on every replica.
     pub cursor: Cursor,
-    /// Stamp of its entry.
+    /// The timestamp of its log entry.
     pub at: Timestamp,
-    /// The request that it answers, if a client made one.
+    /// The client request that caused it, if any.
     pub request: Option<RequestKey>,
-    /// The fact.
+    /// The event.
     pub event: Event,
 }
 
-/// Names one request of one principal for the whole cluster.
+/// A request id scoped to its principal, which makes it unique in the cluster.
 #[derive(
     Debug,
     Clone,
@@ -72,14 +72,14 @@ pub struct EventRecord {
     serde::Deserialize,
 )]
 pub struct RequestKey {
-    /// The bearer's token or the node, as a number.
+    /// The caller's token id or node id.
     pub principal: u64,
     /// The request.
     pub id: RequestId,
 }
 
 impl RequestKey {
-    /// Names the request `id` of `principal`.
+    /// Returns the key of `principal`'s request `id`.
     #[must_use]
     pub fn new(principal: &Principal, id: RequestId) -> Self {
         let principal = match principal {
@@ -90,7 +90,7 @@ impl RequestKey {
     }
 }
 
-/// What one lease's work on a returning node did while the node was not heard.
+/// A workload on a returning node, and how long it was frozen while the node was unreachable.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -110,107 +110,107 @@ impl RequestKey {
 pub struct NodeWork {
     /// The lease.
     pub lease: LeaseId,
-    /// The placement and start that run here.
+    /// The placement.
     pub epoch: Epoch,
-    /// Start within the epoch.
+    /// The attempt within the placement.
     pub attempt: Attempt,
-    /// Time that it was frozen, by the node's boot clock.
+    /// Time spent frozen, on the node's boot clock.
     pub frozen: Span,
 }
 
-/// Everything that can have happened.
+/// A committed change to the replicated state.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum Event {
-    /// Tag 1.
+    /// Tag 1. The cluster was bootstrapped.
     ClusterInitialized {
         /// Random identity.
         cluster: ClusterId,
         /// 0 for a new cluster.
         era: Era,
     },
-    /// Tag 2. A node belongs to the cluster from now on.
+    /// Tag 2. A node joined the cluster.
     NodeJoined {
         /// The node.
         spec: NodeSpec,
-        /// The join token that it used up; `None` for the first node.
+        /// The join token that it used; `None` for the first node.
         token: Option<TokenId>,
     },
-    /// Tag 3. A daemon start was accepted as the node's present one.
+    /// Tag 3. A new incarnation of a node's daemon registered.
     NodeRegistered {
         /// The node.
         node: NodeId,
-        /// The start.
+        /// The new incarnation.
         incarnation: Incarnation,
         /// Its boot.
         boot: BootProof,
-        /// Where it is reached.
+        /// Its address.
         address: NodeAddress,
     },
-    /// Tag 4.
+    /// Tag 4. A node reported its inventory.
     InventoryReported {
         /// The node.
         node: NodeId,
-        /// What it can hold.
+        /// Its devices and capacity.
         inventory: Inventory,
     },
-    /// Tag 5. Unheard; its work may still run.
+    /// Tag 5. A node stopped renewing its node lease. Its workloads may still be running.
     NodeUnreachable {
         /// The node.
         node: NodeId,
-        /// The generation that is not answered any more.
+        /// The node lease generation, which is no longer renewed.
         generation: Generation,
     },
-    /// Tag 6. Its lease has ended; its work is stopped or frozen.
+    /// Tag 6. A node lease expired. The node's workloads are stopped or frozen.
     NodeLost {
         /// The node.
         node: NodeId,
         /// The generation that ended.
         generation: Generation,
     },
-    /// Tag 7. Heard again.
+    /// Tag 7. A node is reachable again.
     NodeReturned {
         /// The node.
         node: NodeId,
-        /// The generation from now on.
+        /// The new node lease generation.
         generation: Generation,
-        /// Its work that goes on, and how long it was frozen.
+        /// The workloads that resume, and how long each was frozen.
         work: Vec<NodeWork>,
     },
-    /// Tag 8.
+    /// Tag 8. A node was cordoned or uncordoned.
     NodeCordoned {
         /// The node.
         node: NodeId,
-        /// False when work is let in again.
+        /// False if it was uncordoned.
         cordoned: bool,
-        /// Why.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 9.
+    /// Tag 9. A node was removed permanently.
     NodeRemoved {
         /// The node.
         node: NodeId,
     },
-    /// Tag 10. A planned silence.
+    /// Tag 10. A node announced a quiet period: planned downtime that does not trigger failover.
     NodeQuieted {
         /// The node.
         node: NodeId,
-        /// When the silence counts again.
+        /// When the period ends.
         until: Timestamp,
     },
-    /// Tag 11.
+    /// Tag 11. The set of Raft voters changed.
     VotersChanged {
         /// Voters, ordered.
         voters: Vec<NodeId>,
     },
-    /// Tag 12.
+    /// Tag 12. A join token was created.
     JoinTokenCreated(JoinToken),
-    /// Tag 13.
+    /// Tag 13. An access token was created.
     AccessTokenCreated(AccessToken),
-    /// Tag 14.
+    /// Tag 14. A join token or access token was revoked.
     TokenRevoked {
         /// The token.
         token: TokenId,
@@ -219,36 +219,36 @@ pub enum Event {
     TenantSet {
         /// The tenant.
         tenant: TenantId,
-        /// What it may hold at once.
+        /// The new quota.
         quota: Quota,
     },
-    /// Tag 16.
+    /// Tag 16. New prices took effect.
     TariffSet(Tariff),
-    /// Tag 17. A lease exists and waits for devices.
+    /// Tag 17. A lease was created and queued.
     LeaseRequested(Box<LeaseRequested>),
-    /// Tag 18. Devices were granted: all members, or none.
+    /// Tag 18. Devices were granted to all ranks atomically.
     PlacementCommitted {
         /// The lease.
         lease: LeaseId,
         /// Generation of the placement.
         epoch: Epoch,
-        /// Fences everything that this placement does.
+        /// The placement's fencing token.
         token: FencingToken,
-        /// All members, ordered by rank.
+        /// One allocation per node, ordered by rank.
         allocations: Vec<Allocation>,
-        /// Rate of all devices together, micro-units for one hour.
+        /// The total rate of all devices, in micro-units per hour.
         micros_per_hour: u64,
-        /// Where the work resumes: the newest proven saved state at this entry, pinned until the next one.
+        /// The checkpoint to resume from: the newest committed one, pinned until the next.
         restore: Option<Checkpoint>,
     },
-    /// Tag 19. Why a lease waits; only when the reason changes.
+    /// Tag 19. A lease remains queued. Emitted only when the reason changes.
     PlacementDeferred {
         /// The lease.
         lease: LeaseId,
-        /// The reason, for a person.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 20.
+    /// Tag 20. A rank is ready to start.
     AllocationPrepared {
         /// The lease.
         lease: LeaseId,
@@ -256,12 +256,12 @@ pub enum Event {
         epoch: Epoch,
         /// The attempt that this one follows.
         follows: Attempt,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
-        /// The start that prepared it.
+        /// The incarnation that prepared it.
         incarnation: Incarnation,
     },
-    /// Tag 21. Every member is prepared and every earlier attempt has ended: its members may start this one.
+    /// Tag 21. An attempt may start: all ranks are prepared, and all earlier attempts have ended.
     StartAccepted {
         /// The lease.
         lease: LeaseId,
@@ -270,7 +270,7 @@ pub enum Event {
         /// The attempt.
         attempt: Attempt,
     },
-    /// Tag 22.
+    /// Tag 22. A rank started.
     AllocationStarted {
         /// The lease.
         lease: LeaseId,
@@ -278,10 +278,10 @@ pub enum Event {
         epoch: Epoch,
         /// The attempt.
         attempt: Attempt,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
     },
-    /// Tag 23. All members run; the meter runs from the stamp of the first activation's entry.
+    /// Tag 23. All ranks are running. Billing starts at the timestamp of the first activation.
     LeaseActivated {
         /// The lease.
         lease: LeaseId,
@@ -289,24 +289,24 @@ pub enum Event {
         epoch: Epoch,
         /// The attempt.
         attempt: Attempt,
-        /// When the lease ends by its terms: set at the first activation, kept by moves and leader changes.
+        /// The expiry. It is set at the first activation, and survives migrations and leader changes.
         expires: Timestamp,
     },
-    /// Tag 24. A member cannot be heard; the meter stands.
+    /// Tag 24. A rank's node is unreachable. Billing pauses.
     LeaseFrozen {
         /// The lease.
         lease: LeaseId,
-        /// The member's node.
+        /// The unreachable node.
         node: NodeId,
     },
-    /// Tag 25. All members are heard again; the meter runs.
+    /// Tag 25. All ranks are reachable again. Billing resumes.
     LeaseThawed {
         /// The lease.
         lease: LeaseId,
         /// The node that came back.
         node: NodeId,
     },
-    /// Tag 26. A member ended; nothing of it runs.
+    /// Tag 26. A rank exited, and none of its processes remain.
     AllocationExited {
         /// The lease.
         lease: LeaseId,
@@ -314,12 +314,12 @@ pub enum Event {
         epoch: Epoch,
         /// The attempt.
         attempt: Attempt,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
-        /// How.
+        /// The exit status.
         exit: Exit,
     },
-    /// Tag 27. The attempt is over and the lease waits for its next start in the same placement.
+    /// Tag 27. An attempt ended. The lease will restart in the same placement.
     AttemptEnded {
         /// The lease.
         lease: LeaseId,
@@ -328,125 +328,125 @@ pub enum Event {
         /// The attempt.
         attempt: Attempt,
     },
-    /// Tag 28. A member is lost; the lease waits for its next placement.
+    /// Tag 28. A rank was lost. The lease waits for a new placement.
     LeaseMigrating {
         /// The lease.
         lease: LeaseId,
-        /// The placement that is given up.
+        /// The abandoned placement.
         epoch: Epoch,
-        /// Why, for a person.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 29. Every member must stop and prove it.
+    /// Tag 29. A lease is ending. Every rank must stop and confirm its exit.
     LeaseEnding {
         /// The lease.
         lease: LeaseId,
-        /// Why.
+        /// The reason.
         reason: EndReason,
     },
-    /// Tag 30. One member's devices are free again.
+    /// Tag 30. A rank's devices were freed.
     AllocationEnded {
         /// The lease.
         lease: LeaseId,
         /// The placement.
         epoch: Epoch,
-        /// The member.
+        /// The rank's node.
         node: NodeId,
     },
-    /// Tag 31. Over, for good.
+    /// Tag 31. A lease reached its terminal state.
     LeaseEnded {
         /// The lease.
         lease: LeaseId,
-        /// Why.
+        /// The reason.
         reason: EndReason,
-        /// Exit code for the tenant: the first failing member's, else 0; `None` when no member ended by itself.
+        /// The exit code of the first failed rank, otherwise 0; `None` if no rank exited by itself.
         exit_code: Option<i32>,
     },
-    /// Tag 32. More time was granted.
+    /// Tag 32. A lease was extended.
     LeaseRenewed {
         /// The lease.
         lease: LeaseId,
-        /// Length of the lease from now on, counted from its first activation.
+        /// The new total duration, from the first activation.
         duration: Span,
-        /// When it ends by its terms; `None` when it never ran.
+        /// The new expiry; `None` if the lease has never run.
         expires: Option<Timestamp>,
     },
-    /// Tag 33. One line of the invoice.
+    /// Tag 33. A lease was charged for one billing interval.
     LeaseCharged(ChargeLine),
-    /// Tag 34. A saved state is proven to be held.
+    /// Tag 34. A checkpoint is durably stored.
     CheckpointCommitted {
         /// The lease.
         lease: LeaseId,
-        /// Who saved it.
+        /// The placement and attempt that saved it.
         fence: Fence,
-        /// The saved state.
+        /// The checkpoint.
         checkpoint: Checkpoint,
     },
-    /// Tag 35.
+    /// Tag 35. A device's health grade changed.
     DeviceGraded {
         /// The device's node.
         node: NodeId,
         /// The change.
         edge: HealthEdge,
     },
-    /// Tag 36.
+    /// Tag 36. A node reported device telemetry.
     RollupReported {
         /// The node.
         node: NodeId,
-        /// A digest for each device.
+        /// One rollup per device.
         rollups: Vec<Rollup>,
     },
-    /// Tag 37.
+    /// Tag 37. A state hash was recorded, so that replicas can detect divergence.
     StateHashRecorded {
         /// The position hashed.
         at: Cursor,
         /// The hash.
         hash: Digest,
     },
-    /// Tag 38.
+    /// Tag 38. The cluster version was raised.
     MachineLevelRaised {
-        /// The level from the next entry on.
+        /// The cluster version, effective from the next entry.
         level: u32,
     },
-    /// Tag 39.
+    /// Tag 39. Cluster time was set.
     TimeSet {
-        /// The time from this entry on.
+        /// The new time.
         time: Timestamp,
     },
-    /// Tag 40.
+    /// Tag 40. Clock skew was detected on a node.
     ClockSuspected {
         /// The node.
         node: NodeId,
-        /// Its wall clock less the median of the voters', in milliseconds.
+        /// Its wall clock minus the voters' median, in milliseconds.
         offset_ms: i64,
     },
-    /// Tag 41.
+    /// Tag 41. A note was added to the event log.
     Annotated {
-        /// What the note is about.
+        /// The note's subject.
         subject: Name,
         /// The note.
         text: String,
     },
-    /// Tag 42. A client's request was refused; remembered, so that a late copy of it is refused too.
+    /// Tag 42. A client's request was rejected. It is recorded so that a delayed duplicate is rejected too.
     RequestRefused {
-        /// Why.
+        /// The reason.
         rejection: Rejection,
     },
-    /// Tag 43. What a lease was requested with beyond its resource request; follows `LeaseRequested`.
+    /// Tag 43. Records a lease's conditions; follows `LeaseRequested`.
     LeaseConditioned {
         /// The lease.
         lease: LeaseId,
         /// The conditions.
         conditions: Vec<Condition>,
     },
-    /// Tag 44. A node is to be emptied; follows its `NodeCordoned`.
+    /// Tag 44. A node began draining; follows `NodeCordoned`.
     NodeDraining {
         /// The node.
         node: NodeId,
-        /// Until when leases may go on there.
+        /// The deadline for its leases to leave.
         until: Timestamp,
     },
-    /// Tag 45. A placement is given up because one of its nodes is drained.
+    /// Tag 45. A lease was evicted from a draining node.
     LeaseEvicted {
         /// The lease.
         lease: LeaseId,
@@ -455,19 +455,19 @@ pub enum Event {
         /// The node.
         node: NodeId,
     },
-    /// Tag 46. Every lease that had a part on the node has proven its end there.
+    /// Tag 46. A drain finished: every lease is confirmed to have stopped on the node.
     NodeDrained {
         /// The node.
         node: NodeId,
     },
-    /// Tag 47. What bounds a tenant beyond its number of devices, all of it.
+    /// Tag 47. A tenant's limits changed.
     LimitsSet {
         /// The tenant.
         tenant: TenantId,
-        /// The bounds, models first, in order.
+        /// All its limits beyond the device quota, sorted with model limits first.
         limits: Vec<Limit>,
     },
-    /// Tag 48. A spot lease gives its placement up to a lease with a better right.
+    /// Tag 48. A spot lease was preempted.
     LeasePreempted {
         /// The spot lease.
         lease: LeaseId,
@@ -476,9 +476,9 @@ pub enum Event {
         /// The lease that waits for its devices.
         by: LeaseId,
     },
-    /// Tag 55. A durable subscription exists.
+    /// Tag 55. A durable subscription was created.
     SubscriptionCreated(Box<Subscription>),
-    /// Tag 56. The reader of a subscription is done with all events up to a position.
+    /// Tag 56. A subscriber acknowledged all events up to a position.
     EventsAcknowledged {
         /// The subscription.
         #[serde(flatten)]
@@ -486,39 +486,39 @@ pub enum Event {
         /// The position.
         through: Cursor,
     },
-    /// Tag 57. A subscription is forgotten.
+    /// Tag 57. A subscription was deleted.
     SubscriptionRemoved {
         /// The subscription.
         #[serde(flatten)]
         key: SubscriptionKey,
     },
-    /// Tag 58. The events of a subscription are posted to a receiver; follows its `SubscriptionCreated`.
+    /// Tag 58. A webhook was created; follows its `SubscriptionCreated`.
     WebhookCreated(Box<Webhook>),
-    /// Tag 59. A webhook's receiver did not take an event; it is tried again.
+    /// Tag 59. A webhook delivery failed and will be retried.
     DeliveryFailed {
         /// The webhook.
         #[serde(flatten)]
         key: SubscriptionKey,
         /// The event.
         event: Cursor,
-        /// How often it was tried.
+        /// The number of attempts.
         attempts: u32,
-        /// What the last try came to, for a person.
+        /// Why the last attempt failed.
         reason: String,
     },
-    /// Tag 60. An event is a dead letter of a webhook: it is not tried any more by itself.
+    /// Tag 60. An event became a dead letter, and is no longer retried automatically.
     DeliveryGivenUp {
         /// The webhook.
         #[serde(flatten)]
         key: SubscriptionKey,
         /// The event.
         event: Cursor,
-        /// How often it was tried.
+        /// The number of attempts.
         attempts: u32,
-        /// What the last try came to, for a person.
+        /// Why the last attempt failed.
         reason: String,
     },
-    /// Tag 61. A dead letter was taken after all.
+    /// Tag 61. A dead letter was delivered.
     DeliveryRecovered {
         /// The webhook.
         #[serde(flatten)]
@@ -526,13 +526,13 @@ pub enum Event {
         /// The event.
         event: Cursor,
     },
-    /// Tag 62. Says nothing; posted to the webhook that it is about, to see whether its receiver takes it.
+    /// Tag 62. A test event, which is delivered to the webhook that it names.
     WebhookTested {
         /// The webhook.
         #[serde(flatten)]
         key: SubscriptionKey,
     },
-    /// Tag 63. A webhook's dead letters are tried once more.
+    /// Tag 63. A retry of a webhook's dead letters was requested.
     DeliveriesRetried {
         /// The webhook.
         #[serde(flatten)]
@@ -540,87 +540,87 @@ pub enum Event {
     },
     /// Tag 80. Devices are reserved for a window of time.
     ReservationMade(Box<Reservation>),
-    /// Tag 81. A reservation has other devices, or none, because some of its own cannot serve it.
+    /// Tag 81. A reservation's devices were replaced because some became unusable.
     ReservationMoved {
         /// The reservation.
         reservation: ReservationId,
-        /// Who pays.
+        /// The owning tenant.
         tenant: TenantId,
-        /// The devices from now on; nothing is charged while there are none.
+        /// The new devices. Empty if there is no replacement, in which case billing pauses.
         allocations: Vec<Allocation>,
-        /// What is wrong with those that it had, for a person.
+        /// Why the previous devices were unusable.
         reason: String,
     },
-    /// Tag 82. What a reservation came to; its end follows.
+    /// Tag 82. A reservation was charged; precedes `ReservationEnded`.
     ReservationCharged(Box<ReservationCharge>),
-    /// Tag 83. A reservation is over.
+    /// Tag 83. A reservation ended.
     ReservationEnded {
         /// The reservation.
         reservation: ReservationId,
-        /// Who paid.
+        /// The owning tenant.
         tenant: TenantId,
-        /// The tenant or an operator gave it back before its time.
+        /// Whether the tenant or an operator cancelled it early.
         cancelled: bool,
     },
-    /// Tag 84. A lease that runs gives its placement up, though nothing has failed.
+    /// Tag 84. A healthy running lease is being stopped and requeued.
     LeaseDisplaced {
         /// The lease.
         lease: LeaseId,
         /// The placement.
         epoch: Epoch,
-        /// Why.
+        /// The cause.
         cause: Cause,
     },
-    /// Tag 85. An elastic lease is to have so many devices at most, from its next placement on.
+    /// Tag 85. An elastic lease was resized, effective from its next placement.
     LeaseResized {
         /// The lease.
         lease: LeaseId,
-        /// Most devices.
+        /// The new maximum device count.
         devices: u32,
     },
-    /// Tag 69. A saved state was not kept: what the work wrote is not a sound checkpoint.
+    /// Tag 69. An invalid checkpoint was skipped.
     CheckpointPassedOver {
         /// The lease.
         lease: LeaseId,
-        /// Who saved it.
+        /// The placement and attempt that saved it.
         fence: Fence,
-        /// The step that its folder is named after.
+        /// The step in its directory name.
         step: u64,
-        /// What is wrong with it, for a person.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Tag 64. A webhook's events are signed with another secret from now on, and posted for as long as another token works.
+    /// Tag 64. A webhook's signing secret was rotated, and its lifetime tied to the caller's token.
     WebhookRotated(Box<Webhook>),
-    /// Tag 86. Leases of a higher priority displace those of a lower one from now on, or no longer.
+    /// Tag 86. The priority preemption policy changed.
     PreemptionSet {
-        /// On which terms; `None` for never.
+        /// The policy; `None` if disabled.
         preemption: Option<Preemption>,
     },
-    /// Tag 87. A node has these labels from now on.
+    /// Tag 87. A node's labels changed.
     NodeLabelled {
         /// The node.
         node: NodeId,
-        /// All of them.
+        /// All its labels.
         labels: Vec<Label>,
     },
-    /// Tag 88. What a reservation was asked for with beyond its resource request; follows `ReservationMade`.
+    /// Tag 88. Records a reservation's conditions; follows `ReservationMade`.
     ReservationConditioned {
         /// The reservation.
         reservation: ReservationId,
-        /// Who pays.
+        /// The owning tenant.
         tenant: TenantId,
         /// The conditions.
         conditions: Vec<Condition>,
     },
-    /// Tag 89. Nothing could be written until now, for want of a leader: what was running then is not charged for that time.
-    /// Precedes the events of the first command after it, in the same entry.
+    /// Tag 89. A quorum outage ended. Running leases are not charged for it. Precedes the events of the first command
+    /// after the outage, in the same entry.
     SilenceEnded {
-        /// Time of the last entry before it.
+        /// The timestamp of the last entry before the outage.
         since: Timestamp,
     },
     /// Tag 90. Optional fields of a lease or node were set; follows the events of the command that carried them.
     FieldsSet(Box<FieldsSet>),
-    /// Tag 91. A placement is given up, on request or because the checkpoint that it was restoring is lost.
+    /// Tag 91. A placement was abandoned, on request or because the checkpoint that it was restoring is lost.
     PlacementAbandoned {
         /// The lease.
         lease: LeaseId,
@@ -647,7 +647,7 @@ pub enum Event {
     },
     /// Tag 95. A tenant's funds or one of its budgets reached another level.
     SpendAlerted(Box<Alert>),
-    /// Tag 96. A tariff is scheduled, or no longer.
+    /// Tag 96. A tariff change was scheduled or cancelled.
     TariffScheduled {
         /// The tariff.
         change: Option<Box<TariffChange>>,
@@ -685,7 +685,7 @@ pub enum Event {
     ServiceConfigured(Box<ServiceConfigured>),
     /// Tag 105. A service's rollout or failures changed.
     ServiceStatusChanged(Box<ServiceStatusChanged>),
-    /// Tag 106. A service should have another number of instances.
+    /// Tag 106. A service's desired instance count changed.
     ServiceScaled(Box<ServiceScaled>),
     /// Tag 107. An instance of a service changed.
     InstanceChanged(Box<InstanceChanged>),
@@ -693,7 +693,7 @@ pub enum Event {
     ServiceKeyChanged(Box<ServiceKeyChanged>),
     /// Tag 109. A gateway's rollup of requests.
     ServiceMetered(Box<ServiceMetered>),
-    /// Tag 110. A service is gone.
+    /// Tag 110. A service was deleted.
     ServiceDeleted(Box<ServiceDeleted>),
     /// Tag 111. A GPU is at risk, a lease is idle, or maintenance has failed.
     HealthWarned(Box<HealthWarning>),
@@ -709,28 +709,28 @@ pub enum Event {
 pub struct LeaseRequested {
     /// The lease.
     pub lease: LeaseId,
-    /// Who pays.
+    /// The owning tenant.
     pub tenant: TenantId,
     /// The project that it belongs to.
     pub project: Option<ProjectId>,
-    /// What the work is.
+    /// The kind of workload.
     pub kind: LeaseKind,
-    /// Label for people.
+    /// A display name.
     pub label: Option<Name>,
-    /// Which devices.
+    /// The requested resources.
     pub request: ResourceRequest,
-    /// On what terms.
+    /// Duration, pricing plan and policies.
     pub terms: Terms,
-    /// What to run.
+    /// The workload to run.
     pub workload: Workload,
-    /// The tariff that its rate is taken from, also after later changes of prices.
+    /// The tariff version that determines its rate, regardless of later price changes.
     pub tariff: u32,
 }
 
 macro_rules! event_table {
     ($($variant:ident $tag:literal $name:literal $topic:ident;)*) => {
         impl Event {
-            /// Every event's tag, name and topic, for documents and filters.
+            /// Every event's tag, name and topic, for documentation and filters.
             pub const TABLE: &'static [(u16, &'static str, Topic)] = &[$(($tag, $name, Topic::$topic)),*];
 
             /// Returns the tag, which goes into the frame's header and is never reused.
@@ -745,7 +745,7 @@ macro_rules! event_table {
                 match self { $(Self::$variant { .. } => $name,)* }
             }
 
-            /// Returns what the event is about.
+            /// Returns the event's topic.
             #[must_use]
             pub fn topic(&self) -> Topic {
                 match self { $(Self::$variant { .. } => Topic::$topic,)* }

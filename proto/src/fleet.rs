@@ -89,7 +89,7 @@ pub struct MaintenanceStep {
     pub cordoned: Option<String>,
 }
 
-/// What an operator asks for.
+/// The parameters of a maintenance run.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceTerms {

@@ -1,8 +1,9 @@
-//! Frames: a value of the vocabulary as bytes with a version, a kind, a length and a checksum.
+//! Versioned, checksummed frames around rkyv archives.
 //!
-//! Layout, all integers little-endian: `magic u16 | version u8 | reserved u8 | kind u16 | reserved u16 | length u32 |
-//! crc32c u32`, then the payload, which starts at a multiple of 16 so that it can be read in place. The checksum
-//! covers the header before it and the payload. Size and checksum are checked before the archive is looked at.
+//! Layout, little-endian:
+//! `magic u16 | version u8 | reserved u8 | kind u16 | reserved u16 | length u32 | crc32c u32`,
+//! then the payload, at offset 16 to allow zero-copy reads. The checksum covers the preceding header fields and the
+//! payload. Length and checksum are verified before the archive is accessed.
 
 use std::cell::RefCell;
 
@@ -24,34 +25,35 @@ pub const HEADER_BYTES: usize = 16;
 /// Alignment of archives in memory.
 pub(crate) const ALIGNMENT: usize = 16;
 
-/// Frames up to this length are made on the desk and copied: aligned room of its own costs a small one more than that.
+/// Frames up to this length are built in the scratch buffer and copied out, which is cheaper than an aligned
+/// allocation.
 const DESK_BYTES_MAX: usize = 64 << 10;
 
 thread_local! {
-    /// Where this thread makes its frames, and reads those that lie unaligned.
+    /// An aligned scratch buffer, for encoding and for decoding unaligned frames.
     static DESK: RefCell<AlignedVec> = RefCell::default();
 }
 
 const MAGIC: u16 = 0x4648;
 
-/// Why bytes are not the frame they were taken for.
+/// Why a frame is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Shorter or longer than its header says.
     #[error("frame of {got} bytes, {expected} expected")]
     Length {
-        /// Bytes given.
+        /// The actual length.
         got: usize,
-        /// Bytes that the header announces, or the least that a frame has.
+        /// The length according to the header, or the minimum frame length.
         expected: usize,
     },
-    /// Larger than any frame may be.
+    /// Over the size limit.
     #[error("frame of {got} bytes is over the limit of {FRAME_BYTES_MAX}")]
     TooLarge {
-        /// Bytes announced.
+        /// The declared length.
         got: usize,
     },
-    /// Not a frame at all.
+    /// The magic number is wrong.
     #[error("not a frame: it starts with {got:#06x}")]
     Magic {
         /// The first two bytes.
@@ -71,18 +73,18 @@ pub enum FrameError {
         /// The kind that was expected.
         expected: u16,
     },
-    /// The bytes changed on their way.
+    /// The frame is corrupt.
     #[error("frame checksum is {got:#010x}, {expected:#010x} expected")]
     Checksum {
         /// Computed.
         got: u32,
-        /// Announced.
+        /// Stored in the header.
         expected: u32,
     },
     /// The payload is not a valid archive.
     #[error("frame payload does not hold the announced type: {reason}")]
     Payload {
-        /// What the validator says.
+        /// The validator's error.
         reason: String,
     },
 }
@@ -90,7 +92,7 @@ pub enum FrameError {
 /// Encodes `value` as a frame of `kind`.
 ///
 /// # Panics
-/// Only when memory cannot be allocated: the vocabulary has no type whose serialisation fails.
+/// Only if allocation fails: serializing a protocol type is otherwise infallible.
 #[must_use]
 pub fn encode<T>(kind: u16, value: &T) -> Bytes
 where
@@ -107,7 +109,7 @@ where
     bytes
 }
 
-/// Encodes `value` as [`encode`] does, behind what `out` holds.
+/// Like [`encode`], but appends to `out`.
 ///
 /// # Panics
 /// As [`encode`].
@@ -124,7 +126,7 @@ where
     }
 }
 
-/// Encodes `value`, which takes about so many `bytes`: a large frame is then not moved while it grows.
+/// Like [`encode`], but preallocates `bytes` for the payload, to avoid reallocating a large frame.
 ///
 /// # Panics
 /// As [`encode`].
@@ -136,23 +138,23 @@ where
     Bytes::from_owner(archive(kind, value, AlignedVec::with_capacity(HEADER_BYTES + bytes)))
 }
 
-/// Writes a frame into `out`, which is empty. The archive goes behind room for its header, and its alignments hold, because the header's
-/// length is a multiple of all of them.
+/// Writes a frame into the empty `out`. The archive stays aligned because the header's length is a multiple of its
+/// alignment.
 fn archive<T>(kind: u16, value: &T, mut out: AlignedVec) -> AlignedVec
 where
     T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, ArchiveError>>,
 {
     out.extend_from_slice(&[0; HEADER_BYTES]);
-    let mut out = rkyv::api::high::to_bytes_in::<_, ArchiveError>(value, out).expect("plain values always serialise");
+    let mut out = rkyv::api::high::to_bytes_in::<_, ArchiveError>(value, out).expect("protocol types always serialize");
     let (head, payload) = out.split_at_mut(HEADER_BYTES);
     write_header(head, kind, payload);
     out
 }
 
-/// Makes a frame of `bytes`, whose first [`HEADER_BYTES`] are room for its header and whose rest is its payload.
+/// Turns `bytes` into a frame in place, by writing the header into its first [`HEADER_BYTES`].
 ///
 /// # Panics
-/// When there is no such room.
+/// If `bytes` is shorter than a header.
 #[must_use]
 pub fn seal(kind: u16, mut bytes: Vec<u8>) -> Bytes {
     let (head, payload) = bytes.split_at_mut(HEADER_BYTES);
@@ -179,7 +181,7 @@ fn write_header(head: &mut [u8], kind: u16, payload: &[u8]) {
     head[12..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Returns the kind and the payload of a frame whose size and checksum hold.
+/// Verifies a frame's header and checksum, and returns its kind and payload.
 ///
 /// # Errors
 /// Any [`FrameError`] but `Kind` and `Payload`.
@@ -213,7 +215,7 @@ pub fn open(frame: &[u8]) -> Result<(u16, &[u8]), FrameError> {
     Ok((u16::from_le_bytes([head[4], head[5]]), payload))
 }
 
-/// Returns the kind of a frame that was checked elsewhere, or is going to be.
+/// Returns a frame's kind without verifying the frame.
 ///
 /// # Errors
 /// [`FrameError::Length`] when the bytes are too short to be a frame.
@@ -225,14 +227,14 @@ pub fn peek_kind(frame: &[u8]) -> Result<u16, FrameError> {
     Ok(u16::from_le_bytes([head[4], head[5]]))
 }
 
-/// Level of the machine's rules from which on proposals go into the log [`trimmed`]: every replica can read them then.
+/// The cluster version from which proposals are [`trimmed`] before they enter the log.
 pub const TRIMMED_LEVEL: u32 = crate::version::TRIMMED_FRAMES;
 
-/// Zeros are left off in pieces of so many bytes.
+/// Trailing zeros are trimmed in blocks of this many bytes.
 const TRIM: usize = 16;
 
-/// Returns a frame without most of the zeros at its end; [`restored`] puts them back. An archived enum takes the room of its largest
-/// variant, so a small command or event ends in a hundred of them.
+/// Strips trailing blocks of zeros; [`restored`] reverses this. An archived enum is padded to its largest variant, so a
+/// small command or event ends in about 100 zeros.
 #[must_use]
 pub fn trimmed(frame: &[u8]) -> &[u8] {
     let mut rest = frame;
@@ -247,12 +249,12 @@ pub fn trimmed(frame: &[u8]) -> &[u8] {
     }
 }
 
-/// Shows `read` a frame as it was before it was [`trimmed`]; the length in its header says how long that is.
+/// Pads a [`trimmed`] frame to the length in its header, and passes it to `read`.
 pub fn restored<R>(frame: &[u8], read: impl FnOnce(&[u8]) -> R) -> R {
     let whole = frame.first_chunk::<HEADER_BYTES>().map_or(0, |head| {
         HEADER_BYTES.saturating_add(u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize)
     });
-    // No longer frame is trimmed, so whoever announces one costs no memory.
+    // Large frames are never trimmed, so a forged length cannot force a large allocation.
     if whole <= frame.len() || whole > DESK_BYTES_MAX {
         return read(frame);
     }
@@ -268,7 +270,7 @@ pub fn restored<R>(frame: &[u8], read: impl FnOnce(&[u8]) -> R) -> R {
 /// Decodes a frame of `kind`.
 ///
 /// # Errors
-/// [`FrameError`] when the bytes are not a whole, unchanged frame of that kind and type.
+/// [`FrameError`] if the frame is truncated, corrupt, or of another kind or type.
 pub fn decode<T>(kind: u16, frame: &[u8]) -> Result<T, FrameError>
 where
     T: rkyv::Archive,
@@ -282,11 +284,11 @@ where
     decode_payload(payload)
 }
 
-/// Returns the payload of a frame of `kind` where it can be read in place: with [`view`], and slice by slice for as long as any is kept.
-/// It is copied only when it does not lie so already.
+/// Verifies a frame of `kind` and returns its payload, aligned for [`view`] and for zero-copy slices. Copies only if it
+/// is unaligned.
 ///
 /// # Errors
-/// As [`decode`], but for `Payload`.
+/// As [`decode`], except `Payload`.
 pub fn hold(kind: u16, frame: &Bytes) -> Result<Bytes, FrameError> {
     let (got, payload) = open(frame)?;
     if got != kind {
@@ -300,7 +302,7 @@ pub fn hold(kind: u16, frame: &Bytes) -> Result<Bytes, FrameError> {
     Ok(Bytes::from_owner(held))
 }
 
-/// Looks at a payload where it lies.
+/// Validates a payload and accesses it in place.
 ///
 /// # Errors
 /// [`FrameError::Payload`] when it is not an archive of the type.
@@ -312,10 +314,10 @@ where
     rkyv::access::<T::Archived, ArchiveError>(payload).map_err(|error| unfit(&error))
 }
 
-/// Makes a value of what was looked at.
+/// Deserializes an archive into an owned value.
 ///
 /// # Errors
-/// [`FrameError::Payload`] when it cannot be made.
+/// [`FrameError::Payload`] if deserialization fails.
 pub fn own<T>(archived: &T::Archived) -> Result<T, FrameError>
 where
     T: rkyv::Archive,
@@ -324,7 +326,7 @@ where
     rkyv::deserialize::<T, ArchiveError>(archived).map_err(|error| unfit(&error))
 }
 
-/// Decodes a payload whose frame was opened.
+/// Decodes a payload returned by [`open`].
 ///
 /// # Errors
 /// [`FrameError::Payload`] when it is not an archive of the type.
@@ -349,7 +351,7 @@ where
     decoded.map_err(|error| unfit(&error))
 }
 
-/// Whether an archive can be read where it lies. Most allocators align what is read from the wire or the disk well enough.
+/// Whether an archive can be read in place. With most allocators, network and disk buffers are aligned.
 fn is_aligned(payload: &[u8]) -> bool {
     payload.as_ptr().align_offset(ALIGNMENT) == 0
 }
@@ -364,7 +366,7 @@ fn checksum(head: &[u8], payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(head), payload)
 }
 
-/// Kinds of frames. Commands and events carry their own tags; everything else has a number here, never reused.
+/// Ranges of frame kinds. Numbers are never reused.
 pub mod kind {
     /// A [`crate::command::Envelope`]: this plus the command's tag.
     pub const COMMAND: u16 = 0x0000;

@@ -71,7 +71,7 @@ pub enum HostFeature {
 }
 
 impl HostReport {
-    /// Returns the features that work.
+    /// Returns the usable features.
     #[must_use]
     pub fn features(&self) -> Vec<HostFeature> {
         let all = self.containers.iter().flat_map(|containers| {

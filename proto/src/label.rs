@@ -1,25 +1,25 @@
-//! Labels of nodes: what operators say of their machines beyond zone and devices, such as `cooling=liquid`.
+//! Node labels, such as `cooling=liquid`.
 //!
-//! A node declares its own, from its configuration; a lease may ask for some. Keys and values are whatever operators name.
-//! The rule: a key has one value on a node, and a cluster takes labels only at [`LEVEL`], when every replica knows them.
+//! A node reports the labels in its configuration, and leases select nodes by them. Operators choose the keys and
+//! values. A node has at most one value per key.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::id::{Name, ParseIdError};
 
-/// Level of the machine's rules from which on nodes have labels.
+/// The cluster version that introduced labels.
 pub const LEVEL: u32 = crate::version::LABELS;
 
-/// Most labels of one node, and most that one lease asks for.
+/// Maximum labels per node, and per node selector.
 pub const LABELS_MAX: usize = 32;
 
 /// One label; `interconnect=nvlink` in text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Label {
-    /// What is said of the node.
+    /// The key, such as `interconnect`.
     pub key: Name,
-    /// How it is there.
+    /// The value, such as `nvlink`.
     pub value: Name,
 }
 
@@ -47,7 +47,7 @@ impl FromStr for Label {
 }
 text_serde!(Label);
 
-/// Reports whether a node with these labels has all that are asked for.
+/// Whether a node's labels include all the required ones.
 #[must_use]
 pub fn has_all(has: &[Label], asked: &[Label]) -> bool {
     asked.iter().all(|label| has.contains(label))
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_read_back_as_they_are_written() {
+    fn labels_round_trip_through_text() {
         let label: Label = "cooling=liquid".parse().expect("a label");
         assert_eq!((label.key.as_str(), label.value.as_str()), ("cooling", "liquid"));
         assert_eq!(label.to_string(), "cooling=liquid");

@@ -1,4 +1,4 @@
-//! Leases: what a tenant asks for, on what terms, and the states a lease goes through.
+//! Lease requests, their terms, and the lease lifecycle.
 
 use crate::device::ModelName;
 use crate::id::{Name, TenantId, ZoneId};
@@ -10,21 +10,21 @@ use crate::workload::Workload;
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct CreateLease {
-    /// Who pays.
+    /// The owning tenant.
     pub tenant: TenantId,
-    /// What the work is.
+    /// The kind of workload.
     pub kind: LeaseKind,
-    /// Label for people, not unique.
+    /// A display name; not unique.
     pub label: Option<Name>,
-    /// Which devices.
+    /// The requested resources.
     pub request: ResourceRequest,
-    /// On what terms.
+    /// Duration, pricing plan and policies.
     pub terms: Terms,
-    /// What to run.
+    /// The workload to run.
     pub workload: Workload,
 }
 
-/// What the work is.
+/// The kind of workload that a lease runs.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -43,15 +43,15 @@ pub struct CreateLease {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum LeaseKind {
-    /// Runs to its end.
+    /// Runs to completion.
     Job,
-    /// Interactive; ends with its user or its time.
+    /// Interactive; runs until its user ends it or it expires.
     Session,
     /// Runs until released; may have instances.
     Service,
 }
 
-/// How the right to devices is priced and how firm it is.
+/// A pricing plan, which also determines whether devices can be reclaimed.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -70,15 +70,15 @@ pub enum LeaseKind {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Plan {
-    /// Per second, never reclaimed for its price class.
+    /// Billed per second, and never reclaimed because of its plan.
     OnDemand,
-    /// Committed for a term, below list price.
+    /// Committed for a period, below list price.
     Reserved,
     /// Market price, reclaimed with notice.
     Spot,
 }
 
-/// What happens to the work when its node's lease runs out.
+/// How a workload is fenced when its node lease expires.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -97,15 +97,15 @@ pub enum Plan {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Isolation {
-    /// Frozen, and thawed if the node returns in time; the default for work with state.
+    /// Frozen, and thawed if the node returns in time. The default for stateful workloads.
     Freeze,
     /// Stopped.
     Stop,
-    /// Goes on: for instances without state or exclusive output.
+    /// Keeps running. For instances without state or exclusive output.
     Keep,
 }
 
-/// How a gang is laid over zones.
+/// How a gang is distributed across zones.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -130,15 +130,15 @@ pub enum Spread {
     Zones,
 }
 
-/// What a tenant asks for.
+/// The resources that a lease or reservation requests.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct ResourceRequest {
-    /// Fewest devices that will do; all of them or none.
+    /// Minimum device count, granted atomically.
     pub devices_min: u32,
-    /// Most devices that are of use; equal to the minimum unless the lease is elastic.
+    /// Maximum device count; equal to the minimum unless the lease is elastic.
     pub devices_max: u32,
     /// Accepted models, best first; empty accepts any.
     pub models: Vec<ModelName>,
@@ -152,39 +152,39 @@ pub struct ResourceRequest {
     pub memory_mib_per_device: u32,
     /// Accepted zones; empty accepts any.
     pub zones: Vec<ZoneId>,
-    /// How a gang is laid over zones.
+    /// How the gang is distributed across zones.
     pub spread: Spread,
 }
 
 impl ResourceRequest {
-    /// Whether it asks for no GPU. Its CPU and memory are then totals, on one node.
+    /// Whether it requests no GPUs. Its CPU and memory are then totals, on one node.
     #[must_use]
     pub fn is_cpu_only(&self) -> bool {
         self.devices_min == 0
     }
 }
 
-/// On what terms.
+/// A lease's duration, pricing plan and policies.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Terms {
-    /// How long, counted from the first start.
+    /// The duration, from the first start.
     pub duration: Span,
-    /// Price class, frozen at the request.
+    /// The pricing plan, fixed at request time.
     pub plan: Plan,
-    /// Most that the lease may cost, in micro-units of the currency; it ends before it would cost more.
+    /// The cost cap, in micro-units of the currency. The lease ends before exceeding it.
     pub cap_micros: Option<u64>,
-    /// What happens when the node's lease runs out.
+    /// How the workload is fenced when its node lease expires.
     pub isolation: Isolation,
     /// Order in the queue; higher first.
     pub priority: u8,
-    /// Time between SIGTERM and SIGKILL at a stop.
+    /// The grace period between SIGTERM and SIGKILL.
     pub grace: Span,
 }
 
-/// Where a lease is. One value, never flags.
+/// The lifecycle state of a lease.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -207,29 +207,29 @@ pub enum LeaseStatus {
     Pending,
     /// Devices are granted, nothing runs yet.
     Placed,
-    /// An attempt was accepted; its members are starting.
+    /// An attempt was accepted, and its ranks are starting.
     Starting,
-    /// All members run.
+    /// All ranks are running.
     Active,
-    /// A member cannot be heard; nobody is charged.
+    /// A rank's node is unreachable. Billing is paused.
     Frozen,
-    /// A member is lost; waits for its next placement.
+    /// A rank was lost. The lease waits for a new placement.
     Migrating,
-    /// Must stop; members still owe proof that they have.
+    /// Stopping, until every rank has confirmed its exit.
     Ending(EndReason),
-    /// Over, for good.
+    /// The terminal state.
     Ended(EndReason),
 }
 
 impl LeaseStatus {
-    /// Reports whether the lease is over for good.
+    /// Whether the lease is in its terminal state.
     #[must_use]
     pub fn is_ended(self) -> bool {
         matches!(self, Self::Ended(_))
     }
 }
 
-/// Why a lease is over.
+/// Why a lease ended.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -248,18 +248,18 @@ impl LeaseStatus {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum EndReason {
-    /// All members ended with exit code 0.
+    /// All ranks exited with code 0.
     Completed,
-    /// A member failed, or could not be started in as many attempts as are allowed.
+    /// A rank failed, or exhausted its launch attempts.
     Failed,
     /// The tenant or an operator released it.
     Released,
-    /// Its time is up.
+    /// Its duration elapsed.
     Expired,
-    /// A lease with a better right took its devices.
+    /// Another lease preempted it.
     Preempted,
     /// Its cost reached the cap.
     Capped,
-    /// It had not started by the time that its tenant named.
+    /// It missed its start deadline.
     NotStarted,
 }

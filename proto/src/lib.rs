@@ -1,15 +1,14 @@
-//! The vocabulary of Holdfast and its bytes: what nodes, clients and logs say to each other.
+//! The types that Holdfast's nodes and clients exchange and store, and their encoding.
 //!
-//! Every other crate speaks in these types. A *command* asks for something (imperative), an *event* is a fact
-//! (past tense), a *rejection* is a deterministic refusal with a stable code. [`frame`] turns a value into
-//! versioned, checksummed bytes and back; no bytes from outside are believed before its checks passed.
+//! A *command* requests a change, an *event* records one, and a *rejection* is a deterministic error with a stable
+//! code. [`frame`] encodes values as versioned, checksummed bytes, and validates untrusted input.
+//!
+//! The crate has no IO, clock, randomness or async code. The state machine is in `holdfast-storage`, and the daemon in
+//! `holdfast-node`.
 //!
 //! # Versioning
-//! The archived layout of a type is fixed by `tests/golden.rs`. Tags of commands, events and rejections are written
-//! down beside the variants and never reused. Records grow through [`fields`]; [`version`] says from which cluster version on.
-//!
-//! # Not here
-//! No IO, no clock, no randomness, no async: rules live in `holdfast-storage`, processes and sockets in `holdfast-node`.
+//! `tests/golden.rs` pins the archived layouts. Tags and rejection codes are never reused. Records are extended through
+//! [`fields`], and [`version`] lists the cluster version that each addition requires.
 
 #[macro_use]
 mod macros;

@@ -1,8 +1,8 @@
-//! Declares the small newtypes that the vocabulary is full of, so that each has the same traits and one text form.
+//! Macros that declare id and counter newtypes with uniform traits and text forms.
 //!
-//! Numbers of 64 bits travel as text in JSON: a reader with IEEE doubles would lose digits above 2^53.
+//! 64-bit ids are strings in JSON, because a reader that uses IEEE doubles loses precision above 2^53.
 
-/// Derives that every type of the vocabulary has: archived by rkyv, and public as JSON.
+/// Implements serde and the OpenAPI schema as a string, through `Display` and `FromStr`.
 macro_rules! text_serde {
     ($name:ident) => {
         #[cfg(feature = "schema")]
@@ -92,7 +92,7 @@ macro_rules! counter {
         #[serde(transparent)]
         pub struct $name(pub $inner);
         impl $name {
-            /// Returns the next one; the counter saturates, which no cluster lives long enough to see.
+            /// Returns the next value. Saturates at a limit that is unreachable in practice.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.saturating_add(1))

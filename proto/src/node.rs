@@ -1,11 +1,11 @@
-//! Nodes: identity, addresses, roles, what they can hold, and the states of a node that can or cannot be heard.
+//! Node identity, addresses, roles, inventory and liveness.
 
 use std::fmt;
 
 use crate::device::Device;
 use crate::id::{BootId, Digest, Name, NodeId, ZoneId};
 
-/// What a node does for the cluster.
+/// A node's role in the cluster.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -32,7 +32,7 @@ pub enum NodeRole {
     Witness,
 }
 
-/// Where a node is reached. One host, three sockets: bulk and renewals never share one with Raft.
+/// A node's host and ports. Bulk transfers and node lease renewals never share a socket with Raft.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -57,27 +57,27 @@ impl fmt::Display for NodeAddress {
     }
 }
 
-/// A node as it joins.
+/// A node's identity and configuration when it joins.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct NodeSpec {
-    /// Identity, born with the data folder.
+    /// The id, generated with the data directory.
     pub node: NodeId,
-    /// Label for people, unique among the nodes present.
+    /// The node's name, unique among current nodes.
     pub label: Name,
     /// Failure domain.
     pub zone: ZoneId,
-    /// What it does for the cluster.
+    /// Its role.
     pub role: NodeRole,
-    /// Where it is reached.
+    /// Its address.
     pub address: NodeAddress,
     /// BLAKE3 digest of the public key, whose first 8 bytes are the id.
     pub key: Digest,
 }
 
-/// How well a node can keep tenants' work apart and stopped.
+/// The mechanism with which a node isolates and freezes workloads.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -104,7 +104,7 @@ pub enum IsolationLevel {
     Descendants,
 }
 
-/// What a node can hold, as one incarnation measured it.
+/// A node's devices and capacity, as measured by one incarnation.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -116,7 +116,7 @@ pub struct Inventory {
     pub cpu_milli: u32,
     /// Memory for tenants, in MiB.
     pub memory_mib: u32,
-    /// How work is kept apart here.
+    /// The workload isolation mechanism.
     pub isolation: IsolationLevel,
     /// Version and build features of the daemon, for example `0.1.0+rules.2.simulate`.
     pub version: String,
@@ -125,7 +125,8 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Returns the highest level of the machine's rules that the node's build knows, as its version says: `+rules.2`.
+    /// Returns the highest cluster version that the node's build supports, from the `+rules.N` suffix of its version.
+    /// Defaults to 1.
     #[must_use]
     pub fn rules(&self) -> u32 {
         let said = self
@@ -137,7 +138,7 @@ impl Inventory {
     }
 }
 
-/// Proof of one daemon start on one boot.
+/// Identifies the boot in which a daemon started.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -161,7 +162,7 @@ pub struct BootProof {
     pub boot_ms: u64,
 }
 
-/// What the cluster knows of a node's lease. Unheard and failed are two states.
+/// A node's liveness, according to its node lease.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -182,12 +183,12 @@ pub struct BootProof {
 pub enum NodeStatus {
     /// Admitted; no incarnation has registered yet.
     Joined,
-    /// Its renewals are answered.
+    /// Its node lease is being renewed.
     Ready,
-    /// Unheard for a while; its work may run until the node lease ends.
+    /// It has missed renewals. Its workloads may run until the node lease expires.
     Unreachable,
-    /// Its lease has surely ended: its work is stopped or frozen, and may be placed elsewhere.
+    /// Its node lease is guaranteed to have expired. Its workloads are stopped or frozen, and may be placed elsewhere.
     Lost,
-    /// Taken out by an operator; its certificate is refused.
+    /// Removed by an operator. Its certificate is rejected.
     Removed,
 }

@@ -1,6 +1,6 @@
-//! Who may issue which command: one table, checked at the edge and again when the command is decided.
+//! Command authorization. It is checked on the receiving node, and again by the state machine.
 //!
-//! An executor speaks for its own node only; what the leader does on its own account must enter through a voter.
+//! A node may report only on itself, and the leader's commands must originate on a voter.
 
 use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
@@ -14,25 +14,26 @@ use crate::setting::Setting;
 use crate::tenant::{Principal, Role};
 use crate::volume::VolumeAction;
 
-/// Who may issue a command.
+/// The principals that may issue a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allowed<'a> {
-    /// Bearers with the operator's role.
+    /// Operator tokens.
     Operator,
-    /// Operators, and bearers bound to this tenant.
+    /// Operators, and this tenant's tokens.
     TenantOf(&'a TenantId),
-    /// Operators, and bearers of any tenant; the rule that decides it checks whose lease it is.
+    /// Operators and any tenant's tokens, or nodes for checkpoint and progress reports. The state machine checks
+    /// ownership.
     LeaseOwner,
-    /// Operators, and bearers of the tenant that the subscription belongs to; with a subscriber's token of all tenants
-    /// those that belong to the cluster.
+    /// Operators, and tokens of the subscription's tenant. `None` is a cluster-wide subscription, which a subscriber
+    /// token without a tenant may use.
     SubscriberOf(Option<&'a TenantId>),
-    /// The node that it is about, by its certificate.
+    /// This node, authenticated by its certificate.
     Node(NodeId),
-    /// A node that votes: the leader's own duties.
+    /// Any voter. Used for the leader's own commands.
     Voter,
     /// Only the first entry of a log.
     Genesis,
-    /// Any bearer; the rule that decides it checks the rest.
+    /// Any bearer token. The state machine checks the rest.
     Bearer,
 }
 
@@ -65,7 +66,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         Command::CreateLeaseWith(create) => Allowed::TenantOf(&create.lease.tenant),
         Command::ReserveDevices(asked) => Allowed::TenantOf(&asked.tenant),
         Command::ReserveDevicesWith(asked) => Allowed::TenantOf(&asked.reserve.tenant),
-        // Whose reservation it is, is decided as it is for leases.
+        // Reservation ownership is checked like lease ownership.
         Command::ReleaseLease { .. }
         | Command::RenewLease { .. }
         | Command::ResizeLease { .. }
@@ -90,7 +91,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::ReportRollup { node, .. } => Allowed::Node(*node),
         Command::ChangeCheckpoints { change, .. } if **change == CheckpointChange::Expire => Allowed::Voter,
         Command::ChangeCheckpoints { .. } => Allowed::LeaseOwner,
-        // Decide checks that the speaker is a member of the lease's placement.
+        // The state machine checks that the node belongs to the lease's placement.
         Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. } => Allowed::LeaseOwner,
         Command::AdmitNode { .. }
         | Command::MarkNodeUnreachable { .. }
@@ -108,7 +109,8 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::DisplaceLease { .. }
         | Command::RecordStateHash { .. }
         | Command::KeepTime
-        // Only the leader can know that every replica has the rules; a person's word for it could stop all others.
+        // Only the leader knows whether every replica supports the version. An operator's mistake could halt the
+        // others.
         | Command::RaiseMachineLevel { .. }
         | Command::ReportClockSuspect { .. } => Allowed::Voter,
     }
@@ -173,7 +175,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
     }
 }
 
-/// Whether only a member of the lease's placement or a holder of its checkpoints may say it, and no person.
+/// Whether the command is restricted to nodes that run the lease or hold its checkpoints.
 fn is_of_member(command: &Command) -> bool {
     match command.split().0 {
         Command::ChangeCheckpoints { change, .. } => {
@@ -187,9 +189,9 @@ fn is_of_member(command: &Command) -> bool {
     }
 }
 
-/// Reports whether `principal` may issue `command`, entered through `origin`; `is_voter` answers for a node.
+/// Whether `principal` may issue `command` through the node `origin`.
 ///
-/// Ownership of a lease and membership of a placement need the state, so the rules check those.
+/// Lease ownership and placement membership depend on the state, so the state machine checks those.
 #[must_use]
 pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_voter: impl Fn(NodeId) -> bool) -> bool {
     let operator = matches!(

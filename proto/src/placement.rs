@@ -1,4 +1,4 @@
-//! Placements: which devices of which nodes a lease has, and how the starts and ends of its members are told.
+//! The per-node allocations of a placement, their exit statuses, and rendezvous ports.
 
 use crate::id::{DeviceId, LeaseId, NodeId};
 
@@ -10,7 +10,7 @@ use crate::id::{DeviceId, LeaseId, NodeId};
 pub struct Allocation {
     /// The node.
     pub node: NodeId,
-    /// Place in the gang, from 0.
+    /// The node's rank in the gang, from 0.
     pub rank: u32,
     /// Devices, ordered.
     pub devices: Vec<DeviceId>,
@@ -20,37 +20,37 @@ pub struct Allocation {
     pub memory_mib: u32,
 }
 
-/// How a member of an attempt ended. Each is proof that nothing of it runs any more.
+/// How a rank exited. Every variant guarantees that none of its processes remain.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Exit {
-    /// The main process ended by itself.
+    /// The main process exited with this code.
     Code(i32),
-    /// A signal ended it.
+    /// Killed by this signal.
     Signal(i32),
-    /// The memory limit ended it; from the cgroup's counter, not from the exit code.
+    /// OOM-killed, according to the cgroup's counter rather than the exit code.
     OutOfMemory,
-    /// It could not be started; the text says which step failed, on what.
+    /// It could not be started. The text names the failed step.
     LaunchFailed(String),
     /// It was prepared and accepted, but never started here and never will be.
     NotStarted,
-    /// The node stopped it because the log said so (release, expiry, newer epoch, a peer's end).
+    /// The node stopped it after a release, an expiry, a newer epoch or another rank's exit.
     Stopped,
-    /// The machine rebooted or the processes vanished; nothing of it is left.
+    /// The machine rebooted or the processes disappeared.
     Vanished,
 }
 
 impl Exit {
-    /// Reports whether the member did all its work.
+    /// Whether the rank exited with code 0.
     #[must_use]
     pub fn is_success(&self) -> bool {
         matches!(self, Self::Code(0))
     }
 
-    /// Reports whether a process must have run to end like this.
+    /// Whether this exit implies that a process ran.
     #[must_use]
     pub fn needs_a_start(&self) -> bool {
         matches!(self, Self::Code(_) | Self::Signal(_) | Self::OutOfMemory)

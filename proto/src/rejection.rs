@@ -1,6 +1,6 @@
-//! Rejections: why a command was refused. Replicated knowledge: every replica refuses the same command the same way.
+//! Rejections of commands. They are deterministic: every replica rejects the same command in the same way.
 //!
-//! The code is stable and public; the text is for people and says what to do next where there is something to do.
+//! Codes are stable and public. Messages are for users, and suggest a next step where there is one.
 //!
 //! Parameters are stored and hashed; `#[error]` texts are not. New variants hold values only, never sentences, so that their
 //! wording can change.
@@ -20,7 +20,7 @@ use crate::lease::LeaseStatus;
 use crate::time::{Span, Timestamp};
 use crate::volume::{VolumeName, VolumeProblem};
 
-/// Why a command was refused.
+/// Why a command was rejected.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -36,7 +36,7 @@ use crate::volume::{VolumeName, VolumeProblem};
 )]
 #[serde(tag = "code", rename_all = "kebab-case")]
 pub enum Rejection {
-    /// The cluster has no first entry yet, or has one already.
+    /// The cluster is not initialized yet, or already is.
     #[error("the cluster is {}; run `holdfast init` on one node only, once", if *initialized { "initialized already" } else { "not initialized" })]
     ClusterState {
         /// Whether it is initialized.
@@ -45,15 +45,15 @@ pub enum Rejection {
     /// This principal, or this node, may not issue this command.
     #[error("{who} may not issue {command}")]
     OriginNotAllowed {
-        /// Who asked.
+        /// The caller.
         who: String,
-        /// What was asked.
+        /// The command's name.
         command: String,
     },
-    /// The request id is older than the cluster remembers, so it cannot tell whether it was executed.
+    /// The request id is older than the deduplication window, so it may already have been executed.
     #[error("the request was made more than {memory} ago; check whether it took effect, then send it with a new id")]
     RequestTooOld {
-        /// How long requests are remembered.
+        /// The deduplication window.
         memory: Span,
     },
     /// The client's clock is far ahead of the cluster's.
@@ -65,11 +65,11 @@ pub enum Rejection {
     /// A value is outside its limits.
     #[error("{field} is {given}; it must be {allowed}")]
     OutOfRange {
-        /// Which value.
+        /// The field's name.
         field: String,
-        /// What was given, shortened.
+        /// The given value, truncated.
         given: String,
-        /// What is allowed.
+        /// The allowed values.
         allowed: String,
     },
     /// No such node.
@@ -84,16 +84,16 @@ pub enum Rejection {
         /// The node.
         node: NodeId,
     },
-    /// A node with this id is there already.
+    /// A node with this id already exists.
     #[error("node {node} has joined already; start it with `holdfast serve`")]
     NodeExists {
         /// The node.
         node: NodeId,
     },
-    /// Another node has this label.
+    /// Another node has this name.
     #[error("another node is labelled {label}; join with --name and a free one")]
     LabelTaken {
-        /// The label.
+        /// The name.
         label: Name,
     },
     /// The node's key does not hash to its id.
@@ -102,24 +102,24 @@ pub enum Rejection {
         /// The node.
         node: NodeId,
     },
-    /// Another start of the daemon has taken over.
+    /// Another incarnation of the daemon has taken over.
     #[error("incarnation {given} of node {node} is not the present one")]
     IncarnationStale {
         /// The node.
         node: NodeId,
-        /// The incarnation that spoke or was replaced.
+        /// The incarnation in the command.
         given: Incarnation,
-        /// The present one.
+        /// The current incarnation.
         present: Option<Incarnation>,
     },
-    /// The node's lease has moved on.
+    /// The node lease generation is not the current one.
     #[error("node {node} is in generation {present}, not {given}")]
     GenerationStale {
         /// The node.
         node: NodeId,
-        /// The generation named.
+        /// The generation in the command.
         given: Generation,
-        /// The present one.
+        /// The current generation.
         present: Generation,
     },
     /// The node is not in the state that the command needs.
@@ -129,27 +129,27 @@ pub enum Rejection {
         node: NodeId,
         /// Its state.
         status: String,
-        /// What the command needs.
+        /// The unmet requirement.
         needed: String,
     },
-    /// The node still has work or a vote.
+    /// The node still has workloads or is a voter.
     #[error("node {node} still {holds}; {next}")]
     NodeInUse {
         /// The node.
         node: NodeId,
-        /// What it holds.
+        /// How the node is in use.
         holds: String,
-        /// What to do.
+        /// The suggested next step.
         next: String,
     },
-    /// A device is named twice, is in another node, or is unknown.
+    /// A device is listed twice, belongs to another node, or is unknown.
     #[error("device {device} of node {node}: {problem}")]
     DeviceConflict {
         /// The node.
         node: NodeId,
         /// The device.
         device: crate::id::DeviceId,
-        /// What is wrong.
+        /// The conflict.
         problem: String,
     },
     /// No such token.
@@ -158,12 +158,12 @@ pub enum Rejection {
         /// The token's public part.
         token: TokenId,
     },
-    /// The token's time is up.
+    /// The token has expired.
     #[error("token {token} expired at {expired}; make a new one with `holdfast token create`")]
     TokenExpired {
         /// The token.
         token: TokenId,
-        /// When.
+        /// Its expiry.
         expired: Timestamp,
     },
     /// The join token admitted a node already.
@@ -171,10 +171,10 @@ pub enum Rejection {
     TokenUsed {
         /// The token.
         token: TokenId,
-        /// Who used it.
+        /// The node that used it.
         by: NodeId,
     },
-    /// The secret is not the token's.
+    /// The secret does not match the token.
     #[error("the secret of token {token} is wrong; copy the whole join line again")]
     TokenWrongSecret {
         /// The token.
@@ -186,17 +186,17 @@ pub enum Rejection {
         /// The token.
         token: TokenId,
     },
-    /// The token is for something else.
+    /// The join token is for another node role.
     #[error("token {token} admits a {admits}, not a {asked}; make one with `holdfast token create --role {asked}`")]
     TokenWrongRole {
         /// The token.
         token: TokenId,
-        /// What it admits.
+        /// The token's role.
         admits: String,
-        /// What was asked.
+        /// The requested role.
         asked: String,
     },
-    /// A token with this public part is there already.
+    /// A token with this id already exists.
     #[error("token {token} exists already; draw another id")]
     TokenExists {
         /// The token.
@@ -208,14 +208,14 @@ pub enum Rejection {
         /// The tenant.
         tenant: TenantId,
     },
-    /// More than the tenant may hold.
+    /// The request exceeds the tenant's device quota.
     #[error(
         "{} asked, {left} left of the quota of tenant {tenant}; release some, or ask an operator for more", devices(*asked)
     )]
     QuotaExceeded {
         /// The tenant.
         tenant: TenantId,
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
         /// Devices left.
         left: u32,
@@ -223,19 +223,19 @@ pub enum Rejection {
     /// No node of the cluster has any of the models.
     #[error("no node has {}; there are {}", list(asked), list(present))]
     ModelUnknown {
-        /// Models asked.
+        /// Models requested.
         asked: Vec<Name>,
         /// Models that exist.
         present: Vec<Name>,
     },
-    /// The cluster could not hold the request even if it were empty.
+    /// The request would not fit even on an idle cluster.
     #[error(
         "{} asked, the most that could ever fit is {most}; ask for fewer, or loosen what limits them (models, zones, one node, CPU, memory): `holdfast gpus` lists what there is", devices(*asked)
     )]
     CannotFit {
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
-        /// The most that this shape could get from an empty cluster.
+        /// The most devices that an idle cluster could provide under the request's constraints.
         most: u32,
     },
     /// A model has no price under the plan.
@@ -246,7 +246,7 @@ pub enum Rejection {
         /// The model.
         model: Name,
     },
-    /// No such lease, or not one of this tenant.
+    /// The lease does not exist, or belongs to another tenant.
     #[error("there is no lease {lease}; `holdfast leases` lists them")]
     LeaseUnknown {
         /// The lease.
@@ -259,30 +259,30 @@ pub enum Rejection {
         lease: LeaseId,
         /// Its state.
         status: LeaseStatus,
-        /// What the command needs.
+        /// The unmet requirement.
         needed: String,
     },
-    /// The placement has moved on.
+    /// The placement is not the current one.
     #[error("{lease} is in epoch {present}, not {given}")]
     EpochStale {
         /// The lease.
         lease: LeaseId,
-        /// The epoch named.
+        /// The epoch in the command.
         given: Epoch,
-        /// The present one.
+        /// The current epoch.
         present: Epoch,
     },
-    /// The attempt is not the one that may do this.
+    /// The attempt is not the current one.
     #[error("{lease} is in attempt {present}, not {given}")]
     AttemptStale {
         /// The lease.
         lease: LeaseId,
-        /// The attempt named.
+        /// The attempt in the command.
         given: Attempt,
-        /// The present one.
+        /// The current attempt.
         present: Attempt,
     },
-    /// The node has no part in the placement.
+    /// The node is not in the lease's placement.
     #[error("node {node} is not a member of {lease}")]
     NotAMember {
         /// The lease.
@@ -290,33 +290,33 @@ pub enum Rejection {
         /// The node.
         node: NodeId,
     },
-    /// The placement would break a rule.
+    /// The placement would violate a constraint.
     #[error("placement of {lease} refused: {problem}")]
     PlacementConflict {
         /// The lease.
         lease: LeaseId,
-        /// What is wrong.
+        /// The violation.
         problem: String,
     },
-    /// The lease was renewed after the proposer looked.
+    /// The lease was renewed after the proposer read it.
     #[error("{lease} was renewed at index {present}, after {given}")]
     RenewalStale {
         /// The lease.
         lease: LeaseId,
-        /// The renewal that the proposer saw.
+        /// Log index of the renewal that the proposer saw.
         given: u64,
-        /// The present one.
+        /// Log index of the latest renewal.
         present: u64,
     },
-    /// The lease's time or money is not up yet.
+    /// The lease has not reached its expiry or cost cap.
     #[error("{lease} is due at {due}, not before")]
     NotDue {
         /// The lease.
         lease: LeaseId,
-        /// When it is.
+        /// When it will.
         due: Timestamp,
     },
-    /// The saved state is older than one that is committed.
+    /// The checkpoint is not newer than the last committed one.
     #[error("checkpoint step {given} of {lease} is not after step {committed}")]
     CheckpointStale {
         /// The lease.
@@ -329,9 +329,9 @@ pub enum Rejection {
     /// The era is not this cluster's.
     #[error("era {given} is not the cluster's era {present}")]
     EraStale {
-        /// The era named.
+        /// The era in the command.
         given: Era,
-        /// The present one.
+        /// The current era.
         present: Era,
     },
     /// The hash of this replica's state differs: replicas have diverged.
@@ -340,23 +340,23 @@ pub enum Rejection {
         /// Log index hashed.
         index: u64,
     },
-    /// The level is not the next one.
+    /// The cluster version cannot follow the current one.
     #[error("machine level is {present}; {given} cannot follow it")]
     LevelNotNext {
-        /// The level named.
+        /// The requested version.
         given: u32,
-        /// The present one.
+        /// The current version.
         present: u32,
     },
-    /// Time cannot go back.
+    /// Cluster time cannot move backwards.
     #[error("time {given} is before the last stamp {last}")]
     TimeBackwards {
-        /// The time named.
+        /// The requested time.
         given: Timestamp,
-        /// The last stamp.
+        /// The last entry's timestamp.
         last: Timestamp,
     },
-    /// No such subscription, or not one of this tenant.
+    /// The subscription does not exist, or belongs to another tenant.
     #[error("there is no subscription {subscription}; `holdfast subscriptions` lists them")]
     SubscriptionUnknown {
         /// The name.
@@ -368,21 +368,21 @@ pub enum Rejection {
         /// The name.
         subscription: Name,
     },
-    /// There are as many as there may be.
+    /// The subscription limit is reached.
     #[error("there are {most} subscriptions, and no more are kept; remove one with `holdfast unsubscribe`")]
     SubscriptionsFull {
-        /// How many there may be.
+        /// The limit.
         most: u32,
     },
-    /// An acknowledgement cannot be taken back.
+    /// The acknowledged position cannot move backwards.
     #[error("events up to {acknowledged} are acknowledged already; {given} is before that")]
     AcknowledgedBeyond {
-        /// The position named.
+        /// The requested position.
         given: Cursor,
-        /// The one that stands.
+        /// The current position.
         acknowledged: Cursor,
     },
-    /// More devices of a model than the tenant may hold.
+    /// The request exceeds the tenant's per-model quota.
     #[error(
         "{} asked, {left} left of what tenant {tenant} may hold of {}; release some, accept other models, or ask an operator for more", devices(*asked), list(models)
     )]
@@ -391,47 +391,47 @@ pub enum Rejection {
         tenant: TenantId,
         /// The models that the request accepts.
         models: Vec<Name>,
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
-        /// The most that is left of one of them.
+        /// The largest remaining quota among those models.
         left: u32,
     },
-    /// More money an hour than the tenant may spend.
+    /// The request exceeds the tenant's hourly spend limit.
     #[error(
         "{} an hour asked, {} left of what tenant {tenant} may spend; release some, ask for less, or ask an operator for more", units(*asked_micros), units(*left_micros)
     )]
     SpendQuotaExceeded {
         /// The tenant.
         tenant: TenantId,
-        /// The least that the request costs, micro-units for one hour.
+        /// The request's minimum cost, in micro-units per hour.
         asked_micros: u64,
-        /// What is left, micro-units for one hour.
+        /// The remaining limit, in micro-units per hour.
         left_micros: u64,
     },
-    /// No such webhook, or not one of this tenant.
+    /// The webhook does not exist, or belongs to another tenant.
     #[error("there is no webhook {webhook}; `holdfast webhook list` lists them")]
     WebhookUnknown {
         /// The name.
         webhook: Name,
     },
-    /// No such reservation, or not one of this tenant, or it is over.
+    /// The reservation does not exist, has ended, or belongs to another tenant.
     #[error("there is no reservation {reservation}; `holdfast reservations` lists them")]
     ReservationUnknown {
         /// The reservation.
         reservation: ReservationId,
     },
-    /// A reservation cannot be made, moved, claimed or ended like this.
+    /// The reservation cannot be created, moved, claimed or ended as requested.
     #[error("{problem}")]
     ReservationConflict {
-        /// What is in the way, and what to do.
+        /// The conflict, and a suggested next step.
         problem: String,
     },
-    /// Somebody else has the lease's devices from some time on.
+    /// The lease would overlap a reservation of its devices.
     #[error("{lease} can last until {until} at most: then its devices are reserved")]
     DevicesReserved {
         /// The lease.
         lease: LeaseId,
-        /// Until when it can last.
+        /// The latest possible expiry.
         until: Timestamp,
     },
     /// The command carries an optional field that does not apply to it.
@@ -443,9 +443,9 @@ pub enum Rejection {
     /// The devices cannot be divided equally among the requested number of nodes.
     #[error("cannot split {} evenly over {nodes} node(s); the GPU count is the total, and must be a fixed multiple of --nodes", device_range(*devices_min, *devices_max))]
     NodesUneven {
-        /// Fewest devices requested.
+        /// Minimum devices requested.
         devices_min: u32,
-        /// Most devices requested.
+        /// Maximum devices requested.
         devices_max: u32,
         /// Nodes requested.
         nodes: u32,
@@ -527,7 +527,7 @@ pub enum Rejection {
         node: NodeId,
         /// The first lease concerned.
         lease: LeaseId,
-        /// How many others are.
+        /// The number of other affected leases.
         others: u32,
         /// Whether another node can take a copy, so that a retry may succeed.
         copying: bool,
@@ -583,7 +583,7 @@ fn device_range(min: u32, max: u32) -> String {
     }
 }
 
-/// Micro-units as people read money: two decimals, more where there are any.
+/// Formats micro-units with two decimals, or more if needed to be exact.
 fn units(micros: u64) -> String {
     crate::billing::display::exact(micros, "")
 }

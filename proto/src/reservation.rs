@@ -1,9 +1,8 @@
-//! Reservations: devices that a tenant has to itself for a window of time, booked ahead.
+//! Advance reservations of devices for a time window.
 //!
-//! A reservation names its devices, so that nobody else is granted one of them for longer than until its window begins.
-//! Leases that claim it run on them, and pay nothing beside it. The rule: it costs its rate for the time that it had its
-//! devices in the window, used or not, and who cancels pays a part of the whole at least: nobody keeps devices from others
-//! for nothing.
+//! A reservation pins specific devices, which other leases may use only until the window begins. Leases that claim it
+//! run on them at no extra charge. It is billed for the time that it held devices within the window, used or not.
+//! Cancelling has a minimum charge, so that blocking capacity is never free.
 
 use crate::condition::Condition;
 use crate::id::{Name, ProjectId, ReservationId, TenantId};
@@ -12,16 +11,16 @@ use crate::placement::Allocation;
 use crate::tariff::amount_micros;
 use crate::time::{Span, Timestamp};
 
-/// Level of the machine's rules from which on there are reservations.
+/// The cluster version that introduced reservations.
 pub const LEVEL: u32 = crate::version::RESERVATIONS;
 
-/// Level of the machine's rules from which on reservations may have conditions.
+/// The cluster version that introduced reservation conditions.
 pub const CONDITIONS_LEVEL: u32 = crate::version::RESERVATION_CONDITIONS;
 
-/// Level of the machine's rules from which on a lease is refused that claims a reservation without a model that it accepts.
+/// The cluster version from which a claim is rejected if the reservation has no model that the lease accepts.
 pub const CLAIM_LEVEL: u32 = crate::version::UNBILLED_OUTAGES;
 
-/// Most reservations that one tenant has at once.
+/// Maximum concurrent reservations per tenant.
 pub const RESERVATIONS_MAX: usize = 64;
 
 /// How far ahead a window may begin, 90 days.
@@ -33,10 +32,10 @@ pub const WINDOW_MS_MIN: u64 = 60_000;
 /// Longest window, 31 days.
 pub const WINDOW_MS_MAX: u64 = 31 * 24 * 3_600_000;
 
-/// Who cancels pays one part in so many of the price of the whole window at least.
+/// The minimum cancellation charge is the price of the whole window divided by this.
 pub const CANCELLED_PART: u64 = 10;
 
-/// A stretch of time; its end is no part of it.
+/// A half-open time interval.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -54,65 +53,64 @@ pub const CANCELLED_PART: u64 = 10;
     serde::Deserialize,
 )]
 pub struct Window {
-    /// Its first moment.
+    /// The start, inclusive.
     pub from: Timestamp,
-    /// The first moment after it.
+    /// The end, exclusive.
     pub until: Timestamp,
 }
 
 impl Window {
-    /// Reports whether the moment lies in it.
+    /// Whether the window contains `at`.
     #[must_use]
     pub fn has(&self, at: Timestamp) -> bool {
         self.from <= at && at < self.until
     }
 
-    /// Returns what both have of time; `None` when they have nothing.
+    /// Returns the intersection, or `None` if it is empty.
     #[must_use]
     pub fn overlap(&self, other: &Self) -> Option<Self> {
         let (from, until) = (self.from.max(other.from), self.until.min(other.until));
         (from < until).then_some(Self { from, until })
     }
 
-    /// Returns how long it is.
+    /// Returns the duration.
     #[must_use]
     pub fn length(&self) -> Span {
         self.until.since(self.from)
     }
 }
 
-/// What a tenant asks to have for itself.
+/// A reservation request.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct ReserveDevices {
-    /// Who pays.
+    /// The owning tenant.
     pub tenant: TenantId,
-    /// Label for people, not unique.
+    /// A display name; not unique.
     pub label: Option<Name>,
-    /// Which devices; as many at most as at least.
+    /// The requested resources. The minimum and maximum device counts must be equal.
     pub request: ResourceRequest,
-    /// When the window begins; at once when that has passed.
+    /// The start of the window. A time in the past means now.
     pub from: Timestamp,
-    /// How long it is.
+    /// The window's duration.
     pub span: Span,
-    /// The devices, as they were planned; checked again when it is decided.
+    /// The planned devices, which the state machine validates again.
     pub allocations: Vec<Allocation>,
 }
 
-/// What a tenant asks to have for itself, under conditions.
+/// A reservation request with conditions.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct ReserveDevicesWith {
     /// The request.
     pub reserve: ReserveDevices,
-    /// What it says beyond that; not empty. What is preferred, what devices have to be, and labels of nodes: the rest is for
-    /// leases only.
+    /// The conditions; not empty. Only preferences, device selectors and node selectors apply to reservations.
     pub conditions: Vec<Condition>,
 }
 
-/// A reservation as it was made.
+/// A reservation.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -120,30 +118,30 @@ pub struct ReserveDevicesWith {
 pub struct Reservation {
     /// Its id.
     pub reservation: ReservationId,
-    /// Who pays.
+    /// The owning tenant.
     pub tenant: TenantId,
     /// The project that it belongs to.
     pub project: Option<ProjectId>,
-    /// Label for people.
+    /// A display name.
     pub label: Option<Name>,
-    /// What was asked for; other devices that meet it may take the place of those that fail.
+    /// The requested resources. Failed devices may be replaced by others that match.
     pub request: ResourceRequest,
-    /// When its devices are the tenant's.
+    /// The reserved window.
     pub window: Window,
-    /// Rate of all devices together, micro-units for one hour; it stays, whatever devices it gets later.
+    /// The total rate of all devices, in micro-units per hour. Replacing devices does not change it.
     pub micros_per_hour: u64,
     /// The devices.
     pub allocations: Vec<Allocation>,
 }
 
 impl Reservation {
-    /// Returns the price of having had its devices for `had` of its window. `None` when it overflows.
+    /// Returns the price of holding the devices for a duration, or `None` on overflow.
     #[must_use]
     pub fn price_micros(&self, had: Span) -> Option<u64> {
         amount_micros(had, self.micros_per_hour)
     }
 
-    /// Returns what is due at least when it is cancelled. Nothing is, when there were no devices that could serve it.
+    /// Returns the minimum cancellation charge, or `None` on overflow. It is 0 while the reservation has no devices.
     #[must_use]
     pub fn cancelled_micros(&self) -> Option<u64> {
         match self.allocations.is_empty() {
@@ -153,20 +151,20 @@ impl Reservation {
     }
 }
 
-/// Other devices for a reservation, in place of those that cannot serve it.
+/// Replaces a reservation's unusable devices.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct MoveReservation {
     /// The reservation.
     pub reservation: ReservationId,
-    /// The devices from now on; none when there are none that could serve it.
+    /// The new devices; empty if there is no replacement.
     pub allocations: Vec<Allocation>,
-    /// What is wrong with those that it had, for a person.
+    /// Why the previous devices were unusable.
     pub reason: String,
 }
 
-/// What a reservation came to.
+/// The charge for a reservation.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -174,13 +172,13 @@ pub struct MoveReservation {
 pub struct ReservationCharge {
     /// The reservation.
     pub reservation: ReservationId,
-    /// Who pays.
+    /// The owning tenant.
     pub tenant: TenantId,
-    /// How long it had its devices in its window.
+    /// How long it held devices within its window.
     pub had: Span,
-    /// Rate of all devices together, micro-units for one hour.
+    /// The total rate of all devices, in micro-units per hour.
     pub micros_per_hour: u64,
-    /// The price of that time, rounded half up once; a part of the whole at least when it was cancelled.
+    /// The price of that time, rounded half up once. If it was cancelled, at least the minimum cancellation charge.
     pub amount_micros: u64,
 }
 
@@ -209,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cancels_pays_a_tenth_at_least_unless_there_were_no_devices() {
+    fn cancellation_costs_ten_percent_unless_no_devices_are_held() {
         let mut reservation = Reservation {
             reservation: ReservationId(1),
             tenant: "blue".parse().unwrap(),

@@ -113,11 +113,11 @@ pub struct Revision {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
-    /// The revision that was asked for last.
+    /// The latest requested revision.
     pub revision: u32,
     /// The last revision that was rolled out completely.
     pub stable: Option<u32>,
-    /// The revision that was asked for has failed too often; the stable one serves, if there is one.
+    /// The requested revision has failed too often; the stable one serves, if there is one.
     pub halted: bool,
     /// Its cost cap or end time was reached.
     pub stopped: bool,
@@ -131,7 +131,7 @@ pub struct ServiceStatus {
     pub retry_at: Timestamp,
     /// The last failure.
     pub problem: Option<String>,
-    /// The revisions that were rolled out, and were neither given up nor rolled back, in ascending order.
+    /// The revisions that were rolled out, and were neither halted nor rolled back, in ascending order.
     #[serde(default, skip_serializing_if = "is_default")]
     pub served: Vec<u32>,
     /// The revisions up to this one are not on probation.
@@ -142,7 +142,7 @@ pub struct ServiceStatus {
     pub probation: Probation,
 }
 
-/// What its node has found out about one start of an instance.
+/// The health of one attempt of an instance, as reported by its node.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceHealth {
@@ -254,7 +254,7 @@ impl Service {
         self.revision(number).filter(|_| !status.stopped && !status.deleting)
     }
 
-    /// Returns the revision that an update builds on: the newest, unless it was given up for an earlier one.
+    /// Returns the revision that an update builds on: the newest, or the stable one if the rollout was halted.
     #[must_use]
     pub fn current(&self) -> Option<&Revision> {
         let status = &self.status;

@@ -81,7 +81,7 @@ pub enum Setting {
     },
     /// A tenant's token creates another with no more rights than it has.
     OwnToken(AccessToken),
-    /// The bearer revokes a token that it manages; revoking its own ends a session.
+    /// The caller revokes a token that it manages; revoking its own ends a session.
     RevokeOwn(TokenId),
     /// A command about fleet health.
     Fleet(FleetAction),

@@ -1,15 +1,14 @@
-//! Silence of the whole cluster: time in which nothing could be written, because no leader had a majority.
+//! Detects quorum outages from gaps in the log, so that they are not billed.
 //!
-//! While leases live, a leader sees to it that its log is never silent for long. So a longer silence proves that none was
-//! there: work stood still soon after the last entry, and nobody pays for it. The rule: a cluster goes by this only from
-//! [`LEVEL`] on, when every replica concludes the same.
+//! While any lease is live, the leader appends an entry at least every [`KEEP_TIME_MS`]. A much longer gap therefore
+//! means that no leader had a quorum, and that workloads froze soon after the last entry.
 
-/// Level of the machine's rules from which on time without a leader is not charged.
+/// The cluster version from which quorum outages are not billed.
 pub const LEVEL: u32 = crate::version::UNBILLED_OUTAGES;
 
-/// Longest time without an entry while leases live and a leader is there, 2 s.
+/// The interval between heartbeat entries in an otherwise idle log, 2 s.
 pub const KEEP_TIME_MS: u64 = 2_000;
 
-/// Shortest silence that counts, 5 s: work goes on for [`crate::limits::NODE_TTL_MS`] without a leader, so what is shorter has
-/// frozen next to nothing; and a disk that stalls for a moment is no silence.
+/// The shortest gap that counts as an outage, 5 s. Workloads run for [`crate::limits::NODE_TTL_MS`] without a leader,
+/// so a shorter gap freezes almost nothing. This also tolerates brief disk stalls.
 pub const SILENCE_MS_MIN: u64 = 5_000;

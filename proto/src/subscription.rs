@@ -1,23 +1,21 @@
-//! Durable subscriptions: a name in the log for a reader of the event stream, and how far that reader has come.
+//! Durable subscriptions: named, replicated positions in the event stream.
 //!
-//! A subscription belongs to a tenant, or to the cluster when its maker sees all tenants. Its position is the last one
-//! that its reader has acknowledged; everything after it is told again until it is acknowledged too. The rule: a
-//! position never goes back, and a cluster takes subscriptions only at [`LEVEL`], when every replica knows them.
+//! A subscription belongs to a tenant, or to the cluster if its creator can see all tenants. Delivery is at least once:
+//! events after the acknowledged position are redelivered until acknowledged. The position never moves backwards.
 
 use crate::id::{Cursor, LeaseId, Name, NodeId, TenantId};
 use crate::topic::Topic;
 
-/// Level of the machine's rules from which on there are subscriptions.
+/// The cluster version that introduced subscriptions.
 pub const LEVEL: u32 = crate::version::SUBSCRIPTIONS;
 
-/// Most subscriptions of one tenant, and of the cluster itself.
+/// Maximum subscriptions per tenant, and maximum cluster-wide subscriptions.
 pub const SUBSCRIPTIONS_MAX: usize = 64;
 
-/// Most types that one filter names.
+/// Maximum event types per filter.
 pub const TYPES_MAX: usize = 64;
 
-/// Which events a subscription is about; an empty list and an absent value ask for nothing, and all that is asked has to
-/// be met.
+/// Selects events. All criteria must match; an empty or unset one matches everything.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -32,9 +30,9 @@ pub const TYPES_MAX: usize = 64;
     serde::Deserialize,
 )]
 pub struct EventFilter {
-    /// Only these topics, in order.
+    /// Only these topics, sorted.
     pub topics: Vec<Topic>,
-    /// Only these types, in order of their names.
+    /// Only these types, sorted by name.
     pub types: Vec<Name>,
     /// Only about this lease.
     pub lease: Option<LeaseId>,
@@ -44,7 +42,7 @@ pub struct EventFilter {
     pub node: Option<NodeId>,
 }
 
-/// Names a subscription for the whole cluster: a name is given once to each tenant.
+/// Identifies a subscription. Names are unique per tenant.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -61,23 +59,23 @@ pub struct EventFilter {
     serde::Deserialize,
 )]
 pub struct SubscriptionKey {
-    /// The tenant that it belongs to; `None` when it is the cluster's.
+    /// The owning tenant; `None` for a cluster-wide subscription.
     pub tenant: Option<TenantId>,
     /// Its name.
     pub subscription: Name,
 }
 
-/// A subscription as it is made.
+/// The definition of a subscription.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Subscription {
-    /// Which one.
+    /// Its tenant and name.
     #[serde(flatten)]
     pub key: SubscriptionKey,
-    /// What it is about.
+    /// The events to deliver.
     pub filter: EventFilter,
-    /// Its first position: it is told what is strictly after this.
+    /// The initial position. Delivery starts strictly after it.
     pub after: Cursor,
 }

@@ -5,7 +5,8 @@ use crate::id::{Cursor, Epoch, LeaseId, Name};
 use crate::lease::Plan;
 use crate::time::{Span, Timestamp};
 
-/// What is metered: an open set, so that a new meter needs no new wire format. [`crate::billing::ledger`] names the meters.
+/// The name of a metered resource. The set is open, so a new meter needs no new wire format. [`crate::billing::ledger`]
+/// lists them.
 pub type Meter = Name;
 
 /// List price of one device model under one plan.
@@ -16,19 +17,19 @@ pub type Meter = Name;
 pub struct Price {
     /// Device model.
     pub model: ModelName,
-    /// Price class.
+    /// Pricing plan.
     pub plan: Plan,
-    /// Micro-units for one device and one hour.
+    /// Micro-units per device-hour.
     pub micros_per_device_hour: u64,
 }
 
-/// The prices in force. A lease freezes its own at placement; a later tariff never changes it.
+/// A versioned price list. A later tariff does not change the rate of an existing lease.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct Tariff {
-    /// Rises with each change.
+    /// Incremented by each change.
     pub version: u32,
     /// ISO 4217 code of the currency.
     pub currency: String,
@@ -36,29 +37,29 @@ pub struct Tariff {
     pub prices: Vec<Price>,
 }
 
-/// One line of an invoice: one stretch of running time at one rate.
+/// An invoice line: one billing interval at one rate.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct ChargeLine {
-    /// The lease that pays.
+    /// The charged lease.
     pub lease: LeaseId,
     /// Placement that ran.
     pub epoch: Epoch,
-    /// What was metered.
+    /// The metered resource.
     pub meter: Meter,
-    /// First moment charged.
+    /// The start of the interval, inclusive.
     pub from: Timestamp,
-    /// First moment not charged any more.
+    /// The end of the interval, exclusive.
     pub until: Timestamp,
-    /// Time inside the stretch that is not charged: frozen, or not proven to have run.
+    /// Unbilled time within the interval, when the lease was frozen or not confirmed to be running.
     pub unpaid: Span,
-    /// Rate of all devices together, micro-units for one hour.
+    /// The total rate of all devices, in micro-units per hour.
     pub micros_per_hour: u64,
     /// `(until - from - unpaid) · micros_per_hour / 3,600,000`, rounded half up once.
     pub amount_micros: u64,
-    /// Position of the event that opened the stretch.
+    /// The position of the event that opened the interval.
     pub opened_at: Cursor,
 }
 
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_affordable_never_costs_more_than_the_cap() {
+    fn affordable_time_never_exceeds_the_cap() {
         for (cap, rate) in [(60_000_000, 24_000_000), (1, 7), (999_999, 1_000_003), (0, 5)] {
             let span = affordable(cap, rate).unwrap();
             assert!(u128::from(span.0) * u128::from(rate) <= u128::from(cap) * 3_600_000);

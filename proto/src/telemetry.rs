@@ -1,4 +1,4 @@
-//! Device telemetry as it enters the log: one digest a minute, and every change of health. Samples stay on the node.
+//! Replicated device telemetry: one rollup per minute, and every health change. Raw samples stay on the node.
 //!
 //! A rollup is about 200 bytes; 1,000 devices write 290 MB a day, where raw samples at 1 Hz would write 8.6 GB.
 
@@ -32,7 +32,7 @@ pub struct Range {
     pub max: i32,
 }
 
-/// Digest of one device over one span. `None` is "this card does not say".
+/// One device's telemetry, aggregated over an interval. `None` means that the device does not report the value.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -42,7 +42,7 @@ pub struct Rollup {
     pub device: DeviceId,
     /// Time covered.
     pub span: Span,
-    /// Samples it rests on; 0 says that the device did not answer.
+    /// The number of samples; 0 if the device did not respond.
     pub samples: u32,
     /// Core temperature, °C.
     pub temperature_c: Option<Range>,
@@ -64,7 +64,7 @@ pub struct Rollup {
     pub remapped_rows: Option<u32>,
     /// A row remap waits for a reset.
     pub remap_pending: Option<bool>,
-    /// A row remap failed; the card must be replaced.
+    /// A row remap failed; the GPU must be replaced.
     pub remap_failed: Option<bool>,
     /// PCIe replays in the span.
     pub pcie_replays: Option<u32>,
@@ -85,7 +85,7 @@ pub const XID_UNCORRECTABLE: u32 = 48;
 /// The Xid with which the driver reports that an error affected only one process.
 pub const XID_CONTAINED: u32 = 94;
 
-/// A change in how far a device can be trusted.
+/// A transition in a device's health grade.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -93,10 +93,10 @@ pub const XID_CONTAINED: u32 = 94;
 pub struct HealthEdge {
     /// The device.
     pub device: DeviceId,
-    /// Its grade from now on.
+    /// The new grade.
     pub grade: Grade,
     /// The driver's fault code, when one caused this.
     pub xid: Option<u32>,
-    /// What was seen, for a person.
+    /// A human-readable reason.
     pub reason: String,
 }

@@ -1,4 +1,4 @@
-//! Tenants, and who may speak for them.
+//! Tenant quotas and limits, roles, principals and tokens.
 
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
@@ -9,7 +9,7 @@ use crate::node::NodeRole;
 use crate::time::Timestamp;
 use crate::{condition, preemption};
 
-/// What a tenant may hold at once.
+/// A tenant's device quota.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -27,17 +27,17 @@ use crate::{condition, preemption};
     serde::Deserialize,
 )]
 pub struct Quota {
-    /// Most devices in all live leases together; the greatest number stands for any number, and is `null` in JSON.
+    /// Maximum devices across all live leases. Unlimited is `null` in JSON, and `u32::MAX` in Rust.
     #[serde(with = "unbounded")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<u32>))]
     pub devices_max: u32,
 }
 
-/// The JSON form of a bound that may be absent: nobody should have to know the greatest number of 32 bits.
+/// Serializes `u32::MAX` (unlimited) as `null`, so that clients need not know the sentinel.
 mod unbounded {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for this form")]
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
     pub(super) fn serialize<S: Serializer>(bound: &u32, serializer: S) -> Result<S::Ok, S::Error> {
         Some(*bound).filter(|bound| *bound != u32::MAX).serialize(serializer)
     }
@@ -47,23 +47,23 @@ mod unbounded {
     }
 }
 
-/// A bound on what a tenant's live leases may have together, beyond the number of devices. Append only: a bound is one
-/// box, so that a new one changes the bytes of no other.
+/// A limit on a tenant's live leases, beyond its device quota. Append-only: each variant is boxed, so that adding one
+/// does not change the layout of the others.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 #[serde(tag = "limit", rename_all = "kebab-case")]
 pub enum Limit {
-    /// On devices of one model.
+    /// Limits the devices of one model.
     Model(Box<ModelLimit>),
-    /// On what they cost.
+    /// Limits the total hourly cost.
     Spend(Box<SpendLimit>),
-    /// On the place in the queue that each may ask for; from level [`preemption::LEVEL`] on.
+    /// Limits each lease's priority. Requires cluster version [`preemption::LEVEL`].
     Priority(Box<PriorityLimit>),
 }
 
-/// Most devices of one model.
+/// A per-model device quota.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -71,23 +71,23 @@ pub enum Limit {
 pub struct ModelLimit {
     /// The model.
     pub model: ModelName,
-    /// Most devices; the greatest number stands for any number, and is `null` in JSON.
+    /// Maximum devices. Unlimited is `null` in JSON, and `u32::MAX` in Rust.
     #[serde(with = "unbounded")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<u32>))]
     pub devices_max: u32,
 }
 
-/// Most that leases may cost while all of them run.
+/// A limit on the hourly cost of a tenant's live leases, as if all were running.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct SpendLimit {
-    /// Micro-units for one hour; `None` for any amount.
+    /// Micro-units per hour; `None` for unlimited.
     pub micros_per_hour_max: Option<u64>,
 }
 
-/// Greatest priority that a lease may be requested with.
+/// The highest priority that a tenant may request.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -98,7 +98,7 @@ pub struct PriorityLimit {
 }
 
 impl Limit {
-    /// Returns the level of the machine's rules from which on it may be set.
+    /// Returns the cluster version that this limit requires.
     #[must_use]
     pub fn level(&self) -> u32 {
         match self {
@@ -107,7 +107,7 @@ impl Limit {
         }
     }
 
-    /// Reports whether it bounds the same as `other`: the one that is set later holds.
+    /// Whether both limit the same quantity, so that setting one replaces the other.
     #[must_use]
     pub fn is_about_the_same(&self, other: &Self) -> bool {
         match (self, other) {
@@ -117,7 +117,7 @@ impl Limit {
         }
     }
 
-    /// Reports whether it bounds anything.
+    /// Whether the limit is finite.
     #[must_use]
     pub fn binds(&self) -> bool {
         match self {
@@ -128,7 +128,7 @@ impl Limit {
     }
 }
 
-/// What the bearer of a token may do.
+/// The permissions of an access token.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -147,13 +147,13 @@ impl Limit {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Everything.
+    /// Full access.
     Operator,
-    /// Leases and reads of one tenant.
+    /// Manages and reads one tenant's resources.
     Tenant,
-    /// The event stream, of one tenant or of all.
+    /// Reads the event stream of one tenant or of all.
     Subscriber,
-    /// Reads, of one tenant or of all.
+    /// Read-only access to one tenant or to all.
     ReadOnly,
     /// `/metrics` and nothing else; from cluster version [`crate::version::FLEETS`].
     Metrics,
@@ -161,7 +161,7 @@ pub enum Role {
     Member,
 }
 
-/// Who issued a command, as authenticated at the edge.
+/// The authenticated issuer of a command.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
 )]
@@ -176,11 +176,11 @@ pub enum Principal {
         /// The tenant it is bound to, if any.
         tenant: Option<TenantId>,
     },
-    /// A node, by its certificate.
+    /// A node, authenticated by its certificate.
     Node(NodeId),
 }
 
-/// An access token as the log knows it: never its secret.
+/// A stored access token. The secret itself is never stored.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -190,19 +190,19 @@ pub struct AccessToken {
     pub token: TokenId,
     /// BLAKE3 digest of the secret, 256 random bits.
     pub secret: Digest,
-    /// What its bearer may do.
+    /// Its permissions.
     pub role: Role,
     /// The tenant it is bound to, if any.
     pub tenant: Option<TenantId>,
     /// The project its leases belong to, if any.
     pub project: Option<ProjectId>,
-    /// What it is for, for people.
+    /// A description of its purpose.
     pub note: String,
-    /// When it stops working.
+    /// Its expiry, if any.
     pub expires: Option<Timestamp>,
 }
 
-/// A join token as the log knows it: admits one node, unless it has the field `uses`.
+/// A stored join token. It admits one node, unless it has the field `uses`.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
@@ -214,6 +214,6 @@ pub struct JoinToken {
     pub secret: Digest,
     /// The role that it admits.
     pub role: NodeRole,
-    /// When it stops working.
+    /// Its expiry.
     pub expires: Timestamp,
 }

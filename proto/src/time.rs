@@ -1,4 +1,4 @@
-//! Time as the log knows it: integer milliseconds, stamped by the leader, never decreasing.
+//! Cluster time: integer milliseconds, which the leader assigns to log entries in non-decreasing order.
 //!
 //! Nothing here reads a clock. Arithmetic saturates, because a time that wraps would expire every lease at once.
 
@@ -32,7 +32,7 @@ impl Timestamp {
         Self(self.0.saturating_add(span.0))
     }
 
-    /// Returns how long after `earlier` this is; zero when it is not after it.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
@@ -40,7 +40,7 @@ impl Timestamp {
 }
 
 impl fmt::Display for Timestamp {
-    /// Writes `2027-01-15T08:00:00Z`, with milliseconds where there are any: texts of refusals are read by people.
+    /// Writes RFC 3339, such as `2027-01-15T08:00:00Z`, with milliseconds if they are nonzero.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (year, month, day) = date(self.0 / 86_400_000);
         let (hour, minute) = (self.0 / 3_600_000 % 24, self.0 / 60_000 % 60);
@@ -100,7 +100,7 @@ impl Span {
 }
 
 impl fmt::Display for Span {
-    /// Writes `2h`, `90s`, `1m30s` or `250ms`: the shortest exact form.
+    /// Writes the nonzero units, such as `2h`, `1m30s` or `250ms`.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (hours, minutes) = (self.0 / 3_600_000, self.0 / 60_000 % 60);
         let (seconds, millis) = (self.0 / 1000 % 60, self.0 % 1000);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_print_as_dates() {
+    fn timestamps_print_as_rfc_3339() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_400_000, "2000-02-29T00:00:00Z"),

@@ -1,6 +1,6 @@
 //! The groups into which event types fall.
 
-/// What an event is about; the closed set that subscribers filter by.
+/// An event category that subscribers can filter by.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug,
@@ -19,7 +19,7 @@
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Topic {
-    /// Requests, terms, ends.
+    /// The lease lifecycle.
     Lease,
     /// Grants, starts, exits, checkpoints.
     Placement,
@@ -29,9 +29,9 @@ pub enum Topic {
     Telemetry,
     /// Prices and charges.
     Billing,
-    /// Tokens, tenants, refused requests.
+    /// Tokens, tenants and rejected requests.
     Security,
-    /// The cluster itself, and who reads its events.
+    /// Cluster settings, subscriptions and webhooks.
     Cluster,
 }
 

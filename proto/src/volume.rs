@@ -139,7 +139,7 @@ pub struct WorkingCopy {
 pub struct Rollback {
     /// The node of the working copy.
     pub node: NodeId,
-    /// When it was given up.
+    /// When the working copy was abandoned.
     pub at: Timestamp,
     /// The files are as they were at this time.
     pub files_from: Timestamp,
@@ -168,19 +168,19 @@ pub struct VolumeStatus {
     /// The node whose directory equals the current snapshot, unless it has been evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clean_on: Option<NodeId>,
-    /// Dirty working copies that were given up. Their nodes save them as extra snapshots when they can.
+    /// Abandoned dirty working copies. Their nodes save them as extra snapshots when they can.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub superseded: Vec<WorkingCopy>,
     /// The last rollback, until a later lease writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<Rollback>,
-    /// What the snapshot of that rollback lacked. Later snapshots inherit the damage, but not the warning.
+    /// The warning of the snapshot used by that rollback. Later snapshots inherit the damage, but not the warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_warning: Option<String>,
     /// Why the last attempt to save the dirty working copy failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// What the current snapshot lacks.
+    /// Describes data missing from the current snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// While the tenant is over its storage quota, the size above which the writer is stopped.

@@ -53,7 +53,7 @@ positional! {
         Payment,
         /// Money paid back to the tenant.
         Payout,
-        /// A credit for work between the last checkpoint and a fault of the platform.
+        /// A credit for the progress lost between the last checkpoint and a platform fault.
         LostWorkCredit,
         /// Takes the tax that a closed month's prices included out of its revenue.
         IncludedTax,
@@ -61,7 +61,7 @@ positional! {
         TrialCredit,
     }
 
-    /// What is billed.
+    /// The billed resource.
     #[derive(Copy, PartialOrd, Ord)]
     #[serde(rename_all = "kebab-case")]
     pub enum Subject {

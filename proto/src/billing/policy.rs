@@ -58,9 +58,9 @@ pub struct Policy {
     /// Tenants' discounts on all GPU prices.
     #[cfg_attr(feature = "schema", schema(value_type = BTreeMap<String, u32>))]
     pub discounts: BTreeMap<TenantId, u32>,
-    /// Whether spot prices follow utilisation.
+    /// Whether spot prices follow utilization.
     pub spot_floating: bool,
-    /// How long before it applies a floating spot price is announced. The current policy's value counts.
+    /// The notice period for a floating spot price. Always read from the current policy.
     pub spot_notice: Span,
     /// How long a spot lease is warned before its GPUs are reclaimed.
     pub reclaim_notice: Span,
@@ -68,9 +68,9 @@ pub struct Policy {
     pub free_first_hour: bool,
     /// Whether missed availability is credited automatically.
     pub sla_credits: bool,
-    /// How long workloads are warned before funds or a budget run out. The current policy's value counts.
+    /// How long workloads are warned before funds or a budget run out. Always read from the current policy.
     pub stop_notice: Span,
-    /// What the tax is called. It counts as it is when a month closes, like the seller and the retention.
+    /// The name of the tax. Like the seller and the retention, it is read when a month closes.
     pub tax_name: String,
     /// The tax rate.
     pub tax_ppm: u32,

@@ -18,7 +18,7 @@ use crate::volume::{VolumeAction, VolumeName};
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
         impl Command {
-            /// Every command's tag and name, for documents and coverage checks.
+            /// Every command's tag and name, for documentation and coverage checks.
             pub const TABLE: &'static [(u16, &'static str)] = &[$(($tag, $name)),*];
 
             /// Returns the tag, which goes into the frame's header and is never reused.
@@ -228,7 +228,8 @@ fn of_setting(setting: &Setting) -> Option<u32> {
     }
 }
 
-/// A name stored as JSON is parsed while its command is decoded. Any other name decodes, and the state machine judges it.
+/// A name stored as JSON is validated while its command is decoded. Other names always decode, and the state machine
+/// validates them.
 fn of_json_name(name: &Name) -> Option<u32> {
     (!name.is_dns_label()).then_some(FLEETS)
 }

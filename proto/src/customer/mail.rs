@@ -71,7 +71,7 @@ named! {
             /// Its currency.
             currency: String,
         },
-        /// A lease that asked for this message has ended.
+        /// A lease that requested this notification has ended.
         Ended {
             /// The lease.
             lease: LeaseId,

@@ -51,7 +51,7 @@ impl Name {
         &self.0
     }
 
-    /// Reports whether the name keeps the alphabet and the length; false only for forged bytes.
+    /// Whether the name's characters and length are valid; false only for forged bytes.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         allows(&self.0)
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_could_hurt_a_screen_or_a_path_are_refused() {
+    fn names_unsafe_for_terminals_or_paths_are_rejected() {
         let ascii = "|-a|a-|.|..|.a|a.|a/b|a\\b|a\nb|a\0b|\u{1b}[2J|a b|a,b|a=b|a\"b|a&b|a%b|=1+1|@a";
         let invisible = [
             "a\u{202e}b",

@@ -6,7 +6,7 @@ use crate::version::{ACCOUNTING, BILLING, FIELDS, READER_DEFAULT, SERVICES, SHAR
 macro_rules! rejection_table {
     ($($variant:ident $code:literal;)*) => {
         impl Rejection {
-            /// Every stable code, for documents and coverage checks.
+            /// Every stable code, for documentation and coverage checks.
             pub const CODES: &'static [&'static str] = &[$($code),*];
 
             /// Returns the stable code.

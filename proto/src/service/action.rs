@@ -39,14 +39,14 @@ pub enum ServiceAction {
     },
     /// Removes an API key.
     RevokeKey(TokenId),
-    /// The leader's autoscaler asks for a number of instances.
+    /// The leader's autoscaler sets the desired instance count.
     Scale {
         /// The number, which the settings bound.
         to: u32,
         /// The measurement behind it.
         reason: String,
     },
-    /// The leader has the next step taken that is due, if there is one.
+    /// The leader triggers the next reconciliation step, if one is due.
     Reconcile,
     /// A node reports on an instance that it runs.
     Report {

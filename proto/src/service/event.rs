@@ -89,7 +89,7 @@ pub struct ServiceMetered {
     pub rollup: Rollup,
 }
 
-/// A service is gone.
+/// A service was deleted.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDeleted {

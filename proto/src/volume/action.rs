@@ -32,7 +32,7 @@ pub enum VolumeAction {
     DeleteSnapshots(Option<u64>),
     /// Makes a snapshot current, unless a lease writes.
     Restore(u64),
-    /// Asks the writer for a snapshot now.
+    /// Requests an immediate snapshot from the writer.
     RequestSnapshot,
     /// Adds a current snapshot that the API has built, unless a lease writes or its parent is no longer current.
     Import(LeaseId, NewSnapshot),
