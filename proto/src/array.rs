@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 pub use crate::gate::TaskId;
 use crate::setting::is_variable_name;
 
-/// Most tasks of an array. Every node keeps a record of each in memory.
+/// Maximum tasks per array. Every node keeps a record of each in memory.
 pub const TASKS_MAX: u32 = 100_000;
-/// Most separate ranges of indexes, and most values of a matrix, so that the request fits in one log entry.
+/// Maximum index ranges, and maximum matrix values, so that the request fits in one log entry.
 const PARTS_MAX: usize = 4_096;
-/// Most variables of a matrix.
+/// Maximum variables per matrix.
 const AXES_MAX: usize = 32;
 
 /// One variable of a matrix.
@@ -115,7 +115,7 @@ pub struct ArraySpec {
     /// The last variable changes fastest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub matrix: Vec<MatrixAxis>,
-    /// Most tasks that run at once.
+    /// Maximum concurrent tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running_max: Option<u32>,
 }

@@ -65,7 +65,7 @@ pub enum Action {
     Rewind {
         /// The right time.
         to: Timestamp,
-        /// What storage and ended reservations were billed for time after it. No rule can read those records.
+        /// Charges for storage and ended reservations after that time. The state machine cannot read those records.
         overbilled: Vec<(Item, u64)>,
     },
 }

@@ -7,7 +7,7 @@ use crate::time::Timestamp;
 
 /// The name of the built-in check, which runs a small CUDA kernel.
 pub const KERNEL: &str = "kernel";
-/// Most results of one node: 16 checks on 64 GPUs or MIG instances. Each change stores them all.
+/// Maximum results per node: 16 checks on 64 GPUs or MIG instances. Each change stores them all.
 pub const RESULTS_MAX: usize = 1_024;
 /// Longest evidence. The whole output stays on the node.
 pub const DETAIL_BYTES_MAX: usize = 300;

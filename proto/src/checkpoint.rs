@@ -15,7 +15,7 @@ pub const KEPT: usize = 3;
 pub const RETENTION_DEFAULT: Span = Span(7 * 24 * 3_600_000);
 /// Longest retention, 90 days. Storage is free by default, so it must end.
 pub const RETENTION_MAX: Span = Span(90 * 24 * 3_600_000);
-/// Most restarts after a workload's own failures. Each leaves a run directory on the node.
+/// Maximum restarts after a workload's own failures. Each leaves a run directory on the node.
 pub const RETRIES_MAX: u32 = 100;
 
 /// Content addressed by its BLAKE3 digest.
@@ -78,10 +78,10 @@ pub struct ShardedCheckpoint {
     pub contents: Option<Box<Contents>>,
 }
 
-/// Most directories in [`Contents::incomplete`].
+/// Maximum directories in [`Contents::incomplete`].
 pub const INCOMPLETE_MAX: usize = 16;
 
-/// What the checkpoint of a whole directory holds.
+/// The contents of a whole-directory checkpoint.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -288,7 +288,7 @@ impl OutputHistory {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckpointChange {
-    /// A member adds a checkpoint.
+    /// A rank adds a checkpoint.
     Commit {
         /// The attempt that wrote it.
         fence: Fence,
@@ -327,7 +327,7 @@ pub enum CheckpointChange {
     },
     /// The leader saw the retention period end.
     Expire,
-    /// A member replaces its rank's outputs; from cluster version [`crate::version::JOBS`].
+    /// A rank replaces its outputs; from cluster version [`crate::version::JOBS`].
     Output {
         /// The attempt that wrote them.
         fence: Fence,
@@ -343,7 +343,7 @@ pub enum CheckpointChange {
         /// The holder whose copy it has verified. Without one, only a fallback checkpoint of a live lease is released.
         verified: Option<NodeId>,
     },
-    /// A member moves the lease off its node, whose disk is full of stored data; from [`crate::version::ACCOUNTING`].
+    /// A rank moves the lease off its node, whose disk is full of stored data; from [`crate::version::ACCOUNTING`].
     Evict {
         /// The attempt.
         fence: Fence,
@@ -353,12 +353,12 @@ pub enum CheckpointChange {
         /// The attempt.
         fence: Fence,
     },
-    /// A member's host is shutting down, so the lease stops, saves and moves; from [`crate::version::ACCOUNTING`].
+    /// A rank's host is shutting down, so the lease stops, saves and moves; from [`crate::version::ACCOUNTING`].
     Evacuate {
         /// The attempt.
         fence: Fence,
     },
-    /// A member's attempt wrote no outputs, so its rank's earlier ones stay; from [`crate::version::ACCOUNTING`].
+    /// A rank's attempt wrote no outputs, so its earlier ones stay; from [`crate::version::ACCOUNTING`].
     KeepOutput {
         /// The attempt.
         fence: Fence,

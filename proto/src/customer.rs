@@ -34,7 +34,7 @@ use crate::tenant::AccessToken;
 pub enum CustomerAction {
     /// An operator replaces the storefront's settings.
     SetStorefront(Storefront),
-    /// A voter has verified a person who signs up. The rule sets the application's status and time, and makes its tenant unique.
+    /// A voter has verified a person who signs up. The state machine sets the application's status and time, and makes its tenant unique.
     SignUp(String, Application, Contact),
     /// An operator approves or rejects a person's application.
     Review(String, bool),
@@ -74,7 +74,7 @@ pub enum CustomerAction {
         payment: String,
         /// Its own reference.
         reference: String,
-        /// What the provider reports.
+        /// The provider's report.
         reversal: Reversal,
     },
     /// A voter has delivered these messages, or has given them up.

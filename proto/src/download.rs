@@ -1,10 +1,10 @@
-//! What nodes download for a lease and then copy from each other: images, inputs and Hugging Face models.
+//! Images, inputs and Hugging Face models, which nodes download for a lease and then copy from each other.
 
 use crate::workload::Workload;
 
 /// The variable that lists a workload's Hugging Face models, each as `NAME[@REVISION]`, separated by commas.
 pub const MODELS_VARIABLE: &str = "HOLDFAST_MODELS";
-/// Most downloads that one node caches. Each of its reports lists them all.
+/// Maximum downloads that one node caches. Each of its reports lists them all.
 pub const CACHED_MAX: usize = 128;
 /// Length of a source ID, a hash of a tenant and a source. It is only a hint, so collisions are harmless.
 pub const SOURCE_ID_BYTES: usize = 16;

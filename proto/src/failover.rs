@@ -1,4 +1,4 @@
-//! Limits of the time for which a lease waits for a silent node before it fails over.
+//! Limits on how long a lease waits for an unreachable node before it fails over.
 
 use crate::time::Span;
 

@@ -3,7 +3,7 @@
 //! rkyv layouts are positional, so released structs are frozen. Everything added since is a member of [`Fields`], which is
 //! stored by name and takes no bytes while unset. Adding a member therefore changes no existing frame or state hash.
 //!
-//! A command carries fields as `Command::Extended`. Its rule emits the released events and then a [`FieldsSet`], which the
+//! A command carries fields as `Command::Extended`. Applying it emits the released events and then a [`FieldsSet`], which the
 //! state machine merges into the entity's fields.
 
 use std::collections::BTreeMap;
@@ -269,7 +269,7 @@ fields! {
     extended_until: Timestamp = version::RESILIENCE;
     /// Node: it is being removed, and gets no vote until this time.
     leaving_until: Timestamp = version::RESILIENCE;
-    /// Lease: it fails over once one of its nodes has been silent for this long, in milliseconds.
+    /// Lease: it fails over once one of its nodes has been unreachable for this long, in milliseconds.
     failover_after_ms: u64 = version::RESILIENCE;
     /// Lease: the node of each rank if it fails over. Empty once it has, or has resumed.
     standby: Vec<NodeId> = version::RESILIENCE;
@@ -327,7 +327,7 @@ impl Fields {
     }
 }
 
-/// What a set of fields belongs to.
+/// The owner of a set of fields.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -16,7 +16,7 @@ pub const EVIDENCE_MAX: usize = 16;
 /// The cordon reason of a node under maintenance.
 pub const CORDON_REASON: &str = "rolling maintenance";
 
-/// What a node sees in one GPU's readings.
+/// A node's assessment of one GPU's readings.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Risk {
@@ -43,7 +43,7 @@ pub struct NodeHealth {
     pub maintainable: bool,
 }
 
-/// What the cluster does about its findings, beyond warning and steering.
+/// Automatic responses to health findings, beyond warnings and placement steering.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -157,7 +157,7 @@ pub enum FleetAction {
     ReportQuiet(NodeId, QuietRanks),
 }
 
-/// What a warning is about.
+/// The kind of a health warning.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -183,11 +183,11 @@ impl WarningKind {
     }
 }
 
-/// Something that a person should look at.
+/// A health finding that needs attention.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthWarning {
-    /// What it is about.
+    /// Its kind.
     pub kind: WarningKind,
     /// The node that found it.
     pub node: NodeId,

@@ -17,7 +17,7 @@ pub struct GangAttempt {
     pub attempt: Attempt,
 }
 
-/// What one rank reports.
+/// One rank's report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Report {

@@ -10,9 +10,9 @@ use crate::id::{LeaseId, Name};
 use crate::json_archive::{self, archive_as_json};
 use crate::lease::EndReason;
 
-/// Most leases that one lease waits for. An array counts as one.
+/// Maximum leases that one lease waits for. An array counts as one.
 pub const DEPENDENCIES_MAX: usize = 256;
-/// Most gated leases of a tenant. The leader looks at each whenever the state changes.
+/// Maximum gated leases per tenant. The leader checks each whenever the state changes.
 pub const GATED_MAX: usize = 1_000;
 
 /// Names a task.
@@ -73,7 +73,7 @@ pub enum GateAction {
     ReleaseTask(TaskId),
 }
 
-/// What has happened to a gate or an array.
+/// A change to a gate or an array.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

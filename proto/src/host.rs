@@ -31,7 +31,7 @@ pub struct HostReport {
     /// The RDMA fabric, while a port is active; from cluster version [`crate::version::SHARDS`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fabric: Option<Fabric>,
-    /// What it can run in containers; from cluster version [`crate::version::JOBS`].
+    /// Its container support; from cluster version [`crate::version::JOBS`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<Containers>,
     /// The URL of its gateway; from cluster version [`crate::version::SERVICES`].
@@ -113,7 +113,7 @@ pub struct SharedDirectory {
     /// Workloads may write to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub writable: bool,
-    /// Who may mount it; every tenant when empty.
+    /// The tenants that may mount it; all if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<TenantId>,
 }
@@ -159,7 +159,7 @@ pub struct RdmaPort {
     pub gpus: Vec<DeviceId>,
 }
 
-/// What the driver reports about one GPU or MIG instance.
+/// Driver-reported details of one GPU or MIG instance.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

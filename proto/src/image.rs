@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Shard;
 
-/// Most variants of one catalog image.
+/// Maximum variants per catalog image.
 pub const VARIANTS_MAX: usize = 32;
-/// Most images that operators can add to the catalog.
+/// Maximum images that operators can add to the catalog.
 pub const CATALOG_MAX: usize = 1_024;
 
 /// A lease's image. A request gives `name`, and `archive` if it uploaded one; the API fills in the rest.

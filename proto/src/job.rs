@@ -1,4 +1,4 @@
-//! What a workload needs beyond its command: code, an image, secrets, data and volumes.
+//! A workload's code, image, secrets, data and volumes.
 //!
 //! Stored as optional fields (see [`crate::fields`]). Callers construct these types, so they gain no members: a new option is a
 //! field of its own.
@@ -11,11 +11,11 @@ use crate::time::Span;
 
 /// Largest upload. Datasets belong in a bucket or a volume.
 pub const UPLOAD_BYTES_MAX: u64 = 10 << 30;
-/// Most files and directories in an upload or in one node's outputs, whose list is one request.
+/// Maximum files and directories in an upload or in one node's outputs, whose list is one request.
 pub const FILES_MAX: usize = 100_000;
 /// Files are cut into chunks of this size, and only unknown chunks are sent.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// Most inputs, outputs or volumes of one lease.
+/// Maximum inputs, outputs or volumes per lease.
 pub const PATHS_MAX: usize = 32;
 
 /// A workload's code, image, secrets and data.

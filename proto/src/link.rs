@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Name;
 
-/// Most ports of one lease, each of which may carry a template.
+/// Maximum ports per lease, each of which may carry a template.
 pub const PORTS_MAX: usize = 8;
-/// Most templates that operators can add.
+/// Maximum templates that operators can add.
 pub const TEMPLATES_MAX: usize = 256;
-/// Most catalog images that start one template by default.
+/// Maximum catalog images that start one template by default.
 pub const DEFAULT_IMAGES_MAX: usize = 32;
 
 /// A web application that runs beside a workload. Its scripts are for `/bin/sh`.
@@ -19,7 +19,7 @@ pub const DEFAULT_IMAGES_MAX: usize = 32;
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Template {
-    /// What people call the program, such as `Jupyter`.
+    /// The program's display name, such as `Jupyter`.
     #[serde(default)]
     pub title: String,
     /// The port of its link.

@@ -33,17 +33,17 @@ use crate::lease::CreateLease;
 pub use crate::service_options::{Access, ORIGINS_MAX, ScalingSignal, ServiceOptions};
 use crate::time::{Span, Timestamp};
 
-/// Most services of one tenant; every node keeps them in memory.
+/// Maximum services per tenant; every node keeps them in memory.
 pub const SERVICES_MAX: usize = 100;
-/// Most instances of one service.
+/// Maximum instances per service.
 pub const INSTANCES_MAX: u32 = 1_000;
-/// Most API keys of one service.
+/// Maximum API keys per service.
 pub const KEYS_MAX: usize = 100;
-/// Most schedules of one service.
+/// Maximum schedules per service.
 pub const SCHEDULES_MAX: usize = 16;
 /// Revisions that are kept for rollbacks, besides those in use.
 pub const REVISIONS_KEPT: usize = 5;
-/// Most requests that one instance serves at once, and most that wait at one gateway.
+/// Maximum concurrent requests per instance, and maximum queued requests per gateway.
 pub const CONCURRENCY_MAX: u32 = 10_000;
 /// Longest of a service's timeouts and holds.
 pub const TIMEOUT_MAX: Span = Span::seconds(86_400);
@@ -68,7 +68,7 @@ impl fmt::Display for ServiceName {
     }
 }
 
-/// What each instance is.
+/// The lease template of a service's instances.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceTemplate {
@@ -105,7 +105,7 @@ pub struct Revision {
     pub index: u64,
     /// When it was created.
     pub created: Timestamp,
-    /// What its instances are.
+    /// The template of its instances.
     pub template: InstanceTemplate,
 }
 
@@ -174,7 +174,7 @@ pub struct Instance {
     pub draining: Option<Timestamp>,
     /// Why it was stopped as unhealthy.
     pub failure: Option<String>,
-    /// Who gets its GPUs once it has drained.
+    /// The recipient of its GPUs once it has drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eviction: Option<Eviction>,
 }
@@ -199,7 +199,7 @@ pub enum Eviction {
 pub struct ApiKey {
     /// The digest of its secret.
     pub secret: Digest,
-    /// What it is for.
+    /// A description of its purpose.
     pub note: String,
     /// When it was created.
     pub created: Timestamp,
@@ -227,7 +227,7 @@ pub struct Service {
     pub instances: BTreeMap<LeaseId, Instance>,
     /// Its API keys.
     pub keys: BTreeMap<TokenId, ApiKey>,
-    /// What its former instances have cost.
+    /// The cost of its former instances.
     pub spent_micros: u64,
     /// Its metered requests.
     pub traffic: Traffic,

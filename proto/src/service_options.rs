@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Span;
 
-/// Most origins that one service lists; gateways search them for each request from a browser.
+/// Maximum origins that one service lists; gateways search them for each request from a browser.
 pub const ORIGINS_MAX: usize = 32;
 const PROBATION_DEFAULT: Span = Span::seconds(600);
 
-/// What the autoscaler sizes a service by.
+/// The metric that drives a service's autoscaler.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -20,7 +20,7 @@ pub enum ScalingSignal {
     Latency,
 }
 
-/// Who may call a service.
+/// A service's access policy.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ServiceAccess))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

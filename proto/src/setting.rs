@@ -21,7 +21,7 @@ use crate::volume::{VolumeAction, VolumeName};
 
 /// Largest secret. It must fit in one environment variable, which Linux limits to 128 KiB.
 pub const SECRET_BYTES_MAX: usize = 32 << 10;
-/// Most secrets of one tenant; every node keeps them in memory.
+/// Maximum secrets per tenant; every node keeps them in memory.
 pub const SECRETS_MAX: usize = 100;
 /// Longest name of a secret.
 pub const SECRET_NAME_BYTES_MAX: usize = 128;
@@ -63,7 +63,7 @@ pub enum Setting {
         /// Best first; none removes it.
         variants: Vec<Variant>,
     },
-    /// A member reports on the lease's image, inputs or outputs.
+    /// A rank reports on the lease's image, inputs or outputs.
     Progress {
         /// The lease.
         lease: LeaseId,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::TokenId;
 use crate::time::Timestamp;
 
-/// Most keys of one tenant; every node keeps them in memory.
+/// Maximum keys per tenant; every node keeps them in memory.
 pub const KEYS_MAX: usize = 256;
 /// Longest public key, with its comment. An RSA key of 8,192 bits takes 1,404 bytes.
 pub const KEY_BYTES_MAX: usize = 2_048;

@@ -54,7 +54,7 @@ pub const RESILIENCE: u32 = 24;
 /// The newest version that this build supports.
 pub const LATEST: u32 = RESILIENCE;
 
-/// What an event reader is assumed to understand unless it states a version: that of the first release.
+/// The version assumed for an event reader that states none: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
 
 /// Returns the version that a reader needs to decode events with this tag.

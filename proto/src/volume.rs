@@ -19,9 +19,9 @@ use crate::image::Image;
 use crate::json_archive::{self, archive_as_json};
 use crate::time::Timestamp;
 
-/// Most volumes, workspaces and saved images of one tenant; every node keeps them in memory.
+/// Maximum volumes, workspaces and saved images per tenant; every node keeps them in memory.
 pub const VOLUMES_MAX: usize = 500;
-/// Most snapshots of one volume, with those that leases read. Each commit logs them all.
+/// Maximum snapshots per volume, with those that leases read. Each commit logs them all.
 pub const SNAPSHOTS_MAX: usize = 64;
 /// Longest [`Volume::request`].
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
@@ -35,7 +35,7 @@ pub const COPIED: &str = "copy";
 /// Names the snapshot of a superseded working copy. It becomes current only if the tenant restores it.
 pub const RECOVERED: &str = "recovered";
 
-/// What a durable directory is for.
+/// The kind of a durable directory.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -65,7 +65,7 @@ impl fmt::Display for VolumeKind {
 pub struct VolumeName {
     /// The owner.
     pub tenant: TenantId,
-    /// What it is.
+    /// Its kind.
     pub kind: VolumeKind,
     /// A tenant's volumes and workspaces share one namespace.
     pub name: Name,
@@ -192,7 +192,7 @@ pub struct VolumeStatus {
     /// Why the last start of a workspace was preempted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preempted: Option<String>,
-    /// What its mirror has; unset until the first attempt ends.
+    /// The state of its mirror; unset until the first attempt ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirrored: Option<MirrorStatus>,
     /// The failure is the tenant's to fix: its files exceed a limit of snapshots.
@@ -230,7 +230,7 @@ pub struct Mount {
     /// The lease is its one writer. Otherwise the lease reads a volume, or gets a private copy of a root.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub writable: bool,
-    /// What a reader gets at every start. The state machine sets it to the snapshot that is current at the request.
+    /// The snapshot that a reader gets at every start. The state machine sets it to the one that is current at the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<u64>,
 }

@@ -1,7 +1,7 @@
-//! The bytes of every command and every event, written down: a replica of tomorrow must read what one of today wrote.
+//! Pins the encoding of every command and event, so that future releases can read existing logs.
 //!
-//! A changed line here is a changed wire format: it needs a new frame version and a reader for the old one.
-//! `UPDATE_GOLDEN=1` writes the files; tags and layouts that were released are only ever added to.
+//! A changed golden line is a wire format change: it needs a new frame version and a reader for the old one.
+//! `UPDATE_GOLDEN=1` rewrites the files. Released tags and layouts are append-only.
 
 #![allow(clippy::unwrap_used)]
 
@@ -54,12 +54,12 @@ fn check(file: &str, lines: impl Iterator<Item = (u16, &'static str, Vec<u8>)>) 
     assert_eq!(
         golden.lines().count(),
         text.lines().count(),
-        "{file} has another number of lines"
+        "{file} has a different number of lines"
     );
 }
 
 #[test]
-fn commands_have_the_bytes_that_were_written_down() {
+fn commands_match_golden_bytes() {
     let envelopes = envelopes();
     let tags: BTreeSet<u16> = envelopes.iter().map(|envelope| envelope.command.tag()).collect();
     let all: BTreeSet<u16> = Command::TABLE.iter().map(|(tag, _)| *tag).collect();
@@ -73,7 +73,7 @@ fn commands_have_the_bytes_that_were_written_down() {
 }
 
 #[test]
-fn events_have_the_bytes_that_were_written_down() {
+fn events_match_golden_bytes() {
     let records = records();
     let tags: BTreeSet<u16> = records.iter().map(|record| record.event.tag()).collect();
     let all: BTreeSet<u16> = Event::TABLE.iter().map(|(tag, _, _)| *tag).collect();
@@ -86,10 +86,9 @@ fn events_have_the_bytes_that_were_written_down() {
     );
 }
 
-/// Seen in other systems: telemetry in the consensus store filled it. Samples stay on their node; what goes into the log is
-/// a digest of a minute.
+/// Raw telemetry would fill the Raft log, so only one rollup per minute is replicated.
 #[test]
-fn an_hour_of_a_thousand_cards_takes_less_than_64_mib_of_the_log() {
+fn an_hour_of_rollups_for_1000_gpus_fits_in_64_mib() {
     let cards = 1_000;
     let command = Command::ReportRollup {
         node: values::NODE,
@@ -100,7 +99,7 @@ fn an_hour_of_a_thousand_cards_takes_less_than_64_mib_of_the_log() {
 }
 
 #[test]
-fn tags_and_names_are_each_given_once() {
+fn tags_and_rejection_codes_are_unique() {
     let commands: BTreeSet<_> = Command::TABLE.iter().map(|(tag, _)| tag).collect();
     let events: BTreeSet<_> = Event::TABLE.iter().map(|(tag, _, _)| tag).collect();
     let codes: BTreeSet<_> = Rejection::CODES.iter().collect();
@@ -110,7 +109,7 @@ fn tags_and_names_are_each_given_once() {
 }
 
 #[test]
-fn frames_read_back_as_what_was_written() {
+fn frames_round_trip() {
     for envelope in envelopes() {
         assert_eq!(Envelope::decode(&envelope.encode()).unwrap(), envelope);
     }
@@ -120,7 +119,7 @@ fn frames_read_back_as_what_was_written() {
 }
 
 #[test]
-fn a_frame_without_the_zeros_at_its_end_is_restored_to_the_byte() {
+fn trimmed_frames_are_restored_exactly() {
     let frames = envelopes().into_iter().map(|envelope| envelope.encode());
     let mut saved = 0;
     for frame in frames.chain(records().into_iter().map(|record| record.encode())) {
@@ -128,7 +127,7 @@ fn a_frame_without_the_zeros_at_its_end_is_restored_to_the_byte() {
         saved += frame.len() - trimmed.len();
         frame::restored(trimmed, |restored| assert_eq!(restored, frame));
         frame::restored(&frame, |restored| assert_eq!(restored, frame));
-        // What was cut further lacks more than zeros, and fails its checksum.
+        // Truncating further removes nonzero bytes, which the checksum detects.
         let short = frame::restored(&trimmed[..trimmed.len() - 16], |restored| {
             frame::open(restored).map(drop)
         });
@@ -137,9 +136,9 @@ fn a_frame_without_the_zeros_at_its_end_is_restored_to_the_byte() {
     assert!(saved > 0);
 }
 
-/// A header that announces more than is there is no reason to take memory.
+/// A forged length in the header must not cause an allocation.
 #[test]
-fn no_more_is_restored_than_could_have_been_trimmed() {
+fn restoring_ignores_oversized_lengths_and_short_headers() {
     let mut frame = envelopes()[0].encode().to_vec();
     frame[8..12].copy_from_slice(&(1_u32 << 30).to_le_bytes());
     frame::restored(&frame, |restored| assert_eq!(restored.len(), frame.len()));
@@ -147,7 +146,7 @@ fn no_more_is_restored_than_could_have_been_trimmed() {
 }
 
 #[test]
-fn json_reads_back_as_what_was_written_and_names_its_type() {
+fn json_round_trips_with_its_type_tag() {
     for envelope in envelopes() {
         let json = serde_json::to_value(&envelope).unwrap();
         assert_eq!(json["command"]["command"], envelope.command.name());
@@ -160,7 +159,7 @@ fn json_reads_back_as_what_was_written_and_names_its_type() {
     }
 }
 
-/// A small generator; the only source of variety here.
+/// A linear congruential generator, which keeps the tests deterministic.
 fn step(seed: &mut u64) -> usize {
     *seed = seed
         .wrapping_mul(6_364_136_223_846_793_005)
@@ -168,7 +167,7 @@ fn step(seed: &mut u64) -> usize {
     (*seed >> 33) as usize
 }
 
-/// Damages bytes in one of the ways that disks, networks and attackers do.
+/// Applies one random corruption: a truncation, extension, splice, overwrite, deletion or bit flip.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], seed: &mut u64) {
     let at = step(seed) % bytes.len().max(1);
     match step(seed) % 6 {
@@ -189,7 +188,7 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], seed: &mut u64) {
 const MUTANTS: usize = 400;
 
 #[test]
-fn damaged_frames_are_refused_and_never_panic() {
+fn corrupt_frames_are_rejected_without_panic() {
     let frames: Vec<Vec<u8>> = envelopes().iter().map(|one| one.encode().to_vec()).collect();
     let mut seed = 1;
     for frame in &frames {
@@ -198,7 +197,7 @@ fn damaged_frames_are_refused_and_never_panic() {
             let other = &frames[step(&mut seed) % frames.len()];
             mutate(&mut damaged, other, &mut seed);
             if damaged != *frame {
-                // The checksum covers header and payload, so nothing that differs is believed.
+                // The checksum covers the header and the payload, so any change is detected.
                 assert!(Envelope::decode(&damaged).is_err());
                 let _ = EventRecord::decode(&damaged);
             }
@@ -207,7 +206,7 @@ fn damaged_frames_are_refused_and_never_panic() {
 }
 
 #[test]
-fn damaged_payloads_under_a_right_checksum_never_panic() {
+fn corrupt_payloads_with_valid_checksums_never_panic() {
     let commands: Vec<Vec<u8>> = envelopes().iter().map(|one| one.encode().to_vec()).collect();
     let events: Vec<Vec<u8>> = records().iter().map(|one| one.encode().to_vec()).collect();
     let (mut seed, mut believed) = (2, 0);
@@ -219,7 +218,7 @@ fn damaged_payloads_under_a_right_checksum_never_panic() {
                 let other = &frames[step(&mut seed) % frames.len()][HEADER_BYTES..];
                 mutate(&mut damaged, other, &mut seed);
                 let forged = frame::encode_payload(kind, &damaged);
-                // What is believed is a value like any other: it has a text and bytes of its own.
+                // Any value that decodes must also format and round-trip.
                 if let Ok(envelope) = Envelope::decode(&forged) {
                     believed += 1;
                     let _ = format!("{envelope:?}");
@@ -235,12 +234,12 @@ fn damaged_payloads_under_a_right_checksum_never_panic() {
     }
     assert!(
         believed > 1000,
-        "only {believed} forged frames got past the checks, so little was tried"
+        "only {believed} forged frames passed validation, too few for a meaningful test"
     );
 }
 
 #[test]
-fn a_tag_that_does_not_match_its_content_is_refused() {
+fn mismatched_frame_kind_is_rejected() {
     for envelope in envelopes() {
         let frame = envelope.encode();
         let (kind, payload) = frame::open(&frame).unwrap();
@@ -250,7 +249,7 @@ fn a_tag_that_does_not_match_its_content_is_refused() {
 }
 
 #[test]
-fn a_command_over_the_limit_is_refused_before_it_is_read() {
+fn oversized_command_is_rejected_before_decoding() {
     let payload = vec![0; holdfast_proto::limits::COMMAND_BYTES_MAX];
     let frame = frame::encode_payload(34, &payload);
     assert!(matches!(Envelope::decode(&frame), Err(FrameError::TooLarge { .. })));

@@ -1,8 +1,8 @@
-//! Keeps this node's certificate young: a voter signs a new one itself, any other node asks the voters.
+//! Renews this node's certificate. A node with the CA key signs its own, and any other requests one from a voter.
 //!
-//! Certificates last a year, and a new one is due after half of it. Nodes let each other in whatever the date, so a node or a whole
-//! cluster that was off for longer renews like any other, and needs no hand. The rule: a node is given a certificate only for the key
-//! that it has proven on its connection, and for the host that the log records for it.
+//! Certificates last a year and are renewed halfway through. Peers ignore validity dates, so a node or cluster that was
+//! offline past expiry still renews automatically. A certificate is issued only for the key that authenticated the
+//! connection, and for the host that the log records for that node.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -32,16 +32,16 @@ use crate::context::Shared;
 
 /// How often the certificate is checked. Clients cannot connect for this long after a step of the clock invalidates it.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Wait after a renewal that did not help, because the signer's clock disagrees with this node's.
+/// Backoff after a renewal that did not help, because of clock skew between this node and the signer.
 const SKEWED_WAIT: Duration = Duration::from_secs(300);
-/// Wait before the voters are asked again.
+/// Backoff after a failed renewal.
 const AGAIN: Duration = Duration::from_secs(10);
-/// Time for one of them to answer.
+/// Timeout of a signing request to one voter.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 /// An operator may add the previous CA key to a voter at any time, and that voter's removal waits until it has spread.
 const PREVIOUS_KEY_EVERY: Duration = Duration::from_secs(3);
 
-/// Kinds of frames.
+/// Frame kinds.
 pub mod kind {
     use holdfast_proto::frame::kind::NODE;
 
@@ -51,23 +51,22 @@ pub mod kind {
     pub(super) const SIGNED: u16 = NODE + 0x81;
 }
 
-/// Asks a voter for a new certificate.
+/// A certificate signing request to a voter.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Asked {
-    /// The asker's public key (SubjectPublicKeyInfo, DER).
+    /// The requesting node's public key (SubjectPublicKeyInfo, DER).
     public_key: Vec<u8>,
-    /// The host under which it is reached.
+    /// Its advertised host.
     host: String,
 }
 
-/// The answer.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Signed {
     /// The certificate, DER.
     certificate: Vec<u8>,
 }
 
-/// Signs certificates, on a node that holds the authority's key.
+/// Renews this node's certificate, and signs those of peers if this node has the CA key.
 pub struct Signer {
     identity: Arc<Identity>,
     folder: PathBuf,
@@ -79,7 +78,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// `folder` is the node's identity directory, and `host` the name under which it is reached.
+    /// `folder` is the node's identity directory, and `host` its advertised host.
     pub fn new(identity: Arc<Identity>, folder: PathBuf, host: String, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
             identity,
@@ -91,7 +90,7 @@ impl Signer {
         })
     }
 
-    /// Renews this node's own certificate whenever that is due, until the node ends.
+    /// Spawns the renewal loop for this node's certificate.
     pub fn start(self: Arc<Self>, shared: &Shared) {
         let (me, state, transport) = (shared.me, shared.state.clone(), shared.transport.clone());
         self.cluster_clock.get_or_init(|| shared.replica.clock().clone());
@@ -145,7 +144,7 @@ impl Signer {
         }
     }
 
-    /// Cluster time, once a leader has been heard.
+    /// Cluster time, once this node has had contact with a leader.
     fn cluster_ms(&self) -> Option<u64> {
         Some(self.cluster_clock.get()?.live_time()?.0)
     }
@@ -228,8 +227,8 @@ fn refusal(error: impl std::fmt::Display) -> Refusal {
     Refusal(error.to_string())
 }
 
-/// A voter holds the authority's key, so that machines can join while any voter is up. So does the other node of a pair, which may
-/// have to take over.
+/// Fetches the CA key once this node is a voter, so that nodes can join through any voter. The standby of a two-node
+/// cluster fetches it too, because it may have to take over.
 pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
     let (state, me, replica) = (parts.state.clone(), parts.me, parts.replica.clone());
     let mut arranged = parts.source.arranged();

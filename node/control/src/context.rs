@@ -1,4 +1,4 @@
-//! What the control loops of one node share.
+//! Handles shared by a node's control loops.
 
 use std::sync::Arc;
 
@@ -18,17 +18,17 @@ use crate::node_lease::NodeSurroundings;
 
 /// The Raft replica of a production node.
 pub type NodeReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
-/// Its node lease.
+/// The node lease driver of a production node.
 pub type NodeKeeper = Keeper<NodeSurroundings>;
-/// Its part in announced restarts.
+/// The planned-restart handler of a production node.
 #[doc(hidden)]
 pub type NodeRestarts = crate::restart::Restarts<NodeSurroundings, TokioRuntime>;
 
-/// Why the node stops by itself.
+/// A fatal error that stops the node.
 #[derive(Debug, Clone)]
 pub struct Fatal(pub String);
 
-/// Stops the node from anywhere; the first reason is the one that is told.
+/// Stops the node from any task. Only the first reason is reported.
 #[derive(Debug, Clone)]
 pub struct Stopper(Arc<watch::Sender<Option<Fatal>>>);
 
@@ -39,7 +39,7 @@ impl Stopper {
         (Self(Arc::new(fatal)), stopped)
     }
 
-    /// Says why the node cannot go on.
+    /// Stops the node with a reason.
     pub fn stop(&self, why: impl Into<String>) {
         self.0.send_if_modified(|reason| {
             let is_first = reason.is_none();
@@ -51,12 +51,12 @@ impl Stopper {
     }
 }
 
-/// What the parts of a running node share.
+/// Handles shared by the components of a running node.
 #[derive(Clone)]
 pub struct Shared {
     /// This node.
     pub me: NodeId,
-    /// This start of its daemon.
+    /// This daemon's incarnation.
     pub incarnation: Incarnation,
     /// Reads the applied state.
     pub state: ReadState,
@@ -66,7 +66,7 @@ pub struct Shared {
     pub replica: Arc<NodeReplica>,
     /// Proposes commands through the leader.
     pub propose: Arc<dyn Propose>,
-    /// Reaches the other nodes.
+    /// Sends RPCs to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The boot and wall clocks.
     pub clock: Arc<dyn Clock>,

@@ -1,4 +1,4 @@
-//! A node that is drained, stopped or removed: what consensus needs to know, and what the node itself does.
+//! Reports drained, stopped and removed nodes to Raft membership, and handles this node's own departure.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub const REMOVED: &str = "this node was removed from the cluster; move its data
 /// Time between two probes of a node that has no leader.
 const PROBE_EVERY: Duration = Duration::from_secs(2);
 
-/// Reads the drains and removals that the membership duty follows.
+/// Returns the drains and removals that membership changes must account for.
 pub fn departures(state: &State) -> Option<Departures> {
     (state.cluster.level >= RESILIENCE).then(|| {
         let (nodes, voters) = (state.nodes.keys().copied(), state.cluster.voters.iter().copied());
@@ -49,7 +49,7 @@ pub async fn resign(shared: &Shared) {
     }
 }
 
-/// Stops this node once a member rejects it as removed. It is cut off by then, so it may never apply its own removal.
+/// Stops this node once a member rejects it as removed. It is disconnected by then, so it may never apply its own removal.
 pub fn stop_when_revoked(shared: &Shared, quic: Arc<Quic>) {
     let (me, state, stopper) = (shared.me, shared.state.clone(), shared.stopper.clone());
     let replica = Arc::downgrade(&shared.replica);

@@ -1,8 +1,9 @@
-//! Finds the others again when they are not where the log says: a node without a leader asks whom it reaches where they hear the rest.
+//! Peer address discovery, for when the addresses in the log are stale.
 //!
-//! A cluster may come back at new addresses altogether. An operator then tells one node where some others are, and that one learns who
-//! answers; without this the others would know of it alone, and elect a leader that one of them never finds. The one rule: what is told
-//! here is only a place to try, and who answers there is decided by the certificate.
+//! A whole cluster may restart at new addresses. An operator then gives one node the addresses of some peers. Without
+//! discovery those peers would know only that node, and could elect a leader that one of them cannot reach. So a node
+//! without a leader queries its reachable peers for the addresses that they have observed. These are only hints:
+//! certificates still authenticate every peer.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -20,31 +21,31 @@ use holdfast_proto::node::NodeStatus;
 
 use crate::context::{NodeReplica, Shared};
 
-/// How often a node looks whether it has a leader.
+/// How often a node checks whether it has a leader.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Silence of a leader after which the node looks for others.
+/// Time without leader contact after which discovery starts.
 const SILENT_MS: u64 = 5_000;
-/// Time for one of them to answer.
+/// Timeout of a request to one peer.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// Kinds of frames.
+/// Frame kinds.
 pub mod kind {
     use holdfast_proto::frame::kind::NODE;
 
-    /// Asks; there is nothing in it.
+    /// A request for peer addresses. Its payload is empty.
     pub const ASKED: u16 = NODE + 0x82;
     /// [`super::Told`].
     pub(super) const TOLD: u16 = NODE + 0x83;
 }
 
-/// Where a node hears others from.
+/// The source addresses that a node has observed for its peers.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Told {
     /// Node ids, each with the address of its main socket.
     heard: Vec<(u64, String)>,
 }
 
-/// Tells members where this node hears others from.
+/// Serves the peer addresses that this node has observed.
 pub struct Whereabouts(pub Arc<AddressBook>);
 
 impl Service for Whereabouts {
@@ -59,7 +60,7 @@ impl Service for Whereabouts {
     }
 }
 
-/// Asks around for as long as the node lives, whenever it has heard no leader for a while.
+/// Spawns a loop that queries all peers for addresses whenever this node has no leader.
 pub fn look_for_others(shared: &Shared, book: Arc<AddressBook>) {
     let (me, state, transport) = (shared.me, shared.state.clone(), shared.transport.clone());
     let replica = Arc::downgrade(&shared.replica);
@@ -92,7 +93,7 @@ pub fn look_for_others(shared: &Shared, book: Arc<AddressBook>) {
     });
 }
 
-/// Whether a leader was heard lately; `None` when the replica has ended.
+/// Whether this node has had recent contact with a leader; `None` once the replica has stopped.
 pub(crate) fn is_led(replica: &Weak<NodeReplica>) -> Option<bool> {
     let replica = replica.upgrade()?;
     let heard = replica.heard_ms_ago().is_some_and(|silent| silent < SILENT_MS);

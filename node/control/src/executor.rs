@@ -8,7 +8,7 @@ use holdfast_executor::worker::Worker;
 
 use crate::context::Shared;
 
-/// Wakes the executor at each entry that may ask something of it, and stops the node when the executor has stopped.
+/// Wakes the executor on each entry that may affect it, and stops the node if the executor fails.
 pub fn watch_executor(parts: &Shared, worker: &Arc<Worker>) {
     let (waker, mut arranged) = (worker.waker(), parts.source.arranged());
     let (worker, stopper) = (Arc::downgrade(worker), parts.stopper.clone());

@@ -22,14 +22,14 @@ use crate::context::Shared;
 const LOOK_MS: u64 = 5_000;
 /// A score that has moved less than this is not worth a log entry.
 const SCORE_STEP: u8 = 10;
-/// Utilisation, in percent, up to which a GPU is idle, and from which it is compared with its peers.
+/// Utilization, in percent, up to which a GPU is idle, and from which it is compared with its peers.
 const IDLE_MAX: u32 = 2;
 const BUSY_MIN: u32 = 90;
 
 #[derive(Default)]
 struct Watched {
     history: History,
-    /// When its grade last changed. An operator's clearing starts its history anew.
+    /// When its health grade last changed. Clearing a GPU resets its history.
     graded: Timestamp,
     /// When it was last busy, or not measured.
     busy: Timestamp,

@@ -25,7 +25,7 @@ use crate::context::{NodeKeeper, Shared};
 
 /// Events read at once.
 const BATCH: usize = 1_024;
-/// Silence up to which a leader counts as reachable.
+/// A leader counts as reachable for this long after its last message.
 const HEARD_WITHIN_MS: u64 = 2_000;
 /// How often a node without a renewal checks for one. With one, it sleeps until that would expire.
 const RECHECK_MS: u64 = 250;

@@ -1,4 +1,4 @@
-//! Keeps the node's inventory in the log equal to the devices that are present.
+//! Reconciles the node's replicated inventory with the devices that are present.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use holdfast_storage::source::{ReadState, Subscription};
 use openraft_rt::{AsyncRuntime, Select2};
 use tokio::sync::watch;
 
-/// Wait before an inventory that was not taken is reported again.
+/// Delay after a report, before the state is checked again.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// Reports the inventory of one start of a node.
+/// Reports the inventory of one incarnation of a node.
 pub struct InventoryTask {
     /// The node.
     pub me: NodeId,
-    /// Its start.
+    /// This daemon's incarnation.
     pub incarnation: Incarnation,
-    /// What the machine has besides devices.
+    /// The inventory apart from its devices.
     pub measured: Inventory,
     /// This replica's state.
     pub state: ReadState,
-    /// Where it is proposed.
+    /// Proposes commands through the leader.
     pub propose: Arc<dyn Propose>,
 }
 
 impl InventoryTask {
-    /// Proposes the inventory whenever the devices that are here are not those that the state shows for this start.
-    /// Ends with the replica, or with whoever looks at the devices.
+    /// Proposes the inventory whenever the detected devices differ from those recorded for this incarnation. Returns
+    /// when the replica or the device sampler stops.
     pub async fn run<RT: AsyncRuntime>(self, mut here: watch::Receiver<Vec<Device>>, mut applied: Subscription) {
         loop {
             let mut inventory = self.measured.clone();

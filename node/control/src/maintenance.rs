@@ -39,7 +39,7 @@ enum Stage {
     Finished(Option<String>),
 }
 
-/// What the task works with.
+/// The maintenance task's dependencies.
 pub struct Task {
     /// The node.
     pub shared: Shared,

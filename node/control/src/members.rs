@@ -1,4 +1,4 @@
-//! Keeps the transport's view of the members at the applied state.
+//! Keeps the transport's member list in sync with the applied state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! Connects the node lease with consensus, the applied state and the log.
+//! Connects the node lease to Raft and the applied state, in both the daemon and the simulator.
 //!
-//! The daemon starts it in production, and the simulator for each of its nodes. The rule: what must be proposed is proposed
-//! again for as long as the node lease asks for it, so nothing here waits for an outcome.
+//! Proposals are fire-and-forget: the node lease repeats each action until the applied state reflects it.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -32,16 +31,17 @@ use tokio::sync::mpsc;
 use crate::view;
 use crate::view::LeaseView;
 
-/// Asks consensus, without waiting, who leads.
+/// Reads the current leadership without blocking.
 type ReadLeadership = Arc<dyn Fn() -> Leadership + Send + Sync>;
-/// Begins a quorum round; gives its commit index when leadership was confirmed.
+/// Starts a quorum round, and returns the commit index if it confirms leadership.
 type Confirm = Arc<dyn Fn() -> BoxFuture<'static, Option<u64>> + Send + Sync>;
 
-/// Refusals in a row after which a person is told, each time: a start that is only behind has caught up by then.
+/// Log an error after every so many consecutive stale-incarnation rejections. A daemon that merely lags has caught up
+/// by then.
 const TOLD_EVERY: u32 = 20;
 const REPORT_RETRY: Duration = Duration::from_millis(500);
 
-/// What the node lease of this node looks at and speaks to.
+/// Gives the node lease access to this node's replica and applied state.
 pub struct NodeSurroundings {
     me: NodeId,
     state: ReadState,
@@ -52,7 +52,7 @@ pub struct NodeSurroundings {
 }
 
 impl NodeSurroundings {
-    /// The surroundings of the node `me`, and what its node lease will ask to be proposed.
+    /// Returns the host for node `me`, and the receiver of the actions that its node lease requests.
     pub fn of<RT, SM>(
         me: NodeId,
         replica: &Arc<Replica<RT, SM>>,
@@ -118,12 +118,12 @@ impl Surroundings for NodeSurroundings {
     }
 
     fn duty(&self, duty: Duty) {
-        // Nobody listens any more when the node is stopping.
+        // The receiver is dropped during shutdown.
         let _ = self.duties.send(duty);
     }
 }
 
-/// Wakes the node lease whenever somebody else leads, until the node stops.
+/// Wakes the node lease on every leadership change, until the node stops.
 pub async fn tell_leaders<S: Surroundings, RT: AsyncRuntime>(keeper: Weak<Keeper<S, RT>>, lead: Arc<dyn Lead>) {
     let mut seen = lead.leadership();
     while let Some(keeper) = keeper.upgrade() {
@@ -173,21 +173,21 @@ pub async fn report_timing<RT: AsyncRuntime>(
     }
 }
 
-/// Proposes what the node lease asks for.
+/// Proposes the commands that the node lease requests.
 pub struct DutyTask {
     /// This node.
     pub me: NodeId,
-    /// This start of its daemon.
+    /// This daemon's incarnation.
     pub incarnation: Incarnation,
     /// The boot that it runs on.
     pub boot: BootProof,
-    /// Where the node is reached.
+    /// The node's advertised address.
     pub address: NodeAddress,
-    /// Where commands go.
+    /// Proposes commands through the leader.
     pub propose: Arc<dyn Propose>,
-    /// What runs here and how long it was frozen.
+    /// Returns the local workloads, and how long each was frozen.
     pub work: Arc<dyn Fn() -> Vec<holdfast_proto::event::NodeWork> + Send + Sync>,
-    /// Called when a later start of this daemon has taken over.
+    /// Called when a later incarnation has taken over.
     pub superseded: Arc<dyn Fn() + Send + Sync>,
 }
 
@@ -197,7 +197,7 @@ impl DutyTask {
         self.run_with::<RT>(duties, |_| None).await;
     }
 
-    /// Like [`Self::run`], and records when an unreachable node was last heard, from which its leases' downtime counts.
+    /// Like [`Self::run`], and records an unreachable node's last contact, from which its leases' downtime counts.
     pub async fn run_with<RT: AsyncRuntime>(
         self,
         mut duties: mpsc::UnboundedReceiver<Duty>,
@@ -233,7 +233,8 @@ impl DutyTask {
         }
     }
 
-    /// Proposes a command of which one at a time is enough: the node lease asks again until its state shows it.
+    /// Proposes a command unless one is in flight. Dropping it is safe, because the node lease repeats it until it is
+    /// applied.
     fn alone<RT: AsyncRuntime>(&self, busy: &Arc<OneAtATime>, command: Command) {
         if busy.flies.swap(true, Ordering::SeqCst) {
             return;
@@ -269,7 +270,7 @@ impl DutyTask {
     }
 }
 
-/// Whether a registration or a return is in flight, and how many were refused in a row because another start is the present one.
+/// Whether a registration or return is in flight, and the number of consecutive stale-incarnation rejections.
 #[derive(Debug, Default)]
 struct OneAtATime {
     flies: AtomicBool,
@@ -300,7 +301,7 @@ impl OneAtATime {
 fn log(outcome: Outcome) {
     match outcome {
         Outcome::Applied { .. } => {}
-        // The leader's gate: a return is repeated with the new leader's nonce.
+        // The leader rejected it before appending. A return is retried with the new leader's nonce.
         Outcome::Refused {
             rejection: Rejection::OriginNotAllowed { who, .. },
             index: 0,

@@ -1,7 +1,4 @@
-//! Carries workloads through an announced restart: that of their own daemon, or that of the voters who renew the node lease.
-//!
-//! A node takes a quiet time through the log, and only then extends its supervisors' deadlines. Afterwards it shortens the
-//! deadlines, and only then ends the quiet time. So leaders always wait for at least as long as a workload may run.
+//! Keeps workloads running through a planned restart of their own daemon, or of the voters that renew the node lease.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -20,15 +17,15 @@ use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
 use openraft::AsyncRuntime;
 
-/// Longest wait for the log, and for other nodes. Without a quorum nobody would be told anyway.
+/// Timeout for the log and for other nodes. Without a quorum the announcement cannot commit anyway.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(3);
-/// Two turns of the executor, which passes a new deadline on to the supervisors.
+/// Two iterations of the executor, which passes a new deadline on to the supervisors.
 const SETTLE: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(25);
-/// A quiet time with less than this left was taken for an earlier restart.
+/// A quiet period (announced downtime) with less than this left belongs to an earlier restart.
 const FRESH_MS: u64 = NODE_QUIET_MS_MAX - 10_000;
 
-/// What a node's executor and its shutdown share.
+/// Restart state shared by the executor and the shutdown path.
 #[derive(Debug, Default)]
 pub struct Progress {
     is_stopping: bool,
@@ -41,7 +38,7 @@ pub struct Progress {
 pub struct Restarts<S, RT> {
     /// This node.
     pub me: NodeId,
-    /// This start of its daemon.
+    /// This daemon's incarnation.
     pub incarnation: Incarnation,
     /// Reads the applied state.
     pub state: ReadState,

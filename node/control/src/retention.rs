@@ -8,7 +8,7 @@ use holdfast_storage::event_log::{EventLog, Retention};
 use holdfast_storage::source::ReadState;
 use tokio::task::spawn_blocking;
 
-/// Time between two looks at what the event log may let go.
+/// The interval between retention passes.
 const RETAIN_EVERY: Duration = Duration::from_secs(60);
 
 /// Deletes whole segments of events that are older than `days` or exceed `mib` in total. Runs until dropped.

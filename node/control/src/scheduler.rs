@@ -1,7 +1,7 @@
-//! Runs the scheduler while this replica leads, and records the state's hash for all to compare.
+//! The leader's loop: runs the scheduler, and records state hashes so that replicas can detect divergence.
 //!
-//! The production node and each node of the simulator run the same loop. The rule: what is proposed is never waited for;
-//! the applied state is the answer, and the scheduler is told of what was refused.
+//! The daemon and the simulator run the same loop. It never waits for a proposal: successes appear in the applied
+//! state, and failures are reported back to the scheduler.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,15 +26,15 @@ use crate::bill_import;
 use crate::context::Shared;
 use crate::view::MODELLED_HOST;
 
-/// Longest time between two looks: leases expire by the clock, not by an entry.
+/// Maximum time between scheduling passes. Leases expire with time, even when no entry is applied.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The same while no lease lives.
+/// The interval while the cluster is idle.
 const IDLE_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The scheduler pauses for so many times as long as it has looked: it takes at most a fourth of a core.
+/// After a pass, the scheduler pauses for this multiple of its duration, which limits it to 25 % of a core.
 const PAUSES: u64 = 3;
-/// But no longer than this.
+/// Caps that pause.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// What a command takes in the log without members, and what a member takes without devices, about.
+/// Approximate encoded sizes of a command without allocations, and of an allocation without devices.
 const COMMAND_BYTES: usize = 128;
 const MEMBER_BYTES: usize = 32;
 /// Time between two state hashes in the log, on the boot clock.
@@ -43,15 +43,15 @@ const HASH_EVERY_MS: u64 = 60_000;
 /// Time between two attempts to import old charges.
 const IMPORT_RETRY_MS: u64 = 10_000;
 
-/// What the leader's duty looks at and speaks to.
+/// The leader's control loop.
 pub struct LeaderDuty {
     /// This node.
     pub me: NodeId,
-    /// What is applied here.
+    /// The applied state and its change notifications.
     pub source: Arc<dyn CommittedSource>,
-    /// Who leads.
+    /// Reports the current leadership.
     pub lead: Arc<dyn Lead>,
-    /// Where commands go.
+    /// Proposes commands.
     pub propose: Arc<dyn Propose>,
     /// The cluster's time, and the boot clock.
     pub clock: Arc<ClusterClock>,
@@ -59,7 +59,7 @@ pub struct LeaderDuty {
     pub hash_every_ms: u64,
 }
 
-/// Starts the leader's duty.
+/// Spawns the leader's control loop.
 pub fn start(shared: &Shared) {
     start_with(shared, |_| false);
 }
@@ -85,7 +85,7 @@ fn is_real(state: &State, node: NodeId) -> bool {
 }
 
 impl LeaderDuty {
-    /// Works while this replica leads and has applied an entry of its own term; ends when the replica has stopped.
+    /// Runs until the replica stops. Active only while it is the leader and has applied an entry of its own term.
     pub async fn run<RT: AsyncRuntime>(self) {
         self.run_with::<RT>(|_| false).await;
     }
@@ -102,14 +102,14 @@ impl LeaderDuty {
             clock.defer_jump(self.source.state().restarting_with_work(clock.time()).is_some());
             if !leadership.own_term_applied {
                 term = None;
-                // Nothing to look at until it leads.
+                // Sleep until leadership or the state changes.
                 match RT::select2(self.lead.changed(leadership), arranged.changed()).await {
                     Select2::Second(None) => return,
                     Select2::First(_) | Select2::Second(Some(_)) => continue,
                 }
             }
             if term != Some(leadership.term) {
-                // All of a leader's memory begins empty with its term.
+                // Scheduler state does not carry over between terms.
                 scheduler = Scheduler::new();
                 (term, inherited) = (Some(leadership.term), self.source.state().applied.index);
             }
@@ -117,10 +117,11 @@ impl LeaderDuty {
                 scheduler.settled(lease);
             }
             let now = self.source.state();
-            // A gap in the log is an outage of every reservation that it touches, so time is kept from before one begins.
+            // A gap in the log counts as an outage for every reservation that it overlaps, so heartbeats start before a
+            // window does.
             let soon = clock.time().plus(Span(silence::SILENCE_MS_MIN));
             if now.applied.stamp < std::mem::replace(&mut last_stamp, now.applied.stamp) {
-                // Its plans are dated in the time before a rewind.
+                // Cluster time was rewound, which invalidates the times in the scheduler's plans.
                 scheduler = Scheduler::new();
             }
             let idle = now.leases.len() == now.ended.len()
@@ -148,8 +149,8 @@ impl LeaderDuty {
                 (hashed_ms, hashed_at) = (clock.boot_ms(), now.cluster.cursor);
                 self.record_hash::<RT>(now, settled.clone());
             }
-            // A large pool takes long to look at. What comes meanwhile is planned together, so that the leader has time for its
-            // log and its clients.
+            // A pass over a large cluster is slow. Pausing batches new requests, and leaves CPU for replication and
+            // clients.
             let looked_ms = clock.boot_ms().saturating_sub(began_ms);
             if looked_ms > 0 {
                 RT::sleep(Duration::from_millis(looked_ms * PAUSES).min(PAUSE_MAX)).await;
@@ -176,7 +177,8 @@ impl LeaderDuty {
         }
     }
 
-    /// Proposes the hash of a state that all replicas keep, or of the present one when nothing has changed for long.
+    /// Proposes the state hash at a point that all replicas retain, or of the current state if there is no new such
+    /// point.
     fn record_hash<RT: AsyncRuntime>(&self, now: Arc<State>, settled: mpsc::UnboundedSender<LeaseId>) {
         let (me, propose, source) = (self.me, self.propose.clone(), self.source.clone());
         drop(RT::spawn(async move {
@@ -192,7 +194,7 @@ impl LeaderDuty {
         }));
     }
 
-    /// Proposes without waiting. What one look has found goes into the log together.
+    /// Proposes the commands of one pass as a batch, without waiting.
     fn propose<RT: AsyncRuntime>(&self, commands: Vec<Command>, settled: mpsc::UnboundedSender<LeaseId>) {
         let (me, propose) = (self.me, self.propose.clone());
         drop(RT::spawn(async move {
@@ -221,12 +223,12 @@ fn hold_start(command: &mut Command, state: &State, inherited: u64) -> bool {
     })
 }
 
-/// Whether the log has been silent for so long that it would soon seem to have had no leader.
+/// Whether the log needs a heartbeat entry, so that the gap is not mistaken for a quorum outage.
 fn is_silent(state: &State, now: Timestamp) -> bool {
     state.cluster.level >= silence::LEVEL && now.since(state.applied.stamp) >= Span(KEEP_TIME_MS)
 }
 
-/// Proposes commands; the scheduler is told of each lease whose proposal did not take effect.
+/// Proposes commands, and notifies the scheduler of each lease whose proposal did not take effect.
 async fn settle(me: NodeId, propose: &dyn Propose, commands: Vec<Command>, settled: &mpsc::UnboundedSender<LeaseId>) {
     let lease = |command: &Command| match command {
         Command::CommitPlacement { lease, .. } | Command::EndLease { lease, .. } => Some(*lease),
@@ -244,14 +246,14 @@ async fn settle(me: NodeId, propose: &dyn Propose, commands: Vec<Command>, settl
         if !matches!(outcome, Outcome::Applied { .. }) {
             tracing::info!(?outcome, "scheduler proposal did not take effect");
             if let Some(lease) = lease {
-                // Nobody listens any more when the node is stopping.
+                // The receiver is dropped during shutdown.
                 let _ = settled.send(lease);
             }
         }
     }
 }
 
-/// What a command takes in the log, about.
+/// Estimates a command's encoded size.
 fn about_bytes(command: &Command) -> usize {
     let members = match command {
         Command::CommitPlacement { allocations, .. } => allocations.as_slice(),

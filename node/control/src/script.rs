@@ -41,7 +41,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Kills a process group unless it has been told that its leader was reaped.
+/// Kills a process group on drop, unless disarmed after its leader was reaped.
 struct Group(Option<Pid>);
 
 impl Drop for Group {

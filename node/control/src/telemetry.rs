@@ -25,10 +25,10 @@ use openraft_rt::AsyncRuntime;
 const SLOT_MS: u64 = 15_000;
 const SLOTS_FROM_NODES: usize = 16;
 
-/// The grade of a card in this replica's applied state; `None` while it is not in it.
+/// Returns a GPU's health grade in the applied state; `None` if it is not recorded yet.
 pub type AppliedGrade = Arc<dyn Fn(DeviceId) -> Option<Grade> + Send + Sync>;
 
-/// Proposes rollups and edges as they come due. Runs until it is dropped.
+/// Proposes rollups and health changes as they come due. Runs until it is dropped.
 pub async fn report<RT: AsyncRuntime>(
     node: NodeId,
     shared: SharedTelemetry,
@@ -79,7 +79,7 @@ pub async fn report_in_slots<RT: AsyncRuntime>(
     }
 }
 
-/// What is to be proposed now; `untold` is the rollup whose outcome is not known.
+/// Returns the commands to propose now. `untold` is a rollup whose outcome is unknown.
 fn due(
     node: NodeId,
     shared: &SharedTelemetry,
@@ -156,7 +156,7 @@ mod tests {
         }
     }
 
-    /// A cluster without a leader for so many proposals.
+    /// Returns an unknown outcome for the given number of proposals.
     struct Leaderless(UnboundedSender<Envelope>, AtomicU64);
 
     impl Propose for Leaderless {
@@ -167,7 +167,7 @@ mod tests {
                 .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
             let outcome = match left {
                 Ok(_) => Outcome::Unknown {
-                    reason: "nobody leads".to_owned(),
+                    reason: "no leader".to_owned(),
                 },
                 Err(_) => Outcome::Applied {
                     index: 1,
@@ -178,9 +178,9 @@ mod tests {
         }
     }
 
-    /// What was measured while nobody led is told when somebody does, and nothing is left out.
+    /// Samples taken while there is no leader are reported afterwards, without a gap.
     #[tokio::test]
-    async fn a_minute_is_told_until_the_log_has_it_and_the_next_span_reaches_back_to_it() {
+    async fn rollup_is_retried_until_applied_and_the_next_covers_the_gap() {
         let shared = SharedTelemetry::new(Arc::new(FastClock));
         let mut devices = SimDevices::new(NodeId(7), &"1xa100".parse().unwrap(), "".parse().unwrap());
         shared.lock().set_inventory(&devices.inventory(0));
@@ -197,7 +197,7 @@ mod tests {
         for _ in 0..unknown {
             assert_eq!(next().await, first);
         }
-        // It is asked for once a second, and a second is a hundred here.
+        // Retries are one second apart, which is 100 seconds on `FastClock`.
         let second = next().await;
         assert!(second[0].span.0 >= unknown * 100 * SAMPLE_PERIOD_MS, "{second:?}");
         task.abort();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_card_that_falls_off_the_bus_is_reported_and_leaves_the_inventory() {
+    async fn gpu_that_falls_off_the_bus_is_reported_and_leaves_the_inventory() {
         let node = NodeId(7);
         let devices = SimDevices::new(node, &"2xa100".parse().unwrap(), "".parse().unwrap());
         let shared = SharedTelemetry::new(Arc::new(OsClock));

@@ -1,7 +1,4 @@
-//! What the parts of a node read out of the applied state: each in the words of its own protocol.
-//!
-//! Only translation: no rule is decided here, and nothing is kept. `boot.rs` hands these to the node lease and the
-//! membership duty.
+//! Stateless adapters from the applied state to the views that the node lease, the executor and Raft membership use.
 
 use std::sync::Arc;
 
@@ -78,7 +75,7 @@ fn node_view(state: &State, node: &Node) -> NodeView {
     }
 }
 
-/// What the state says of this node.
+/// Returns this node's registration and the applied index.
 pub fn standing(state: &State, me: NodeId) -> Applied {
     let standing = state.nodes.get(&me).map(|node| client::Standing {
         incarnation: node.incarnation,
@@ -91,7 +88,7 @@ pub fn standing(state: &State, me: NodeId) -> Applied {
     }
 }
 
-/// What the node lease permits the executor now.
+/// Returns the permit and deadlines that the node lease currently grants the executor.
 pub fn authority<S: Surroundings, RT: AsyncRuntime>(keeper: &Keeper<S, RT>) -> Authority {
     Authority {
         permit_until_ms: keeper.permit().map(|permit| permit.until_ms),
@@ -100,7 +97,7 @@ pub fn authority<S: Surroundings, RT: AsyncRuntime>(keeper: &Keeper<S, RT>) -> A
     }
 }
 
-/// What the state says of the members.
+/// Returns the nodes and voters, as input for membership changes.
 pub fn picture(state: &State) -> Picture {
     let known = |node: &Arc<Node>| Known {
         node: node.spec.node,
@@ -110,7 +107,7 @@ pub fn picture(state: &State) -> Picture {
         lost: node.status == NodeStatus::Lost,
         address: node.spec.address.to_string(),
     };
-    // A modelled host is no replica.
+    // Modelled hosts do not run Raft.
     let real = state
         .nodes
         .values()

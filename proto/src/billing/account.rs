@@ -9,7 +9,7 @@ use crate::id::{Epoch, LeaseId, ProjectId, TenantId};
 use crate::json_archive::{self, archive_as_json};
 use crate::time::Timestamp;
 
-/// Most project budgets of one tenant.
+/// Maximum project budgets per tenant.
 pub const BUDGETS_MAX: usize = 256;
 /// Longest reference of a payment or correction.
 pub const REFERENCE_BYTES_MAX: usize = 128;
@@ -78,7 +78,7 @@ positional! {
         pub scope: Scope,
         /// The level.
         pub level: Level,
-        /// What is left of it; negative when overdrawn.
+        /// The remaining amount; negative when overdrawn.
         pub left_micros: i64,
         /// The currency.
         pub currency: String,
@@ -189,7 +189,7 @@ pub enum AccountChange {
     Address(String),
 }
 
-/// What an operator records.
+/// The kind of posting that an operator records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Movement {
@@ -217,7 +217,7 @@ pub enum Movement {
 pub struct Transaction {
     /// The tenant.
     pub tenant: TenantId,
-    /// What it is.
+    /// Its kind.
     pub movement: Movement,
     /// The amount, above zero.
     pub micros: u64,

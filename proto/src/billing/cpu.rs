@@ -7,7 +7,7 @@ const USD_MICROS_DEFAULT: (u64, u64) = (40_000, 5_000);
 /// How many leases without GPUs a tenant may hold, unless the tariff says otherwise.
 pub const LEASES_DEFAULT: u32 = 8;
 
-/// What leases without GPUs cost, and how many a tenant may hold.
+/// Prices and the per-tenant limit for leases without GPUs.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -19,7 +19,7 @@ pub struct CpuTerms {
     /// Price of 1 GiB of memory for one hour. Unset, it is 0.005 in USD; other currencies have no default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gib_micros_per_hour: Option<u64>,
-    /// Most such leases per tenant, waiting ones included; unset for 8.
+    /// Maximum CPU-only leases per tenant, including queued ones; 8 if unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leases_max: Option<u32>,
 }

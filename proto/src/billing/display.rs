@@ -1,4 +1,4 @@
-//! Amounts as people read them. The console's `web/format.ts` follows the same rules.
+//! Formats amounts of money. The console's `web/format.ts` follows the same rules.
 
 use super::money::{decimals, round};
 

@@ -18,7 +18,7 @@ pub const MINIMUM_TIME: &str = "minimum-time";
 pub const REPORTED_TIME: &str = "reported-time";
 
 positional! {
-    /// What an entry is for.
+    /// The kind of a ledger entry.
     #[derive(Copy, PartialOrd, Ord)]
     #[serde(rename_all = "kebab-case")]
     #[cfg_attr(feature = "schema", schema(as = EntryKind))]
@@ -31,7 +31,7 @@ positional! {
         Minimum,
         /// A reservation's or commitment's window, used or not.
         Reservation,
-        /// What cancelling a reservation cost beyond its elapsed time.
+        /// The fee for cancelling a reservation, beyond its elapsed time.
         Cancellation,
         /// Stored checkpoints and outputs, or a volume.
         Storage,
@@ -76,7 +76,7 @@ positional! {
     /// Whose subject it is and how it was priced. Every record has a copy, because records outlive their subject.
     #[cfg_attr(feature = "schema", schema(as = BilledItem))]
     pub struct Item {
-        /// Who pays.
+        /// The billed tenant.
         pub tenant: TenantId,
         /// The project.
         pub project: Option<ProjectId>,
@@ -99,11 +99,11 @@ positional! {
     /// One transaction of the double-entry ledger; see [`Entry::postings`].
     #[cfg_attr(feature = "schema", schema(as = LedgerEntry))]
     pub struct Entry {
-        /// What is billed.
+        /// The billed item.
         pub item: Item,
         /// The invoice that it is on.
         pub month: Month,
-        /// What it is for.
+        /// The entry's kind.
         pub kind: Kind,
         /// Start of the period that it covers.
         pub from: Timestamp,
@@ -131,7 +131,7 @@ positional! {
     #[derive(PartialOrd, Ord)]
     #[serde(rename_all = "kebab-case")]
     pub enum Book {
-        /// What a tenant owes.
+        /// The amount that a tenant owes.
         Tenant(TenantId),
         /// Income of one kind.
         Revenue(Kind),
@@ -186,7 +186,7 @@ positional! {
         pub seller: String,
         /// The tenant's name and address.
         pub buyer: String,
-        /// What the tax is called.
+        /// The name of the tax.
         pub tax_name: String,
         /// Its rate.
         pub tax_ppm: u32,

@@ -28,7 +28,7 @@ pub const COMMITMENT_DISCOUNT_PPM: RangeInclusive<u32> = 300_000..=500_000;
 pub const COMMITMENT_MONTHS_MAX: u32 = 60;
 /// The longest payment term.
 pub const DUE_DAYS_MAX: u32 = 365;
-/// Most SLA credit tiers.
+/// Maximum SLA credit tiers.
 pub const SLA_TIERS_MAX: usize = 16;
 /// The highest bound on credited lost work, a week.
 pub const LOST_WORK_MAX: Span = Span::seconds(7 * 86_400);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::month::Month;
 use crate::time::Timestamp;
 
-/// Most offsets of a zone: decades of up to four changes a year.
+/// Maximum offsets per zone: decades of up to four changes a year.
 pub const OFFSETS_MAX: usize = 256;
 /// No zone is further from UTC.
 pub const OFFSET_SECONDS_MAX: i32 = 16 * 3_600;

@@ -9,7 +9,7 @@ use crate::volume::UnpaidNotice;
 
 /// Messages about single jobs are dropped while so many of a tenant's wait.
 pub const OUTBOX_MAX: usize = 1_000;
-/// Most leases or volumes that one message names.
+/// Maximum leases or volumes that one message names.
 pub const LISTED_MAX: usize = 20;
 
 named! {
@@ -31,12 +31,12 @@ named! {
         pub cursor: Cursor,
     }
 
-    /// What a message reports.
+    /// The subject matter of a message.
     #[serde(rename_all = "kebab-case")]
     pub enum MailTopic {
         /// The tenant's funds last less than a day.
         LowBalance {
-            /// What is left.
+            /// The remaining amount.
             left_micros: i64,
             /// The rate at which it falls.
             micros_per_hour: u64,

@@ -4,11 +4,11 @@ use crate::id::{LeaseId, Name};
 use crate::time::Timestamp;
 use crate::volume::VolumeKind;
 
-/// Most users that a tenant can add, including removed ones.
+/// Maximum users that a tenant can add, including removed ones.
 pub const MEMBERS_MAX: usize = 1_000;
-/// Most secrets of one member.
+/// Maximum secrets per member.
 pub const MEMBER_SECRETS_MAX: usize = 20;
-/// Most secrets of all members of a tenant; every node keeps them in memory.
+/// Maximum secrets of all members of a tenant; every node keeps them in memory.
 pub const ALL_MEMBER_SECRETS_MAX: usize = 500;
 
 named! {
@@ -35,7 +35,7 @@ named! {
         pub is_admin: bool,
         /// They can sign in only while an operator's rule maps their group to the tenant.
         pub is_mapped: bool,
-        /// Most GPUs in their leases, including those that wait.
+        /// Maximum GPUs in their leases, including those that wait.
         pub devices_max: Option<u32>,
         /// Their latest sign-in.
         pub signed_in: Option<Timestamp>,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::id::TenantId;
 
-/// Most refunds and disputes of one payment.
+/// Maximum refunds and disputes per payment.
 pub const REVERSALS_MAX: usize = 256;
 /// Money that cannot be credited is owed back to its payer. It is stored as a reversal named `CAUSE:TENANT` of the payment
 /// `uncredited:REFERENCE`, which never gets a receipt: it is replicated, and posts nothing.

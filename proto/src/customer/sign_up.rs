@@ -3,15 +3,15 @@
 use crate::id::TenantId;
 use crate::time::Timestamp;
 
-/// Most email domains that sign-up can be restricted to.
+/// Maximum email domains that sign-up can be restricted to.
 pub const DOMAINS_MAX: usize = 256;
-/// Most applications that wait for an operator; every node keeps them in memory.
+/// Maximum applications that wait for an operator; every node keeps them in memory.
 pub const PENDING_MAX: usize = 1_000;
 /// The default limit on sign-ups, which bounds the trial credit given away in an hour.
 pub const SIGN_UPS_PER_HOUR: u32 = 20;
 
 named! {
-    /// Who may sign up.
+    /// The sign-up policy.
     #[derive(Copy, Default)]
     #[serde(rename_all = "kebab-case")]
     pub enum SignUpMode {
@@ -24,7 +24,7 @@ named! {
         Approval,
     }
 
-    /// What the cluster offers without an operator's help. Everything is off by default.
+    /// The self-service settings. Everything is off by default.
     #[derive(Default)]
     #[serde(default)]
     #[non_exhaustive]
@@ -39,11 +39,11 @@ named! {
         pub support: Option<String>,
         /// Anyone may see prices and availability.
         pub public_prices: bool,
-        /// Who may sign up.
+        /// The sign-up policy.
         pub sign_up: SignUpMode,
         /// Lowercase email domains that may sign up; any if empty.
         pub domains: Vec<String>,
-        /// Most sign-ups in an hour; unset for 20.
+        /// Maximum sign-ups in an hour; unset for 20.
         pub sign_ups_per_hour: Option<u32>,
         /// Tenants that did not sign up may also invite people through the identity provider.
         pub invitations: bool,

@@ -34,7 +34,7 @@ pub enum ServiceAction {
         key: TokenId,
         /// The digest of its secret.
         secret: Digest,
-        /// What it is for.
+        /// A description of its purpose.
         note: String,
     },
     /// Removes an API key.
@@ -56,7 +56,7 @@ pub enum ServiceAction {
         lease: LeaseId,
         /// Its start.
         fence: Fence,
-        /// What the node found.
+        /// The node's finding.
         finding: Finding,
     },
     /// A gateway reports the requests since its last rollup.
@@ -65,7 +65,7 @@ pub enum ServiceAction {
     Rebalance(LeaseId),
 }
 
-/// What a node reports about an instance.
+/// A node's finding about an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Finding {

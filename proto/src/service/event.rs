@@ -35,7 +35,7 @@ pub struct ServiceStatusChanged {
     pub service: ServiceName,
     /// Its whole status.
     pub status: ServiceStatus,
-    /// What happened.
+    /// A description of the change.
     pub reason: String,
 }
 
@@ -63,7 +63,7 @@ pub struct InstanceChanged {
     pub lease: LeaseId,
     /// Its whole record; absent once it has ended.
     pub instance: Option<Instance>,
-    /// What happened.
+    /// A description of the change.
     pub reason: String,
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Service;
 use crate::time::{Span, Timestamp};
 
-/// What real requests have shown about the revision that serves.
+/// The serving revision's results on real requests.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

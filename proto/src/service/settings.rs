@@ -1,4 +1,4 @@
-//! What a tenant chooses about a service, apart from its leases.
+//! A service's settings, apart from its lease template.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct ServiceSettings {
     /// Fewest instances; with 0, an idle service costs nothing.
     pub instances_min: u32,
-    /// Most instances. A rolling update briefly adds a quarter, and at least one.
+    /// Maximum instances. A rolling update briefly adds a quarter, and at least one.
     pub instances_max: u32,
     /// Concurrent requests per instance above which the autoscaler adds instances.
     pub target_concurrency: u32,

@@ -72,7 +72,7 @@ pub struct KeyUsage {
     pub counts: RequestCounts,
 }
 
-/// What one gateway has counted since its last rollup.
+/// One gateway's counters since its last rollup.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", schema(as = RequestRollup))]

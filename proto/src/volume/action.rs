@@ -19,7 +19,7 @@ pub enum VolumeAction {
         image: Option<Image>,
         /// See [`super::Volume::request`].
         request: String,
-        /// What it begins as a copy of.
+        /// The source to clone, if any.
         source: Option<VolumeSource>,
     },
     /// Replaces [`super::Volume::request`].
@@ -47,7 +47,7 @@ pub enum VolumeAction {
 /// A snapshot of another volume of the same tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSource {
-    /// What that is.
+    /// The kind of the source.
     pub kind: VolumeKind,
     /// Its name.
     pub name: Name,
@@ -80,7 +80,7 @@ pub enum SaveReport {
         is_final: bool,
         /// Unset if the current snapshot has the same files.
         snapshot: Option<NewSnapshot>,
-        /// What it lacks.
+        /// Describes data missing from it.
         warning: Option<String>,
     },
     /// It could not be saved, and why. The node keeps it and tries again.

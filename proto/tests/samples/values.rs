@@ -1,4 +1,5 @@
-//! Values that samples are made of. Every optional field is filled somewhere, every number differs from its neighbours.
+//! Fixtures for the samples. Every optional field is set somewhere, and adjacent numbers differ so that swaps are
+//! detected.
 
 #![allow(dead_code, unreachable_pub)]
 
@@ -29,7 +30,7 @@ pub const LEASE: LeaseId = LeaseId { cell: 3, index: 4097 };
 pub const TOKEN: TokenId = TokenId(0x1112_1314_1516_1718);
 
 pub fn name(text: &str) -> Name {
-    text.parse().expect("samples use good names")
+    text.parse().expect("sample names are valid")
 }
 
 pub fn subscription() -> Subscription {
@@ -86,7 +87,7 @@ pub fn device(byte: u8) -> DeviceId {
     DeviceId([byte; 16])
 }
 
-/// Commands come from all kinds of speakers, with and without a request.
+/// Alternates between a token with a request id and a node without one.
 pub fn envelope(command: Command) -> Envelope {
     let bearer = Principal::Bearer {
         token: TOKEN,

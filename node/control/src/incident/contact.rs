@@ -22,7 +22,7 @@ pub(super) struct Observation {
     pub(super) leases: Vec<LeaseId>,
 }
 
-/// What has been logged so far.
+/// The conditions that have already been logged.
 #[derive(Default)]
 pub(super) struct Contact {
     leader: Option<(NodeId, u64)>,

@@ -14,7 +14,7 @@ use super::{Line, label, list};
 
 #[derive(Default)]
 pub(super) struct Describer {
-    /// The log index and lease of the last move that was asked for, and so is no failover.
+    /// The log index and lease of the last requested migration, which must not be logged as a failover.
     planned: Option<(u64, LeaseId)>,
     /// Nodes that are down as planned. The state forgets that when their next daemon registers, which may precede the loss.
     stopped: BTreeSet<NodeId>,

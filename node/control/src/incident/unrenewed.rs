@@ -9,12 +9,12 @@ const STALL_MS: u64 = 3_000;
 /// Supervisors have reported their frozen time this long after the first renewal.
 const REPORTED_MS: u64 = 10_000;
 
-/// Detects a leader that is heard but has no quorum. Holds the applied index and when it was first seen.
+/// Detects a leader that is reachable but has no quorum. Holds the applied index and when it was first seen.
 #[derive(Default)]
 pub(super) struct Stall(Option<(u64, u64)>);
 
 impl Stall {
-    /// `is_waiting`: this follower hears a leader, but has no renewal.
+    /// `is_waiting`: this follower is in contact with a leader, but has no renewal.
     pub(super) fn since_ms(&mut self, now_ms: u64, is_waiting: bool, applied: u64) -> Option<u64> {
         let unchanged = self.0.filter(|(index, _)| *index == applied);
         self.0 = is_waiting.then_some(unchanged.unwrap_or((applied, now_ms)));

@@ -17,7 +17,7 @@ const MEMORY_PERCENT_MAX: u32 = 10;
 const LOW_POWER_MAX: u32 = 50;
 const FLAT_POWER_RANGE: u32 = 5;
 
-/// What readings show. Of several, the greatest counts.
+/// The evidence in a reading. When readings differ, the greatest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Sign {
     Quiet,
@@ -40,7 +40,7 @@ pub(super) struct Window {
     power_mw: BTreeMap<DeviceId, (u32, u32)>,
     /// The window has lasted for the timeout.
     is_full: bool,
-    /// What the node reports.
+    /// The start of the period without progress, as the node reports it.
     pub quiet_since: Option<Timestamp>,
 }
 
