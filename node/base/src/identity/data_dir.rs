@@ -251,7 +251,7 @@ impl DataFolder {
             // The PID is only for the error message, and the holder may not have written it yet.
             let _ = lock.read_to_string(&mut holder);
             let process = if holder.trim().is_empty() {
-                "another".to_owned()
+                "(unknown)".to_owned()
             } else {
                 holder.trim().to_owned()
             };
