@@ -26,14 +26,14 @@ pub struct Receiver {
 }
 
 impl Sender {
-    /// Returns false once the connection is closed; the receiver learns why.
+    /// Sends a frame. Returns false once the connection is closed; the receiver reports the cause.
     pub async fn send(&mut self, frame: Frame) -> bool {
         self.0.send(frame.encode()).await.is_ok()
     }
 }
 
 impl Receiver {
-    /// The next message. After `exit` or `error` there is none.
+    /// Returns the next frame. `exit` and `error` are always last.
     ///
     /// # Errors
     /// When the connection breaks, or the node's pings stop.
@@ -113,7 +113,7 @@ impl Client {
         upgrade(address, response).await
     }
 
-    /// Sends a large body that changes nothing in the log, and so may be repeated.
+    /// Sends a large body. The request must not write to the log, because it is retried without a request id.
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
@@ -137,5 +137,5 @@ impl Client {
     }
 }
 
-/// Time for one node to take a large body: a little more than the server allows by default.
+/// Timeout for uploading a large body to one node, slightly above the server's default.
 const BULK_TIMEOUT: Duration = Duration::from_secs(35);

@@ -1,7 +1,7 @@
-//! Where to find a cluster, and as whom: the credentials file and the environment that overrides it.
+//! The credentials file and the environment variables that override it.
 //!
-//! `holdfast init` and `holdfast join` write `<config folder>/holdfast/credentials.toml` (mode 0600), so that the next commands need no
-//! flags. The one rule: the token is readable by its owner alone, and is in no text that this file makes besides the file itself.
+//! `holdfast init` and `holdfast join` write `<config directory>/holdfast/credentials.toml`, so that later commands
+//! need no flags. The file has mode 0600, and the token never appears in an error message.
 
 pub mod context;
 
@@ -24,25 +24,25 @@ use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
 use toml::Spanned;
 
-/// Why there are no credentials to use.
+/// An error loading or saving credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// Nothing says where a cluster is.
+    /// No cluster is configured.
     #[error(
         "no cluster configured: run `holdfast init` or `holdfast join`, sign in with `holdfast login`, or set \
          HOLDFAST_ADDRESS (host:port), HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (path or contents of `identity/ca.crt` from any \
          node's data directory)"
     )]
     Absent,
-    /// There is no home folder to look in.
+    /// The configuration directory cannot be determined.
     #[error("cannot locate credentials: none of HOLDFAST_CONFIG, XDG_CONFIG_HOME and HOME is set")]
     NoFolder,
-    /// The file cannot be read, or has a mistake, whose line and key the source names.
+    /// The file is unreadable or invalid. If it is invalid, the source names the line and key.
     #[error("cannot read {path:?}")]
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -51,7 +51,7 @@ pub enum CredentialsError {
     Write {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -69,16 +69,16 @@ pub enum CredentialsError {
         /// The file.
         path: PathBuf,
     },
-    /// The token is not one.
+    /// The token is malformed.
     #[error(transparent)]
     Token(#[from] holdfast_base::bearer::BearerError),
-    /// The authority's certificate is not one.
+    /// The CA certificate is invalid.
     #[error(
         "{from} is not a cluster CA certificate; copy `identity/ca.crt` from a node's data directory again, and pass \
          its path or contents"
     )]
     Authority {
-        /// Where it came from.
+        /// The path or variable that supplied it.
         from: String,
     },
     /// TLS cannot be set up.
@@ -86,14 +86,14 @@ pub enum CredentialsError {
     Tls(#[from] holdfast_net::tls::TlsError),
 }
 
-/// Where a cluster is, and as whom to speak to it.
+/// A cluster's addresses and CA, and the caller's token.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     /// Nodes to try, `host:port`.
     pub addresses: Vec<String>,
-    /// Who the bearer is; a machine that only joined has none.
+    /// The access token. `holdfast join` does not store one.
     pub bearer: Option<Bearer>,
-    /// Certificate of the cluster's authority.
+    /// The cluster's CA certificate.
     pub authority: CertificateDer<'static>,
     /// The cluster.
     pub cluster: ClusterId,
@@ -109,14 +109,14 @@ struct File {
     ca: Spanned<String>,
 }
 
-/// What the environment or flags say; anything here overrides the file.
+/// Values from flags or the environment that override the file.
 #[derive(Debug, Clone, Default)]
 pub struct Overrides {
-    /// Nodes to try, with commas.
+    /// Comma-separated node addresses.
     pub address: Option<String>,
     /// The access token.
     pub token: Option<Secret<String>>,
-    /// Path of the authority's certificate, or the certificate itself in PEM form.
+    /// The CA certificate, as a path or inline PEM.
     pub authority: Option<String>,
 }
 
@@ -136,16 +136,16 @@ impl Credentials {
     /// Returns the file of the selected [`context`].
     ///
     /// # Errors
-    /// When no variable says where a user's configuration is, or a named context does not exist.
+    /// If the configuration directory cannot be determined, or the selected context does not exist.
     pub fn path(env: &dyn Fn(&str) -> Option<String>) -> Result<PathBuf, CredentialsError> {
         let contexts = context::Contexts::locate(env)?;
         contexts.existing(&contexts.selected(env)?)
     }
 
-    /// Reads the file, where there is one, and puts what overrides it on top.
+    /// Reads the file, if it exists, and applies the overrides.
     ///
     /// # Errors
-    /// When what there is cannot be read, or is not enough.
+    /// If a source is unreadable or invalid, or the CA or the addresses are missing.
     pub fn find(path: &Path, overrides: &Overrides) -> Result<Self, CredentialsError> {
         let mut found = match (Self::read(path)?, &overrides.authority, &overrides.address) {
             (Some(file), _, _) => file,
@@ -169,10 +169,10 @@ impl Credentials {
         Ok(found)
     }
 
-    /// Reads the file; `None` when there is none.
+    /// Reads the file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// When it is there and cannot be used.
+    /// If it is unreadable, invalid or accessible to other users.
     pub fn read(path: &Path) -> Result<Option<Self>, CredentialsError> {
         let failed = |source| CredentialsError::Read {
             path: path.to_owned(),
@@ -225,7 +225,7 @@ impl Credentials {
         })
     }
 
-    /// Writes the file: under another name first, so that a crash leaves the old one or the new one.
+    /// Replaces the file atomically.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -247,21 +247,21 @@ impl Credentials {
             .open(&draft);
         let written = opened.and_then(|mut out| out.write_all(text.expose().as_bytes()).and_then(|()| out.sync_all()));
         written.and_then(|()| std::fs::rename(&draft, path)).map_err(|error| {
-            // The draft may hold the token; it must not stay behind.
+            // The temporary file may contain the token.
             let _ = std::fs::remove_file(&draft);
             failed(error)
         })
     }
 
-    /// The TLS configuration that trusts this cluster's nodes and nobody else.
+    /// Builds a TLS configuration that trusts only this cluster's CA.
     ///
     /// # Errors
-    /// When the authority's certificate cannot be used.
+    /// If the CA certificate is invalid.
     pub fn tls(&self) -> Result<ClientConfig, CredentialsError> {
         Ok(https_client(&self.authority, self.cluster)?)
     }
 
-    /// Credentials without address and token: whom to trust.
+    /// Builds credentials with only a CA, given as a path or inline PEM.
     fn trusting(given: &str) -> Result<Self, CredentialsError> {
         let wrong = |from: &str| CredentialsError::Authority { from: from.to_owned() };
         let (from, text) = match given.contains("-----BEGIN") {
@@ -288,7 +288,7 @@ impl Credentials {
     }
 }
 
-/// TOML of the file, written by hand: the values are hexadecimal, `host:port` and PEM.
+/// Formats the file. Hexadecimal, `host:port` and PEM values need no TOML serializer.
 fn rendered(file: &Credentials) -> String {
     let addresses: Vec<String> = file.addresses.iter().map(|address| format!("{address:?}")).collect();
     let token = file
@@ -297,7 +297,7 @@ fn rendered(file: &Credentials) -> String {
         .map(|bearer| format!("token = \"{}\"\n", bearer.reveal().expose()))
         .unwrap_or_default();
     format!(
-        "# Whoever can read this file can act as its owner.\ncluster = \"{}\"\naddresses = [{}]\n{token}ca_fingerprint = \"{}\"\nca = '''\n{}'''\n",
+        "# Anyone who can read this file can act as its owner.\ncluster = \"{}\"\naddresses = [{}]\n{token}ca_fingerprint = \"{}\"\nca = '''\n{}'''\n",
         file.cluster,
         addresses.join(", "),
         fingerprint(&file.authority).map(hex::encode).unwrap_or_default(),

@@ -1,22 +1,22 @@
-//! How a request to a cluster ends without an answer to it.
+//! Errors of the HTTPS client.
 
 use holdfast_proto::id::RequestId;
 
 use crate::wire::problem::Problem;
 
-/// Why a request did not succeed.
+/// A failed request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No node answers.
+    /// No node responded.
     #[error("cannot reach a node at {}; is `holdfast serve` running there?", addresses.join(", "))]
     Unreachable {
         /// The nodes that were tried.
         addresses: Vec<String>,
-        /// What the last one's connection said.
+        /// The last connection error.
         #[source]
         source: Option<reqwest::Error>,
     },
-    /// Whoever answers is not of the cluster whose authority is known here.
+    /// No server presented a certificate signed by the configured CA.
     #[error(
         "the server at {} does not match the configured cluster CA; check the address, or set HOLDFAST_CA to that cluster's CA",
         addresses.join(", ")
@@ -25,26 +25,26 @@ pub enum ClientError {
         /// The nodes that were tried.
         addresses: Vec<String>,
     },
-    /// A node refused it. It has no effect.
+    /// A node rejected the request, which had no effect.
     #[error("{}", problem.detail)]
     Refused {
-        /// How.
+        /// The error response.
         problem: Box<Problem>,
     },
-    /// It may or may not have taken effect.
+    /// The request may or may not have taken effect.
     #[error("outcome of request {request} is unknown ({reason}); check whether it took effect before retrying")]
     Unknown {
         /// The request.
         request: RequestId,
-        /// What the last try came to.
+        /// Why the last attempt failed.
         reason: String,
     },
-    /// A node answered with something else than was asked for.
+    /// A node sent an invalid or incomplete response.
     #[error("invalid response from {address}: {reason}")]
     Garbled {
         /// The node.
         address: String,
-        /// What is odd.
+        /// The decoding or transport error.
         reason: String,
     },
     /// The client cannot be set up.
@@ -53,7 +53,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// The problem document of a refusal.
+    /// Returns the problem document if the request was rejected.
     pub fn problem(&self) -> Option<&Problem> {
         match self {
             Self::Refused { problem } => Some(problem),

@@ -1,8 +1,8 @@
-//! Events behind a position, for ever, from whichever node serves them.
+//! A resumable event stream that fails over between nodes.
 //!
-//! [`EventStream`] is what the CLI follows events with, and what programs use. It reads over the client lane (rkyv over QUIC) where the
-//! client has one and UDP comes through, and over HTTPS elsewhere. The one rule: after a break, on whatever node and by whatever way it
-//! goes on, reading goes on strictly behind the last item that was given out, and nothing is given out twice.
+//! [`EventStream`] uses QUIC if the client has an [`lane::EventLane`] and UDP is not blocked, and HTTPS otherwise.
+//! After a disconnect it resumes strictly after the last item returned, on any node and transport, so no event is
+//! delivered twice.
 
 mod frames;
 pub mod lane;
@@ -22,29 +22,29 @@ use crate::wire::event::CloudEvent;
 use crate::wire::problem::code;
 use crate::{Client, ClientError};
 
-/// What an event stream gives.
+/// An item of an event stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Item {
     /// An event.
     Event(Box<Told>),
-    /// Nothing of interest happened up to here.
+    /// No further events match the filter up to this cursor.
     Bookmark(Cursor),
-    /// Events up to this position are gone; the stream goes on behind it.
+    /// Events up to this cursor are no longer available. The stream resumes after it.
     Compacted(Cursor),
 }
 
-/// An event as a subscriber is told it.
+/// An event with its log metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
-    /// The cluster that it is of.
+    /// The source cluster.
     pub cluster: Option<ClusterId>,
-    /// Its position.
+    /// Its position in the log.
     pub id: Cursor,
-    /// Stamp of its entry.
+    /// The timestamp of its log entry.
     pub at: Timestamp,
-    /// The request that it answers.
+    /// The request that caused it.
     pub request: Option<RequestId>,
-    /// The fact.
+    /// The payload.
     pub data: Event,
 }
 
@@ -78,7 +78,7 @@ impl From<Told> for CloudEvent {
     }
 }
 
-/// What brings the events at the moment.
+/// The current connection: NDJSON over HTTPS, or frames over QUIC.
 enum Carrier {
     Lines(Lines),
     Frames(Frames),
@@ -93,29 +93,29 @@ impl Carrier {
     }
 }
 
-/// One thing that a node said.
+/// A decoded message from either transport.
 #[allow(
     clippy::large_enum_variant,
-    reason = "it is taken apart at once, and boxing would cost each event"
+    reason = "it is destructured immediately, and boxing would allocate for every event"
 )]
 enum Said {
     Event(Told),
     Note(Note, Cursor),
-    /// A word that a later version knows.
+    /// A note that only newer versions understand.
     Nothing,
 }
 
-/// Events behind a position, for ever.
+/// An endless stream of the events after a cursor.
 pub struct EventStream<'a> {
     client: &'a Client,
     query: String,
     after: Option<Cursor>,
     carrier: Option<Carrier>,
-    /// A connection that is being made: whoever stops waiting for it finds it further on.
+    /// A connection attempt in progress, stored here so that it survives a cancelled `next`.
     connecting: Option<BoxFuture<'a, Result<Carrier, ClientError>>>,
-    /// Nodes answer over HTTPS and not over the lane: UDP does not come through.
+    /// Set once HTTPS has worked where QUIC did not.
     no_lane: bool,
-    /// Nodes in a row that stepped over what comes next.
+    /// Consecutive nodes that lacked the next events because they had installed a snapshot.
     resets: usize,
 }
 
@@ -126,8 +126,8 @@ struct NoteLine {
 }
 
 impl Client {
-    /// Opens the event stream. `query` holds further parameters (`topic=lease&lease=lease-12`), `after` where to begin; without it the
-    /// stream begins now.
+    /// Opens the event stream after the cursor `after`, or at the end of the log if it is `None`. `query` holds further
+    /// parameters, such as `topic=lease&lease=lease-12`.
     pub fn events(&self, query: &str, after: Option<Cursor>) -> EventStream<'_> {
         EventStream {
             client: self,
@@ -142,20 +142,20 @@ impl Client {
 }
 
 impl EventStream<'_> {
-    /// Where to go on later: everything up to here was given out.
+    /// Returns the cursor to resume from. All items up to it have been returned.
     pub fn position(&self) -> Option<Cursor> {
         self.after
     }
 
-    /// Whether events come over the client lane at the moment.
+    /// Whether the current connection uses QUIC.
     pub fn on_lane(&self) -> bool {
         matches!(self.carrier, Some(Carrier::Frames(_)))
     }
 
-    /// The next item. A call that is dropped loses nothing.
+    /// Returns the next item. Cancel-safe.
     ///
     /// # Errors
-    /// When the request is refused, or no node serves it for a long while.
+    /// If the request is rejected, or reconnection attempts are exhausted.
     pub async fn next(&mut self) -> Result<Item, ClientError> {
         loop {
             if self.carrier.is_none() {
@@ -166,7 +166,7 @@ impl EventStream<'_> {
                 let connected = connecting.await;
                 self.connecting = None;
                 let carrier = connected?;
-                // Nodes that answer over HTTPS alone: UDP does not come through.
+                // If only HTTPS worked, UDP is probably blocked, so skip QUIC when reconnecting.
                 self.no_lane = matches!(carrier, Carrier::Lines(_));
                 self.carrier = Some(carrier);
             }
@@ -186,7 +186,7 @@ impl EventStream<'_> {
                     }
                     continue;
                 }
-                // Without a last word: the node is gone, or hangs; over HTTPS its kernel would have told which.
+                // A closed TCP connection shows that the node is not hung. QUIC cannot distinguish a hang from an exit.
                 Ok(None) | Err(Broken::Cut) if !self.on_lane() => {}
                 Ok(None) | Err(_) => self.doubt(),
             }
@@ -195,14 +195,14 @@ impl EventStream<'_> {
         }
     }
 
-    /// Asks the node that serves last from now on.
+    /// Moves the current node to the end of the address list.
     fn doubt(&self) {
         if let Some(carrier) = &self.carrier {
             self.client.doubt(carrier.address());
         }
     }
 
-    /// What is asked for next, in the words of `GET /v1/events?…`.
+    /// Builds the `GET /v1/events` query string for the next connection.
     fn query(&self) -> String {
         let after = self.after.map(|after| format!("&after={after}")).unwrap_or_default();
         let query = format!("{}{after}&version={LATEST}", self.query);
@@ -221,11 +221,11 @@ impl EventStream<'_> {
         Ok(Said::Event(event.into()))
     }
 
-    /// What is given out of what was said.
+    /// Advances the cursor and returns the item to deliver, if any.
     fn take(&mut self, said: Said) -> Option<Item> {
         match said {
             Said::Nothing => None,
-            // Told again, by a node that began earlier than it was asked to.
+            // A duplicate from a node that started before the requested cursor.
             Said::Event(told) if self.after.is_some_and(|after| told.id <= after) => None,
             Said::Event(told) => {
                 self.after = Some(told.id);
@@ -238,13 +238,13 @@ impl EventStream<'_> {
 
     fn noted(&mut self, note: Note, next: Cursor) -> Option<Item> {
         if note == Note::Reset && self.resets < self.client.addresses().len() {
-            // Another node may have what this one stepped over.
+            // Another node may still have the events that this one skipped.
             self.resets += 1;
             self.doubt();
             self.carrier = None;
             return None;
         }
-        // A bookmark of a node that is behind takes nothing back.
+        // A lagging node must not move the cursor back.
         let next = self.after.map_or(next, |after| after.max(next));
         self.after = Some(next);
         match note {
@@ -253,13 +253,13 @@ impl EventStream<'_> {
                 self.carrier = None;
                 Some(Item::Compacted(next))
             }
-            // The node ends the stream; what another one says of the token is told.
+            // The node closes the stream. If the token is no longer valid, reconnecting reports the error.
             Note::TooSlow | Note::TokenEnded => None,
         }
     }
 }
 
-/// Opens a stream at the first node that serves it, by the better way first.
+/// Connects to the first node that accepts the subscription, trying QUIC before HTTPS.
 async fn connect(client: &Client, query: String, no_lane: bool) -> Result<Carrier, ClientError> {
     let lane = client.lane.as_ref().filter(|_| !no_lane);
     let addresses = lane.map(|_| client.addresses()).unwrap_or_default();

@@ -1,7 +1,6 @@
-//! What happened, in words: one sentence for each event.
+//! Renders each event as one sentence.
 //!
-//! A pure function from an event to a sentence, used by `holdfast why`, `holdfast events` and the HTTP interface. The one rule: a
-//! sentence says what is in the event and nothing that it does not prove.
+//! Rendering is pure, and a sentence claims only what the event proves.
 
 mod billing;
 mod customer;
@@ -29,10 +28,10 @@ use crate::wire::lease::MemberView;
 /// Format: the console reads the translated reason of a `lease-migrating` event after this prefix.
 const INTERRUPTED: &str = "interrupted: ";
 
-/// Gives a node's label; `None` when it is not known any more.
+/// Looks up a node's label. Returns `None` for an unknown node.
 pub type NodeLabel<'a> = &'a dyn Fn(NodeId) -> Option<String>;
 
-/// The sentence of an event. `currency` is that of the lease's prices; empty where it is not known.
+/// Renders an event. `currency` is that of the lease's prices, or empty if unknown.
 pub fn sentence(event: &Event, label: NodeLabel<'_>, currency: &str) -> String {
     sentence_naming(event, label, currency, None)
 }
@@ -130,7 +129,7 @@ fn meter_suffix(meter: &str) -> &'static str {
     }
 }
 
-/// A condition of a lease or a reservation, in words.
+/// Describes a constraint of a lease or reservation.
 pub fn conditioned(condition: &Condition) -> String {
     match condition {
         Condition::Share(share) => format!(
@@ -157,7 +156,6 @@ fn labels(labels: &[Label]) -> String {
     }
 }
 
-/// What devices have to be, in words.
 fn demanded(only: &Only) -> String {
     let capability = only.compute_capability_min;
     let parts = [
@@ -414,7 +412,7 @@ fn cluster_sentence(event: &Event, named: Named<'_>, currency: &str) -> String {
     }
 }
 
-/// How a member ended, as the end of a sentence.
+/// Describes how a rank exited, as a predicate such as "exited with code 1".
 pub fn ended_how(exit: &Exit) -> String {
     match exit {
         Exit::Code(0) => "finished".to_owned(),
@@ -428,7 +426,7 @@ pub fn ended_how(exit: &Exit) -> String {
     }
 }
 
-/// What to append to the sentence of an out-of-memory exit: the limit and how to raise it. Empty for other events.
+/// Returns the suffix for an out-of-memory exit: the limit and how to raise it. Empty for other events.
 #[doc(hidden)]
 pub fn memory_advice(event: &Event, members: &[MemberView]) -> String {
     let Event::AllocationExited {
@@ -453,20 +451,20 @@ pub fn memory_advice(event: &Event, members: &[MemberView]) -> String {
     format!("{limit}; request more host memory with --memory (per GPU)")
 }
 
-/// What comes of the reason for which a lease has to end.
+/// Describes why a lease is ending and what happens next.
 fn ending(reason: EndReason) -> &'static str {
     match reason {
         EndReason::Completed => "workload completed",
         EndReason::Failed => "workload failed",
         EndReason::Released => "released; stopping the workload",
-        EndReason::Expired => "expired; stopping the workload (`holdfast renew` extends a lease while it runs)",
+        EndReason::Expired => "expired; stopping the workload (`holdfast lease renew` extends a lease while it runs)",
         EndReason::Preempted => "preempted by another lease; stopping the workload",
         EndReason::Capped => "cost cap reached; stopping the workload",
         EndReason::NotStarted => "start deadline missed, or a dependency failed; ending at no cost",
     }
 }
 
-/// Why a lease is over, in words.
+/// Describes why a lease ended.
 pub fn end_sentence(reason: EndReason) -> &'static str {
     match reason {
         EndReason::Completed => "completed",
@@ -479,7 +477,7 @@ pub fn end_sentence(reason: EndReason) -> &'static str {
     }
 }
 
-/// A price class, in words.
+/// Returns the name of a pricing plan.
 pub fn plan_word(plan: Plan) -> &'static str {
     match plan {
         Plan::OnDemand => "on-demand",
@@ -488,7 +486,7 @@ pub fn plan_word(plan: Plan) -> &'static str {
     }
 }
 
-/// An amount of micro-units with its point, at least two decimals and no rounding.
+/// Formats micro-units as a decimal with at least two places, without rounding.
 pub fn micros(amount: u64) -> String {
     exact(amount, "")
 }
@@ -504,7 +502,7 @@ fn devices(count: usize) -> String {
     }
 }
 
-/// How many devices a quota allows, in words.
+/// Describes a device quota.
 pub fn allowance(devices_max: Option<u32>) -> String {
     match devices_max {
         None | Some(u32::MAX) => "any number of devices".to_owned(),
@@ -513,7 +511,6 @@ pub fn allowance(devices_max: Option<u32>) -> String {
     }
 }
 
-/// A tenant's limits, in words.
 fn limited(limits: &[Limit], currency: &str) -> String {
     let words = limits.iter().map(|limit| match limit {
         Limit::Model(limit) => format!("{} of {}", allowance(Some(limit.devices_max)), limit.model),
@@ -552,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn sentences_name_nodes_by_their_labels_and_strangers_by_their_ids() {
+    fn nodes_are_named_by_label_or_else_by_id() {
         let started = |node| Event::AllocationStarted {
             lease: LeaseId::from_index(3),
             epoch: Epoch(1),
@@ -571,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_tells_its_reason_and_its_code() {
+    fn lease_end_shows_reason_and_exit_code() {
         let ended = |exit_code| Event::LeaseEnded {
             lease: LeaseId::from_index(3),
             reason: EndReason::Failed,
@@ -611,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_keep_every_digit_that_counts() {
+    fn amounts_keep_all_significant_digits() {
         for (amount, text) in [
             (0, "0.00"),
             (1, "0.000001"),

@@ -59,7 +59,7 @@ pub struct Pinned {
     /// Its `NVIDIA_REQUIRE_CUDA`.
     #[serde(default)]
     pub require_cuda: Option<String>,
-    /// The registry is unreachable, and this is what it said last.
+    /// The registry is unreachable, and this is its last response.
     #[serde(default)]
     pub is_stale: bool,
 }
@@ -112,7 +112,7 @@ pub trait Jobs: Send + Sync + 'static {
     /// Asks each node for the files that it keeps for a tenant.
     fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage>;
 
-    /// Has each node delete some of them, and say whether nothing is left. With `lease`, no other lease's scratch is deleted.
+    /// Deletes files on each node, and returns whether all are gone. With `lease`, no other lease's scratch is deleted.
     fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool>;
 
     /// Whether a node's current drain is known to have copied all its logs.

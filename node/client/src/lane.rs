@@ -1,8 +1,7 @@
-//! Issues commands over the client lane: rkyv over QUIC, many in flight on one connection, for programs that write a lot.
+//! The client lane: a QUIC client that pipelines rkyv-encoded commands, for high write throughput.
 //!
-//! Owns one connection, to the leader where it can be reached, and what waits for an outcome on it. Used by `holdfast bench log` and by
-//! programs; people's commands go over HTTPS. The one rule is that of [`crate::Client`]: a command is sent again only with the id that
-//! it was first sent with, and ends as applied, refused or unknown; nothing else is told to the caller.
+//! It keeps one connection, to the leader if reachable. Like [`crate::Client`], it retries a command only under its
+//! original request id, so the outcome is applied, rejected or unknown.
 
 mod session;
 
@@ -25,81 +24,80 @@ use self::session::{Driver, Waiting};
 use crate::credentials::Credentials;
 use crate::wire::lane::Refused;
 
-/// Commands that wait to be sent; then callers wait.
+/// Unsent commands beyond this many make callers wait.
 const QUEUE: usize = 8_192;
-/// Time over all tries of one command: longer than an election, shorter than a person's patience.
+/// Timeout for all attempts of one command. It outlasts a leader election.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A command that took effect.
+/// The result of an applied command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Landed {
     /// The request's id.
     pub request: RequestId,
-    /// Log index of its entry; for a repeated request, of the first one.
+    /// The log index at which the request was first applied.
     pub index: u64,
-    /// What it was decided into, when that was asked for.
+    /// The resulting events, if requested.
     pub events: Vec<Event>,
 }
 
-/// Why a command is not known to have taken effect.
+/// A command that failed, or whose outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
-    /// It was refused, and has no effect.
+    /// The command was rejected and had no effect.
     #[error("{}", refused.detail)]
     Refused {
-        /// How.
+        /// The error response.
         refused: Box<Refused>,
     },
-    /// It may or may not have taken effect.
+    /// The command may or may not have taken effect.
     #[error("outcome of request {request} is unknown ({reason}); check whether it took effect before retrying")]
     Unknown {
         /// The request.
         request: RequestId,
-        /// What the last try came to.
+        /// Why the last attempt failed.
         reason: String,
     },
-    /// It was never sent: no node answers.
+    /// No node accepted the command before the timeout, so it had no effect.
     #[error("cannot reach a node at {}: {reason}", addresses.join(", "))]
     Unreachable {
         /// The nodes that were tried.
         addresses: Vec<String>,
-        /// What the last one said.
+        /// The last error.
         reason: String,
     },
 }
 
-/// How a command ends.
 type Ended = Result<Landed, LaneError>;
 
-/// Why a lane could not be opened.
+/// An error creating a [`Lane`].
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// There is no token to show.
+    /// The credentials have no access token.
     #[error("the QUIC client requires an access token; set HOLDFAST_TOKEN, or run `holdfast init`")]
     NoToken,
     /// TLS cannot be set up.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No socket can be had.
+    /// The UDP socket cannot be opened.
     #[error("cannot open a UDP socket")]
     Socket(#[source] io::Error),
 }
 
-/// A lane to a cluster. Any number of callers share it; it closes when the last one has dropped it.
+/// A QUIC connection to a cluster. Clones share it, and it closes when the last one is dropped.
 #[derive(Clone)]
 pub struct Lane {
     queue: mpsc::Sender<Box<Waiting>>,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
-    /// The last one that was drawn.
+    /// The last id generated.
     request: Arc<Mutex<RequestId>>,
 }
 
 impl Lane {
-    /// Opens a lane; must be called inside a tokio runtime. Connecting goes on in the background, and again whenever it breaks.
+    /// Opens a lane, which connects and reconnects in the background. Requires a tokio runtime.
     ///
     /// # Errors
-    /// [`OpenError`] when this machine cannot speak to anybody in this way; whether a node answers is seen later.
+    /// If local setup fails. Connection errors are reported for each command.
     pub fn open(
         credentials: &Credentials,
         clock: Arc<dyn Clock>,
@@ -139,7 +137,7 @@ impl Lane {
         }
     }
 
-    /// Draws a request id. Those of one millisecond follow a random one: whoever writes a lot would ask the system for a number each time.
+    /// Generates a request id. Ids within one millisecond count up from a random value, which saves a system call each.
     pub fn draw_request(&self) -> RequestId {
         let client_ms = self.clock.wall_ms();
         let mut last = self.request.lock().unwrap_or_else(PoisonError::into_inner);
@@ -151,20 +149,20 @@ impl Lane {
         *last
     }
 
-    /// Issues a command under a new request id, and asks for no more than its index.
+    /// Issues a command under a new request id. The result carries no events.
     ///
     /// # Errors
-    /// [`LaneError`] when it is not known to have taken effect.
+    /// If the command failed or its outcome is unknown.
     pub async fn issue(&self, command: Command) -> Result<Landed, LaneError> {
         let (waiting, told) = Waiting::new(self.draw_request(), command, false);
         self.hand_over(waiting, told).await
     }
 
-    /// Issues a command under a request id that the caller keeps, to send it again after a crash of its own; `events` asks for what it
-    /// was decided into.
+    /// Issues a command under the caller's request id, so that the caller can retry safely after a crash. With
+    /// `events`, the result carries the command's events.
     ///
     /// # Errors
-    /// [`LaneError`] when it is not known to have taken effect.
+    /// If the command failed or its outcome is unknown.
     pub async fn issue_as(&self, request: RequestId, command: Command, events: bool) -> Result<Landed, LaneError> {
         let (waiting, told) = Waiting::new(request, command, events);
         self.hand_over(waiting, told).await

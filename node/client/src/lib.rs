@@ -42,50 +42,49 @@ use crate::wire::problem::{Problem, code};
 use crate::wire::workspace::{SNAPSHOT_PATIENCE, SNAPSHOT_PENDING};
 use crate::wire::{AGE_MS, INDEX, NODES, REQUEST_ID};
 
-/// Time to connect to one node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Probes of a silent connection, after which a stream counts as broken and is opened elsewhere.
+/// Failed TCP keepalive probes after which a stream reconnects.
 const PROBES_MAX: u32 = 3;
-/// Time for one node to answer the first try of a request, while there are others to ask: one that hangs is passed over.
+/// Per-node timeout in the first round, if there are several nodes. Short, to skip a hung node quickly.
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for one node to answer any later try.
+/// Per-node timeout for all other attempts.
 const TRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest pause in a download. The node may be waiting for a lost peer to time out.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time over all tries of one request: longer than an election, shorter than a person's patience.
+/// Timeout for all attempts of one request. It outlasts a leader election.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// After so long a person is told that a change is still tried.
+/// Delay before notifying the user that a write is being retried.
 const NOTICE_MS: u64 = 3_000;
 const WAITS: &str = "waiting for a quorum; retrying for up to a minute";
-/// Time over all tries of a read, once a node has said that nobody confirms its answer: an election is over by then.
+/// Total timeout of a read once a node reports that it cannot be linearized. It allows for one election.
 const READ_PATIENCE: Duration = Duration::from_secs(6);
-/// Time for a node to show that it is there.
+/// Timeout of a health probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Wait before the nodes are tried again.
+/// Delay between rounds of attempts.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// An answer and what it reflects.
+/// A response body with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer<T> {
     /// The body.
     pub body: T,
-    /// Log index of the command, or that a read reflects.
+    /// Log index of the command, or the applied index of a read.
     pub index: Option<u64>,
     /// The request's id.
     pub request: Option<RequestId>,
-    /// How old the state may be that a read was answered from; absent on a fresh read.
+    /// Maximum staleness of a stale read; absent for a linearizable one.
     pub age_ms: Option<u64>,
 }
 
-/// Which state reads are answered from.
+/// The consistency of reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum View {
-    /// One that holds everything that was acknowledged before the read.
+    /// Linearizable: reflects every write acknowledged before the read.
     #[default]
     Fresh,
-    /// What the node that answers knows, confirmed by a leader or not.
+    /// The responding node's local state, which may lag.
     Stale,
-    /// The one after this entry of the log.
+    /// The state as of this log index.
     At(u64),
 }
 
@@ -99,13 +98,13 @@ pub struct Client {
     patience: Duration,
     view: View,
     lane: Option<EventLane>,
-    /// Whom to tell that a change takes long.
+    /// Called when a write is slow.
     notice: Option<fn(&str)>,
-    /// Nodes that answers name are asked too.
+    /// Whether to learn node addresses from responses.
     meets: bool,
 }
 
-/// One request, before it is sent.
+/// A request, reusable across attempts.
 struct Call<'a> {
     method: Method,
     path: &'a str,
@@ -113,36 +112,35 @@ struct Call<'a> {
     request: Option<RequestId>,
 }
 
-/// The part of a response that must arrive within a try's time limit.
+/// The part of a response that an attempt's timeout covers.
 #[derive(Clone, Copy)]
 enum Timed {
     Whole,
     Headers,
-    /// The headers of a switch to WebSocket.
+    /// The headers of a WebSocket upgrade.
     Upgrade,
-    /// All of it, after a large request.
+    /// The whole response, after a large upload.
     Bulk,
 }
 
-/// What one try came to.
+/// The result of one attempt on one node.
 enum Try {
-    /// The answer.
     Done(reqwest::Response),
-    /// Nothing happened there; another node may do.
+    /// A transport error with no effect. Another node may succeed.
     Next(reqwest::Error),
-    /// Nothing happened there, and the node says why; later or elsewhere it may.
+    /// A temporary rejection with no effect.
     Later(Box<Problem>),
-    /// Something may have happened; only the same request may be sent again.
+    /// It may have taken effect, so a retry must use the same request id.
     Maybe(String),
-    /// It was refused for good.
+    /// A permanent rejection.
     Refused(Box<Problem>),
 }
 
 impl Client {
-    /// Connects to the nodes at `addresses` (`host:port`), in this order of preference.
+    /// Creates a client for the nodes at `addresses` (`host:port`), in order of preference.
     ///
     /// # Errors
-    /// When the TLS configuration is not one that the HTTP client can use.
+    /// If the HTTP client cannot use the TLS configuration.
     pub fn new(
         addresses: Vec<String>,
         tls: ClientConfig,
@@ -180,42 +178,42 @@ impl Client {
         })
     }
 
-    /// Reads events over the client lane from now on, where UDP comes through; over HTTPS elsewhere.
+    /// Streams events over QUIC, falling back to HTTPS if UDP is blocked.
     #[must_use]
     pub fn with_lane(mut self, lane: EventLane) -> Self {
         self.lane = Some(lane);
         self
     }
 
-    /// Sets how long one request is tried for.
+    /// Sets the timeout for all attempts of one request.
     #[must_use]
     pub fn with_patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
     }
 
-    /// Asks the nodes that it was given and no others, whichever else answers name.
+    /// Uses only the configured addresses, ignoring those advertised in responses.
     #[must_use]
     pub fn with_these_alone(mut self) -> Self {
         self.meets = false;
         self
     }
 
-    /// Sets which state reads are answered from.
+    /// Sets the consistency of reads.
     #[must_use]
     pub fn with_view(mut self, view: View) -> Self {
         self.view = view;
         self
     }
 
-    /// The same, telling a person when a change waits for a majority.
+    /// Sets a callback that receives a message when a write is slow, such as while there is no quorum.
     #[must_use]
     pub fn with_notice(mut self, notice: fn(&str)) -> Self {
         self.notice = Some(notice);
         self
     }
 
-    /// Whether a node is there: it answers anything at all, soon.
+    /// Whether a node responds to a health probe in time, with any status.
     pub async fn answers(&self, address: &str) -> bool {
         let asked = self
             .http
@@ -224,7 +222,7 @@ impl Client {
         asked.send().await.is_ok()
     }
 
-    /// A path to read, with what was said about the state that it is answered from.
+    /// Adds the configured read consistency to a path, unless it already has one.
     fn read_path<'a>(&self, path: &'a str) -> Cow<'a, str> {
         let said = match self.view {
             View::Stale => "consistency=stale".to_owned(),
@@ -238,12 +236,12 @@ impl Client {
         Cow::Owned(format!("{path}{joint}{said}"))
     }
 
-    /// The nodes that are tried, with those that answers have named since.
+    /// Returns the configured and discovered addresses, in order of preference.
     pub fn addresses(&self) -> Vec<String> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Draws a request id.
+    /// Generates a request id.
     pub fn draw_request(&self) -> RequestId {
         RequestId {
             client_ms: self.clock.wall_ms(),
@@ -251,7 +249,7 @@ impl Client {
         }
     }
 
-    /// Reads.
+    /// Sends a GET request and decodes the JSON response.
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
@@ -265,7 +263,7 @@ impl Client {
         .await
     }
 
-    /// Reads something that is not JSON, such as `/metrics`.
+    /// Gets a plain-text response, such as `/metrics`.
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
@@ -284,10 +282,10 @@ impl Client {
         })
     }
 
-    /// Fetches bytes, however many, and hands them on as they come.
+    /// Streams a response of any size to a callback.
     ///
     /// # Errors
-    /// Any [`ClientError`] but `Unknown`; what `take` refuses is told as garbled.
+    /// Any [`ClientError`] but `Unknown`. The callback's errors are reported as `Garbled`.
     pub async fn fetch(
         &self,
         path: &str,
@@ -314,7 +312,7 @@ impl Client {
         Ok(())
     }
 
-    /// Asks something that changes nothing, such as a quote.
+    /// Sends a read-only POST request, such as for a quote.
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
@@ -341,7 +339,7 @@ impl Client {
         self.command_as(self.draw_request(), method, path, body).await
     }
 
-    /// Issues a command under a request id that the caller keeps, to send it again after a crash of its own.
+    /// Issues a command under the caller's request id, so that the caller can retry safely after a crash.
     ///
     /// # Errors
     /// Any [`ClientError`].
@@ -392,7 +390,7 @@ impl Client {
         self.send_timed(call, Timed::Whole).await
     }
 
-    /// Tries the nodes in turn until one answers, it is refused, or patience ends.
+    /// Tries the nodes in turn until the request succeeds, is rejected or times out.
     async fn send_timed(&self, call: &Call<'_>, timed: Timed) -> Result<(String, reqwest::Response), ClientError> {
         let begun = self.clock.boot_ms();
         let mut source = None;
@@ -443,12 +441,12 @@ impl Client {
                         address: addresses.join(", "),
                         reason,
                     },
-                    // A node that says why it cannot knows more than the ones that are silent.
+                    // A node's error response is more useful than a connection error.
                     (None, _, Some(problem)) => ClientError::Refused { problem },
                     (None, _, None) => ClientError::Unreachable { addresses, source },
                 });
             }
-            // Nobody listens where the only known nodes were: an answer now is better than half a minute of silence.
+            // Fail fast if the only known node does not accept connections.
             if maybe.is_none() && source.as_ref().is_some_and(reqwest::Error::is_connect) && addresses.len() == 1 {
                 return Err(ClientError::Unreachable { addresses, source });
             }
@@ -466,7 +464,7 @@ impl Client {
         }
     }
 
-    /// Whether whoever has waited since `begun` should be told what there is to tell.
+    /// Whether a request has timed out. The limit depends on the last retryable error.
     fn is_over(&self, begun: u64, reads: bool, later: Option<&Problem>) -> bool {
         let patience = match later {
             Some(problem) if reads && problem.code == code::NOT_FRESH => self.patience.min(READ_PATIENCE),
@@ -515,7 +513,7 @@ impl Client {
         }
     }
 
-    /// Asks a node last from now on: it takes connections and answers nothing.
+    /// Moves an unresponsive node to the end of the address list.
     fn doubt(&self, address: &str) {
         let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let (doubted, mut others): (Vec<_>, Vec<_>) = addresses.drain(..).partition(|known| known == address);
@@ -523,14 +521,14 @@ impl Client {
         *addresses = others;
     }
 
-    /// Takes over the nodes that an answer names, behind the one that gave it.
+    /// Learns the addresses advertised in a response's headers.
     fn learn(&self, answered: &str, headers: &HeaderMap) {
         if let Some(named) = headers.get(NODES).and_then(|value| value.to_str().ok()) {
             self.meet(answered, named.split(',').map(str::to_owned));
         }
     }
 
-    /// Takes over nodes, behind the one that named them.
+    /// Merges addresses into the list, with the responding node first.
     fn meet(&self, answered: &str, named: impl Iterator<Item = String>) {
         if !self.meets {
             return;
@@ -547,7 +545,7 @@ impl Client {
     }
 }
 
-/// Judges an answer that is not a success.
+/// Classifies an error response.
 async fn judge(response: reqwest::Response) -> Try {
     let status = response.status();
     let bytes = response.bytes().await.unwrap_or_default();
@@ -557,7 +555,7 @@ async fn judge(response: reqwest::Response) -> Try {
         Err(_) => bare(status),
     };
     match problem.code.as_str() {
-        // The node's own words tell whoever speaks HTTP to send it again, which the caller here has done.
+        // Replace the node's message: it advises a retry, which this client already does.
         code::OUTCOME_UNKNOWN => Try::Maybe("timed out waiting for leader confirmation".to_owned()),
         code::TIMED_OUT => Try::Maybe(problem.detail),
         code::BUSY | code::NOT_FRESH | code::NOT_HERE | SNAPSHOT_PENDING => Try::Later(Box::new(problem)),
@@ -565,7 +563,7 @@ async fn judge(response: reqwest::Response) -> Try {
     }
 }
 
-/// A problem for an answer that carries none, such as a proxy's.
+/// Builds a problem document for a response without one, such as a proxy's.
 fn bare(status: StatusCode) -> Problem {
     Problem {
         kind: "about:blank".to_owned(),
@@ -584,10 +582,10 @@ fn header<T: std::str::FromStr>(headers: &HeaderMap, name: &str) -> Option<T> {
 }
 
 fn json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("the interface's types have text keys only")
+    serde_json::to_vec(body).expect("API types have only string keys")
 }
 
-/// A text as one segment of a path or one value of a query.
+/// Percent-encodes a path segment or query value.
 pub fn segment(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {

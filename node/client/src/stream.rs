@@ -1,7 +1,6 @@
-//! Streams of lines that survive the node that serves them, and the output of work, which is one.
+//! NDJSON streams with failover between nodes, and the workload [`Log`] built on them.
 //!
-//! Owns the opening of a stream at whichever node serves it, and [`Log`]; [`crate::event`] reads events from such a stream where it has
-//! no better one. The one rule: after a break, reading goes on strictly behind the last item that was given out.
+//! After a disconnect, a log resumes strictly after the last line returned for each rank.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -17,38 +16,36 @@ use crate::wire::lease::LogLine;
 use crate::wire::log::{FILTERS, LogOptions};
 use crate::{Client, ClientError, Try, judge};
 
-/// Longest line of a stream.
 const LINE_BYTES_MAX: usize = 4 * 1_024 * 1_024;
-/// Tries in a row, over all known nodes, before a stream is given up; a try lasts at least a pause.
+/// Rounds over all known nodes before opening a stream fails.
 const ROUNDS_MAX: u32 = 60;
-/// Wait before a broken stream is opened again.
+/// Delay between rounds, and before reopening a broken stream.
 pub(crate) const PAUSE: Duration = Duration::from_millis(250);
-/// Silence after which a stream counts as broken: a node gives a sign of life every 5 s, a node that hangs gives none, and
-/// its kernel answers for it.
+/// Nodes send a heartbeat every 5 s. TCP keepalive cannot detect a hung daemon, because its kernel still responds.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Time for one node to begin a stream: more than an election, because reads may wait for one.
+/// Per-node timeout for opening a stream. A read may have to wait for a leader election.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Why nothing more comes over a connection.
+/// A stream's connection failed.
 #[doc(hidden)]
 pub enum Broken {
-    /// It broke, or carried what no line can be.
+    /// The connection broke or carried invalid data.
     Cut,
-    /// The node hangs.
+    /// The idle timeout expired.
     Silent,
 }
 
 /// Lines of NDJSON from one connection.
 #[doc(hidden)]
 pub struct Lines {
-    /// The node that serves.
+    /// The node's address.
     pub(crate) address: String,
     /// The node supports `tail` and `since`.
     filters: bool,
     bytes: BoxStream<'static, Result<bytes::Bytes, reqwest::Error>>,
     rest: Vec<u8>,
     ready: VecDeque<Vec<u8>>,
-    /// Over when nothing has come for too long, however often whoever waits begins to wait anew.
+    /// Stored here so that cancelling `next` does not restart it.
     silence: Pin<Box<Sleep>>,
 }
 
@@ -64,7 +61,7 @@ impl Lines {
         }
     }
 
-    /// The next line; `Ok(None)` when the other side has closed in order.
+    /// Returns the next line, or `None` after a clean close. Cancel-safe.
     #[doc(hidden)]
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Broken> {
         loop {
@@ -102,7 +99,7 @@ impl Lines {
 }
 
 impl Client {
-    /// Opens the output of a lease's work; `follow` reads on until the lease has ended.
+    /// Opens a lease's log. With `follow`, it streams until the lease ends.
     pub fn log(&self, lease: LeaseId, follow: bool) -> Log<'_> {
         Log {
             client: self,
@@ -116,7 +113,7 @@ impl Client {
         }
     }
 
-    /// Opens a path as a stream of NDJSON at the first node that serves it. Whoever follows waits long for one.
+    /// Opens an NDJSON stream on the first node that serves it. With `follows`, retries ignore the request timeout.
     #[doc(hidden)]
     pub async fn open(&self, path: &str, follows: bool) -> Result<Lines, ClientError> {
         let (path, begun) = (self.read_path(path), self.clock.boot_ms());
@@ -132,7 +129,7 @@ impl Client {
                 if let Some(authorization) = &self.authorization {
                     request = request.header(AUTHORIZATION, authorization.expose().clone());
                 }
-                // A node that hangs takes the connection and never answers; the next one may.
+                // A hung node accepts the connection but never responds.
                 let Ok(sent) = tokio::time::timeout(OPEN_TIMEOUT, request.send()).await else {
                     self.doubt(&address);
                     continue;
@@ -172,7 +169,7 @@ impl Client {
     }
 }
 
-/// The output of a lease's work.
+/// A stream of a workload's output.
 pub struct Log<'a> {
     client: &'a Client,
     lease: LeaseId,
@@ -185,7 +182,7 @@ pub struct Log<'a> {
 }
 
 impl Log<'_> {
-    /// Only the output of one member of a gang.
+    /// Restricts the output to one rank.
     #[must_use]
     pub fn of_rank(mut self, rank: Option<u32>) -> Self {
         self.rank = rank;
@@ -198,10 +195,10 @@ impl Log<'_> {
         self
     }
 
-    /// The next line; `None` at the end.
+    /// Returns the next line, or `None` at the end.
     ///
     /// # Errors
-    /// When the request is refused, or no node serves it for a long while.
+    /// If the request is rejected, or reconnection attempts are exhausted.
     pub async fn next(&mut self) -> Result<Option<LogLine>, ClientError> {
         while !self.done {
             if self.lines.is_none() {
@@ -240,7 +237,7 @@ impl Log<'_> {
         Ok(None)
     }
 
-    /// Reads on behind the last line, also after the end.
+    /// Resumes after the last line, even if the stream has ended.
     pub fn reopen(&mut self) {
         self.lines = None;
         self.done = false;

@@ -1,8 +1,9 @@
-//! What clients send, and what they are answered: the JSON of the HTTP interface, and the frames of the client lane.
+//! Request and response types: the JSON of the HTTP API and the frames of the QUIC API.
 //!
-//! Owns the types that `holdfast_api` serves and [`crate`] reads, so that the two cannot disagree; the served OpenAPI document
-//! is made from them. Times are milliseconds of UTC since 1970, money is micro-units of the tariff's currency. The one rule: fields are
-//! added, never changed or removed, and a field that is not known is refused in requests and ignored in answers.
+//! The server and the client share these types, and the OpenAPI document is generated from them. Types named `…Order`
+//! are request bodies. Times are Unix milliseconds, and money is in micro-units of the tariff's currency.
+//!
+//! Fields may be added, but never changed or removed. Unknown fields are rejected in requests and ignored in responses.
 //!
 //! The Rust types of requests are frozen. Their new fields go into [`options`].
 
@@ -47,17 +48,17 @@ pub mod webhook;
 #[doc(hidden)]
 pub mod workspace;
 
-/// Header that names a request, so that it can be sent again without being executed twice.
+/// Header with the request id, which makes retries idempotent.
 pub const REQUEST_ID: &str = "holdfast-request-id";
-/// Header with the log index that an answer reflects.
+/// Header with the log index that a response reflects.
 pub const INDEX: &str = "holdfast-index";
-/// Header with the node that served an answer.
+/// Header with the responding node.
 pub const SERVED_BY: &str = "holdfast-served-by";
-/// Header of a stale read: milliseconds since this node last heard from a leader.
+/// Header of a stale read: milliseconds since the node's last contact with a leader.
 pub const AGE_MS: &str = "holdfast-age-ms";
-/// Header with where the voters are reached, so that a client outlives the node that it was told of.
+/// Header with the voters' addresses, for client failover.
 pub const NODES: &str = "holdfast-nodes";
-/// Header that marks a request passed on by a node, which is not passed on again.
+/// Header that marks a forwarded request, so that it is not forwarded again.
 pub const FORWARDED: &str = "holdfast-forwarded";
 
 #[cfg(test)]

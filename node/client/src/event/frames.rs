@@ -1,7 +1,7 @@
-//! Events and notes as they come over one channel of the client lane.
+//! Reads events and notes from a QUIC subscription.
 //!
-//! Read by [`super::EventStream`] and by the benches. A task of its own reads the channel, because half a frame must not be lost when
-//! whoever waits for it stops waiting. The one rule: it reads ahead by a few frames and no more; the rest waits at the node.
+//! A separate task reads the channel, so a cancelled read cannot lose half a frame. Its queue is bounded, which applies
+//! backpressure to the node.
 
 use std::pin::Pin;
 
@@ -16,36 +16,34 @@ use tokio::time::{Sleep, sleep};
 use crate::stream::{Broken, SILENCE_MAX};
 use crate::wire::deliver::{Noted, kind, take};
 
-/// Frames that are read ahead; each has some tens of kilobytes while events are fresh.
+/// Frames to read ahead. A frame of recent events is tens of kilobytes.
 const AHEAD: usize = 2;
 
-/// What a node says on a subscription.
+/// A message of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// An event.
     Event(EventRecord),
-    /// A note.
     Note(Noted),
 }
 
 /// Frames from one channel.
 pub(crate) struct Frames {
-    /// The node that serves.
+    /// The node's address.
     pub(crate) address: String,
     came: Receiver<Bytes>,
     reading: JoinHandle<()>,
-    /// What is left of the frame that is being given out.
+    /// The undecoded remainder of the current frame.
     rest: Bytes,
-    /// Over when nothing has come for too long, however often whoever waits begins to wait anew.
+    /// Stored here so that cancelling `next` does not restart it.
     silence: Pin<Box<Sleep>>,
 }
 
 impl Frames {
-    /// Reads a channel whose subscription was taken.
+    /// Starts reading a channel whose subscription was accepted.
     pub(super) fn new(address: String, open: Channel) -> Self {
         let (sender, came) = channel(AHEAD);
         let reading = tokio::spawn(async move {
-            // A half that is dropped ends the channel, so both are kept until it is over.
+            // Keep the sink alive: dropping either half closes the channel.
             let Channel {
                 sink: _sink,
                 mut source,
@@ -65,7 +63,7 @@ impl Frames {
         }
     }
 
-    /// The next part; `Ok(None)` when no more comes. A call that is dropped loses nothing.
+    /// Returns the next message, or `None` at the end of the stream. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Part>, Broken> {
         loop {
             if let Some(record) = take(&mut self.rest).map_err(|_| Broken::Cut)? {

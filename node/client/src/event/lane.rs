@@ -1,7 +1,7 @@
-//! Asks nodes for events over the client lane.
+//! Subscribes to events over QUIC.
 //!
-//! Owns the socket, which is opened with the first subscription, and the opening words of a channel. Used by [`super::EventStream`].
-//! The one rule: a node that does not answer soon is passed over, because HTTPS may come through where UDP does not.
+//! The socket is opened on first use. The dial timeout is short because UDP may be blocked, in which case
+//! [`super::EventStream`] falls back to HTTPS.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,21 +21,20 @@ use crate::stream::OPEN_TIMEOUT;
 use crate::wire::deliver::{Subscribe, kind};
 use crate::wire::lane::{Answered, Refused, kind as lane_kind};
 
-/// Time for a node to take a connection: three round trips around the world, and no more than a person waits gladly.
+/// Allows three intercontinental round trips without delaying the fallback much.
 const DIAL_WAIT: Duration = Duration::from_secs(1);
 
-/// Why a node does not serve a subscription.
 pub(crate) enum Unserved {
-    /// It was not reached, or said nothing that is understood.
+    /// The node did not respond, or its response was invalid.
     Unreached,
-    /// It says why.
+    /// The node rejected the subscription.
     Refused(Refused),
 }
 
-/// Opens a channel to the node at an address; `None` when nobody answers there.
+/// Opens a channel to an address. Returns `None` if it is unreachable.
 type Dial = Box<dyn Fn(String) -> BoxFuture<'static, Option<Channel>> + Send + Sync>;
 
-/// A way to events over the client lane.
+/// The QUIC transport for event streams.
 pub struct EventLane {
     pub(super) cluster: ClusterId,
     token: Secret<String>,
@@ -43,7 +42,7 @@ pub struct EventLane {
 }
 
 impl EventLane {
-    /// The lane of the credentials' cluster, with a token.
+    /// Creates a transport to the cluster in `credentials` that authenticates with `bearer`.
     ///
     /// # Errors
     /// When TLS cannot be set up.
@@ -71,7 +70,7 @@ impl EventLane {
         }
     }
 
-    /// Subscribes at a node, in the words of `GET /v1/events?…`. Gives the frames, and where the voters are.
+    /// Subscribes with a `GET /v1/events` query string. Returns the frames and the voters' addresses.
     pub(crate) async fn subscribe(&self, address: &str, query: &str) -> Result<(Frames, Vec<String>), Unserved> {
         let mut channel = (self.dial)(address.to_owned()).await.ok_or(Unserved::Unreached)?;
         let ask = Subscribe {

@@ -1,8 +1,7 @@
-//! The lane's one task: connects, sends what waits, and hands outcomes to whoever asked.
+//! The background task of a [`super::Lane`]: connects, sends queued commands and delivers their results.
 //!
-//! Owns what is in flight. Run by [`super::Lane`]. The one rule: whatever was sent and not answered is sent again on the next
-//! connection, under its own request id, until its patience ends; then it is told as unknown, and as unreachable only when it was
-//! never sent at all.
+//! A command without a response is resent on the next connection under the same request id. At its deadline it fails as
+//! unknown if any attempt may have taken effect, and as unreachable otherwise.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,32 +21,30 @@ use super::{Ended, Landed, LaneError};
 use crate::wire::lane::{Answered, Ask, Asking, End, Hello, Outcome, Told, kind};
 use crate::wire::problem::code;
 
-/// Commands that go into one frame.
 const FRAME_ASKS_MAX: usize = 1_024;
-/// A frame larger than this is sent in parts: one command is far smaller.
+/// Larger batches are split. A single command is far smaller.
 const FRAME_BYTES: usize = 2 * 1_024 * 1_024;
-/// Wait before the nodes are tried again, or a busy one is asked again.
+/// Delay before reconnecting, or retrying on a busy node.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Time for a node to answer the hello.
 const HELLO_WAIT: Duration = Duration::from_secs(5);
-/// How long a leader that could not be reached is left to the others.
+/// How long to ignore redirects to an unreachable leader.
 const AVOID_MS: u64 = 5_000;
-/// Nodes that are remembered.
+/// Maximum number of known addresses.
 const NODES_MAX: usize = 16;
 
-/// One command, from its caller until it is told.
+/// A command whose caller is waiting for the result.
 pub(super) struct Waiting {
     ask: Ask,
     give_up_ms: u64,
-    /// It is with a node that has not answered.
+    /// It was sent, and the response is outstanding.
     sent: bool,
-    /// Why an earlier try may have had an effect.
+    /// Set if an earlier attempt may have taken effect.
     doubt: Option<String>,
     tell: oneshot::Sender<Ended>,
 }
 
 impl Waiting {
-    /// Boxed once and for all: a command is large, and passes through many hands.
+    /// Boxes the command once, because it is large and moved often.
     pub(super) fn new(request: RequestId, command: Command, events: bool) -> (Box<Self>, oneshot::Receiver<Ended>) {
         let (tell, told) = oneshot::channel();
         let ask = Ask {
@@ -71,13 +68,13 @@ impl Waiting {
     }
 }
 
-/// What the sender and the receiver of a connection share.
+/// State shared by a connection's writer and reader.
 #[derive(Default)]
 struct InFlight {
     waiting: BTreeMap<u64, Box<Waiting>>,
-    /// Asked again after a pause: the node was busy, or did not know.
+    /// Commands to resend on the next tick, after a reconnect, a busy response or an unknown outcome.
     again: Vec<u64>,
-    /// The leader is elsewhere.
+    /// The leader's address, if it is another node.
     moved: Option<String>,
 }
 
@@ -85,17 +82,17 @@ fn held(in_flight: &Mutex<InFlight>) -> MutexGuard<'_, InFlight> {
     in_flight.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Why a connection is left.
+/// Why a connection ended.
 enum Left {
-    /// It broke.
+    /// The connection failed.
     Lost(String),
-    /// Another node leads.
+    /// The leader is at this address.
     Moved(String),
-    /// Nobody uses the lane any more.
+    /// All handles were dropped and no command is pending.
     Done,
 }
 
-/// Dials nodes; a test hands over one of its own.
+/// Opens channels to nodes. Tests substitute their own transport.
 #[doc(hidden)]
 pub trait Dial: Send + Sync + 'static {
     /// Opens a channel to the node at `address`.
@@ -108,12 +105,12 @@ impl Dial for ClientSocket {
     }
 }
 
-/// The lane's task.
+/// The state of the background task.
 pub(super) struct Driver<D> {
     dial: D,
     token: Secret<String>,
     addresses: Vec<String>,
-    /// Nodes that could not be reached, and until when they are not tried as the leader.
+    /// Unreachable nodes, and the boot time until which redirects to them are ignored.
     avoided: BTreeMap<String, u64>,
     clock: Arc<dyn Clock>,
     patience_ms: u64,
@@ -141,7 +138,7 @@ impl<D: Dial> Driver<D> {
         }
     }
 
-    /// Runs until the queue is closed and everything in it is told.
+    /// Runs until the queue is closed and every command has a result.
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Box<Waiting>>) {
         let mut reason = String::from("not attempted yet");
         loop {
@@ -167,7 +164,7 @@ impl<D: Dial> Driver<D> {
                 }
                 self.expire(&reason);
             }
-            // What waits must learn in time that nobody answers.
+            // Start the timeouts of queued commands, so that they fail even if no node is reachable.
             while let Ok(waiting) = queue.try_recv() {
                 self.note([waiting]);
             }
@@ -196,7 +193,7 @@ impl<D: Dial> Driver<D> {
             Ok(Err(why)) => Err(format!("at {address}: {why}")),
             Ok(Ok(Answered::Refused(refused))) if refused.code == code::BUSY => Err(refused.detail),
             Ok(Ok(Answered::Refused(refused))) => {
-                // Another node would say the same of this token.
+                // Every other node would reject this token too.
                 for (_, waiting) in std::mem::take(&mut held(&self.in_flight).waiting) {
                     let refused = Box::new(refused.clone());
                     let _ = waiting.tell.send(Err(LaneError::Refused { refused }));
@@ -218,7 +215,7 @@ impl<D: Dial> Driver<D> {
         }
     }
 
-    /// Sends what comes and what is left over, until the connection is left.
+    /// Sends new commands and retries until the connection ends.
     async fn converse(&mut self, channel: Channel, queue: &mut mpsc::Receiver<Box<Waiting>>) -> Left {
         let Channel { mut sink, source } = channel;
         let mut reading = tokio::spawn(read(source, self.in_flight.clone()));
@@ -257,7 +254,7 @@ impl<D: Dial> Driver<D> {
         left
     }
 
-    /// Numbers commands that have come, and gives their numbers.
+    /// Assigns sequence numbers and deadlines to new commands. Returns the numbers.
     fn note(&mut self, came: impl IntoIterator<Item = Box<Waiting>>) -> Vec<u64> {
         let give_up_ms = self.clock.boot_ms().saturating_add(self.patience_ms);
         let mut in_flight = held(&self.in_flight);
@@ -286,7 +283,7 @@ impl<D: Dial> Driver<D> {
         Ok(())
     }
 
-    /// The commands of these numbers that still wait, as one frame, or as several when one would be too large.
+    /// Encodes the commands that are still pending and marks them as sent. Halves the batch until each frame fits.
     fn frames(&self, numbers: &[u64]) -> Vec<Bytes> {
         let one = {
             let mut in_flight = held(&self.in_flight);
@@ -311,7 +308,7 @@ impl<D: Dial> Driver<D> {
         }
     }
 
-    /// What was in flight on a connection that broke may have had an effect.
+    /// Records that the commands in flight on a closed connection may have taken effect.
     fn doubt(&self, why: &str) {
         for waiting in held(&self.in_flight).waiting.values_mut() {
             if std::mem::take(&mut waiting.sent) {
@@ -320,7 +317,7 @@ impl<D: Dial> Driver<D> {
         }
     }
 
-    /// Tells those whose patience has ended.
+    /// Fails the commands whose deadline has passed.
     fn expire(&self, reason: &str) {
         let now = self.clock.boot_ms();
         let mut in_flight = held(&self.in_flight);
@@ -346,7 +343,7 @@ impl<D: Dial> Driver<D> {
         }
     }
 
-    /// Whether a node could not be reached a moment ago; the one that names it the leader forwards to it.
+    /// Whether a node was recently unreachable. If it is the leader, the current node forwards commands to it.
     fn avoids(&self, address: &str) -> bool {
         let until = self.avoided.get(address);
         until.is_some_and(|until| *until > self.clock.boot_ms())
@@ -360,7 +357,7 @@ impl<D: Dial> Driver<D> {
     }
 }
 
-/// Hands out outcomes until the connection ends; returns why it did.
+/// Delivers results until the connection ends, and returns the reason.
 async fn read(mut source: Box<dyn FrameSource>, in_flight: Arc<Mutex<InFlight>>) -> String {
     loop {
         let bytes = match source.next().await {
@@ -395,13 +392,14 @@ fn take(told: Told, in_flight: &Mutex<InFlight>) {
         let Some(waiting) = in_flight.waiting.remove(&number) else {
             continue;
         };
-        // Whoever asked may have given up.
+        // The caller may have stopped waiting.
         let _ = waiting.tell.send(match outcome {
             Outcome::Applied { index, events } => Ok(Landed {
                 request: waiting.ask.request,
                 index,
                 events,
             }),
+            // The cluster can no longer deduplicate this id, so an earlier attempt may still have been applied.
             Outcome::Refused(refused) if waiting.doubt.is_some() && refused.code == code::REQUEST_TOO_OLD => {
                 Err(LaneError::Unknown {
                     request: waiting.ask.request,

@@ -6,7 +6,7 @@ use holdfast_proto::id::{Cursor, LeaseId, Name};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The bill of a lease: closed lines, and the stretch that is still running.
+/// The bill of a lease: charged lines and the open billing interval.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Bill {
     /// The lease.
@@ -15,52 +15,52 @@ pub struct Bill {
     pub currency: String,
     /// Version of the prices that the lease was requested under.
     pub tariff: u32,
-    /// Closed lines, in log order.
+    /// Charged intervals, in log order.
     pub lines: Vec<BillLine>,
     /// Sum of the lines.
     pub total_micros: u64,
-    /// The stretch that is running and not charged yet.
+    /// The current interval, not yet charged.
     pub open: Option<OpenStretch>,
-    /// The cluster's time that `open` is counted to.
+    /// The cluster time up to which `open` is computed.
     #[serde(default)]
     pub as_of_ms: u64,
-    /// The lease is over: the total is final.
+    /// The lease has ended, so the total is final.
     pub is_final: bool,
 }
 
-/// One line.
+/// A charged billing interval.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BillLine {
-    /// What was metered.
+    /// The kind of usage.
     pub meter: Name,
-    /// The placement that ran.
+    /// The placement's epoch.
     pub epoch: u32,
-    /// First moment charged.
+    /// Start of the interval, inclusive.
     pub from_ms: u64,
-    /// First moment not charged any more.
+    /// End of the interval, exclusive.
     pub until_ms: u64,
-    /// Time in between that is free: frozen, or not proven to have run.
+    /// Unbilled time within it, when the workload was frozen or not known to be running.
     pub unpaid_ms: u64,
-    /// Rate of all devices together.
+    /// Hourly rate for all devices.
     pub micros_per_hour: u64,
     /// The amount, rounded half up once.
     pub amount_micros: u64,
-    /// Position of the event that opened the stretch.
+    /// Position of the event that opened the interval.
     pub opened_at: Cursor,
-    /// Position of the event that charged it; given when the bill is to be explained.
+    /// Position of the event that charged it; present if an explanation was requested.
     pub charged_at: Option<Cursor>,
 }
 
-/// A stretch that is running.
+/// An open billing interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OpenStretch {
-    /// First moment charged.
+    /// Start of the interval, inclusive.
     pub from_ms: u64,
-    /// Time in it that is free so far.
+    /// Unbilled time so far.
     pub unpaid_ms: u64,
-    /// Rate of all devices together.
+    /// Hourly rate for all devices.
     pub micros_per_hour: u64,
-    /// What it comes to at `as_of_ms`: what would be charged if it ended then.
+    /// The amount that would be charged if it ended at `as_of_ms`.
     pub so_far_micros: u64,
     /// Position of the event that opened it.
     pub opened_at: Cursor,
@@ -78,7 +78,7 @@ pub struct FullBill {
     /// Their sum.
     #[serde(default)]
     pub other_micros: i64,
-    /// What each of them comes to on its invoice.
+    /// The amount of each, as rounded on its invoice.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_rounded_micros: Vec<i64>,
 }
@@ -86,7 +86,7 @@ pub struct FullBill {
 /// A ledger entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BillEntry {
-    /// What it is for.
+    /// The type of charge or credit.
     pub kind: Kind,
     /// The invoice that it is on.
     pub month: Month,

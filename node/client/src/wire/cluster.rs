@@ -1,67 +1,68 @@
-//! The cluster as clients see it, and the small answers that most commands get.
+//! Cluster status, cluster-wide settings and generic command responses.
 
 use holdfast_proto::id::{ClusterId, Cursor, Name, NodeId};
 use holdfast_proto::tariff::{Price, Tariff};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Silence, in milliseconds, up to which the leader that was heard last counts as the leader, and a replica's own idea of the time is
-/// good enough to count by: an election, and some.
+/// How long after its last leader contact a replica still trusts that leader and its own estimate of cluster time.
+/// Slightly longer than an election.
 pub const LEADER_SILENT_MS: u64 = 2_000;
 
-/// The cluster.
+/// A summary of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterView {
     /// Its identity.
     #[schema(value_type = Option<String>)]
     pub id: Option<ClusterId>,
-    /// Rises at every restore.
+    /// Incremented by every restore.
     pub era: u32,
-    /// The rules in force.
+    /// The cluster version.
     pub machine_level: u32,
-    /// Who leads, as far as this node knows: who led last, when `leader_heard_ms_ago` is more than a moment.
+    /// The last leader known to this node. It may be outdated if `leader_heard_ms_ago` is large.
     #[schema(value_type = Option<String>)]
     pub leader: Option<NodeId>,
-    /// Term of that leadership.
+    /// That leader's Raft term.
     pub term: u64,
-    /// How long ago the node that answers heard the leader, or as the leader a quorum; absent when it has not yet.
+    /// Time since the responding node's last contact with the leader, or with a quorum if it is the leader; absent
+    /// before the first.
     #[serde(default)]
     pub leader_heard_ms_ago: Option<u64>,
-    /// Who votes.
+    /// The Raft voters.
     #[schema(value_type = Vec<String>)]
     pub voters: Vec<NodeId>,
-    /// Nodes that are not removed.
+    /// Number of nodes, excluding removed ones.
     pub nodes: u32,
-    /// Nodes whose renewals are answered.
+    /// Number of nodes that are renewing their node lease.
     pub nodes_ready: u32,
-    /// Devices.
+    /// Number of devices.
     pub devices: u32,
-    /// Devices that are healthy and free, on nodes that can be heard.
+    /// Number of healthy, free devices on reachable nodes.
     pub devices_free: u32,
-    /// Leases that are not ended.
+    /// Number of leases that have not ended.
     pub leases: u32,
-    /// Leases that wait for devices.
+    /// Number of queued leases.
     pub leases_pending: u32,
-    /// Log index that this answer reflects.
+    /// Log index that this response reflects.
     pub applied: u64,
     /// The cluster's time at that entry.
     pub time_ms: u64,
     /// Position of the last event.
     #[schema(value_type = String)]
     pub cursor: Cursor,
-    /// How long a lease keeps its devices, in milliseconds, before one of a higher priority may take them; absent while none
-    /// may.
+    /// Minimum run time in milliseconds before a lease can be preempted by a higher priority; absent if priority
+    /// preemption is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preemption_run_ms: Option<u64>,
     /// ISO 4217 code of the currency.
     pub currency: String,
-    /// The node that answers.
+    /// The responding node.
     #[schema(value_type = String)]
     pub served_by: NodeId,
-    /// An operator may have that node's daemon killed, to see what the cluster survives.
+    /// That node allows failover drills, in which an operator kills its daemon.
     #[serde(default)]
     pub drills: bool,
-    /// What its memory of the cluster takes on that node's disk.
+    /// Disk usage of the cluster state on that node.
     #[serde(default)]
     pub disk: Disk,
 }
@@ -115,7 +116,7 @@ pub struct Joined {
     /// The certificate and the peers.
     #[serde(flatten)]
     pub answer: holdfast_base::join::JoinAnswer,
-    /// Risks that remain with the new node, which has no token to ask for them.
+    /// Cluster warnings after the join. The new node has no token to request them with.
     #[serde(default)]
     pub warnings: Vec<ClusterWarning>,
 }
@@ -146,22 +147,22 @@ pub struct BackupView {
     pub error: Option<String>,
 }
 
-/// Bytes on the disk of one node.
+/// Disk usage of one node, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Disk {
-    /// The Raft log: what is kept until two snapshots cover it.
+    /// The Raft log. Entries are kept until two snapshots cover them.
     pub raft_log_bytes: u64,
-    /// The event log: what retention keeps.
+    /// The event log, bounded by retention.
     pub event_log_bytes: u64,
     /// Snapshots of the state.
     pub snapshot_bytes: u64,
-    /// The index over the event log, which can be made again.
+    /// The event index, which can be rebuilt.
     pub index_bytes: u64,
-    /// Room that is held back for a start on a full disk; 0 when it was needed.
+    /// Space reserved so that the daemon can start on a full disk; 0 once used.
     pub reserve_bytes: u64,
-    /// What is left on the disk.
+    /// Free space.
     pub free_bytes: u64,
-    /// What is left on the Raft log's disk, if it has its own.
+    /// Free space on the Raft log's disk, if that is separate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raft_free_bytes: Option<u64>,
 }
@@ -173,41 +174,41 @@ pub struct Applied {
     pub index: u64,
 }
 
-/// A note for the log.
+/// A request to add a note to the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NoteOrder {
-    /// What it is about.
+    /// The note's subject.
     #[schema(value_type = String)]
     pub subject: Name,
     /// The note.
     pub text: String,
 }
 
-/// Whether leases of a higher priority may take the devices of those of a lower one.
+/// A request to configure priority preemption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PreemptionOrder {
-    /// How long a lease keeps its devices at least, in milliseconds; `null` for as long as it runs.
+    /// Minimum run time before preemption, in milliseconds; `null` disables preemption.
     pub run_ms: Option<u64>,
 }
 
-/// An order to kill the leader's daemon.
+/// A request to kill the leader's daemon as a failover drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrillOrder {
-    /// The term that it leads in. Whoever leads in another one is spared.
+    /// The expected Raft term. The leader of any other term is not killed.
     pub term: u64,
 }
 
-/// A daemon that is about to be killed.
+/// An accepted failover drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Drill {
-    /// How long it still runs, so that this answer leaves.
+    /// Delay before the daemon is killed, which lets it send this response.
     pub in_ms: u64,
 }
 
-/// The prices in force.
+/// The current prices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TariffView {
     /// Version, currency and prices.
@@ -216,7 +217,7 @@ pub struct TariffView {
     pub tariff: Tariff,
 }
 
-/// Accepts models as people type them.
+/// Deserializes a tariff, normalizing the spelling of GPU models.
 pub(super) fn typed_tariff<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Tariff, D::Error> {
     #[derive(Deserialize)]
     struct TypedPrice {
@@ -252,12 +253,12 @@ pub(super) fn typed_tariff<'de, D: serde::Deserializer<'de>>(from: D) -> Result<
     })
 }
 
-/// A node that is ready to serve, or why it is not.
+/// The result of a readiness probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Readiness {
-    /// It serves reads and writes.
+    /// The node serves reads and writes.
     pub ready: bool,
-    /// Why not.
+    /// Why it is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }

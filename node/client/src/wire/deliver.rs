@@ -1,11 +1,10 @@
-//! What is said on a channel of the client lane that is a subscription: rkyv frames, one way.
+//! The rkyv frames of an event subscription over QUIC.
 //!
-//! Owns the frames that `holdfast_api::event::channel` serves and [`crate::stream`] reads. A channel that begins with a
-//! [`Subscribe`] in place of a hello is answered like one, with [`super::lane::Answered`]; from then on only the node speaks:
-//! [`kind::DELIVERED`] frames with events, and [`Noted`] frames. The one rule: an event travels as the frame that `holdfast_proto` gives
-//! it, byte for byte as it lies in the log, so that what is written once serves every subscriber.
+//! The client opens a channel with [`Subscribe`] instead of a hello, and receives [`super::lane::Answered`]. After that
+//! only the node sends: [`kind::DELIVERED`] frames with events, and [`Noted`] frames. Events are sent byte for byte as
+//! stored in the log, so one encoding serves every subscriber.
 
-// The archived twins that rkyv derives have no texts of their own.
+// The archived types that rkyv derives have no doc comments.
 #![allow(missing_docs)]
 
 use std::fmt;
@@ -27,12 +26,12 @@ pub mod kind {
     pub const NOTED: u16 = NODE + 0x76;
 }
 
-/// Begins a subscription: who asks, and for what.
+/// Opens a subscription.
 #[derive(Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Subscribe {
-    /// The whole access token.
+    /// The access token, including its secret.
     pub token: String,
-    /// What is asked for, in the words of `GET /v1/events?…`: one grammar for both ways in.
+    /// A query string as for `GET /v1/events`.
     pub query: String,
 }
 
@@ -42,32 +41,32 @@ impl fmt::Debug for Subscribe {
     }
 }
 
-/// What stands between events.
+/// A control message with its position in the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Noted {
-    /// What happened.
+    /// The type of message.
     pub note: Note,
-    /// Where to go on: read strictly after this.
+    /// The cursor to resume after.
     pub next: Cursor,
 }
 
-/// What a stream says beside events. All but a bookmark end it.
+/// A control message in an event stream. All except `Bookmark` end the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Note {
-    /// Everything up to here was looked at.
+    /// All matching events up to the cursor have been sent.
     Bookmark,
-    /// Events up to here were dropped by retention.
+    /// Retention has deleted the events up to the cursor.
     Compacted,
-    /// A snapshot took the node over the events up to here; another node may have them.
+    /// The node skipped the events up to the cursor by installing a snapshot. Another node may have them.
     Reset,
-    /// The subscriber left its queue full.
+    /// The subscriber's queue stayed full.
     TooSlow,
     /// The token was revoked or has expired.
     TokenEnded,
 }
 
 impl Note {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 5] = [
         Self::Bookmark,
         Self::Compacted,
@@ -76,7 +75,7 @@ impl Note {
         Self::TokenEnded,
     ];
 
-    /// The word that stands for it in streams of text.
+    /// Returns its name in text streams.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -89,7 +88,7 @@ impl Note {
     }
 }
 
-/// Bytes that stand before each event.
+/// Size of each event's length prefix.
 pub const LENGTH_BYTES: usize = 4;
 
 /// Begins a frame of events; [`put`] fills it and [`frame::seal`] closes it.
@@ -100,17 +99,17 @@ pub fn begin(bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Appends one event's frame, behind its length.
+/// Appends an encoded event with its length prefix.
 pub fn put(event: &[u8], out: &mut Vec<u8>) {
     let length = u32::try_from(event.len()).expect("a frame is bounded far below 4 GiB");
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(event);
 }
 
-/// Takes the next event out of what is left of a frame of events; `None` at its end.
+/// Decodes the next event and advances `rest` past it. Returns `None` at the end.
 ///
 /// # Errors
-/// [`FrameError`] when the bytes are not events one behind the other.
+/// If the event is truncated or invalid.
 pub fn take(rest: &mut Bytes) -> Result<Option<EventRecord>, FrameError> {
     if rest.is_empty() {
         return Ok(None);
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_out_of_a_frame_as_they_went_in_and_a_cut_one_is_refused() {
+    fn events_round_trip_and_truncation_is_rejected() {
         let mut bytes = begin(0);
         for index in 1..=3 {
             put(&record(index).encode(), &mut bytes);
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_note_has_a_word_of_its_own() {
+    fn note_names_are_unique() {
         let words: std::collections::BTreeSet<&str> = Note::ALL.into_iter().map(Note::word).collect();
         assert_eq!(words.len(), Note::ALL.len());
     }

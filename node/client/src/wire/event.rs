@@ -9,15 +9,15 @@ use jiff::Timestamp as Instant;
 use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
 
-/// What the source of an event begins with.
+/// The prefix of an event's `source`.
 const SOURCE: &str = "/clusters/";
 
-/// One event. Everything but `cursor`, `topic` and `request` is CloudEvents' own vocabulary.
+/// An event. `topic`, `timems` and `request` are extensions; the other attributes are standard CloudEvents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CloudEvent {
     /// Always `1.0`.
     pub specversion: String,
-    /// Position in the log; with the source it names the event for ever.
+    /// Position in the log. Together with `source`, it identifies the event permanently.
     #[schema(value_type = String)]
     pub id: Cursor,
     /// `/clusters/` and the cluster's id.
@@ -28,29 +28,29 @@ pub struct CloudEvent {
     /// The lease, node, device, token or tenant that it is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// Stamp of the entry, RFC 3339.
+    /// Timestamp of the log entry, in RFC 3339 format.
     pub time: String,
     /// Always `application/json`.
     pub datacontenttype: String,
-    /// Where the JSON Schema of the data is served, on every node.
+    /// Path of the JSON Schema of `data`, served by every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dataschema: Option<String>,
-    /// What it is about: one of the closed set of topics.
+    /// One of a fixed set of topics.
     pub topic: String,
-    /// The same stamp, in milliseconds since 1970.
+    /// `time` in Unix milliseconds.
     #[serde(rename = "timems")]
     pub time_ms: u64,
-    /// The request that it answers.
+    /// The request that caused it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub request: Option<RequestId>,
-    /// The fact.
+    /// The payload.
     #[schema(value_type = Object)]
     pub data: Event,
 }
 
 impl CloudEvent {
-    /// The public form of an event of a cluster.
+    /// Converts a stored event.
     pub fn of(cluster: Option<ClusterId>, record: &EventRecord) -> Self {
         Self::from_parts(
             cluster,
@@ -61,7 +61,7 @@ impl CloudEvent {
         )
     }
 
-    /// The same, of its parts.
+    /// Builds an event from its metadata and payload.
     pub fn from_parts(
         cluster: Option<ClusterId>,
         id: Cursor,
@@ -105,13 +105,13 @@ impl CloudEvent {
         event.strict(true)
     }
 
-    /// The cluster that it is of.
+    /// Returns the source cluster.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.source.strip_prefix(SOURCE)?.parse().ok()
     }
 }
 
-/// The same, of an event that is only looked at: what every subscriber's line is made of, so nothing is copied for it.
+/// A borrowed [`CloudEvent`], for serializing to subscribers without cloning the payload.
 #[derive(Debug, Serialize)]
 pub struct CloudEventRef<'a> {
     specversion: &'static str,
@@ -135,7 +135,7 @@ pub struct CloudEventRef<'a> {
 }
 
 impl<'a> CloudEventRef<'a> {
-    /// The public form of an event; `source` is that of its cluster.
+    /// Borrows a stored event. `source` identifies its cluster.
     pub fn of(source: &'a str, record: &'a EventRecord) -> Self {
         let name = record.event.name();
         Self {
@@ -176,18 +176,18 @@ fn as_schema<S: Serializer>((scheme, name): &(&'static str, &'static str), to: S
     to.collect_str(&format_args!("{scheme}/v1/schemas/{name}"))
 }
 
-/// What stands for a cluster as the source of its events.
+/// Returns the `source` attribute of a cluster's events.
 pub fn source(cluster: Option<ClusterId>) -> String {
     let cluster = cluster.map(|id| id.to_string()).unwrap_or_default();
     format!("{SOURCE}{cluster}")
 }
 
-/// Where the schema of a type of event is served.
+/// Returns the path of an event type's schema.
 pub fn schema_path(name: &str) -> String {
     format!("/v1/schemas/{name}")
 }
 
-/// Milliseconds since 1970 as RFC 3339 in UTC; the furthest time that can be written when it is beyond that.
+/// Formats Unix milliseconds as RFC 3339 in UTC, saturating at the latest representable time.
 fn rfc3339(ms: u64) -> String {
     let instant = i64::try_from(ms).ok().and_then(|ms| Instant::from_millisecond(ms).ok());
     format!("{:.3}", instant.unwrap_or(Instant::MAX))
@@ -241,10 +241,10 @@ fn subject(event: &Event) -> Option<String> {
 pub struct EventPage {
     /// Events, in log order.
     pub events: Vec<CloudEvent>,
-    /// Where to go on: read strictly after this.
+    /// The cursor to resume after.
     #[schema(value_type = String)]
     pub next: Cursor,
-    /// Nothing was left to read when the page was made.
+    /// The page reached the end of the log.
     pub end: bool,
     /// Telemetry up to this position has expired, and is missing from this page or earlier ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -255,36 +255,36 @@ pub struct EventPage {
 /// Types of events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SchemaList {
-    /// Where the schema of each type's data is served.
+    /// The schema path of each event type.
     pub schemas: BTreeMap<String, String>,
 }
 
-/// What stands in a stream besides events.
+/// A control message in an event stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StreamNote {
-    /// Where to go on: read strictly after this.
+    /// The cursor to resume after.
     #[schema(value_type = String)]
     pub next: Cursor,
 }
 
-/// The history of a lease in words.
+/// The history of a lease as text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseHistory {
     /// One line for each event, in log order.
     pub lines: Vec<HistoryLine>,
-    /// Where to go on: read strictly after this.
+    /// The cursor to resume after.
     #[schema(value_type = String)]
     pub next: Cursor,
 }
 
-/// The history of a lease in words, with its outages.
+/// The history of a lease as text, with its outages.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = LeaseHistory)]
 pub struct HistoryWithOutages {
     /// One line for each event, in log order.
     pub lines: Vec<HistoryLine>,
-    /// Where to go on: read strictly after this.
+    /// The cursor to resume after.
     #[schema(value_type = String)]
     pub next: Cursor,
     /// The latest outages that `/v1/sla` counts, oldest first. Every page has them all.
@@ -300,19 +300,19 @@ pub struct OutageView {
     pub from_ms: u64,
     /// Its duration; null while it lasts.
     pub down_ms: Option<u64>,
-    /// The fault that began it, in words.
+    /// A description of the fault that caused it.
     pub cause: String,
 }
 
-/// One event in words.
+/// An event with its description.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HistoryLine {
     /// Its position.
     #[schema(value_type = String)]
     pub cursor: Cursor,
-    /// When.
+    /// Its time, in Unix milliseconds.
     pub at_ms: u64,
-    /// The sentence.
+    /// A one-sentence description.
     pub text: String,
     /// The event itself.
     pub event: CloudEvent,

@@ -1,11 +1,11 @@
-//! What is said on the client lane: rkyv frames over one ordered channel, ALPN `holdfast/client/1`.
+//! The QUIC command protocol: rkyv frames over one ordered channel, with ALPN `holdfast/client/1`.
 //!
-//! Owns the frames that `holdfast_api::lane` serves and [`crate::lane`] speaks. A channel begins with one [`Hello`] and one
-//! [`Answered`]; then [`Asked`] frames go one way and [`Told`] frames the other, each with as many commands or outcomes as were ready
-//! together. Outcomes come in any order and name their command by the client's number. The one rule: kinds are written down here and
-//! never reused; a new form of a frame gets a new kind or a new protocol name.
+//! After a [`Hello`] and its [`Answered`], the client sends [`Asked`] frames and the node sends [`Told`] frames.
+//! Results arrive in any order and are matched to commands by sequence number.
+//!
+//! Frame kinds are never reused. A changed layout needs a new kind or protocol name.
 
-// The archived twins that rkyv derives have no texts of their own.
+// The archived types that rkyv derives have no doc comments.
 #![allow(missing_docs)]
 
 use std::fmt;
@@ -35,10 +35,10 @@ pub mod kind {
     pub const TOLD: u16 = NODE + 0x73;
 }
 
-/// Begins a channel: who asks.
+/// The first frame of a channel, which authenticates the client.
 #[derive(Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Hello {
-    /// The whole access token.
+    /// The access token, including its secret.
     pub token: String,
 }
 
@@ -48,30 +48,30 @@ impl fmt::Debug for Hello {
     }
 }
 
-/// Answers the hello.
+/// The response to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Answered {
     /// The token is valid; commands may follow.
     Welcome {
-        /// The node that answers.
+        /// The responding node.
         node: NodeId,
-        /// Where the leader is reached, when that is another node.
+        /// The leader's address, if it is another node.
         leader: Option<String>,
-        /// Where the voters are reached, so that a client outlives the node that it was told of.
+        /// The voters' addresses, for client failover.
         nodes: Vec<String>,
     },
-    /// It is not, or the node has no place; the channel ends.
+    /// The token is invalid or the node is at capacity. The channel closes.
     Refused(Refused),
 }
 
-/// Commands that were ready together.
+/// A batch of commands.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Asked {
-    /// The commands, in the order in which they enter the log when nothing goes wrong.
+    /// The commands. Barring failures, they enter the log in this order.
     pub asks: Vec<Ask>,
 }
 
-/// An [`Asked`] whose commands stay where they are: the same bytes.
+/// A borrowed [`Asked`] with the same encoding.
 #[derive(Debug, rkyv::Archive, rkyv::Serialize)]
 pub struct Asking<'a> {
     /// See [`Asked::asks`].
@@ -82,63 +82,63 @@ pub struct Asking<'a> {
 /// One command.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Ask {
-    /// The client's number for it, unique on the channel.
+    /// The client's sequence number, unique on the channel.
     pub number: u64,
-    /// Names the request; sent again with it, a command is not executed twice.
+    /// The request id, which makes retries idempotent.
     pub request: RequestId,
-    /// Whether the outcome is to carry the events.
+    /// Whether to return the resulting events.
     pub events: bool,
     /// The command.
     pub command: Command,
 }
 
-/// Outcomes that were ready together.
+/// A batch of results.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Told {
-    /// Where the leader is reached, when that is another node: commands go faster there.
+    /// The leader's address, if it is another node. Connecting to it saves a hop.
     pub leader: Option<String>,
-    /// The outcomes.
+    /// The results.
     pub ends: Vec<End>,
 }
 
-/// What became of one command.
+/// The result of one command.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct End {
-    /// The client's number for it.
+    /// The command's sequence number.
     pub number: u64,
     /// The outcome.
     pub outcome: Outcome,
 }
 
-/// Applied, refused, or unknown.
+/// The outcome of a command.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Outcome {
     /// It took effect, and is durable on a quorum.
     Applied {
-        /// Log index of its entry; for a repeated request, of the first one.
+        /// The log index at which the request was first applied.
         index: u64,
-        /// What it was decided into, when that was asked for.
+        /// The resulting events, if requested.
         events: Vec<Event>,
     },
-    /// It has no effect.
+    /// It was rejected and had no effect.
     Refused(Refused),
-    /// It may or may not take effect: ask again with the same request id.
+    /// It may or may not take effect. Retry with the same request id.
     Unknown {
-        /// What stood in the way, for a person.
+        /// A human-readable cause.
         reason: String,
     },
 }
 
-/// The refusal that the HTTP interface would answer with.
+/// An error response, equivalent to the HTTP API's [`Problem`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Refused {
     /// The HTTP status.
     pub status: u16,
     /// Stable code.
     pub code: String,
-    /// What happened, and what to do next.
+    /// The cause and the next step.
     pub detail: String,
-    /// Log index of the entry that refused the command.
+    /// Log index at which the command was rejected.
     pub index: Option<u64>,
     /// The rejection with its values.
     pub rejection: Option<Rejection>,
@@ -179,14 +179,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_that_are_sent_from_where_they_are_are_read_as_any_others() {
+    fn borrowed_and_owned_batches_encode_identically() {
         let ask = |number| Ask {
             number,
             request: RequestId::default(),
             events: number == 2,
             command: Command::Annotate {
                 subject: "test".parse().unwrap(),
-                text: format!("note {number}, too long to lie in its place"),
+                text: format!("note {number}, too long to be stored inline"),
             },
         };
         let asked = Asked {

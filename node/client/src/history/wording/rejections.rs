@@ -69,7 +69,7 @@ pub(super) const MESSAGES: Table = &[
         "{asked#} asked, the most that could ever fit is {most}; ask for fewer, or loosen what limits them (models, \
          zones, one node, CPU, memory): `holdfast gpus` lists what there is",
         "{asked} requested, but at most {most} can ever fit; request fewer, or relax the constraints (models, \
-         zones, single node, CPU, memory); see `holdfast gpus`",
+         zones, single node, CPU, memory); see `holdfast gpu list`",
     ),
     (
         "{model} has no price under this plan; `holdfast price list` shows those that there are, and an operator \
@@ -189,7 +189,7 @@ pub(super) const ALLOWED: Table = &[
     ),
 ];
 
-/// What a lease, node or device is, and what the command requires.
+/// States of a lease, node or device, and the states that commands require.
 pub(super) const STATES: Table = &[
     ("the bearer of {token}", "token {token}"),
     ("told to wait", "configured to wait"),
