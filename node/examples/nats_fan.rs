@@ -1,8 +1,8 @@
-//! Fan-out of a NATS JetStream to many subscribers: the other side of `benches/versus_nats.sh`.
+//! Measures NATS JetStream fan-out for `benches/versus_nats.sh`, using a minimal NATS client.
 //!
-//! Speaks the NATS protocol by hand. Makes a stream with three replicas on disk, publishes to it at a steady rate without subscribers and
-//! then with them, each a push consumer of its own on a connection of its own to one server, and prints one line of JSON: what the
-//! servers' processes used on top, by delivered message, and how long after storing a message it arrived.
+//! Creates a file-backed stream with three replicas and publishes at a steady rate, first without subscribers and then
+//! with them. Each subscriber is a push consumer with its own connection to the same server. Prints one line of JSON
+//! with the extra server CPU time per delivery and the latency from storage to delivery.
 //!
 //! `nats_fan ENDPOINT SERVER_PID[,SERVER_PID…] SUBSCRIBERS RATE SECONDS`
 
@@ -18,11 +18,10 @@ use tokio::task::JoinSet;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Length of a message, as of a note of `holdfast bench events`.
+/// Matches the note size of `holdfast bench events`.
 const MESSAGE_BYTES: usize = 256;
-/// Messages are published in bursts this long, as there.
+/// Interval between bursts of messages, as in `holdfast bench events`.
 const BURST_MS: u64 = 20;
-/// Longest wait for anything.
 const WITHIN: Duration = Duration::from_secs(60);
 
 const STREAM: &str = r#"{"name":"BENCH","subjects":["bench"],"retention":"limits","storage":"file","num_replicas":3,"max_consumers":-1,"max_msgs":-1,"max_bytes":-1,"max_age":0,"discard":"old"}"#;
@@ -93,7 +92,8 @@ async fn measure(endpoint: &str, pids: &[u64], subscribers: u64, rate: u64, seco
     ))
 }
 
-/// Publishes at the rate, and waits until all is stored; gives how many messages, and the CPU that the servers used.
+/// Publishes `rate` messages per second and waits until all are stored. Returns their count and the servers' CPU time
+/// in microseconds.
 async fn publish(link: &mut Link, pids: &[u64], rate: u64, seconds: u64) -> Result<(u64, u64), Failure> {
     let before_us = cpu_us(pids);
     let text = "x".repeat(MESSAGE_BYTES);
@@ -124,11 +124,11 @@ fn is_stored(answer: &str) -> Result<bool, Failure> {
     Ok(answer.contains("\"seq\""))
 }
 
-/// What one subscriber was given.
+/// One subscriber's measurements.
 #[derive(Default)]
 struct Given {
     latencies_us: Vec<u64>,
-    /// Messages that do not follow the one before.
+    /// Messages whose sequence number does not follow the previous one.
     wrong: u64,
 }
 
@@ -149,7 +149,7 @@ async fn read(mut link: Link, mut ends: watch::Receiver<Option<u64>>) -> Result<
         // $JS.ACK.<stream>.<consumer>.<deliveries>.<stream sequence>.<consumer sequence>.<stored, ns>.<pending>
         let parts: Vec<u64> = message.reply.split('.').filter_map(|part| part.parse().ok()).collect();
         let [.., sequence, _, stored_ns, _] = parts[..] else {
-            return Err(format!("no such reply subject is known: {}", message.reply).into());
+            return Err(format!("unexpected reply subject: {}", message.reply).into());
         };
         given.wrong += u64::from(last != 0 && sequence != last + 1);
         last = sequence;
@@ -160,14 +160,14 @@ async fn read(mut link: Link, mut ends: watch::Receiver<Option<u64>>) -> Result<
     }
 }
 
-/// A connection.
+/// A connection to a NATS server.
 struct Link {
     from: BufReader<OwnedReadHalf>,
     to: OwnedWriteHalf,
     inbox: String,
-    /// Half a line, when whoever waited for it stopped waiting.
+    /// A partial line left by a cancelled read.
     line: String,
-    /// The head of a message whose text has not come yet, and what has.
+    /// Reply subject and payload length of the message being read into `text`.
     head: Option<(String, usize)>,
     text: Vec<u8>,
 }
@@ -203,7 +203,7 @@ impl Link {
         Ok(self.to.write_all(text.as_bytes()).await?)
     }
 
-    /// Asks the JetStream interface, until its leaders are elected.
+    /// Sends a JetStream API request, retrying until the leaders are elected.
     async fn ask(&mut self, subject: &str, order: &str) -> Result<(), Failure> {
         let ask = format!("PUB {subject} {} {}\r\n{order}\r\n", self.inbox, order.len());
         for _ in 0..60 {
@@ -216,10 +216,10 @@ impl Link {
                 Ok(_) | Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
             }
         }
-        Err(format!("{subject} is not answered").into())
+        Err(format!("no successful response to {subject}").into())
     }
 
-    /// The next message. A call that is dropped loses nothing.
+    /// Reads the next message. Keeps partial input in `self`, because callers cancel it.
     async fn message(&mut self) -> Result<Message, Failure> {
         loop {
             if let Some((reply, length)) = &self.head {
@@ -227,7 +227,7 @@ impl Link {
                 while self.text.len() < length {
                     let missing = (length - self.text.len()) as u64;
                     if (&mut self.from).take(missing).read_buf(&mut self.text).await? == 0 {
-                        return Err("the server ended the connection".into());
+                        return Err("the server closed the connection".into());
                     }
                 }
                 let reply = reply.clone();
@@ -237,7 +237,7 @@ impl Link {
                 return Ok(Message { reply, text });
             }
             if self.from.read_line(&mut self.line).await? == 0 {
-                return Err("the server ended the connection".into());
+                return Err("the server closed the connection".into());
             }
             let line = std::mem::take(&mut self.line);
             match line.split_whitespace().collect::<Vec<_>>()[..] {
@@ -251,7 +251,7 @@ impl Link {
     }
 }
 
-/// CPU time that processes have used so far.
+/// Returns the processes' total user and system CPU time.
 fn cpu_us(pids: &[u64]) -> u64 {
     let of = |pid: &u64| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();

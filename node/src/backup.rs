@@ -54,7 +54,7 @@ pub async fn run(config: Config, source: Source, report: Arc<Backups>) {
         ..BackupView::default()
     };
     report.publish(view.clone());
-    // An election at the start is no failure.
+    // Wait for the first election, so that it is not reported as a failed backup.
     let elected = async {
         while source.standing.leadership().heard_ms_ago.is_none() || (source.state)().cluster.id.is_none() {
             tokio::time::sleep(LEADER_POLL).await;

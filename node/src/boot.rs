@@ -1,8 +1,8 @@
-//! Puts the parts of a node together, starts them in order, and stops them in the opposite one.
+//! Wires a node's components together, starts them in dependency order and stops them in reverse.
 //!
-//! The only file that knows all parts. `init` founds a cluster of one, `join` is admitted to one, `serve` runs what the
-//! data folder holds; all three end in `run`. The rule: a node is told ready only when it can answer, and nothing is
-//! started here that is not stopped here; the work of leases goes on under its supervisors.
+//! `init` bootstraps a single-node cluster, `join` joins an existing one, and `serve` loads a node from its data
+//! directory. All three then call `node::run`. Readiness is reported only once the node can serve requests. Shutdown
+//! stops every component, but workloads keep running under their supervisors.
 
 mod api;
 mod bootstrap;
@@ -50,7 +50,7 @@ use crate::cli::daemon::{Daemon, DaemonError, Origin, Ready, Recovery, Serving};
 use crate::cli::error::CliError;
 use crate::config::Config;
 
-/// The real daemon behind the command line.
+/// The production implementation of [`Daemon`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDaemon;
 
@@ -120,8 +120,7 @@ struct Sub<T: clap::Args> {
     json: bool,
 }
 
-/// Reads the flags of a program that comes along. What is no flag of its ends as any wrong command line does; its help
-/// was asked for, and is printed.
+/// Parses the arguments of a bundled tool, mapping clap's errors to [`CliError::Usage`] or [`CliError::Help`].
 fn flags<T: clap::Parser>(name: &str, arguments: &[OsString]) -> Result<T, CliError> {
     let named = std::iter::once(OsString::from(name)).chain(arguments.iter().cloned());
     T::try_parse_from(named).map_err(|error| match error.use_stderr() {
@@ -140,7 +139,7 @@ fn with_runtime(work: impl Future<Output = u8>) -> u8 {
     }
 }
 
-/// Runs something short before the node's own runtime exists.
+/// Runs a future on a temporary runtime, before the node's runtimes exist.
 fn briefly<T>(work: impl Future<Output = T>) -> Result<T, DaemonError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|error| DaemonError::failed(&error))?.block_on(work))

@@ -1,8 +1,8 @@
-//! The command line `holdfast`.
+//! The `holdfast` CLI: command definitions and dispatch.
 //!
-//! Owns the grammar, the exit codes and where texts go; each command is a file below. Commands that talk to a cluster use
-//! [`holdfast_client`]; those that are a node (`init`, `join`, `serve`, `demo`, `bench`) are handed to a [`Daemon`], which `main.rs` gives.
-//! The one rule: standard output carries what was asked for and nothing else, so that it can be piped; with `--json` also failures.
+//! Client commands use [`holdfast_client`]. Commands that run a node (`init`, `join`, `serve`, `demo`, `bench`) go
+//! through the [`Daemon`] that `main.rs` supplies. Stdout carries only results, so that it can be piped. With `--json`
+//! it also carries errors.
 
 mod account;
 pub mod amount;
@@ -132,7 +132,7 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Every command.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a cluster and run its first node.
@@ -381,18 +381,18 @@ pub enum Command {
         /// A command, such as `lease` or `token create`.
         command: Vec<String>,
     },
-    /// Kept for programs that name it; the parser yields [`Command::ListLeases`].
+    /// Exists for API compatibility; the parser yields [`Command::ListLeases`].
     #[command(skip)]
     Leases(show::LeasesArgs),
-    /// Kept for programs that name it; the parser yields [`Command::ListQueue`].
+    /// Exists for API compatibility; the parser yields [`Command::ListQueue`].
     #[command(skip)]
     Queue,
-    /// Kept for programs that name it; the parser yields [`Command::ReleaseLeases`].
+    /// Exists for API compatibility; the parser yields [`Command::ReleaseLeases`].
     #[command(skip)]
     Release(show::ShowArgs),
 }
 
-/// Arguments that another part reads.
+/// Arguments for a tool that parses them itself.
 #[derive(Debug, Clone, clap::Args)]
 pub struct PassedOn {
     /// Arguments to pass through.
@@ -400,15 +400,15 @@ pub struct PassedOn {
     pub arguments: Vec<OsString>,
 }
 
-/// Runs the command line of this process.
+/// Runs the CLI with this process's arguments and standard streams.
 pub fn main(daemon: &dyn Daemon) -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     ExitCode::from(Console::of_process(|console| run(arguments, daemon, console)))
 }
 
-/// Runs one command line; gives the exit code.
+/// Parses and runs a command, and returns its exit code.
 pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<'_>) -> u8 {
-    // A misspelt command line is answered as JSON too when that was asked for.
+    // Detect `--json` before parsing, so that usage errors are printed as JSON too.
     console.json = arguments
         .iter()
         .take_while(|argument| *argument != "--")
@@ -506,7 +506,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
         .map_err(CliError::Io)
 }
 
-/// Runs a command that talks to a cluster.
+/// Connects to the cluster, runs a client command, and saves any node addresses that it discovered.
 fn talk(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
     runtime()?.block_on(async {
         let client = console.client()?;
@@ -577,7 +577,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
     Ok(code::DONE)
 }
 
-/// Runs a command about customers or money.
+/// Dispatches the account and billing commands.
 async fn business(
     command: Command,
     client: &holdfast_client::Client,

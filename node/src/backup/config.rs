@@ -10,7 +10,7 @@ use holdfast_proto::job::split_url;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-/// File names tell backups apart by the second.
+/// Timestamps in backup file names have a resolution of one second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const KEEP: NonZeroUsize = NonZeroUsize::new(48).expect("48 is not zero");
 

@@ -1,4 +1,4 @@
-//! `holdfast-trainer`: the trainer as a program of its own, as a tenant would bring it.
+//! `holdfast-trainer`: the example training job as a standalone binary, like a tenant's workload.
 
 use std::process::ExitCode;
 

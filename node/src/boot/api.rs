@@ -1,4 +1,4 @@
-//! Connects the interface with the replica, the work's output, the authority and the metrics.
+//! Connects the HTTP API to the replica, workload logs, the CA and metrics.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -50,12 +50,13 @@ use super::storage::Storage;
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
 
-/// How often a running log is looked at for more.
+/// How often a running workload's log is polled for new output.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Looks for more output within one request: 5 s of them.
+/// Limits a long poll to 5 s.
 const LOOKS_MAX: u32 = 100;
 
-/// Builds the interface and serves it, over HTTPS and on the client lane, until the sender says true, or is dropped.
+/// Serves the API over HTTPS and the QUIC client lane. Sending `true` on the returned channel, or dropping it, stops
+/// the HTTPS server.
 pub(super) fn start(
     config: &Config,
     beginning: &Beginning,
@@ -103,7 +104,6 @@ pub(super) fn start(
     Ok((stop, gateway))
 }
 
-/// Builds the interface.
 fn build(
     config: &Config,
     beginning: &Beginning,
@@ -166,7 +166,8 @@ fn build(
     }))
 }
 
-/// Limits that this process can keep to: strangers leave most of its open files to the log, to devices and to whoever has a token.
+/// Caps unauthenticated connections at a quarter of `RLIMIT_NOFILE`, which leaves file descriptors for the Raft log,
+/// devices and authenticated clients.
 fn within_files(mut limits: Limits) -> Limits {
     let files = getrlimit(Resource::Nofile).current;
     let files = files
@@ -177,17 +178,17 @@ fn within_files(mut limits: Limits) -> Limits {
 }
 
 fn kill() {
-    // It does not return.
+    // SIGKILL ends the process before this returns.
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
 }
 
-/// Output of the work that ran on this node.
+/// Reads the workload logs stored on this node.
 #[derive(Clone)]
 pub(super) struct LogsHere {
     folder: PathBuf,
     me: NodeId,
     state: ReadState,
-    /// Both, merged, when unset.
+    /// `None` selects stdout and stderr merged.
     stream: Option<Stream>,
     /// The node whose copied logs are read instead of this node's own.
     origin: Option<NodeId>,
@@ -204,7 +205,7 @@ impl LogsHere {
         }
     }
 
-    /// Reads the directories of a placement's attempts, oldest first, and again if one has moved meanwhile.
+    /// Calls `read` with the directories of a placement's attempts, oldest first. Retries if one moved during the read.
     fn with_folders<T>(&self, lease: LeaseId, epoch: Epoch, read: impl Fn(Vec<PathBuf>) -> T) -> T {
         let era = (self.state)().cluster.era;
         let list = || match self.origin {
@@ -233,7 +234,8 @@ impl LogsHere {
             .collect()
     }
 
-    /// The work may still write here, or will: who asks may have applied its placement before this replica.
+    /// Whether the workload may still write output on this node. Also true if this replica has not applied the
+    /// placement yet, because the caller's replica may be ahead.
     fn runs_here(&self, lease: LeaseId, epoch: Epoch) -> bool {
         let state = (self.state)();
         let placed = match state.leases.get(&lease) {
@@ -250,7 +252,7 @@ impl LogsHere {
     }
 
     fn look(&self, request: &LogRequest) -> Result<LogChunk, LogError> {
-        // Before the files are read: what was written until the end is in them then.
+        // Check before reading the files, so that the last output of an ended workload is not missed.
         let ended = self.origin.is_some() || !self.runs_here(request.lease, request.epoch);
         self.with_folders(request.lease, request.epoch, |folders| {
             Self::chunk(folders, request, ended)
@@ -337,7 +339,8 @@ impl Logs for LogsHere {
     }
 }
 
-/// The cluster's authority, on nodes that hold its key: a voter is given it some time after its start.
+/// The cluster CA, on nodes that hold its key. The key is loaded on each use, because a voter may receive it after
+/// startup.
 pub(super) struct AuthorityHere {
     identity_folder: PathBuf,
     identity: Arc<Identity>,
@@ -373,7 +376,7 @@ impl Signing for AuthorityHere {
     }
 }
 
-/// Admits machines, on nodes that hold the authority's key.
+/// Admits joining nodes. Only a voter that holds the CA key can do so.
 struct AdmitHere {
     me: NodeId,
     authority: AuthorityHere,
@@ -429,7 +432,7 @@ impl Admit for AdmitHere {
     }
 }
 
-/// The cards' series.
+/// Exports GPU metrics.
 struct DeviceMetrics {
     telemetry: holdfast_device::telemetry::task::SharedTelemetry,
     host: String,
@@ -460,7 +463,7 @@ fn holder_labels(state: &State, uuid: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The Raft log's series.
+/// Exports the Raft log's fsync metrics.
 struct JournalMetrics {
     log: RaftLog<TokioRuntime>,
 }

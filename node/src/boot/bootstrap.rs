@@ -1,7 +1,6 @@
-//! How a node comes to its identity: by founding a cluster, or from its data directory.
+//! Sets up a node's identity by bootstrapping a cluster or by loading its data directory. Starts no components.
 //!
-//! Nothing runs yet when these return. The rule: a folder becomes a node in one write, the last one, so a crash before
-//! it leaves a folder that can be used again.
+//! A single final write marks the directory as initialized, so it can be reused after an earlier crash.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use super::sockets::{Sockets, open_sockets, usage};
 use crate::cli::daemon::DaemonError;
 use crate::config::{Config, ZONE};
 
-/// A node that knows who it is.
+/// The identity, sockets and configuration of a node that is ready to start.
 pub(super) struct Beginning {
     pub(super) folder: DataFolder,
     pub(super) file: NodeFile,
@@ -30,20 +29,20 @@ pub(super) struct Beginning {
     pub(super) zone: Name,
     pub(super) role: NodeRole,
     pub(super) sockets: Sockets,
-    /// This node founds the cluster: it writes the first entry.
+    /// Whether this node bootstraps the cluster by writing its first log entry.
     pub(super) founds: bool,
-    /// Nodes to begin with.
+    /// Initial contents of the address book.
     pub(super) peers: Vec<Peer>,
     pub(super) simulate: Option<SimSpec>,
     pub(super) script: Script,
-    /// What was said now, and in every place of which nothing was said, what was kept.
+    /// The given configuration, with unset values taken from the stored settings.
     pub(super) config: Config,
 }
 
-/// Why no cluster was founded.
+/// A failure to bootstrap a cluster.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FoundError {
-    /// The folder refused.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
     /// Another step failed.
@@ -52,7 +51,6 @@ pub(super) enum FoundError {
 }
 
 impl FoundError {
-    /// The error of the command.
     pub(super) fn told(self) -> DaemonError {
         match self {
             Self::Folder(error) => DaemonError::refused(&error),
@@ -61,7 +59,7 @@ impl FoundError {
     }
 }
 
-/// Founds a cluster of one. A founding that was cut short is gone on with.
+/// Bootstraps a single-node cluster, or resumes an interrupted bootstrap.
 pub(super) fn found(config: &Config) -> Result<Beginning, DaemonError> {
     let mut cluster = ClusterId::default();
     OsEntropy.fill(&mut cluster.0);
@@ -73,7 +71,7 @@ pub(super) fn found(config: &Config) -> Result<Beginning, DaemonError> {
     }
 }
 
-/// Founds a cluster of one under an id that is given; `prepare` puts what it begins with into the folder.
+/// Bootstraps a single-node cluster with the given ID. `prepare` writes any initial state to the data directory.
 pub(super) fn found_as(
     config: &Config,
     cluster: ClusterId,
@@ -106,16 +104,16 @@ pub(super) fn found_as(
     })
 }
 
-/// The founding that the data folder holds, when it did not get as far as a cluster.
+/// Resumes an interrupted bootstrap, if the data directory holds one.
 fn unfinished(config: &Config) -> Option<Result<Beginning, DaemonError>> {
     let (folder, file) = DataFolder::open(&config.data).ok()?;
     let founds = Kept::read(&folder).is_ok_and(|kept| kept.founds) && !file.established;
-    // It is opened again: the lock goes with the value.
+    // Release the directory lock, which `resume` takes again.
     drop(folder);
     founds.then(|| resume(config))
 }
 
-/// Finds the node in its data folder. What was said when it was made holds until something else is said.
+/// Loads an existing node from its data directory. Stored settings apply unless `config` overrides them.
 pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
     let (folder, file) = super::raft_directory::open(&config.data)?;
     let identity = Identity::load(&folder, &file).map_err(|error| DaemonError::failed(&error))?;
@@ -141,7 +139,8 @@ pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
 }
 
 impl Beginning {
-    /// Notes that the node has Raft data from now on, which it must never be without again.
+    /// Records that the node has Raft state. It must never start without that state again, or it could forget votes and
+    /// acknowledged entries.
     pub(super) fn establish(&self) -> Result<(), DaemonError> {
         if self.file.established {
             return Ok(());
@@ -151,14 +150,14 @@ impl Beginning {
             .map_err(|error| DaemonError::failed(&error))
     }
 
-    /// Keeps what the node was told, and where it listens now.
+    /// Saves the current settings and listen address for the next start.
     pub(super) fn keep(&self) -> Result<(), DaemonError> {
         let (zone, peers) = (self.zone.clone(), self.peers.clone());
         kept(&self.config, &self.sockets, zone, self.role, self.founds, peers).write(&self.folder)
     }
 
-    /// The operator's token that the founding draws: one and the same however often it is begun, because the log may have
-    /// taken it already. The file is there until its owner has it.
+    /// Returns the initial operator token, generating it if needed. It stays on disk until it is delivered: a retried
+    /// bootstrap must use the same token, because the Raft log may already contain its digest.
     pub(super) fn operator(&self) -> Result<Bearer, DaemonError> {
         if let Some(drawn) = self.undelivered_operator() {
             return Ok(drawn);
@@ -169,15 +168,15 @@ impl Beginning {
         Ok(operator)
     }
 
-    /// The operator's token, while nobody was told it.
+    /// Returns the operator token if it was generated but not yet delivered.
     pub(super) fn undelivered_operator(&self) -> Option<Bearer> {
         let text = std::fs::read_to_string(self.operator_path()).ok()?;
         text.parse().ok()
     }
 
-    /// Forgets the operator's token: its owner has it.
+    /// Deletes the node's copy of the operator token after delivery.
     pub(super) fn operator_delivered(&self) {
-        // Without it, there is nothing to forget.
+        // The file exists only after a bootstrap or a recovery.
         let _ = std::fs::remove_file(self.operator_path());
     }
 
@@ -207,7 +206,7 @@ pub(super) fn kept(
     }
 }
 
-/// The label, the zone and the devices that the configuration names, checked.
+/// Returns the validated node name, zone, simulated devices and fault script.
 pub(super) fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
     let host = || {
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());

@@ -1,4 +1,4 @@
-//! Connects the devices: the probe that the configuration asks for, its telemetry, and the inventory in the log.
+//! Starts device discovery and telemetry, and reports the inventory to the cluster.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::bootstrap::Beginning;
 use crate::config::Config;
 
-/// Share of a machine's memory that is kept for the node itself and the system: one eighth.
+/// One eighth of host memory is reserved for the daemon and the operating system.
 const MEMORY_KEPT: u64 = 8;
 
 /// The devices of this node.
@@ -40,7 +40,7 @@ pub(super) struct Devices {
 }
 
 impl Devices {
-    /// The devices that are here now.
+    /// Watches the devices that are currently present.
     pub(super) fn inventory(&self) -> watch::Receiver<Vec<Device>> {
         self.inventory.clone()
     }
@@ -62,12 +62,11 @@ impl Devices {
         self.inventory.borrow().len() as u32
     }
 
-    /// Their readings.
     pub(super) fn telemetry(&self) -> SharedTelemetry {
         self.telemetry.clone()
     }
 
-    /// From now on a simulated card computes while work executes for it.
+    /// Makes each simulated GPU report load while a workload runs on it.
     pub(super) fn load(&self, at_work: AtWork) {
         self.cards.follow(move |device| at_work.has(device));
     }
@@ -119,7 +118,8 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
     })
 }
 
-/// Reports telemetry, and the inventory whenever it is not what the state shows for this start.
+/// Starts the tasks that report telemetry, health and inventory. The inventory is proposed whenever it differs from the
+/// replicated state for this incarnation.
 pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let (me, incarnation, state) = (shared.me, shared.incarnation, &shared.state);
     let (source, propose) = (&shared.source, &shared.propose);
@@ -180,7 +180,7 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
     }
 }
 
-/// What the machine has besides devices.
+/// Probes the host's CPU, memory and isolation level. `rules` is the highest cluster version to advertise.
 fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inventory {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let level = super::isolation::probe(shared, &config.data);
@@ -209,11 +209,12 @@ pub(super) fn offered_mib(config: &Config) -> u32 {
     config.devices.memory_mib.unwrap_or(memory)
 }
 
-/// A machine that plays eight cards plays the host of eight cards too; limits that follow from it are set high.
+/// Returns the millicores to offer. A node with simulated GPUs claims the CPUs of a real GPU server, so that they do
+/// not limit placement.
 fn simulated_cpu(cores: usize, simulated: bool) -> u32 {
     let real = u32::try_from(cores).unwrap_or(u32::MAX).saturating_mul(1000);
     if simulated { real.max(SIMULATED_CPU_MILLI) } else { real }
 }
 
-/// CPU that a simulated host claims at least: 128 cores, as hosts of eight cards have.
+/// 128 cores, typical of an eight-GPU server.
 const SIMULATED_CPU_MILLI: u32 = 128_000;

@@ -1,8 +1,8 @@
-//! The node's disk: what the parts take on it, and room held back for the day when it is full.
+//! Measures disk usage, and reserves space so that a node can restart on a full disk.
 //!
-//! A journal that finds no room for its next segment stops its node. The next start needs room too: for a segment, for
-//! the snapshot that lets old entries go. So a file of that size lies in the data folder from the first start, and is
-//! given up by a start that finds the disk full. The rule: the reserve is made only where there is plenty.
+//! A node stops when a log cannot allocate its next segment. Restarting takes space too, for a segment and for the
+//! snapshot that allows compaction. So the data directory holds a reserve file, which is deleted at startup if the disk
+//! is full. It is created only when there is ample free space.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -17,11 +17,11 @@ use holdfast_storage::snapshot::SnapshotStore;
 use openraft_rt_tokio::TokioRuntime;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// Two segments of either log, and a snapshot.
+/// Enough for two log segments and a snapshot.
 const RESERVE_BYTES: u64 = 192 << 20;
-/// The reserve is made while at least so much more is free.
+/// Free space required to create the reserve.
 const PLENTY_BYTES: u64 = 4 * RESERVE_BYTES;
-/// Empty files that hold inodes back, for a disk that runs out of those first.
+/// Number of empty files to reserve, in case the disk runs out of inodes first.
 const RESERVE_INODES: u64 = 128;
 
 fn inode_reserve(data: &Path) -> PathBuf {
@@ -55,7 +55,7 @@ pub(super) fn release_reserve(directory: &Path) {
     let _ = fs::remove_dir_all(inode_reserve(directory));
 }
 
-/// Gives a reserve up when its disk is full; called before anything is written.
+/// Releases the reserve of each disk that is full. Call it before writing anything.
 pub(super) fn make_room(data: &Path) {
     make_room_in(data);
     if let Some(log) = log_disk(data) {
@@ -89,7 +89,7 @@ fn make_room_in(data: &Path) {
     }
 }
 
-/// Makes the reserve where it is missing and there is plenty of room.
+/// Creates any missing reserve, if its disk has ample free space.
 pub(super) fn hold_reserve(data: &Path, bytes: u64) {
     hold_reserve_in(data, bytes);
     if let Some(log) = log_disk(data) {
@@ -100,7 +100,7 @@ pub(super) fn hold_reserve(data: &Path, bytes: u64) {
 fn hold_reserve_in(data: &Path, bytes: u64) {
     let inodes = inode_reserve(data);
     if free_inodes(data).is_some_and(|free| free > 4 * RESERVE_INODES) && fs::create_dir(&inodes).is_ok() {
-        // A part of them still helps.
+        // A partial inode reserve still helps.
         let _ = (0..RESERVE_INODES).try_for_each(|number| fs::write(inodes.join(number.to_string()), ""));
     }
     let reserve = reserve(data);
@@ -114,12 +114,12 @@ fn hold_reserve_in(data: &Path, bytes: u64) {
         .and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes)?));
     if let Err(error) = made {
         tracing::debug!(%error, "cannot allocate the disk reserve");
-        // A part of one would only be in the way.
+        // A partial file would be mistaken for a complete reserve.
         let _ = fs::remove_file(&reserve);
     }
 }
 
-/// Measures the parts of this node's data folder.
+/// Measures the disk usage of this node's data directory.
 pub(super) struct DiskHere {
     pub(super) data: PathBuf,
     pub(super) log: RaftLog<TokioRuntime>,
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reserve_is_made_once_and_counts_as_taken() {
+    fn reserve_is_created_once_and_counts_as_used() {
         let data = tempfile::tempdir().unwrap();
         if !free_bytes(data.path()).is_ok_and(|free| free > 2 * PLENTY_BYTES) {
             holdfast_base::testing::skip("this disk has no room for a reserve");

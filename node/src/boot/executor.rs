@@ -1,7 +1,7 @@
-//! Connects the executor with the node lease, the applied state, the log and the checkpoint stores.
+//! Connects the executor to the node lease, the applied state, Raft and the checkpoint stores.
 //!
-//! The executor's thread calls in; whatever takes time (proposals, preparations) goes to a task. The rule: the permit is
-//! read before the duties, which the executor's own thread keeps by calling in that order.
+//! These methods run on the executor's thread, so slow operations (proposals and launch preparation) are spawned as
+//! tasks. The executor must read its permit to run before it reads its assignments.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use tokio::sync::watch;
 const GRADE_POLL: Duration = Duration::from_millis(200);
 const GRADE_POLLS_MAX: u32 = 10;
 
-/// What the executor of this node looks at and speaks to.
+/// The node components that the executor depends on.
 pub(super) struct ExecutorSurroundings {
     pub(super) me: NodeId,
     pub(super) state: ReadState,
@@ -44,18 +44,18 @@ pub(super) struct ExecutorSurroundings {
     pub(super) jobs: Arc<Jobs>,
     pub(super) starts: Starts,
     pub(super) notices: Notices,
-    /// Devices that are here now.
+    /// Devices that are currently present.
     pub(super) devices: watch::Receiver<Vec<Device>>,
     /// `None` with simulated devices.
     pub(super) gpus: Option<Gpus>,
-    /// Their readings.
     pub(super) telemetry: SharedTelemetry,
     pub(super) checks: Checks,
     pub(super) runtime: Handle,
 }
 
 impl ExecutorSurroundings {
-    /// Delays the report of a crash until the log has this node's GPU faults, which decide who is to blame.
+    /// Delays a crash report until this node's GPU faults are committed, because they decide whether the workload or
+    /// the hardware is at fault.
     fn grades_before(&self, command: &Command) -> impl Future<Output = ()> + use<> {
         let crashed = matches!(command.split().0, Command::ReportExited { exit, .. } if exit.needs_a_start() && !exit.is_success());
         let gpus = self.gpus.clone().filter(|_| crashed);
@@ -122,7 +122,7 @@ impl Surroundings for ExecutorSurroundings {
             if let Some(hold) = hold {
                 hold.await;
             }
-            // The applied state is the answer; what is lost is reported again.
+            // The executor sees the result in the applied state, and repeats a report that was lost.
             let outcome = propose.propose(by_node(me, saved.await)).await;
             tracing::debug!(?outcome, "executor report");
         });

@@ -1,4 +1,4 @@
-//! The first and the last things of a start: the first entries of a cluster, and what is told once the node serves.
+//! Commits a new cluster's first log entries, waits for the node to register, and builds its startup summary.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,23 +22,24 @@ use tokio::sync::watch;
 use super::bootstrap::Beginning;
 use crate::cli::daemon::{DaemonError, Serving};
 
-/// The tenant that an operator's lease is for when it names none.
+/// The tenant of an operator's lease that names none.
 const DEFAULT_TENANT: &str = "default";
-/// Longest wait for a new node to be part of the cluster: it may have a snapshot to fetch.
+/// Timeout for a new node to register. It may have to fetch a snapshot first.
 const MEMBER_WITHIN: Duration = Duration::from_secs(120);
 /// Longest wait for a new cluster to reach the latest version. It takes one entry for each version.
 const VERSION_WITHIN: Duration = Duration::from_secs(10);
 
-/// Makes the cluster: one voter, and the first entry with its identity, its prices and the operator's token.
+/// Initializes Raft with this node as the only voter, then commits the cluster's identity, tariff, operator token and
+/// default tenant. Returns the token.
 pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Result<Bearer, DaemonError> {
     let address = beginning.sockets.address.to_string();
     let members = BTreeMap::from([(parts.me.0, Peer { address })]);
     if let Err(error) = parts.replica.raft().initialize(members).await {
-        // A founding that was interrupted goes on here: the log has its first member already.
+        // Expected when an interrupted bootstrap is resumed.
         tracing::info!(%error, "the Raft log is already initialized");
     }
     let operator = beginning.operator()?;
-    // A restored cluster begins with a state that has everything but an identity and nodes.
+    // A restored cluster already has state, except for its identity and nodes.
     let before = (parts.state)();
     let init = first_entry(parts, beginning, &operator, before.cluster.era)?;
     let first = parts
@@ -47,11 +48,10 @@ pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Resu
         .await;
     let is_there = (parts.state)().access_tokens.contains_key(&operator.id);
     match first {
-        // A founding that was cut short had written it.
+        // An interrupted bootstrap already committed this entry.
         Outcome::Refused { .. } if is_there => {}
         outcome => effected(outcome, "the first entry")?,
     }
-    // Somebody to pay: an operator's lease without a tenant is for this one.
     let tenant: TenantId = DEFAULT_TENANT.parse().map_err(|error| DaemonError::failed(&error))?;
     if before.tenants.contains_key(&tenant) {
         return Ok(operator);
@@ -62,7 +62,7 @@ pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Resu
     Ok(operator)
 }
 
-/// The entry that a cluster, or a new era of it, begins with.
+/// Builds the command that starts a cluster, or a new era after a restore or recovery.
 pub(super) fn first_entry(
     parts: &Shared,
     beginning: &Beginning,
@@ -112,7 +112,7 @@ pub(super) fn effected(outcome: Outcome, what: &str) -> Result<(), DaemonError> 
     }
 }
 
-/// A command of the operator, on the node that has just made the operator's token.
+/// Wraps a command so that it runs with the operator token's permissions.
 fn by_operator(me: NodeId, operator: &Bearer, command: Command) -> Envelope {
     let principal = Principal::Bearer {
         token: operator.id,
@@ -125,7 +125,8 @@ fn by_operator(me: NodeId, operator: &Bearer, command: Command) -> Envelope {
     }
 }
 
-/// Waits until the applied state shows this start. A node that only resumes does not wait: its cluster may still be down.
+/// Waits until this incarnation of a new node is registered. A restarting node does not wait, because the rest of its
+/// cluster may still be down.
 pub(super) async fn wait_member(
     parts: &Shared,
     beginning: &Beginning,
@@ -142,7 +143,7 @@ pub(super) async fn wait_member(
                 return;
             }
             if applied.changed().await.is_none() {
-                // Whoever sees the replica stop says why.
+                // The replica has stopped. Let the `stopped` branch report the cause.
                 std::future::pending::<()>().await;
             }
         }
@@ -171,7 +172,7 @@ pub(super) async fn wait_latest_version(parts: &Shared) {
     }
 }
 
-/// What the command tells about the node that now serves. A founder also makes the first join token.
+/// Builds the startup summary. Given an operator token, also creates the first join token.
 pub(super) async fn serving(
     parts: &Shared,
     beginning: &Beginning,

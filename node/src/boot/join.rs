@@ -1,4 +1,4 @@
-//! How a machine is admitted to a cluster. It can be repeated after a failure at any step.
+//! Joins a node to a cluster. Safe to retry after a failure at any step.
 
 use std::error::Error as _;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use crate::cli::error::code;
 use crate::cli::render::plain;
 use crate::config::Config;
 
-/// Has this machine admitted to the cluster behind `address`.
+/// Requests admission from the node at `address`, and stores the resulting identity.
 pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<Beginning, DaemonError> {
     let (label, zone, simulate, script) = names(config)?;
     let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
@@ -95,7 +95,7 @@ async fn echo_probes(listen: &Listen, node: NodeId) -> Result<(), DaemonError> {
             let mut datagram = vec![0; expected.len()];
             while let Ok((length, from)) = socket.recv_from(&mut datagram).await {
                 if datagram[..length] == expected {
-                    // A lost reply is asked for again.
+                    // The prober retries if the reply is lost.
                     drop(socket.send_to(&expected, from).await);
                 }
             }
@@ -126,7 +126,7 @@ async fn reach_cluster(ca: &CertificateDer<'static>, nodes: &[Peer], me: NodeId)
     })
 }
 
-/// Why nobody was asked: most often the token is of another cluster, and then the error says so.
+/// Describes a failed connection. A CA mismatch means that the token belongs to another cluster.
 fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
     if is_another_authority(error) {
         return DaemonError::refused(&TokenError::Foreign {
@@ -142,7 +142,7 @@ fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
     }
 }
 
-/// Asks a node of the cluster to admit this machine. The authority is checked before the secret is sent.
+/// Sends the join request. TLS verifies the CA fingerprint before the token's secret is sent.
 async fn ask(address: &str, token: &JoinToken, request: &JoinRequest, key_path: &Path) -> Result<Joined, DaemonError> {
     let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
     let client = reqwest::Client::builder()
@@ -194,7 +194,7 @@ async fn ask(address: &str, token: &JoinToken, request: &JoinRequest, key_path: 
     }
 }
 
-/// What a node said, and how long ago a token that is too old has expired.
+/// Returns the error's detail, adding how long ago the token expired if that is the cause.
 fn aged(problem: Problem, now_ms: u64) -> String {
     match problem.rejection {
         Some(Rejection::TokenExpired { expired, .. }) => {
@@ -205,7 +205,7 @@ fn aged(problem: Problem, now_ms: u64) -> String {
     }
 }
 
-/// Longest wait for an admission: a log entry and a signature.
+/// Admission commits one log entry and signs a certificate.
 const JOIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
 
 #[cfg(test)]
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_token_of_another_cluster_is_told_as_such() {
+    async fn token_of_another_cluster_reports_ca_mismatch() {
         let cluster = ClusterId([3; 16]);
         let now_ms = OsClock.wall_ms();
         let (ours, theirs) = (
@@ -239,7 +239,7 @@ mod tests {
         let serving = std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
             let mut session = session;
-            // Ends with the client's refusal.
+            // Fails when the client rejects the certificate.
             let _ = session.complete_io(&mut socket);
         });
 

@@ -1,4 +1,4 @@
-//! Connects the node with the others: the address book, the sockets, consensus over them, and who was removed.
+//! Sets up the peer network: the address book, QUIC endpoints, peer admission, and Raft on top of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,16 +37,16 @@ use super::storage::{DIVERGED_FILE, Storage, keep_divergence};
 use crate::cli::daemon::DaemonError;
 use crate::config::{Config, MAIN_PORT};
 
-/// Consensus as this node runs it.
+/// A running Raft replica with the production runtime and storage.
 pub(super) type NodeConsensus = Started<TokioRuntime, Adapter<TokioRuntime>>;
 
-/// The sockets and who is where.
+/// The node's QUIC endpoints, request router and peer addresses.
 pub(super) struct Link {
     pub(super) quic: Arc<Quic>,
     pub(super) router: Arc<Router>,
     book: Arc<AddressBook>,
     admission: Arc<Admission>,
-    /// Answers requests that need the key for secrets.
+    /// Serves requests that need the encryption key for secrets.
     pub(super) voter: Arc<voter::Server>,
     /// Responds to requests for GPU samples and Raft progress.
     pub(super) responder: Arc<peer::Responder>,
@@ -54,11 +54,11 @@ pub(super) struct Link {
     pub(super) gateway_runtime: Handle,
 }
 
-/// Wait before an address that a person named is tried again.
+/// Interval between attempts to contact a configured peer.
 const MEET_AGAIN: Duration = Duration::from_secs(1);
 
 impl Link {
-    /// Opens the sockets. Requests are refused until their services are registered.
+    /// Binds the sockets. Requests are rejected until their services are registered.
     pub(super) fn bind(
         beginning: &Beginning,
         lease_runtime: &LeaseRuntime,
@@ -96,7 +96,7 @@ impl Link {
         })
     }
 
-    /// Starts consensus over the sockets.
+    /// Starts Raft and registers the control RPC handlers.
     pub(super) async fn start_consensus(
         &self,
         config: &Config,
@@ -162,7 +162,7 @@ impl Link {
         Ok(started)
     }
 
-    /// Follows the members' addresses and lets this node talk to them, unless it is a copy of one that runs.
+    /// Starts tracking and contacting peers. Fails if another running node has this node's identity.
     pub(super) async fn connect(&self, beginning: &Beginning, shared: &Shared) -> Result<(), DaemonError> {
         members::follow(shared, self.book.clone(), self.admission.clone());
         if beginning.file.established {
@@ -177,8 +177,8 @@ impl Link {
         Ok(())
     }
 
-    /// Looks for members at addresses that a person named: nodes that all came back elsewhere find nobody where the log says. Whoever is
-    /// met learns this node's address from its packets.
+    /// Contacts the configured peers in the background. If all nodes restart at new addresses, those in the Raft log
+    /// are useless. Each peer learns this node's address from its packets.
     fn meet(&self, addresses: &[String]) {
         for address in addresses {
             let (quic, address) = (self.quic.clone(), address.clone());
@@ -195,7 +195,8 @@ impl Link {
     }
 }
 
-/// A node that is not known yet may vote: its entry may be what it brings.
+/// Only workers are barred from voting. An unknown node may vote, because this replica may not have applied its
+/// admission yet.
 fn may_vote(state: ReadState) -> MayVote {
     Arc::new(move |node| {
         state()

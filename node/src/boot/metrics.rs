@@ -1,4 +1,4 @@
-//! The series about this node's disks and certificates, and the probe of its node lease.
+//! Metrics for this node's disks, certificates and node lease renewals.
 
 use std::future::poll_fn;
 use std::path::PathBuf;

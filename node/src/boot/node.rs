@@ -1,7 +1,7 @@
-//! Runs one node from its beginning to its end.
+//! Runs a node from startup to shutdown.
 //!
-//! The order is that of need: storage, sockets, consensus, the node lease, the executor and its devices, and the
-//! interface last. What fails while it runs (a disk, a superseded start) is told once, and stops the node.
+//! Components start in dependency order: storage, network, Raft, devices, the node lease, the executor and finally the
+//! API. A fatal error, such as a disk failure or a newer incarnation taking over, is reported once and stops the node.
 
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -28,12 +28,12 @@ use crate::backup;
 use crate::cli::daemon::{DaemonError, Ready};
 use crate::config::Config;
 
-/// Longest wait for the log to take the gateway's last usage.
+/// Timeout for committing the gateway's remaining usage at shutdown.
 const FLUSH_WITHIN: Duration = Duration::from_secs(3);
 /// Threads for requests, the scheduler and transfers: the rest of a large machine belongs to its tenants.
 const WORKERS_MAX: usize = 8;
 
-/// Runs the node until it is told to stop, or cannot go on.
+/// Runs the node until a stop signal or a fatal error.
 pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonError> {
     super::logging::history::start(&beginning.folder.part("support"));
     super::logging::init(&beginning.config.log);
@@ -75,9 +75,11 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
     result
 }
 
-/// Consensus and its connections have one thread of their own: a message passes through half a dozen tasks, and waking
-/// another thread for each costs more than the message (an idle node took a third more). Requests, the scheduler,
-/// transfers and the connections to learners are kept off it.
+/// Builds a runtime with named threads.
+///
+/// Raft and its connections get one dedicated thread. A message passes through about six tasks, and waking another
+/// thread for each costs more than handling it (a third more CPU on an idle node). Requests, the scheduler, transfers
+/// and connections to learners use other runtimes.
 fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     super::memory::release_when_idle(&mut builder);
@@ -161,12 +163,12 @@ async fn live(
     }
 }
 
-/// What runs once the node is founded or admitted.
+/// The components that start once the node belongs to a cluster.
 struct Running {
     _incident_log: tokio::task::JoinSet<Option<()>>,
     restarts: Arc<NodeRestarts>,
     worker: Arc<Worker>,
-    /// Sampling ends when this is dropped, and with it the inventory.
+    /// Dropping this stops sampling and inventory reports.
     devices: device::Devices,
     stop_api: watch::Sender<bool>,
     gateway: Arc<super::gateway::NodeGateway>,
@@ -241,13 +243,13 @@ impl Running {
     }
 }
 
-/// Stops in the opposite order. The work of leases goes on under its supervisors.
+/// Stops the components in reverse order. Workloads keep running under their supervisors.
 async fn stop(running: Running, link: Link, consensus: NodeConsensus, shared: Shared, storage: Storage) {
-    // Nobody listens when the interface has stopped before.
+    // Fails only if the API has already stopped.
     let _ = running.stop_api.send(true);
     drop(running);
     super::logging::shutdown::mute_raft();
-    // openraft says why it had stopped before; it is being stopped now.
+    // An error only means that Raft had already stopped.
     let _ = shared.replica.raft().shutdown().await;
     link.quic.close().await;
     drop((consensus, shared));

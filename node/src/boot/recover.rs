@@ -1,10 +1,10 @@
-//! Going on alone: a survivor, voter or learner, becomes the only voter after the quorum was lost for ever.
+//! Recovers from permanent quorum loss by making one surviving voter or learner the only voter.
 //!
-//! Done offline, in two steps. [`recover`] applies the survivor's whole log and writes the result as a snapshot, in which
-//! it is the only voter; other survivors receive that snapshot. [`begin_anew`] begins a new era at the next start, before
-//! anybody is served, so that tokens which the lost voters may have given out are fenced.
+//! First, [`recover`] runs offline. It applies the survivor's whole log and writes a snapshot with the new membership,
+//! which other survivors later receive. At the next start, [`begin_anew`] increments the era before any request is
+//! served. That invalidates any fencing tokens that the lost voters issued.
 //!
-//! What is lost is what the survivor had not received.
+//! Entries that the survivor had not received are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -33,16 +33,16 @@ use super::{disk, ids};
 use crate::cli::daemon::{DaemonError, Recovery};
 use crate::config::Config;
 
-/// Lies in the data folder from the recovery until the new era has begun.
+/// Exists in the data directory from the recovery until the new era starts.
 const MARK: &str = "recovered";
 
-/// Longest wait for the only voter to lead: it may have much to apply.
+/// Timeout for the only voter to become leader. It may have many entries to apply.
 const ALONE_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 type Log = raft_log::RaftLog<TokioRuntime>;
 
-/// Makes the folder's node the only voter; with `dry_run` only looks, and mends no more than every start does.
+/// Makes this node the only voter. A dry run changes nothing beyond the crash repair that every start performs.
 pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, DaemonError> {
     let (folder, file) = super::raft_directory::open(&config.data)?;
     if Kept::read(&folder)?.role == NodeRole::Worker {
@@ -79,7 +79,7 @@ async fn recover_in(folder: &DataFolder, file: &NodeFile, dry_run: bool) -> Resu
         )));
     }
     if !dry_run {
-        // The mark first: a crash after it only begins an era too many.
+        // Write the marker first: a crash after it only causes one unnecessary era.
         write_durably(&folder.part(MARK), b"", 0o600).map_err(|error| failed(&error))?;
         go_on_alone(&mut log, &mut machine, me, &found, &without)
             .await
@@ -102,7 +102,7 @@ fn refused(reason: String) -> DaemonError {
     DaemonError { reason, exit_code: 1 }
 }
 
-/// What the folder says.
+/// The Raft state on disk, with the latest membership even if that is uncommitted.
 struct Found {
     last: Option<LogId>,
     committed: Option<LogId>,
@@ -156,7 +156,7 @@ async fn apply_all(log: &mut Log, machine: &mut Adapter<TokioRuntime>, last: Opt
     }
 }
 
-/// Replaces the log with a snapshot that makes this node the only voter, under a term that nobody has seen.
+/// Replaces the log with a snapshot that makes this node the only voter, in a term above any that it has seen.
 async fn go_on_alone(
     log: &mut Log,
     machine: &mut Adapter<TokioRuntime>,
@@ -186,13 +186,14 @@ async fn go_on_alone(
     ids::restart_log(&machine.snapshots(), state, (term, me.0), (&alone).into()).map_err(std::io::Error::other)
 }
 
-/// Begins a new era, if this node goes on alone since its last start; gives the operator's new token.
+/// Starts a new era if the node was just recovered, and returns the new operator token.
 pub(super) async fn begin_anew(parts: &Shared, beginning: &Beginning) -> Result<Option<Bearer>, DaemonError> {
     let mark: PathBuf = beginning.folder.part(MARK);
     if !mark.exists() {
         return Ok(None);
     }
-    // The state is complete once a fresh read is served; the duty towards the members records that this node votes.
+    // A linearizable read proves that the state is current. Also wait for the membership task to record this node as a
+    // voter.
     let alone = async {
         while parts.replica.linearize().await.is_err() || !(parts.state)().cluster.voters.contains(&parts.me) {
             tokio::time::sleep(LOOK_AGAIN).await;

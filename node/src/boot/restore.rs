@@ -1,8 +1,7 @@
-//! A cluster that begins with a backup: founded like any other, with a state in its folder instead of none.
+//! Bootstraps a cluster with a backup as its initial state.
 //!
-//! The state lies there as a snapshot of an entry that its one member is the only voter of, at an index beyond every
-//! id that the old cluster can have issued. The rule: nothing of the old cluster's
-//! machines or voters comes along, and no key does.
+//! The state is written as a snapshot in which this node is the only voter, at an index above every ID that the old
+//! cluster can have issued. The old cluster's nodes, voters and private keys are not restored.
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ use super::{bootstrap, ids};
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
 
-/// Founds a cluster that goes on from a backup.
+/// Sets up the first node of the restored cluster. `adopt` keeps the old cluster ID.
 pub(super) fn found(config: &Config, backup: &Backup, adopt: bool) -> Result<Beginning, DaemonError> {
     let mut cluster = backup.header.cluster;
     if !adopt {

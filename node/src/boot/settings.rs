@@ -1,7 +1,7 @@
-//! What a node was told when it was made, kept in its data folder.
+//! Node settings stored in the data directory, so that `serve` needs no flags.
 //!
-//! `init` and `join` write it before the folder becomes a node, `serve` reads it. The rule: what is said now wins over
-//! what was kept, and what was kept wins over the defaults.
+//! `init` and `join` write them before the directory is marked as initialized. Flags and the configuration file
+//! override stored settings, which override the defaults.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,13 +17,14 @@ use crate::cli::daemon::DaemonError;
 use crate::cli::error::code;
 use crate::config::Config;
 
-/// What a node was told when it was made, so that `serve` needs no flags.
+/// The contents of `settings.json`.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct Kept {
     pub(super) zone: Name,
     #[serde(default)]
     pub(super) labels: BTreeMap<Name, Name>,
     pub(super) role: NodeRole,
+    // Whether this node was started to bootstrap the cluster.
     pub(super) founds: bool,
     pub(super) simulate: Option<String>,
     #[serde(default)]
@@ -49,17 +50,17 @@ impl Kept {
         serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))
     }
 
-    /// Writes it for the next start.
+    /// Writes the settings durably.
     pub(super) fn write(&self, folder: &DataFolder) -> Result<(), DaemonError> {
         let path = folder.part(KEPT_FILE);
         let text = serde_json::to_vec_pretty(self).map_err(|error| DaemonError::failed(&error))?;
         write_durably(&path, &text, 0o600).map_err(|error| unwritten(&path, &error))
     }
 
-    /// The configuration, with what was kept in every place that says nothing of its own.
+    /// Returns `config` with its unset values taken from these settings.
     ///
     /// # Errors
-    /// When it names another zone or label than those by which the cluster knows the node.
+    /// Fails if `config` changes the node's zone or name.
     pub(super) fn under(&self, config: &Config, label: &Name) -> Result<Config, DaemonError> {
         let mut config = config.clone();
         let node = &mut config.node;
@@ -83,7 +84,7 @@ impl Kept {
     }
 }
 
-/// Why a file of the data folder is not there, and what to do.
+/// Describes a failed write to the data directory.
 pub(super) fn unwritten(path: &Path, error: &std::io::Error) -> DaemonError {
     DaemonError {
         reason: format!(
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_now_wins_over_what_was_kept_but_a_node_keeps_its_zone_and_name() {
+    fn config_overrides_stored_settings_except_zone_and_name() {
         let kept = Kept {
             zone: "b".parse().unwrap(),
             labels: [("cooling".parse().unwrap(), "liquid".parse().unwrap())].into(),
@@ -123,7 +124,7 @@ mod tests {
         assert_eq!((silent.port, silent.bulk_port), (Some(8_400), Some(8_402)));
         assert_eq!((silent.bind, silent.zone), (Some(kept.bind), Some(kept.zone.clone())));
         assert_eq!((silent.drills, silent.labels), (Some(true), Some(kept.labels.clone())));
-        // Also when what is said is what would hold if nothing had ever been said.
+        // An explicit value overrides the stored one even if it equals the default.
         let said = under("[node]\nzone = \"b\"\nport = 7400\nbind = \"0.0.0.0\"\ndrills = false")
             .unwrap()
             .node;

@@ -1,7 +1,6 @@
-//! Where a node listens, and the address that it tells others.
+//! Binds a node's ports and chooses the address that it advertises.
 //!
-//! Ports are taken before anything is written to the disk, so that a start that fails for a taken port leaves no trace. The
-//! rule: an address that reaches nobody is never told to anybody.
+//! Ports are bound before anything is written to disk, so a port conflict leaves no partial state.
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use crate::cli::daemon::DaemonError;
 use crate::cli::error::code;
 use crate::config::{BULK_PORT, Config, LEASE_PORT, MAIN_PORT};
 
-/// Where the node listens, and where it says that it does.
+/// The node's HTTPS listener, listen ports and advertised address.
 pub(super) struct Sockets {
     pub(super) https: TcpListener,
     pub(super) certificate: Option<Arc<CustomCertificate>>,
@@ -24,8 +23,8 @@ pub(super) struct Sockets {
 
 const ANY_PORT_TRIES: u32 = 20;
 
-/// Takes the ports before anything is written, so that a taken one leaves no trace. The UDP ports are given back for the
-/// endpoints to take, all at once at the end: until then they also keep each other apart.
+/// Binds the HTTPS port and checks the UDP ports, which are released on return for QUIC to bind. All three are held
+/// until then, so that ephemeral ports are distinct.
 pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<Sockets, DaemonError> {
     let certificate = super::https::load(&config.https)?;
     let node = &config.node;
@@ -77,7 +76,7 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
     })
 }
 
-/// A UDP socket on the wanted port, or on a free one for 0.
+/// Binds a UDP socket. Port 0 selects an ephemeral port.
 fn udp(ip: IpAddr, wanted: u16) -> Result<UdpSocket, DaemonError> {
     UdpSocket::bind((ip, wanted)).map_err(|error| taken("UDP", ip, wanted, &error))
 }
@@ -93,7 +92,8 @@ fn taken(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> DaemonErr
     }
 }
 
-/// The host that others are told. An unspecified address reaches nobody, so a routable one is found, or asked for.
+/// Returns the host to advertise. A wildcard is never advertised: it is replaced by the source address of the route to
+/// `toward`, or of the default route.
 fn advertised(host: Option<&str>, ip: IpAddr, toward: Option<IpAddr>) -> Result<String, DaemonError> {
     match host {
         Some("0.0.0.0" | "::") => Err(usage(
@@ -102,7 +102,7 @@ fn advertised(host: Option<&str>, ip: IpAddr, toward: Option<IpAddr>) -> Result<
         Some(host) => Ok(host.to_owned()),
         None if !ip.is_unspecified() => Ok(ip.to_string()),
         None => {
-            // Connecting a UDP socket sends nothing; it asks the kernel for the address that would be used.
+            // Connecting a UDP socket sends nothing, but makes the kernel choose a source address.
             let far = toward.unwrap_or(IpAddr::from([192, 0, 2, 1]));
             let local = UdpSocket::bind((ip, 0)).and_then(|socket| {
                 socket.connect((far, 9))?;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_taken_or_named_twice_is_told_with_what_to_do() {
+    fn busy_or_duplicate_port_is_reported_with_advice() {
         let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let (tcp, udp_port) = (tcp.local_addr().unwrap().port(), udp.local_addr().unwrap().port());
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_reaches_nobody_is_not_told_to_others() {
+    fn wildcard_address_is_never_advertised() {
         for host in ["0.0.0.0", "::"] {
             let error = refused(&config([0, 0, 0], Some(host), "127.0.0.1"));
             assert!(
@@ -186,7 +186,7 @@ mod tests {
         };
         assert_eq!(told("127.0.0.1", None, None).unwrap(), "127.0.0.1");
         assert_eq!(told("127.0.0.1", Some("gpu1.example"), None).unwrap(), "gpu1.example");
-        // Bound to every address, it tells the one that the other end would see.
+        // With a wildcard bind, the node advertises the source address that the peer would see.
         assert_eq!(told("0.0.0.0", None, Some("127.0.0.1")).unwrap(), "127.0.0.1");
         match told("0.0.0.0", None, None) {
             Ok(host) => assert!(!host.parse::<IpAddr>().unwrap().is_unspecified(), "{host}"),

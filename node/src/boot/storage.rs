@@ -1,4 +1,4 @@
-//! Opens what this replica remembers.
+//! Opens the replica's Raft log, snapshots and event log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use super::bootstrap::Beginning;
 use super::disk::hold_reserve;
 use crate::cli::daemon::DaemonError;
 
-/// How fast a snapshot is written: a state of 100,000 leases takes about two seconds, and the log keeps its disk.
+/// Rate limit for snapshot writes, which leaves disk bandwidth for the Raft log. A state of 100,000 leases takes about
+/// two seconds.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 64 << 20;
 
-/// The log, the state and the events of this replica.
+/// The replica's Raft log, state machine and event log.
 pub(super) struct Storage {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) log: RaftLog<TokioRuntime>,
@@ -37,7 +38,7 @@ pub(super) struct Storage {
 }
 
 impl Storage {
-    /// Opens all of it; what was torn by a crash is repaired, and told.
+    /// Opens the stores, repairing and logging any torn writes.
     pub(super) fn open(beginning: &Beginning) -> Result<Self, DaemonError> {
         let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
         refuse_diverged(&beginning.folder)?;
@@ -50,7 +51,7 @@ impl Storage {
             segment_bytes,
             ..Default::default()
         };
-        // Both read all that is there, so a start takes as long as the longer one.
+        // Both scan all their files, so open them in parallel.
         let (opened, adapter) = std::thread::scope(|both| {
             let log = both.spawn(|| raft_log::Opened::open(disk.clone(), &raft, raft_options));
             let adapter = Adapter::open(
@@ -61,7 +62,7 @@ impl Storage {
                     ..Default::default()
                 },
             );
-            (log.join().expect("opening a log answers with errors"), adapter)
+            (log.join().expect("opening the Raft log does not panic"), adapter)
         });
         let opened = opened.map_err(|error| failed(&error))?;
         if let Some(repair) = &opened.repair {
@@ -100,7 +101,7 @@ impl Storage {
         })
     }
 
-    /// Hands the state machine to consensus, once.
+    /// Takes the state machine to pass it to Raft. Fails on a second call.
     pub(super) fn take_machine(&mut self) -> Result<Adapter<TokioRuntime>, DaemonError> {
         self.machine.take().ok_or_else(|| DaemonError {
             reason: "consensus was started twice".to_owned(),
@@ -109,10 +110,10 @@ impl Storage {
     }
 }
 
-/// Says why this replica's copy is wrong, so that a restart does not go on with it.
+/// Records how this replica diverged. The node does not start while the file exists.
 pub(super) const DIVERGED_FILE: &str = "diverged";
 
-/// Keeps the reason across restarts.
+/// Persists the reason for a divergence.
 pub(super) fn keep_divergence(file: &Path, reason: &str) {
     if let Err(error) = write_durably(file, reason.as_bytes(), 0o600) {
         tracing::error!(%error, "cannot record why this node was stopped; do not restart it");

@@ -1,4 +1,4 @@
-//! Starts what this node does: the node lease, the executor, and the duties between them and the log.
+//! Starts the node lease, the executor, and the task that proposes the node lease's commands.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -36,7 +36,7 @@ use super::link::Link;
 use super::{checkpoints, jobs};
 use crate::cli::daemon::DaemonError;
 
-/// Starts the node lease, asking and answering.
+/// Starts the node lease client and server. Returns their driver and the actions that they request.
 pub(super) fn start_keeper(
     parts: &Shared,
     lease_runtime: &LeaseRuntime,
@@ -74,7 +74,7 @@ fn boot_proof(clock: &dyn Clock) -> BootProof {
 
 type Executor = (Arc<Worker>, Arc<Engine>, Arc<Jobs>, Arc<NodeRestarts>);
 
-/// Starts the executor, with the checkpoints of what it runs.
+/// Starts the executor, the checkpoint engine and job preparation.
 pub(super) fn start_executor(
     parts: &Shared,
     beginning: &Beginning,
@@ -104,7 +104,8 @@ pub(super) fn start_executor(
     )
     .map_err(|error| failed(&error))?;
     core.gpus = devices.gpus();
-    // Below this version, registering ends the last daemon's quiet time at once.
+    // Below this cluster version, registering immediately ends the grace period that the previous daemon got for its
+    // restart.
     if (parts.state)().cluster.level < RESILIENCE {
         core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
             .map_err(|error| failed(&error))?;
@@ -145,7 +146,7 @@ pub(super) fn start_executor(
     Ok((worker, engine, jobs, restarts))
 }
 
-/// Proposes what the node lease asks for.
+/// Starts the tasks that carry out the node lease's actions and report the timing profile.
 pub(super) fn start_duties(
     parts: &Shared,
     beginning: &Beginning,

@@ -91,10 +91,10 @@ pub(super) fn bytes(text: &str) -> Result<u64, String> {
     number.times(scale).ok_or_else(|| "size is too large".to_owned())
 }
 
-/// Reads a number of cores into thousandths: `4`, `0.5`, or `500m`.
+/// Parses a CPU amount such as `4`, `0.5` or `500m` into millicores.
 ///
 /// # Errors
-/// A text that says what is right.
+/// Returns a message with the expected format.
 pub fn cpu(text: &str) -> Result<u32, String> {
     let milli = match text.strip_suffix('m') {
         Some(milli) => scaled(milli, 1),
@@ -103,10 +103,10 @@ pub fn cpu(text: &str) -> Result<u32, String> {
     milli.ok_or_else(|| "expected a number of cores, such as 4, 0.5 or 500m".to_owned())
 }
 
-/// Reads a speed in TFLOPS into GFLOPS: `34`, `9.7`.
+/// Parses TFLOPS, such as `34` or `9.7`, into GFLOPS.
 ///
 /// # Errors
-/// A text that says what is right.
+/// Returns a message with the expected format.
 pub fn tflops(text: &str) -> Result<u32, String> {
     scaled(text, 1_000).ok_or_else(|| "expected a number of TFLOPS, such as 34 or 9.7".to_owned())
 }

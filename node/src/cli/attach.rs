@@ -1,4 +1,4 @@
-//! Attached to a lease: its output on standard output, what happens to it beside that, its exit code at the end.
+//! Attaches to a lease: streams its output, prints status lines to stderr, and returns its exit code.
 
 mod output;
 mod status;
@@ -20,11 +20,11 @@ use super::error::{CliError, code};
 use super::exec::forward_stdin;
 use super::interrupt::interrupted;
 
-/// Follows a lease to its end; gives the exit code of its work.
+/// Follows a lease until it ends, and returns the workload's exit code.
 ///
 /// # Errors
-/// When the cluster cannot be asked for a long while, a signal came, or nobody reads the output; the lease goes on in all
-/// cases, and the error says so.
+/// Fails if the cluster stays unreachable, a signal arrives or stdout is closed. The lease remains active, and the
+/// message says so.
 pub async fn attach(
     lease: LeaseId,
     client: &Client,
@@ -120,7 +120,7 @@ async fn follow(
     for line in status.summary(&view, cause).iter().filter(|_| !options.quiet) {
         output.tell(line, console);
     }
-    // A pipeline must not take part of its data for all of it.
+    // A pipeline must not mistake truncated data for a complete result.
     Ok(match exit_code(&view) {
         code::DONE if input_lost || output.has_gap() => code::IO,
         code => code,
@@ -144,7 +144,7 @@ pub(super) fn summary(LeaseWithNotice { lease, notice }: &LeaseWithNotice) -> Ve
     Status::new(lease.id).summary(lease, notice.as_ref().map(|notice| notice.cause))
 }
 
-/// The exit code of the command: the work's own where it has one.
+/// Returns the workload's exit code or, without one, a code for how the lease ended.
 fn exit_code(view: &LeaseView) -> u8 {
     match (view.exit_code, view.end_reason) {
         (Some(code), _) => u8::try_from(code & 0xff).unwrap_or(u8::MAX),

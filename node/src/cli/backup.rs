@@ -1,7 +1,7 @@
 //! `holdfast cluster backup`, `backup-verify`, `restore` and `recover`.
 //!
-//! The one rule: a backup has its name only after it was read back and proven, so a file that is there is one that can
-//! be restored.
+//! A backup is written to a temporary file and renamed only after verification, so a file with the final name is always
+//! restorable.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -22,7 +22,7 @@ use super::render;
 /// Writes a backup and verifies it.
 ///
 /// # Errors
-/// When the cluster cannot be asked, the file cannot be written, or what was written is not a whole backup.
+/// Fails if the file exists or cannot be written, the request fails, or the backup is invalid.
 pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     if file.exists() {
         return Err(CliError::Usage(format!(
@@ -47,26 +47,26 @@ pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> 
         Err(error) => Err(error.into()),
     };
     let backup = verified.inspect_err(|_| {
-        // What is left of it would only be in the way.
+        // Best effort: the original error is the one to report.
         let _ = fs::remove_file(&unfinished);
     })?;
     keep(&unfinished, file).map_err(CliError::at(file))?;
     tell(file, &backup, console)
 }
 
-/// Verifies a backup and tells what it is of.
+/// Verifies a backup and prints its summary.
 ///
 /// # Errors
-/// When it cannot be read, or cannot be restored from.
+/// Fails if the file is unreadable or invalid.
 pub fn verify(file: &Path, console: &mut Console<'_>) -> Result<(), CliError> {
     let backup = read(file)?;
     tell(file, &backup, console)
 }
 
-/// Founds a cluster from a backup and runs its first node until it is stopped.
+/// Bootstraps a cluster from a backup and runs its first node until it is stopped.
 ///
 /// # Errors
-/// When the backup cannot be used, the cluster cannot be founded, or the node fails.
+/// Fails if the backup is invalid, or if the bootstrap or the node fails.
 pub fn restore(args: RestoreArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     let backup = read(&args.file)?;
     let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
@@ -76,7 +76,7 @@ pub fn restore(args: RestoreArgs, daemon: &dyn Daemon, console: &mut Console<'_>
 /// Makes this machine's node the only voter of its cluster.
 ///
 /// # Errors
-/// When it is not wanted after all, or cannot be done.
+/// Fails if the user declines or the node cannot be recovered.
 pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     let flags = NodeFlags {
         config: args.config,
@@ -177,7 +177,7 @@ fn unfinished(file: &Path) -> PathBuf {
     file.with_file_name(name)
 }
 
-/// Gives the file its name, durably.
+/// Renames the file and fsyncs its directory.
 fn keep(unfinished: &Path, file: &Path) -> io::Result<()> {
     fs::rename(unfinished, file)?;
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());

@@ -1,4 +1,4 @@
-//! `holdfast bill`: what a lease has cost, line by line.
+//! `holdfast lease bill`: a lease's itemized charges.
 
 use clap::Args;
 use holdfast_api::report::words;
@@ -14,7 +14,7 @@ use super::error::CliError;
 use super::render;
 use super::which::{self, Located, Which};
 
-/// Which lease, and how much to tell.
+/// Arguments of `holdfast lease bill`.
 #[derive(Debug, Args)]
 pub struct BillArgs {
     /// Lease ID, such as lease-12, or the name set with `lease --name`.

@@ -1,4 +1,4 @@
-//! `holdfast cluster …` and `note`; backups and what is done with them are in [`super::backup`].
+//! `holdfast cluster` and `holdfast event create`. Backup, restore and recovery are in [`super::backup`].
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ use super::event::Labels;
 use super::init::NodeFlags;
 use super::{backup, node, render, show};
 
-/// What to ask of the cluster.
+/// Subcommands of `holdfast cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Show cluster status.
@@ -80,7 +80,6 @@ pub enum ClusterCommand {
     },
 }
 
-/// Who gives way to whom, for `--help`.
 const PREEMPTION_HELP: &str = "\
 When enabled, a lease that cannot otherwise fit, even by preempting spot leases, preempts leases with a lower --priority.
 Victims are those of the lowest sufficient priority that lose the least progress. They get their grace period, return to
@@ -88,7 +87,7 @@ the queue, and resume from their checkpoints. Equal priority never preempts. Spo
 
 `holdfast tenant limit NAME --priority 100` caps the priority that a tenant may request.";
 
-/// How long leases keep their devices from those of a higher priority.
+/// How long a lease runs before a higher priority can preempt it. `None` disables priority preemption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kept(Option<Span>);
 
@@ -99,7 +98,7 @@ fn kept(text: &str) -> Result<Kept, String> {
     }
 }
 
-/// What `restore` is given.
+/// Arguments of `holdfast cluster restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     /// Backup file.
@@ -112,7 +111,7 @@ pub struct RestoreArgs {
     pub node: NodeFlags,
 }
 
-/// What `recover` is given.
+/// Arguments of `holdfast cluster recover`.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
     /// Only print this node's last log entry and the nodes that would be excluded.
@@ -129,7 +128,7 @@ pub struct RecoverArgs {
     pub data: Option<PathBuf>,
 }
 
-/// A note.
+/// Arguments of `holdfast event create`.
 #[derive(Debug, Args)]
 pub struct NoteArgs {
     /// Subject of the note.
@@ -138,7 +137,7 @@ pub struct NoteArgs {
     pub text: String,
 }
 
-/// Shows how the cluster is.
+/// Runs a `cluster` subcommand that uses the API.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -183,7 +182,6 @@ async fn preemption(Kept(run): Kept, client: &Client, console: &mut Console<'_>)
     console.show(&done, |_, _| preempts(order.run_ms))
 }
 
-/// Who gives way to whom, in words.
 fn preempts(run_ms: Option<u64>) -> String {
     match run_ms {
         Some(run_ms) => format!("by priority, after a minimum run time of {}", Span(run_ms)),
@@ -251,7 +249,7 @@ fn last_backup(backup: &BackupView, console: &Console<'_>) -> String {
     )
 }
 
-/// Shows everything at one position.
+/// Prints the cluster state at one log index.
 async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let view: StateView = client.get("/v1/state").await?.body;
     console.show(&view, |console, view| {
@@ -279,7 +277,7 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
     })
 }
 
-/// How long the node that answers has not heard a leader, when that is longer than an election takes.
+/// Returns the milliseconds since the responding node's last leader contact, if that is longer than an election takes.
 fn silence(view: &ClusterView) -> Option<u64> {
     view.leader_heard_ms_ago.filter(|silent| *silent > LEADER_SILENT_MS)
 }
@@ -297,7 +295,7 @@ fn leader(view: &ClusterView, labels: &Labels) -> String {
     }
 }
 
-/// Only said where something can happen.
+/// Empty if drills are disabled, which omits the row.
 fn drills(view: &ClusterView) -> String {
     match view.drills {
         true => "allowed: an operator can kill this daemon with `holdfast chaos live`".to_owned(),
@@ -311,7 +309,7 @@ fn last_known(view: &ClusterView) -> String {
     })
 }
 
-/// Which nodes answer the machine that asks. Nobody else can tell while there is no leader.
+/// Probes each node from this machine. Without a leader, the cluster's own node status is stale.
 async fn reach(client: &Client, nodes: &[NodeView]) -> String {
     let asked = nodes.iter().map(|node| async {
         let word = match client.answers(&node.address).await {
@@ -323,7 +321,7 @@ async fn reach(client: &Client, nodes: &[NodeView]) -> String {
     join_all(asked).await.join(", ")
 }
 
-/// Writes a note into the log.
+/// Adds a note to the event log.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -336,7 +334,6 @@ pub async fn note(args: NoteArgs, client: &Client, console: &mut Console<'_>) ->
     console.show(&done, |_, done| format!("written at index {}", done.index))
 }
 
-/// What takes how much, in words.
 fn disk_use(disk: &Disk) -> String {
     let parts = [
         ("log", disk.raft_log_bytes),

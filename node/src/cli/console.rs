@@ -1,7 +1,7 @@
-//! Where a command reads and writes, and what it is told by its surroundings.
+//! Terminal IO for CLI commands.
 //!
-//! Owns the streams, the environment and the clock of one command, so that a test can run any command in its own process. The one rule:
-//! nothing below `cli` touches the process's streams or environment but through this.
+//! Commands access the standard streams, environment variables and clock through [`Console`], so that tests can run
+//! them in-process.
 
 use std::io::{BufRead, ErrorKind, IsTerminal, Write};
 use std::path::PathBuf;
@@ -20,39 +20,39 @@ use serde::Serialize;
 use super::error::CliError;
 use super::render;
 
-/// Columns of a table when the terminal does not say.
+/// Table width on a terminal if `COLUMNS` is unset.
 const WIDTH_DEFAULT: u16 = 120;
 
-/// The surroundings of one command.
+/// The standard streams, environment and global options of one command.
 pub struct Console<'a> {
-    /// What was asked for.
+    /// Standard output, for results.
     pub out: &'a mut dyn Write,
-    /// What else a person wants to know.
+    /// Standard error, for status lines, warnings and prompts.
     pub err: &'a mut dyn Write,
-    /// What a person types.
+    /// Standard input.
     pub input: &'a mut dyn BufRead,
-    /// The environment.
+    /// Looks up an environment variable.
     pub env: &'a dyn Fn(&str) -> Option<String>,
-    /// A person is at the other end.
+    /// Whether stdin and stderr are both terminals.
     pub is_terminal: bool,
-    /// Columns.
+    /// Output width in columns.
     pub width: u16,
-    /// Where times are shown.
+    /// Time zone for displaying and parsing times.
     pub zone: TimeZone,
-    /// Tells the time.
+    /// Source of the current time.
     pub clock: Arc<dyn Clock>,
-    /// Draws request ids.
+    /// Source of random request IDs.
     pub entropy: Arc<dyn Entropy>,
-    /// JSON instead of text.
+    /// Whether to print JSON instead of text.
     pub json: bool,
-    /// Nodes to talk to, from the command line.
+    /// Node addresses from `--address`.
     pub address: Option<String>,
-    /// Which state reads are answered from.
+    /// Read consistency, from `--stale` or `--at`.
     pub view: View,
 }
 
 impl Console<'_> {
-    /// Lends the surroundings of this process.
+    /// Runs `command` with this process's streams and environment.
     pub fn of_process<T>(command: impl FnOnce(&mut Console<'_>) -> T) -> T {
         let env = |name: &str| std::env::var(name).ok();
         let columns = env("COLUMNS").and_then(|text| text.parse().ok());
@@ -62,7 +62,7 @@ impl Console<'_> {
             err: &mut std::io::stderr(),
             input: &mut std::io::stdin().lock(),
             env: &env,
-            // Programs read whole lines: what is piped is not wrapped.
+            // Do not wrap piped output: programs expect one record per line.
             width: columns.unwrap_or(if std::io::stdout().is_terminal() {
                 WIDTH_DEFAULT
             } else {
@@ -95,7 +95,7 @@ impl Console<'_> {
         }
     }
 
-    /// Prints text that was asked for, as it is.
+    /// Writes text to stdout unchanged.
     ///
     /// # Errors
     /// When the other end is gone.
@@ -119,7 +119,7 @@ impl Console<'_> {
         self.print(&format!("{text}\n"))
     }
 
-    /// Prints a value: as JSON, or as the text that `words` makes of it.
+    /// Prints a value as JSON with `--json`, and otherwise formats it with `words`.
     ///
     /// # Errors
     /// When the other end is gone.
@@ -134,15 +134,15 @@ impl Console<'_> {
         self.print(&text)
     }
 
-    /// Tells a person something beside what was asked for; silent with `--json`.
+    /// Prints a status line or warning to stderr. Does nothing with `--json`.
     pub fn tell(&mut self, text: &str) {
         if !self.json {
-            // Nobody may be listening; the command goes on.
+            // A closed stderr must not fail the command.
             let _ = writeln!(self.err, "{}", render::plain(text));
         }
     }
 
-    /// Shows a person how far something long has come, on one line that goes away at its end.
+    /// Draws a progress bar on a terminal, and erases it on completion.
     pub fn progress(&mut self, what: &str, done: usize, all: usize) {
         const CELLS: usize = 30;
         if !self.is_terminal || self.json {
@@ -156,24 +156,24 @@ impl Console<'_> {
                 "#".repeat(share(CELLS)),
                 share(100)
             ),
-            // To the end of the line.
+            // Erase the line.
             false => "\r\x1b[K".to_owned(),
         };
         let _ = self.err.write_all(text.as_bytes()).and_then(|()| self.err.flush());
     }
 
-    /// Reports a failure; gives the exit code.
+    /// Prints an error and returns its exit code.
     pub fn fail(&mut self, error: &CliError) -> u8 {
         if matches!(error, CliError::Io(source) if source.kind() == ErrorKind::BrokenPipe) {
-            // Whoever read has had enough, as after `| head`; that is no failure to tell anybody.
+            // The reader closed the pipe, as `| head` does. Exit quietly.
             return error.exit_code();
         }
         if self.json {
             let _ = self.print_json(&error.json());
         } else if let CliError::Usage(text) = error {
-            // What the parser of the command line says begins with `error:`, and has its own lines.
+            // clap's messages span several lines and already start with `error:`.
             let said = if text.starts_with("error:") { "" } else { "holdfast: " };
-            // It repeats what was typed, or pasted.
+            // The message quotes user input, which may contain control characters.
             let lines: Vec<String> = text.lines().map(render::plain).collect();
             let _ = writeln!(self.err, "{said}{}", lines.join("\n"));
         } else {
@@ -182,10 +182,10 @@ impl Console<'_> {
         error.exit_code()
     }
 
-    /// Asks a yes-or-no question until it is answered; nothing at all is no.
+    /// Prompts until the user enters yes or no. An empty line or EOF means no.
     ///
     /// # Errors
-    /// When nothing can be read.
+    /// Fails if stdin cannot be read.
     pub fn ask(&mut self, question: &str) -> Result<bool, CliError> {
         let mut question = render::plain(question);
         loop {
@@ -202,10 +202,10 @@ impl Console<'_> {
         }
     }
 
-    /// Connects to the cluster that the credentials, the environment and the command line name.
+    /// Builds an API client from [`Self::credentials`].
     ///
     /// # Errors
-    /// When they do not name one.
+    /// Fails if the credentials are missing or invalid.
     pub fn client(&self) -> Result<Client, CliError> {
         let credentials = self.credentials()?;
         let tls = credentials.tls()?;
@@ -219,22 +219,22 @@ impl Console<'_> {
         };
         let lane = bearer.and_then(|bearer| EventLane::new(&credentials, bearer).ok());
         Ok(match lane {
-            // Without one, events come over HTTPS.
+            // Without a QUIC lane, events are streamed over HTTPS.
             None => client,
             Some(lane) => client.with_lane(lane),
         })
     }
 
-    /// The credentials that the file, the environment and the command line make together.
+    /// Loads the credentials file and applies overrides from the environment and flags.
     ///
     /// # Errors
-    /// When they do not name a cluster.
+    /// Fails if the credentials are missing or invalid.
     pub fn credentials(&self) -> Result<Credentials, CliError> {
         Ok(Credentials::find(&Credentials::path(self.env)?, &self.overrides())?)
     }
 
-    /// Writes the nodes that answers have named into the credentials, so that the next command outlives the loss of the first node.
-    /// A failure to do so is no failure of the command.
+    /// Saves the node addresses that the client discovered, so that later commands can fail over to them. Ignores
+    /// errors.
     pub fn keep_addresses(&self, client: &Client) {
         let overrides = self.overrides();
         let overridden = overrides.address.is_some() || overrides.authority.is_some();
@@ -252,7 +252,7 @@ impl Console<'_> {
     /// Where a node saves its credentials: the context `default`, whichever is selected.
     ///
     /// # Errors
-    /// When no variable says where a user's configuration is.
+    /// Fails if no environment variable locates the user's configuration directory.
     pub fn credentials_path(&self) -> Result<PathBuf, CliError> {
         Ok(Contexts::locate(self.env)?.path(DEFAULT))
     }

@@ -1,4 +1,4 @@
-//! What the command line needs from the parts that run a node.
+//! The trait through which the CLI runs a node, with its results and errors.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -16,18 +16,18 @@ use rustls::pki_types::CertificateDer;
 use super::error::{CliError, code};
 use crate::config::Config;
 
-/// Why a node could not run, or had to stop.
+/// An error that prevented a node from starting, or stopped it.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub struct DaemonError {
     /// The step that failed, with its causes.
     pub reason: String,
-    /// Exit code: 65 when something said no, 69 when nobody answered, 78 for a configuration, 70 otherwise.
+    /// Exit code, such as 65 (rejected), 69 (unreachable), 70 (node failure) or 78 (invalid configuration).
     pub exit_code: u8,
 }
 
 impl DaemonError {
-    /// A failure of the node.
+    /// Wraps a node failure (exit code 70).
     pub fn failed(error: &dyn Error) -> Self {
         Self {
             reason: chain(error),
@@ -35,7 +35,7 @@ impl DaemonError {
         }
     }
 
-    /// Something said no; nothing happened.
+    /// Wraps a rejection that changed nothing (exit code 65).
     pub fn refused(error: &dyn Error) -> Self {
         Self {
             reason: chain(error),
@@ -43,7 +43,7 @@ impl DaemonError {
         }
     }
 
-    /// Nobody answers.
+    /// Wraps a failure to reach the cluster (exit code 69).
     pub fn unavailable(error: &dyn Error) -> Self {
         Self {
             reason: chain(error),
@@ -52,33 +52,33 @@ impl DaemonError {
     }
 }
 
-/// A node that serves, as its command tells about it.
+/// The details that are reported once a node is ready.
 #[derive(Debug, Clone)]
 pub struct Serving {
-    /// The cluster.
+    /// Cluster ID.
     pub cluster: ClusterId,
-    /// The node.
+    /// Node ID.
     pub node: NodeId,
-    /// Certificate of the cluster's authority.
+    /// The cluster's CA certificate.
     pub authority: CertificateDer<'static>,
-    /// Where this node is reached.
+    /// The node's advertised address.
     pub address: String,
-    /// What it may do.
+    /// The node's role.
     pub role: NodeRole,
-    /// Devices that it has.
+    /// Number of devices on the node.
     pub devices: u32,
-    /// The operator's first token; on the node that founded the cluster, the first time.
+    /// The new operator token, on the first start after a bootstrap or recovery.
     pub operator: Option<Bearer>,
-    /// What to type on the next machine; on the node that founded the cluster.
+    /// A `holdfast join` command for the next node. Set only together with `operator`.
     pub join_line: Option<String>,
 }
 
-/// How far a node that is to go on alone has come, and without whom it goes on.
+/// The result or preview of a recovery from quorum loss.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct Recovery {
-    /// The cluster.
+    /// Cluster ID.
     pub cluster: ClusterId,
-    /// The node that goes on.
+    /// The node that becomes the only voter.
     pub node: NodeId,
     /// Term of the last entry in its log.
     pub last_term: u64,
@@ -86,45 +86,45 @@ pub struct Recovery {
     pub last_index: u64,
     /// The last entry that it knows to be committed.
     pub committed_index: u64,
-    /// Voters that it goes on without.
+    /// The voters that are removed.
     pub without: Vec<NodeId>,
-    /// Whether it was done.
+    /// False for a dry run.
     pub done: bool,
 }
 
-/// Where a node comes from.
+/// How a node obtains its identity.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub enum Origin<'a> {
-    /// It founds a cluster.
+    /// It bootstraps a cluster.
     Init,
     /// It joins through the node at this address.
     Join(&'a str, &'a JoinToken),
-    /// Its data directory holds it already.
+    /// It loads an existing data directory.
     Existing,
 }
 
-/// Called once the node serves.
+/// Called once the node is ready to serve requests.
 pub type Ready<'a> = &'a mut dyn FnMut(&Serving) -> Result<(), CliError>;
 
-/// Runs nodes, and the programs that come with them. Each call returns when the node has stopped.
+/// Runs nodes and the bundled tools. A method that runs a node blocks until the node stops.
 pub trait Daemon {
-    /// Founds a cluster in the configured data folder, and runs its first node.
+    /// Bootstraps a cluster in the configured data directory, and runs its first node.
     ///
     /// # Errors
-    /// When it cannot be founded, or the node fails.
+    /// Returns an error if the bootstrap or the node fails.
     fn init(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError>;
 
-    /// Joins the cluster behind `address`, and runs the node.
+    /// Joins a cluster through the node at `address`, and runs the new node.
     ///
     /// # Errors
-    /// When it is not admitted, or the node fails.
+    /// Returns an error if admission or the node fails.
     fn join(&self, config: Config, address: &str, token: JoinToken, ready: Ready<'_>) -> Result<(), DaemonError>;
 
-    /// Runs the node of the configured data folder.
+    /// Runs the existing node in the configured data directory.
     ///
     /// # Errors
-    /// When there is none, or it fails.
+    /// Returns an error if the directory is not initialized or the node fails.
     fn serve(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError>;
 
     /// Sets up the data directory without running the node, so that a service can.
@@ -139,32 +139,33 @@ pub trait Daemon {
         })
     }
 
-    /// Founds a cluster from a backup in the configured data folder, and runs its first node.
+    /// Bootstraps a cluster from a backup, and runs its first node. `adopt` keeps the old cluster ID.
     ///
     /// # Errors
-    /// When the backup cannot be used, the cluster cannot be founded, or the node fails.
+    /// Returns an error if the backup is invalid, or if the bootstrap or the node fails.
     fn restore(&self, config: Config, backup: Backup, adopt: bool, ready: Ready<'_>) -> Result<(), DaemonError>;
 
-    /// Makes the node of the configured data folder the only voter of its cluster; with `dry_run` only tells about it.
+    /// Makes this node the only voter of its cluster. `dry_run` only previews the result.
     ///
     /// # Errors
-    /// When the folder holds no voter, or cannot be read or written.
+    /// Fails if the node is a worker, not a member or already the only voter, or on an IO error.
     fn recover(&self, config: Config, dry_run: bool) -> Result<Recovery, DaemonError>;
 
-    /// Runs the demo; gives its exit code.
+    /// Runs the demo and returns its exit code.
     ///
     /// # Errors
-    /// When its command line is wrong, or asks for help.
+    /// Returns [`CliError::Usage`] for invalid arguments and [`CliError::Help`] for `--help`.
     fn demo(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError>;
 
-    /// Measures; gives its exit code.
+    /// Runs a benchmark and returns its exit code.
     ///
     /// # Errors
-    /// When its command line is wrong, or asks for help.
+    /// Returns [`CliError::Usage`] for invalid arguments and [`CliError::Help`] for `--help`.
     fn bench(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError>;
 }
 
-/// Becomes `holdfast-chaos`: the one beside this program, else the one in the path. Returns only when it cannot.
+/// Replaces this process with `holdfast-chaos`, from this binary's directory or else from `PATH`. Returns only on
+/// failure.
 pub fn become_chaos(arguments: &[OsString], json: bool) -> CliError {
     const PROGRAM: &str = "holdfast-chaos";
     let beside = std::env::current_exe()

@@ -1,6 +1,6 @@
-//! `holdfast node drain`: empties a node and tells, lease by lease, how far that is.
+//! `holdfast node drain`: drains a node and reports each lease's progress.
 //!
-//! The one rule: it ends well only when the cluster says that nothing is left on the node.
+//! Unless detached, the command succeeds only once the cluster reports the node as drained.
 
 pub(super) mod logs;
 
@@ -19,10 +19,8 @@ use super::console::Console;
 use super::error::CliError;
 use super::render;
 
-/// Time between two looks at a drain.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// What happens to leases, for `--help`.
 const DRAIN_HELP: &str = "\
 The node is cordoned immediately. A lease that has a checkpoint, or has not started, moves as soon as it fits elsewhere.
 Others run until the deadline, then get their grace period and are rescheduled. A workload always stops before its
@@ -31,7 +29,7 @@ The node hands over leadership, and its vote if three others can vote or the quo
 
 Ctrl-C only stops watching. Exit code 0 means the node is drained (with --detach, that the drain has started).";
 
-/// A node, and until when it is to be empty.
+/// Arguments of `holdfast node drain`.
 #[derive(Debug, Args)]
 #[command(after_help = DRAIN_HELP)]
 pub struct DrainArgs {
@@ -62,7 +60,7 @@ fn notice(now_ms: u64, terminates_ms: u64) -> String {
     )
 }
 
-/// Empties a node.
+/// Starts a drain or watches one in progress.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -141,7 +139,7 @@ async fn dependencies(client: &Client, view: &DrainView) -> Option<Vec<String>> 
     Some(data.into_iter().chain(vote).collect())
 }
 
-/// What is new since the last look: leases in another state, and those that are gone.
+/// Describes the leases that have changed or left since the last poll, and updates `told`.
 fn news(told: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
     let gone = told
         .iter()
@@ -174,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_lease_is_told_of_when_something_is_new_and_when_it_has_left() {
+    fn leases_are_reported_when_they_change_or_leave() {
         let lease = |index, leaves: &str| DrainLease {
             lease: LeaseId::from_index(index),
             tenant: "blue".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! Why a command failed, and the exit code of each kind of failure.
+//! CLI errors and their exit codes.
 
 use std::io;
 use std::path::Path;
@@ -15,50 +15,50 @@ use serde_json::{Value, json};
 use super::daemon::DaemonError;
 use crate::config::ConfigError;
 
-/// Exit codes, from the range of `sysexits.h` and with its numbers where one fits: `holdfast lease` passes on the exit
-/// code of the work, and work seldom ends with one of these.
+/// Exit codes, following `sysexits.h` where it has a match. An attached command also returns its workload's exit code,
+/// and workloads seldom use this range.
 pub mod code {
-    /// Done.
+    /// Success.
     pub const DONE: u8 = 0;
-    /// The rules or the cluster said no.
+    /// The request was rejected.
     pub const REFUSED: u8 = 65;
-    /// The lease ended before its work did.
+    /// The lease ended before its workload finished.
     pub const LEASE_ENDED: u8 = 66;
-    /// The command line is wrong.
+    /// Invalid arguments.
     pub const USAGE: u8 = 64;
-    /// No node answers.
+    /// The cluster is unreachable or unavailable.
     pub const UNAVAILABLE: u8 = 69;
     /// The node failed.
     pub const FAILED: u8 = 70;
     /// The tenant's funds, budget or status allow no new lease or reservation.
     pub const ACCOUNT_BLOCKED: u8 = 73;
-    /// Reading or writing here failed.
+    /// A local IO error.
     pub const IO: u8 = 74;
-    /// The outcome is not known.
+    /// The request may or may not have taken effect.
     pub const UNKNOWN: u8 = 75;
-    /// The answer is not understood.
+    /// The response could not be decoded.
     pub const PROTOCOL: u8 = 76;
-    /// The token does not allow this.
+    /// The token is invalid or lacks permission.
     pub const NO_RIGHTS: u8 = 77;
     /// The configuration or the credentials cannot be used.
     pub const CONFIG: u8 = 78;
-    /// Interrupted.
+    /// Interrupted by SIGINT.
     pub const INTERRUPTED: u8 = 130;
 }
 
-/// Why a command failed.
+/// The error of a CLI command.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// The command line is wrong.
+    /// Invalid arguments.
     #[error("{0}")]
     Usage(String),
-    /// Help was asked for: no failure, but the end of the command.
+    /// Help text to print. The command exits successfully.
     #[error("{0}")]
     Help(String),
-    /// The cluster cannot be asked, or said no.
+    /// An API request failed or was rejected.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// Where the cluster is, or as whom to ask, is not known.
+    /// The credentials are missing or invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     /// The configuration cannot be used.
@@ -67,57 +67,57 @@ pub enum CliError {
     /// The node failed.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// Reading or writing here failed.
+    /// A local IO error.
     #[error("local I/O error")]
     Io(#[source] io::Error),
-    /// No node has this label or id.
+    /// No node has this name or ID.
     #[error("node `{0}` not found; see `holdfast nodes`")]
     NodeUnknown(String),
-    /// A label names no lease, or several.
+    /// A name matches no lease, or several.
     #[error("{0}")]
     LeaseUnknown(String),
-    /// A backup cannot be restored from.
+    /// A backup is invalid.
     #[error("cannot restore from {file}")]
     Backup {
-        /// The file.
+        /// Path of the backup.
         file: String,
-        /// What is wrong with it.
+        /// The validation error.
         #[source]
         source: BackupError,
     },
-    /// The person said no.
+    /// The user declined a confirmation prompt.
     #[error("declined; nothing changed")]
     Declined,
-    /// A signal came: the person pressed Ctrl-C, or the terminal is gone.
+    /// The command stopped before completion, usually because of Ctrl-C or a terminal hangup.
     #[error("{told}")]
     Interrupted {
-        /// What goes on, and what to type next.
+        /// The message, which says what is still running and suggests the next command.
         told: String,
-        /// The exit code, 128 and the signal's number.
+        /// The exit code: for a signal, 128 plus its number.
         exit_code: u8,
     },
-    /// Whoever read the output is gone.
+    /// Stdout was closed by its reader.
     #[error("standard output was closed; {told}")]
     Unread {
-        /// What goes on, and what to type next.
+        /// The message, which says what is still running and suggests the next command.
         told: String,
-        /// What the write came to.
+        /// The write error.
         #[source]
         source: io::Error,
     },
-    /// The receiver of a webhook does not take its events.
+    /// A failure without an API error, such as a rejected webhook delivery or an item missing from a list.
     #[error("{0}")]
     NotTaken(String),
-    /// A program that belongs to this one is not here.
+    /// A companion binary could not be executed.
     #[error(
         "cannot run {program}; build it with `cargo build{profile} --bin {program}`, or install it next \
          to this binary or on PATH",
         profile = if cfg!(debug_assertions) { "" } else { " --release" }
     )]
     Absent {
-        /// The program.
+        /// The binary's name.
         program: &'static str,
-        /// What the system said.
+        /// The error from `exec`.
         #[source]
         source: io::Error,
     },
@@ -147,12 +147,12 @@ fn outdated(problem: &Problem) -> Option<String> {
 }
 
 impl CliError {
-    /// Makes an error of what befell a file: its name is the first thing that whoever typed it wants to know.
+    /// Returns a function that wraps an IO error with the file's path.
     pub fn at(file: &Path) -> impl Fn(io::Error) -> Self {
         move |error| Self::Io(io::Error::new(error.kind(), format!("{}: {error}", file.display())))
     }
 
-    /// The exit code.
+    /// Returns the process exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) => code::USAGE,
@@ -176,7 +176,7 @@ impl CliError {
         }
     }
 
-    /// The stable word of the failure, for programs.
+    /// Returns the stable, machine-readable error code.
     pub fn word(&self) -> String {
         match self {
             Self::Usage(_) => "usage",
@@ -203,7 +203,7 @@ impl CliError {
         .to_owned()
     }
 
-    /// The failure with its causes, for a person.
+    /// Formats the error and its causes for the user.
     pub fn told(&self) -> String {
         match self {
             Self::Client(ClientError::Refused { problem }) => outdated(problem).unwrap_or_else(|| chain(self)),
@@ -211,7 +211,7 @@ impl CliError {
         }
     }
 
-    /// The failure, for a program.
+    /// Returns the error object that `--json` prints.
     pub fn json(&self) -> Value {
         let mut error = json!({ "code": self.word(), "message": self.told(), "exit_code": self.exit_code() });
         match self {

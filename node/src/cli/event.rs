@@ -1,4 +1,4 @@
-//! `holdfast events`: what happens in the cluster.
+//! `holdfast event list`: lists or follows cluster events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,10 +22,9 @@ use super::error::CliError;
 use super::interrupt::interrupted;
 use super::render;
 
-/// Events of one page.
 const PAGE: usize = 1_000;
 
-/// Which events.
+/// Arguments of `holdfast event list`.
 #[derive(Debug, Args)]
 pub struct EventsArgs {
     /// Stream new events as they occur.
@@ -42,7 +41,7 @@ pub struct EventsArgs {
     pub filter: FilterArgs,
 }
 
-/// What events are asked for; all of it has to be met.
+/// Event filters. An event must match all of them.
 #[derive(Debug, Default, Args)]
 pub struct FilterArgs {
     /// Filter by comma-separated event types, such as lease-ended.
@@ -81,7 +80,7 @@ impl EventsArgs {
         if self.strict {
             return console.print_json(&event.strict());
         }
-        // People are not shown each acknowledgement or periodic snapshot; programs, and whoever asks for that type, are.
+        // Hide acknowledgements and periodic snapshots unless `--json` or `--type` is given.
         let is_routine = matches!(event.data, Event::EventsAcknowledged { .. })
             || holdfast_client::history::is_periodic_save(&event.data);
         match !console.json && self.filter.kind.is_none() && is_routine {
@@ -92,16 +91,16 @@ impl EventsArgs {
 }
 
 impl FilterArgs {
-    /// The topics, with commas.
+    /// Returns the topics as a comma-separated list, if there are any.
     pub fn topics(&self) -> Option<String> {
         let topics: Vec<&str> = self.topic.iter().map(|topic| topic.name()).collect();
         (!topics.is_empty()).then(|| topics.join(","))
     }
 
-    /// The same as a subscription keeps it.
+    /// Converts the flags to a subscription's filter.
     ///
     /// # Errors
-    /// When a node has no such label, or a type is not written like one.
+    /// Fails if the node is unknown or an event type is malformed.
     pub fn filter(&self, labels: &Labels) -> Result<EventFilter, CliError> {
         let name = |text: &str| {
             let name = text.strip_prefix("holdfast.").unwrap_or(text).parse::<Name>();
@@ -138,7 +137,7 @@ impl FilterArgs {
     }
 }
 
-/// Shows events.
+/// Lists or follows events.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -206,21 +205,21 @@ pub fn print(event: &CloudEvent, labels: &Labels, console: &mut Console<'_>) -> 
     if console.json {
         return console.print_json(event);
     }
-    // The sentence names nodes, tokens and tenants itself; a lease it does not.
+    // An event's description names its node, token and tenant, but not its lease.
     let lease = event.data.lease().map(|lease| format!("{lease}: ")).unwrap_or_default();
     let when = render::when(event.time_ms, &console.zone);
     let text = render::plain(&labels.told(&event.data));
     console.print(&format!("{:>8}  {when}  {lease}{text}\n", event.id.to_string()))
 }
 
-/// Labels of nodes and the currency, so that sentences can name them.
+/// The node names and currency used to describe events.
 pub struct Labels {
     nodes: BTreeMap<NodeId, String>,
     currency: String,
 }
 
 impl Labels {
-    /// Asks for the labels; without them, nodes are named by their ids.
+    /// Fetches the names and currency. If that fails, nodes are shown by ID.
     pub async fn fetch(client: &Client) -> Self {
         let nodes = client
             .get::<NodeList>("/v1/nodes?consistency=stale")
@@ -234,7 +233,7 @@ impl Labels {
         }
     }
 
-    /// The labels of these nodes.
+    /// Collects the names of the nodes that have not been removed.
     pub fn of_nodes(nodes: Vec<NodeView>) -> Self {
         let present = nodes.into_iter().filter(|node| node.status != NodeStatus::Removed);
         Self {
@@ -243,10 +242,10 @@ impl Labels {
         }
     }
 
-    /// The node with this id, or this label.
+    /// Resolves a node name or ID.
     ///
     /// # Errors
-    /// When no label is like it and it is no id.
+    /// Fails if `name` is neither a known name nor a well-formed ID.
     pub fn find(&self, name: &str) -> Result<NodeId, CliError> {
         let labelled = self
             .nodes
@@ -258,12 +257,12 @@ impl Labels {
             .ok_or_else(|| CliError::NodeUnknown(render::plain(name)))
     }
 
-    /// A node's label; its id when it has none that is known.
+    /// Returns a node's name, or its ID if the name is unknown.
     pub fn of(&self, node: NodeId) -> String {
         self.nodes.get(&node).cloned().unwrap_or_else(|| node.to_string())
     }
 
-    /// The sentence of an event.
+    /// Describes an event in one sentence.
     pub fn told(&self, event: &Event) -> String {
         sentence(event, &|node| self.nodes.get(&node).cloned(), &self.currency)
     }

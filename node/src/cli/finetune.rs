@@ -20,10 +20,10 @@ use super::model::{self, Model, Weights, market, preflight};
 use super::upload::Upload;
 use super::{copy, recipe, render, resource};
 
-/// As the GPUs, it asks for sizing.
+/// The GPU model that selects automatic sizing.
 const AUTO: &str = "auto";
 
-/// What to train on what.
+/// Arguments of `holdfast finetune`.
 #[derive(Debug, Args)]
 #[command(mut_args = adapt, after_help = "The remaining options are those of `holdfast lease`. `holdfast recipe copy finetune` writes the script.")]
 pub struct FinetuneArgs {

@@ -1,4 +1,4 @@
-//! `holdfast node quarantine-gpu` and `clear-gpu`: take a GPU out of service, and return it.
+//! `holdfast gpu quarantine` and `clear`: take a GPU out of service, and return it.
 
 use std::time::Duration;
 

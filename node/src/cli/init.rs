@@ -1,4 +1,4 @@
-//! `holdfast init`: a cluster of one, running.
+//! `holdfast init`: bootstraps a single-node cluster and runs it.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -17,11 +17,11 @@ use super::error::CliError;
 use super::service;
 use crate::config::Config;
 
-/// What a join line leaves open, because only whoever types it knows.
+/// Printed with a join command, to suggest the flags that depend on the joining machine.
 pub const JOIN_HINT: &str =
     "add --zone NAME in another failure domain, and --simulate 8xh100 on a machine without GPUs";
 
-/// What `init` is given.
+/// Arguments of `holdfast init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
     /// Node options.
@@ -32,7 +32,7 @@ pub struct InitArgs {
     pub service: bool,
 }
 
-/// How a node is set up; each flag overrides the configuration.
+/// Node options. Each flag overrides the configuration file.
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeFlags {
     /// Configuration file.
@@ -82,10 +82,10 @@ pub struct NodeFlags {
 }
 
 impl NodeFlags {
-    /// The configuration with the flags on top.
+    /// Reads the configuration file and applies the flags.
     ///
     /// # Errors
-    /// When the file cannot be used.
+    /// Fails if the file is unreadable or invalid, or the labels are invalid.
     pub fn config(self, env: &dyn Fn(&str) -> Option<String>, is_root: bool) -> Result<Config, CliError> {
         let mut config = Config::read(self.config.as_deref())?;
         let default = Config::default().data;
@@ -126,10 +126,10 @@ impl NodeFlags {
     }
 }
 
-/// Founds a cluster and runs its first node until it is stopped.
+/// Bootstraps a cluster and runs its first node until it is stopped.
 ///
 /// # Errors
-/// When it cannot be founded, or the node fails.
+/// Returns an error if the bootstrap or the node fails.
 pub fn init(args: InitArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.service {
         return service::install(args.node, |_| Origin::Init, daemon, console);
@@ -138,10 +138,10 @@ pub fn init(args: InitArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
     Ok(daemon.init(config, &mut |serving| announce(serving, console))?)
 }
 
-/// Says where the node is and what to type next, and keeps the credentials.
+/// Saves the credentials, and prints the node's address and the next steps.
 ///
 /// # Errors
-/// When the credentials cannot be written.
+/// Fails if the credentials or stdout cannot be written.
 pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
     save_credentials(serving, console)?;
     if serving.devices == 0 && serving.role != NodeRole::Witness {
@@ -156,7 +156,7 @@ pub(super) fn save_credentials(serving: &Serving, console: &mut Console<'_>) -> 
     let known = Credentials::read(&path).ok().flatten();
     let same = known.as_ref().filter(|known| known.cluster == serving.cluster);
     let known_bearer = same.and_then(|known| known.bearer.clone());
-    // This node first, because it is near; the others stay known for when it is down.
+    // Prefer the local node, and keep the others for failover.
     let mut addresses = vec![serving.address.clone()];
     let others = same.into_iter().flat_map(|known| &known.addresses);
     addresses.extend(others.filter(|address| **address != serving.address).cloned());

@@ -5,7 +5,7 @@ pub use holdfast_base::interrupt::Interrupts;
 
 use super::error::CliError;
 
-/// The failure of a command that a signal ended.
+/// Builds a [`CliError::Interrupted`].
 pub fn interrupted(exit_code: u8, told: impl Into<String>) -> CliError {
     CliError::Interrupted {
         told: told.into(),

@@ -1,4 +1,4 @@
-//! `holdfast join`: this machine becomes a node of a cluster.
+//! `holdfast join`: adds this machine to a cluster.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use crate::config::MAIN_PORT;
 
-/// What `join` is given.
+/// Arguments of `holdfast join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// Address of any cluster node.
@@ -35,7 +35,7 @@ pub struct JoinArgs {
 /// running.
 ///
 /// # Errors
-/// When it is not admitted, or the node fails.
+/// Returns an error if the token is missing or malformed, or if admission or the node fails.
 pub fn join(args: JoinArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     let text = args
         .token
@@ -85,7 +85,7 @@ pub(super) fn already_running(data: &Path, console: &mut Console<'_>) -> Result<
     })
 }
 
-/// The address with the usual port when it has none.
+/// Appends the default port to an address that has none.
 pub(super) fn with_port(at: &str) -> String {
     let tail = at.rsplit_once(']').map_or(at, |(_, tail)| tail);
     let bare_v6 = !at.starts_with('[') && at.matches(':').count() > 1;
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_without_a_port_gets_the_usual_one() {
+    fn address_without_a_port_gets_the_default() {
         for (given, taken) in [
             ("host", "host:7400"),
             ("host:1", "host:1"),

@@ -1,4 +1,4 @@
-//! `holdfast lease`: price, y/n, and then attached to the work.
+//! `holdfast lease create`: confirms the price, submits a lease and attaches to its workload.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,6 @@ use super::upload::Upload;
 use super::which::{self, Which};
 use super::{amount, array, link, quote, resource, wait};
 
-/// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
 Shows the price, asks for confirmation, then streams the workload's output to stdout and lease status to stderr.
 An array shows its progress instead, and exits with 1 if any task did not succeed.
@@ -41,7 +40,7 @@ with --detach, 0 once the lease is accepted. 65 rejected or price declined, 66 l
 finished, 74 stdout closed, 75 outcome unknown, 129, 130 or 143 interrupted by a signal; see `holdfast help --all`
 for the rest. A workload can exit with these codes too; with --json, the last line distinguishes the cases.";
 
-/// What to lease, on what terms, to run what.
+/// Arguments of `holdfast lease create`.
 #[derive(Debug, Args)]
 #[command(after_help = LEASE_HELP, arg = spot())]
 pub struct LeaseArgs {
@@ -127,7 +126,7 @@ pub(super) fn spot() -> Arg {
     flag.overrides_with("plan").help("Same as --plan spot")
 }
 
-/// Price classes.
+/// Values of `--plan`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PlanWord {
     /// Billed per second; preemptible by higher priority if the operator enables it.
@@ -148,7 +147,7 @@ impl From<PlanWord> for Plan {
     }
 }
 
-/// What happens while a node cannot be heard.
+/// Values of `--isolation`: the policy for a workload whose node is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum IsolationWord {
     /// Freeze it, and thaw it if the node returns in time.
@@ -159,7 +158,7 @@ pub enum IsolationWord {
     Keep,
 }
 
-/// What work is.
+/// Values of `--kind`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum KindWord {
     /// Batch job.
@@ -248,10 +247,10 @@ impl LeaseArgs {
     }
 }
 
-/// Leases; gives the exit code of the work, or 0 when it does not stay attached.
+/// Creates a lease. Returns the workload's exit code, or 0 with `--detach`.
 ///
 /// # Errors
-/// When the cluster cannot be asked, says no, or the person does.
+/// Fails if the cluster is unreachable or rejects the request, or the user declines the price.
 pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     submit(args, None, client, console).await.map(|(_, code)| code)
 }
@@ -261,7 +260,7 @@ const NO_COMMAND: &str = "a command is required after `--`, such as `-- python t
 pub(super) const MAY_EXIST: &str =
     "the lease may have been created; `holdfast leases` shows it, `holdfast release LEASE` ends it";
 
-/// What `holdfast run` adds to a lease.
+/// The options that `holdfast run` adds to a lease.
 pub(super) struct Run {
     /// The files to upload.
     pub(super) project: Option<Upload>,
@@ -296,7 +295,8 @@ async fn request(
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
     let lease_options = args.options(client).await?;
     let mut order = args.order(console)?;
-    // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
+    // An interactive command runs through `exec`, which gives it a terminal. The workload itself is an idle shell that
+    // keeps the lease alive.
     let is_shell = is_session && lease_options.entrypoint.is_none() && lease_options.image_args.is_none();
     let interactive = is_shell && !detach && (console.is_terminal || order.command.is_empty());
     let beside = (interactive || (is_shell && order.command.is_empty()))
@@ -426,7 +426,7 @@ async fn confirm(
     if !console.ask("lease?")? {
         return Err(CliError::Declined);
     }
-    // If another lease takes the room meanwhile, this one waits for it rather than paying what was not quoted.
+    // Pin the quoted reservation. If it fills up meanwhile, the lease waits instead of paying an unquoted price.
     order.reservation = order.reservation.or(quote.reservation);
     Ok(())
 }

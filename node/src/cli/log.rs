@@ -1,4 +1,4 @@
-//! `holdfast logs`: what the work of a lease writes.
+//! `holdfast logs`: prints a workload's output.
 
 mod merge;
 mod tasks;
@@ -28,7 +28,7 @@ const HOLD: Duration = Duration::from_millis(500);
 /// A piece of a line this large is bulk data rather than a progress update.
 const BULK_BYTES: usize = 32 * 1_024;
 
-/// Which lease.
+/// Arguments of `holdfast logs`.
 #[derive(Debug, Args)]
 pub struct LogsArgs {
     /// Lease ID, such as lease-12, or the name set with `lease --name`.
@@ -66,7 +66,7 @@ pub(super) fn line_count(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-/// Shows the output.
+/// Prints or follows the logs of a lease or an array.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -121,13 +121,13 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
     outcome.and(printer.finish(console))
 }
 
-/// Prints lines of output; of a gang with the rank in front.
+/// Prints log lines, prefixed with their rank if the lease has several.
 pub struct Printer {
     lease: LeaseId,
     gang: Option<bool>,
     /// Only one rank was requested.
     one_rank: bool,
-    /// It prints the workload's standard error, to ours.
+    /// Whether to write to stderr instead of stdout.
     errors: bool,
     epoch: u32,
     merge: Merge,
@@ -135,12 +135,12 @@ pub struct Printer {
     hold: Option<Pin<Box<Sleep>>>,
     /// Standard output does not end with a newline.
     line_open: bool,
-    /// Neither does the screen, which also shows standard error.
+    /// The terminal, which also shows stderr, is in the middle of a line.
     screen_open: bool,
 }
 
 impl Printer {
-    /// For one lease.
+    /// Creates a printer for all ranks of a lease.
     pub fn new(lease: LeaseId) -> Self {
         Self {
             lease,
@@ -155,7 +155,7 @@ impl Printer {
         }
     }
 
-    /// For the standard error of one lease.
+    /// Creates a printer for a lease's stderr.
     pub(super) fn of_errors(lease: LeaseId) -> Self {
         Self {
             errors: true,
@@ -163,7 +163,7 @@ impl Printer {
         }
     }
 
-    /// For one member: no line needs its rank in front.
+    /// Creates a printer for one rank, without prefixes.
     pub fn of_one(lease: LeaseId) -> Self {
         Self {
             gang: Some(false),
@@ -172,7 +172,7 @@ impl Printer {
         }
     }
 
-    /// Prints a line as the work wrote it: colours and all, for that is what was asked for.
+    /// Prints a line as the workload wrote it, including escape sequences.
     ///
     /// # Errors
     /// When the other end is gone.
@@ -198,7 +198,7 @@ impl Printer {
             if line.rank == 0 || self.one_rank {
                 return self.write(&line.bytes(), console);
             }
-            // This epoch has more members than the one that was looked up.
+            // The current placement has more ranks than the one that was looked up.
             self.end_lines(console)?;
             self.gang = Some(true);
         }

@@ -201,7 +201,7 @@ fn connect(credentials: &Credentials, console: &Console<'_>) -> Result<Client, C
     Ok(client.with_patience(PATIENCE))
 }
 
-/// Asks the cluster whose token this is. The inner error is the request's.
+/// Fetches the token's session. The inner error is the request's.
 async fn session(credentials: &Credentials, console: &Console<'_>) -> Result<Result<Session, ClientError>, CliError> {
     let response = connect(credentials, console)?.get("/v1/session").await;
     Ok(response.map(|response| response.body))

@@ -1,4 +1,4 @@
-//! What `fit`, `finetune` and `service create --model` share: finding a model's config, and the GPUs that it could run on.
+//! Model lookup and GPU selection, shared by `fit`, `finetune` and `service create --model`.
 
 mod hub;
 pub(super) mod market;

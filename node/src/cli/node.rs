@@ -1,4 +1,4 @@
-//! `holdfast nodes`, `gpus`, `cordon`, `uncordon`, `node drain` and `node remove`.
+//! `holdfast node` and `holdfast gpu list`.
 
 use std::time::Duration;
 
@@ -22,14 +22,14 @@ use super::event::Labels;
 use super::render::{self, word};
 use super::resource::percent;
 
-/// A node.
+/// The argument that selects a node.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     /// Node name or ID.
     pub node: String,
 }
 
-/// A node and why work is kept away from it.
+/// Arguments of `holdfast node cordon`.
 #[derive(Debug, Args)]
 pub struct CordonArgs {
     /// Node name or ID.
@@ -39,7 +39,7 @@ pub struct CordonArgs {
     pub reason: String,
 }
 
-/// A node to remove.
+/// Arguments of `holdfast node delete`.
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     /// Node name or ID.
@@ -49,7 +49,7 @@ pub struct RemoveArgs {
     accept_data_loss: bool,
 }
 
-/// What to do with nodes.
+/// Subcommands of `holdfast node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// Drain a node and watch until its leases have moved or ended.
@@ -83,13 +83,13 @@ pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
     Ok(())
 }
 
-/// The cluster status, for notes that a command can do without.
+/// Fetches the cluster status for optional warnings. Returns `None` on an error or timeout.
 async fn status(client: &Client) -> Option<ClusterStatus> {
     let request = client.get::<ClusterStatus>("/v1/cluster?consistency=stale");
     Some(tokio::time::timeout(STATUS_WITHIN, request).await.ok()?.ok()?.body)
 }
 
-/// Nodes, one a row.
+/// Formats nodes as a table.
 pub fn table(console: &Console<'_>, nodes: &[NodeView]) -> String {
     let head = [
         "name",
@@ -212,7 +212,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
     })
 }
 
-/// Keeps new work away from a node.
+/// Marks a node as unschedulable.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -225,7 +225,7 @@ pub async fn cordon(args: CordonArgs, client: &Client, console: &mut Console<'_>
     console.show(&done, |_, _| format!("{} cordoned", render::plain(&args.node)))
 }
 
-/// Lets new work in again.
+/// Marks a node as schedulable.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
@@ -235,7 +235,7 @@ pub async fn uncordon(args: NodeArgs, client: &Client, console: &mut Console<'_>
     console.show(&done, |_, _| format!("{} uncordoned", render::plain(&args.node)))
 }
 
-/// Takes a node out.
+/// Runs a `node` subcommand.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.

@@ -1,4 +1,4 @@
-//! Fetches as many pages of a list as `--limit` asks for.
+//! Paginates list requests up to `--limit`.
 
 use clap::Args;
 use holdfast_base::moment::{self, Moment};
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::console::Console;
 use super::error::CliError;
 
-/// Filters that `leases` and `queue` share.
+/// Filters that `lease list` and `queue` share.
 #[derive(Debug, Default, Args)]
 pub(super) struct Filters {
     /// Filter by project.

@@ -1,4 +1,4 @@
-//! `holdfast plan`: where a lease would go now, or what keeps it from anywhere. Nothing is leased.
+//! `holdfast plan`: a scheduling dry run that shows where a lease would be placed, or why it would wait.
 
 use clap::Args;
 use holdfast_base::duration;
@@ -13,7 +13,7 @@ use super::lease::{PlanWord, spot};
 use super::render;
 use super::shape::ShapeArgs;
 
-/// What to plan.
+/// Arguments of `holdfast plan`.
 #[derive(Debug, Args)]
 #[command(arg = spot())]
 pub struct PlanArgs {
@@ -33,10 +33,10 @@ pub struct PlanArgs {
     pub plan: PlanWord,
 }
 
-/// Plans without leasing.
+/// Prints a placement preview.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says that it can never be placed.
+/// Fails if the cluster is unreachable or the lease can never be placed.
 pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     args.shape.place.optional_models().warn(client, console).await;
     let fp64 = args.shape.place.fp64;
@@ -47,7 +47,7 @@ pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) ->
     console.show(&preview, |console, preview| told(console, preview))
 }
 
-/// A preview in words.
+/// Formats a placement preview.
 pub fn told(console: &Console<'_>, preview: &Preview) -> String {
     let mut text = String::new();
     if preview.fits {

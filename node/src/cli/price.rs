@@ -1,4 +1,4 @@
-//! `holdfast price`: shows and changes what devices cost.
+//! `holdfast price`: lists and sets device prices.
 
 use clap::Subcommand;
 use holdfast_client::Client;
@@ -38,7 +38,7 @@ pub enum PriceCommand {
     },
 }
 
-/// Does it.
+/// Runs a `price` subcommand.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.

@@ -1,4 +1,4 @@
-//! `holdfast queue`: who waits, in which order, and what tenants have had.
+//! `holdfast queue`: waiting leases in scheduling order, and each tenant's recent usage.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::error::CliError;
 use super::page::{self, Filters, parameter};
 use super::render::{self, word};
 
-/// How the order comes about, for `--help`.
+/// Explains the queue order in `--help`.
 pub const QUEUE_HELP: &str = "\
 Spot leases go last. Then higher priority goes first (`holdfast lease --priority`). Within a priority, the order is:
 leases that lost their placement; leases that have waited an hour, oldest first; the tenant with the least recent usage.
@@ -56,7 +56,7 @@ pub(super) async fn list(args: QueueArgs, client: &Client, console: &mut Console
     })
     .await?;
     page::require_filters(&all, &query)?;
-    // A lease whose place changed between two pages may be on both. An older node ignores the limit.
+    // A lease whose position changed between two pages may be on both. An older node ignores the limit.
     let mut seen = BTreeSet::new();
     all.list.leases.retain(|lease| seen.insert(lease.lease));
     all.list.leases.truncate(args.limit as usize);
@@ -122,7 +122,7 @@ fn share(tenant: &QueueTenant) -> Vec<String> {
     ]
 }
 
-/// Device milliseconds as device hours, to a hundredth.
+/// Formats device-milliseconds as device-hours with two decimals.
 fn hours(device_ms: u64) -> String {
     let hundredths = device_ms / 36_000;
     format!("{}.{:02} device hours", hundredths / 100, hundredths % 100)
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_had_reads_in_device_hours() {
+    fn usage_is_formatted_in_device_hours() {
         for (device_ms, text) in [(0, "0.00"), (3_600_000, "1.00"), (95_000_000, "26.38")] {
             assert_eq!(hours(device_ms), format!("{text} device hours"));
         }

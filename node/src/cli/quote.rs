@@ -251,11 +251,11 @@ pub(super) fn plus_tax(tax_micros: u64, fees: Option<&Fees>, currency: &str) -> 
     })
 }
 
-/// What a `reserved` lease without a reservation is told.
+/// The notice for a `reserved` lease that got no reservation.
 pub(super) const OVERAGE: &str =
     "No current reservation has room for this lease, so it is billed on demand as overage.";
 
-/// What a lease on a reservation is told.
+/// Returns the notice for a lease that runs on a reservation.
 pub(super) fn claims(reservation: ReservationId) -> String {
     format!("This lease runs on {reservation}, which pays for its GPUs, and cannot outlast it.")
 }

@@ -3,7 +3,7 @@
 use super::checkpoint::CheckpointCommand;
 use super::{Command, cluster, image, price, secret, tariff, tenant, token, volume, webhook, workspace};
 
-/// Whether a command only reads a state of the cluster, which may be an old one.
+/// Whether a command only reads cluster state, and so can use a stale or historical view.
 pub(super) fn reads(command: &Command) -> bool {
     use cluster::ClusterCommand as Cluster;
     match command {

@@ -1,6 +1,7 @@
-//! How values look on a screen.
+//! Formats tables, times and sizes for the terminal.
 //!
-//! The one rule: text that came from elsewhere cannot move the cursor, change colours, hide other text or break a table.
+//! Tables and field lists sanitize untrusted text, so that it cannot move the cursor, change colours, hide other text
+//! or break the layout.
 
 use comfy_table::{ContentArrangement, Table, presets};
 pub use holdfast_base::text::plain;
@@ -8,10 +9,10 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use unicode_width::UnicodeWidthStr;
 
-/// Longest cell; the rest is cut and marked. Room for any reason why a lease waits; a narrow screen breaks it into lines.
+/// Longer cells are truncated with an ellipsis. Any reason for a pending lease fits; narrow terminals wrap it.
 const CELL_CHARS_MAX: usize = 200;
 
-/// One cell of a table.
+/// Sanitizes and truncates a table cell. An empty cell becomes `-`.
 pub fn cell(text: &str) -> String {
     let mut shown: String = plain(text).chars().take(CELL_CHARS_MAX).collect();
     if text.chars().nth(CELL_CHARS_MAX).is_some() {
@@ -21,7 +22,7 @@ pub fn cell(text: &str) -> String {
     if shown.is_empty() { "-".to_owned() } else { shown }
 }
 
-/// A table without lines, fitted to a width.
+/// Formats a borderless table that fits `width` columns.
 pub fn table(width: u16, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
@@ -57,7 +58,7 @@ pub(super) fn owned_table(
     table(width, &[&head[..2], &["owner"], &head[2..]].concat(), rows)
 }
 
-/// A point in time, in a time zone, with its offset.
+/// Formats Unix milliseconds as a local time with its UTC offset.
 pub fn when(ms: u64, zone: &TimeZone) -> String {
     let instant = i64::try_from(ms)
         .ok()
@@ -71,7 +72,7 @@ pub fn when(ms: u64, zone: &TimeZone) -> String {
     }
 }
 
-/// A length of time to its two biggest units.
+/// Formats a duration in its two largest units, such as `1d1h`.
 pub fn length(ms: u64) -> String {
     let parts = [
         (ms / 86_400_000, "d"),
@@ -93,7 +94,7 @@ pub fn length(ms: u64) -> String {
     }
 }
 
-/// Names and values, one a line.
+/// Formats aligned name-value pairs, one per line, omitting empty values.
 pub fn fields(pairs: &[(&str, String)]) -> String {
     let widest = pairs.iter().map(|(name, _)| name.width()).max().unwrap_or(0);
     pairs
@@ -103,7 +104,7 @@ pub fn fields(pairs: &[(&str, String)]) -> String {
         .collect()
 }
 
-/// A command as one would type it in a shell: words that need quotes have them.
+/// Joins arguments into a shell command, quoting them where needed.
 pub fn command(words: &[String]) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=@%+,".contains(c);
     let quoted = |word: &String| match !word.is_empty() && word.chars().all(is_plain) {
@@ -113,13 +114,13 @@ pub fn command(words: &[String]) -> String {
     words.iter().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
-/// The word by which a value is chosen on the command line.
+/// Returns an enum variant's name as a flag value.
 pub fn word_of(value: &impl clap::ValueEnum) -> String {
     let possible = value.to_possible_value();
     possible.map(|word| word.get_name().to_owned()).unwrap_or_default()
 }
 
-/// The public word of an enum of the vocabulary.
+/// Returns a unit enum variant's name in JSON.
 pub fn word(value: &impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(word)) => word,
@@ -127,7 +128,7 @@ pub fn word(value: &impl serde::Serialize) -> String {
     }
 }
 
-/// A number of bytes in binary units.
+/// Formats a byte count in binary units.
 pub(super) fn size(bytes: u64) -> String {
     match (bytes.max(1).ilog2() / 10).min(4) {
         0 => format!("{bytes} B"),
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_from_elsewhere_cannot_act_on_a_screen() {
+    fn untrusted_text_has_no_control_characters() {
         let hostile = "a\u{1b}[2J\u{202e}b\n\0\r\u{200b}";
         let shown = plain(hostile);
         assert!(
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_are_cut_between_characters() {
+    fn cells_are_truncated_at_character_boundaries() {
         for length in [1, CELL_CHARS_MAX - 1, CELL_CHARS_MAX, CELL_CHARS_MAX + 1, 10_000] {
             let cut = cell(&"𝕏".repeat(length));
             assert!(cut.chars().count() <= CELL_CHARS_MAX);
@@ -204,12 +205,12 @@ mod tests {
     }
 
     #[test]
-    fn times_are_shown_with_the_offset_of_their_day() {
+    fn timestamps_follow_daylight_saving_time() {
         let zone = TimeZone::get("Europe/Berlin").unwrap_or(TimeZone::UTC);
         let winter = when(1_800_000_000_000, &TimeZone::UTC);
         assert_eq!(winter, "2027-01-15 08:00:00 +00:00");
         if zone != TimeZone::UTC {
-            // One hour before and after the clocks go forward on 2027-03-28.
+            // Half an hour before and after the clocks go forward on 2027-03-28.
             assert_eq!(when(1_806_193_800_000, &zone), "2027-03-28 01:30:00 +01:00");
             assert_eq!(when(1_806_197_400_000, &zone), "2027-03-28 03:30:00 +02:00");
         }
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_shown_as_one_would_type_it() {
+    fn commands_are_shell_quoted() {
         for (words, shown) in [
             (vec!["python3", "train.py", "--lr=0.1"], "python3 train.py --lr=0.1"),
             (vec!["sh", "-c", "echo a; exit 3"], "sh -c 'echo a; exit 3'"),
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_show_their_two_biggest_units() {
+    fn durations_show_their_two_largest_units() {
         for (ms, text) in [
             (0, "0s"),
             (999, "0s"),

@@ -1,4 +1,5 @@
-//! `holdfast replay`: recorded requests against the nodes of a file, by the packer alone or through a cluster of its own.
+//! `holdfast replay`: replays a request trace on a list of nodes, using either the placement algorithm alone or a
+//! temporary cluster.
 
 use std::path::PathBuf;
 
@@ -17,7 +18,6 @@ use super::daemon::DaemonError;
 use super::error::{CliError, code};
 use super::render;
 
-/// The formats, for `--help`.
 const REPLAY_HELP: &str = "\
 Nodes and requests are CSV files. gpu_milli is the requested fraction of each GPU in thousandths; gpu_spec lists the
 acceptable models, separated by |. Any letter case, quotes, semicolons, tabs and a title above the header are accepted:
@@ -64,10 +64,10 @@ pub struct ReplayArgs {
     pub through_cluster: bool,
 }
 
-/// Replays and tells what came of it.
+/// Replays a trace and prints the results.
 ///
 /// # Errors
-/// When a file cannot be read or written, or holds a mistake.
+/// Fails if a file is invalid or cannot be read or written.
 pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliError> {
     let usage = |error: TableError| match error {
         TableError::Read { path, cause } => CliError::at(&path)(cause),
@@ -122,7 +122,7 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
     summaries(&runs, console)
 }
 
-/// The same through a cluster, a new one for each order.
+/// Replays each arrival order through a new temporary cluster.
 fn through_cluster<'a>(
     args: &ReplayArgs,
     (inventory, trace): (&Inventory, &Trace),
@@ -147,7 +147,7 @@ fn through_cluster<'a>(
     orders.iter().map(run).collect()
 }
 
-/// Compares policies on a pool in which requests come and go.
+/// Compares policies under churn, where requests both arrive and finish.
 fn churned(
     args: &ReplayArgs,
     load: u8,
@@ -230,7 +230,7 @@ fn table(width: u16, runs: &[(String, &Order, Outcome)]) -> String {
     render::table(width, &head, runs.iter().map(row))
 }
 
-/// One line of JSON for each policy: its only run, or the mean over its orders.
+/// Prints one line of JSON per policy, aggregated over its arrival orders.
 fn summaries(runs: &[(String, &Order, Outcome)], console: &mut Console<'_>) -> Result<(), CliError> {
     for runs in runs.chunk_by(|a, b| a.0 == b.0) {
         let of = || runs.iter().map(|run| &run.2);

@@ -47,7 +47,8 @@ const FIELDS: &[&str] = &["node", "lease", "run", "device", "epoch", "term", "ch
 
 /// The addresses of the binary's string literals: the read-only mapping that holds one of them. Empty if it cannot be found.
 ///
-/// `tracing` hands a message over as `dyn Debug`, so only its address tells a piece of the format string from an argument.
+/// `tracing` passes a message as `dyn Debug`, so only the address distinguishes a piece of the format string from an
+/// argument.
 static LITERALS: LazyLock<Range<usize>> = LazyLock::new(|| {
     let maps = std::fs::read("/proc/self/maps").unwrap_or_default();
     let read_only = |line: &str| {

@@ -1,4 +1,4 @@
-//! What `holdfast show` and the end of a wait print about an array or a task.
+//! Formats arrays and tasks for `holdfast show` and `holdfast wait`.
 
 use holdfast_client::Client;
 use holdfast_client::wire::account::LeaseWithNotice;

@@ -1,4 +1,4 @@
-//! Failures that a model's workload would otherwise meet on billed time.
+//! Checks for problems that would otherwise fail a model's workload after billing has started.
 
 use holdfast_client::Client;
 use holdfast_client::wire::job::{ImageList, SecretList};

@@ -1,6 +1,4 @@
-//! Runs a node's readers on a stored state, with its clock stopped and its peers out of reach.
-//!
-//! A daemon cannot do this: it would expire the certificates, sessions and checkpoints of an archive as that ages.
+//! Runs a node's read paths on a stored state, with a frozen clock and no reachable peers.
 
 use std::io;
 use std::net::TcpListener;
