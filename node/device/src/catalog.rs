@@ -4,14 +4,14 @@
 pub use holdfast_proto::catalog::*;
 use holdfast_proto::id::Name;
 
-/// What work is, as far as some models suit it better than others.
+/// A type of workload, which selects the preferred GPU models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum WorkClass {
-    /// Cards with full mutual bandwidth and 40 GB at least.
+    /// GPUs with NVLink and at least 40 GB.
     Training,
-    /// Cards that correct memory errors, without the price of such bandwidth.
+    /// GPUs with ECC memory, without the cost of NVLink.
     Inference,
-    /// Cards that draw.
+    /// GPUs suited to rendering.
     Graphics,
 }
 
@@ -26,7 +26,7 @@ impl WorkClass {
         }
     }
 
-    /// The models that suit it, with their weights: of two the cheaper one is preferred.
+    /// Returns the suitable models with preference weights. Cheaper models weigh more.
     pub fn preferred(self) -> Vec<(Name, u16)> {
         let mut suited: Vec<&GpuModel> = MODELS.iter().filter(|model| self.suits(model)).collect();
         suited.sort_by_key(|model| std::cmp::Reverse(model.micros_per_hour));

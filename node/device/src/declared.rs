@@ -1,7 +1,6 @@
-//! Devices that an operator declares: FPGAs and whatever else is leased by model and count.
+//! Devices declared in a node's configuration, such as FPGAs, which are leased by model and count.
 //!
-//! They stand in a node's configuration, beside the cards that a probe finds. The rule kept here: nothing is known of them but
-//! what was declared, so they have no readings and no health but an operator's.
+//! They are not probed, so they have no telemetry, and only an operator changes their health grade.
 
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::{DeviceId, Name, NodeId};
@@ -16,9 +15,9 @@ pub struct Declaration {
     /// Their model, as leases and prices name it.
     #[serde(deserialize_with = "holdfast_base::gpus::deserialize_model")]
     pub model: Name,
-    /// What they are.
+    /// The device type.
     pub kind: DeviceKind,
-    /// How many there are.
+    /// Number of devices.
     #[serde(default = "one")]
     pub count: u16,
     /// Memory of each, in MiB.
@@ -30,14 +29,14 @@ fn one() -> u16 {
     1
 }
 
-/// A probe that adds what was declared to what another one finds.
+/// Wraps a probe and adds the declared devices to its inventory.
 pub struct Declared<P> {
     found: P,
     devices: Vec<Device>,
 }
 
 impl<P> Declared<P> {
-    /// The devices of a node: found ones, and these. The same node and model give the same UUIDs after every restart.
+    /// Wraps a probe. The declared devices' UUIDs are stable across restarts.
     pub fn beside(found: P, node: NodeId, declarations: &[Declaration]) -> Self {
         let of = |declared: &Declaration| {
             let declared = declared.clone();
@@ -101,7 +100,7 @@ mod tests {
     use crate::sim::SimDevices;
 
     #[test]
-    fn what_is_declared_stands_beside_what_is_found_and_is_the_same_after_a_restart() {
+    fn declared_devices_join_the_inventory_with_stable_ids() {
         let declared: Vec<Declaration> = ["u250", "u280"]
             .map(|model| Declaration {
                 model: model.parse().unwrap(),

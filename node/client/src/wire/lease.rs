@@ -1,4 +1,4 @@
-//! Leases as clients order and see them.
+//! Requests and responses for leases and quotes.
 
 use std::collections::BTreeMap;
 
@@ -14,54 +14,54 @@ use super::checkpoint::FailoverView;
 use super::goodput::{Goodput, StallView};
 use super::pricing::Fees;
 
-/// CPU or memory that an order leaves out: the default is reserved, and the workload may use its GPUs' share of the node.
+/// Marks CPU or memory as unspecified: the default is reserved, and the workload may use its GPUs' share of the node.
 pub const NODE_SHARE: u32 = u32::MAX;
-/// CPU reserved for each device when an order names none: one core.
+/// Default CPU reserved per device: one core.
 pub const CPU_MILLI_DEFAULT: u32 = 1_000;
-/// Memory reserved for each device when an order names none, in MiB.
+/// Default memory reserved per device, in MiB.
 pub const MEMORY_MIB_DEFAULT: u32 = 1_024;
-/// Memory of a lease without GPUs that names none, in MiB. It is also the limit, and enough to install PyTorch.
+/// Default memory of a lease without GPUs, in MiB. It is also the limit, and enough to install PyTorch.
 const CPU_ONLY_MEMORY_MIB_DEFAULT: u32 = 2_048;
 /// The model of the one offer in a quote without GPUs.
 pub const CPU_MODEL: &str = "cpu";
-/// Time between SIGTERM and SIGKILL when an order names none, in milliseconds.
+/// Default time between SIGTERM and SIGKILL, in milliseconds.
 pub const GRACE_MS_DEFAULT: u64 = 10_000;
-/// Place in the queue when an order names none.
+/// Default queue priority.
 pub const PRIORITY_DEFAULT: u8 = 100;
 
-/// An order for a lease: which devices, on what terms, to run what.
+/// A lease request: devices, terms and workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseOrder {
-    /// Who pays; a tenant's token may leave it out or name its own, an operator's order without it is for `default`.
+    /// The tenant to bill. A tenant's token may name only its own. Defaults to the token's tenant, or `default` for an
+    /// operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Name>,
     /// `job`, `session` or `service`.
     #[serde(default = "default_kind")]
     pub kind: LeaseKind,
-    /// Label for people, not unique.
+    /// Display name; need not be unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
-    /// Fewest devices that will do: all of them, or none. With 0, it runs on one node without GPUs, and its CPU and memory are
-    /// totals: one core and 2 GiB when absent.
+    /// Minimum number of devices, allocated all at once. With 0, it runs on one node without GPUs, and its CPU and
+    /// memory are totals: one core and 2 GiB by default.
     pub devices: u32,
-    /// Most devices that are of use; the same as the fewest when absent.
+    /// Maximum number of devices; defaults to `devices`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices_max: Option<u32>,
-    /// How much of the one device is enough, in thousandths of it, 1 to 999; all of it when absent. Others may have the
-    /// rest.
+    /// A fraction of one device in thousandths, 1 to 999; the whole device when absent. Other leases may use the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share_milli: Option<u16>,
     /// `gpu`, `fpga` or `other`; any when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_kind: Option<DeviceKind>,
-    /// Least memory of each device, in MiB.
+    /// Minimum memory per device, in MiB.
     #[serde(default, skip_serializing_if = "is_default")]
     pub device_memory_mib_min: u32,
-    /// Least CUDA compute capability of each device, times ten.
+    /// Minimum CUDA compute capability, times ten.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compute_capability_min: u16,
-    /// The devices of each node must have full mutual bandwidth.
+    /// The devices on each node must share one NVLink island.
     #[serde(default, skip_serializing_if = "is_default")]
     pub same_island: bool,
     /// Only these devices, by their UUIDs; any when empty.
@@ -70,15 +70,15 @@ pub struct LeaseOrder {
     /// Only on nodes with all of these labels, such as `cooling=liquid`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<Label>,
-    /// The reservation on whose devices it runs, within its window; it costs nothing beside that.
+    /// The reservation to run on, within its window. The reservation pays for the GPU time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<ReservationId>,
-    /// Models that are preferred, with weights from 1 to 1,000; weights of model and zone add up.
+    /// Preferred models, with weights from 1 to 1,000. Model and zone weights are added.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u16>)]
     #[serde(deserialize_with = "holdfast_base::gpus::deserialize_by_model")]
     pub prefer_models: BTreeMap<Name, u16>,
-    /// Zones that are preferred, with weights from 1 to 1,000.
+    /// Preferred zones, with weights from 1 to 1,000.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u16>)]
     pub prefer_zones: BTreeMap<Name, u16>,
@@ -96,14 +96,14 @@ pub struct LeaseOrder {
     /// Exactly this many nodes, each with the same number of devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<u32>,
-    /// CPU for each device, in thousandths of a core; the devices' share of the node when absent.
+    /// CPU per device, in millicores; defaults to the devices' share of the node.
     #[serde(
         default = "node_share",
         deserialize_with = "amount",
         skip_serializing_if = "is_node_share"
     )]
     pub cpu_milli_per_device: u32,
-    /// Memory for each device, in MiB; the devices' share of the node when absent.
+    /// Memory per device, in MiB; defaults to the devices' share of the node.
     #[serde(
         default = "node_share",
         deserialize_with = "amount",
@@ -116,26 +116,25 @@ pub struct LeaseOrder {
     /// `pack` or `zones`.
     #[serde(default = "default_spread")]
     pub spread: Spread,
-    /// Length of the lease, counted from its first start.
+    /// Lease duration, counted from its first start.
     pub duration_ms: u64,
-    /// The latest time at which it is of use, in milliseconds since 1970: it ends by itself, at no cost, if it has not started by
-    /// then.
+    /// Start deadline in Unix milliseconds. A lease that misses it ends at no cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_by_ms: Option<u64>,
     /// `on-demand`, `spot` or `reserved`. Without `reservation`, `reserved` claims one of the tenant's current reservations that
     /// has room, and is otherwise billed on demand.
     #[serde(default = "default_plan")]
     pub plan: Plan,
-    /// The highest spot price of one GPU and one hour at which it runs, before the tenant's discount.
+    /// The highest acceptable spot price per GPU-hour, before the tenant's discount.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spot_ceiling_micros: Option<u64>,
-    /// Most that the lease may cost.
+    /// Maximum total cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cap_micros: Option<u64>,
-    /// What happens when the node of the work is not heard: `freeze`, `stop` or `keep`.
+    /// Policy for the workload while its node is partitioned: `freeze`, `stop` or `keep`.
     #[serde(default = "default_isolation")]
     pub isolation: Isolation,
-    /// Place in the queue; higher first.
+    /// Queue priority; higher first.
     #[serde(default = "default_priority")]
     pub priority: u8,
     /// Time between SIGTERM and SIGKILL at a stop.
@@ -146,10 +145,10 @@ pub struct LeaseOrder {
     /// Extra environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// Working folder on the node; the lease's own when absent.
+    /// Working directory on the node; defaults to the lease's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
-    /// The work saves its state in `HOLDFAST_CHECKPOINT_DIR` and resumes from it.
+    /// The workload writes checkpoints to `HOLDFAST_CHECKPOINT_DIR` and resumes from them.
     #[serde(default)]
     pub checkpoints: bool,
     /// The directory in which the workload writes checkpoints; implies `checkpoints`.
@@ -172,7 +171,7 @@ pub struct LeaseOrder {
     pub job: Job,
 }
 
-/// What asks for nothing is left out: a node of an earlier version does not know it.
+/// Default values are omitted, because an older node rejects fields that it does not know.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -228,7 +227,7 @@ impl LeaseOrder {
         )
     }
 
-    /// An order of `devices` devices of any model for `duration_ms`, with every default.
+    /// Builds a request for `devices` devices of any model, with defaults for everything else.
     pub fn new(devices: u32, duration_ms: u64, command: Vec<String>) -> Self {
         Self {
             tenant: None,
@@ -283,7 +282,7 @@ impl Default for LeaseOrder {
     }
 }
 
-/// A lease that now exists and waits for its devices.
+/// A newly created, queued lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseAccepted {
     /// Its id.
@@ -292,19 +291,19 @@ pub struct LeaseAccepted {
     pub index: u64,
 }
 
-/// More time for a lease.
+/// A request to extend a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseRenewal {
-    /// How much more.
+    /// The time to add.
     pub more_ms: u64,
 }
 
-/// Another size for an elastic lease.
+/// A request to resize an elastic lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseSize {
-    /// Most devices from now on, within what was asked for.
+    /// The new maximum number of devices, within the originally requested range.
     pub devices: u32,
 }
 
@@ -313,13 +312,13 @@ pub struct LeaseSize {
 pub struct LeaseView {
     /// Its id.
     pub id: LeaseId,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: Name,
     /// The project that it belongs to.
     pub project: Option<Name>,
     /// `job`, `session` or `service`.
     pub kind: LeaseKind,
-    /// Label for people.
+    /// Display name.
     pub label: Option<Name>,
     /// `pending`, `placed`, `starting`, `active`, `frozen`, `migrating`, `ending` or `ended`.
     pub status: String,
@@ -327,63 +326,63 @@ pub struct LeaseView {
     pub since_ms: u64,
     /// Why it ends or has ended.
     pub end_reason: Option<EndReason>,
-    /// Why it waits, for a person.
+    /// A human-readable reason why it is queued.
     pub waits_because: Option<String>,
-    /// Exit code of the work, when it ended by itself.
+    /// The workload's exit code, if it exited by itself.
     pub exit_code: Option<i32>,
     /// When it was requested.
     pub requested_ms: u64,
-    /// Length, counted from the first start.
+    /// Duration, counted from the first start.
     pub duration_ms: u64,
-    /// When it ends by its terms; absent before its first start.
+    /// Expiry time; absent before its first start.
     pub expires_ms: Option<u64>,
-    /// By when it has to start, while it has not.
+    /// Start deadline; absent once it has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_by_ms: Option<u64>,
-    /// Fewest devices that will do.
+    /// Minimum number of devices.
     pub devices_min: u32,
-    /// Most devices that it is to have; absent when that is the same.
+    /// Maximum number of devices; absent if equal to the minimum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices_max: Option<u32>,
     /// The reservation that it claims.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<ReservationId>,
-    /// How much of its device it asks for, in thousandths; absent when it asks for whole devices.
+    /// The requested fraction of a device, in thousandths; absent for whole devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share_milli: Option<u16>,
     /// Devices that it holds now.
     pub devices: u32,
     /// Accepted models, best first.
     pub models: Vec<Name>,
-    /// Price class.
+    /// Pricing plan.
     pub plan: Plan,
-    /// What happens when its node is not heard.
+    /// Policy for the workload while its node is partitioned.
     pub isolation: Isolation,
-    /// Most that it may cost.
+    /// Maximum total cost.
     pub cap_micros: Option<u64>,
     /// Currency of every amount.
     pub currency: String,
-    /// Rate of the present placement.
+    /// Hourly rate of the current placement.
     pub micros_per_hour: Option<u64>,
-    /// Charged, by closed lines.
+    /// The sum of its closed billing intervals.
     pub charged_micros: u64,
-    /// What it costs so far: what is charged, and what the running stretch comes to at `as_of_ms`.
+    /// Cost so far: `charged_micros` plus the open billing interval up to `as_of_ms`.
     #[serde(default)]
     pub so_far_micros: u64,
-    /// The cluster's time that this is counted to.
+    /// The cluster time up to which the cost is computed.
     #[serde(default)]
     pub as_of_ms: u64,
     /// Program and arguments.
     pub command: Vec<String>,
     /// Generation of the placement; 0 before the first.
     pub epoch: u32,
-    /// Start within the epoch.
+    /// Start attempt within the epoch.
     pub attempt: u32,
-    /// Members of the present placement, ordered by rank.
+    /// The ranks of the current placement, in order.
     pub members: Vec<MemberView>,
     /// The newest checkpoint's number: the one in its name, or else a count. It need not be a training step.
     pub checkpoint_step: Option<u64>,
-    /// What a failure would cost now.
+    /// The impact of a failure at this moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverView>,
     /// Code, image, secret names and data.
@@ -413,7 +412,7 @@ pub struct LeaseView {
     /// When all its GPUs had last passed an active check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus_checked_ms: Option<u64>,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// All members of its tenant may use it.
@@ -440,10 +439,10 @@ pub struct LeaseView {
     pub ended_because: Option<String>,
 }
 
-/// One member of a lease's placement.
+/// One rank of a lease's placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberView {
-    /// Place in the gang.
+    /// Its index in the gang.
     pub rank: u32,
     /// Its node.
     pub node: NodeId,
@@ -470,7 +469,7 @@ pub struct LeaseList {
     pub leases: Vec<LeaseView>,
 }
 
-/// What an order would cost.
+/// The estimated cost of a lease request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Quote {
     /// ISO 4217 code of the currency.
@@ -479,7 +478,8 @@ pub struct Quote {
     pub tariff: u32,
     /// One offer for each accepted model that the cluster has, in the order of preference.
     pub offers: Vec<Offer>,
-    /// The most that its GPU time can cost: the dearest offer's `most_micros`, or the cap. Storage, transfer and tax are extra.
+    /// Maximum cost of its GPU time: the highest `most_micros` of any offer, or the cap. Storage, transfer and tax are
+    /// extra.
     pub most_micros: u64,
     /// The tax on `most_micros`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -502,18 +502,18 @@ pub struct Offer {
     pub model: Name,
     /// Price of one device for one hour, before the tenant's discount.
     pub micros_per_device_hour: u64,
-    /// Price of all devices for one hour, after the discount; of a lease that grows, of the most that it may have.
+    /// Hourly price of all devices after the discount. An elastic lease is priced at its maximum size.
     pub micros_per_hour: u64,
     /// Price of the whole duration at that rate, not capped.
     pub total_micros: u64,
     /// Free and healthy devices of the model now.
     pub free: u32,
-    /// How long the work can run before the cap ends it, when the cap is less than the total.
+    /// Run time until the cost cap is reached, if the cap is below the total.
     pub capped_after_ms: Option<u64>,
-    /// What the grace period adds if the workload uses all of it.
+    /// The extra cost if the workload uses its whole grace period.
     #[serde(default)]
     pub grace_micros: u64,
-    /// What the minimum charge adds to that.
+    /// The further top-up to the minimum charge.
     #[serde(default)]
     pub minimum_micros: u64,
     /// The highest rate that the lease can run at: a floating spot price is bounded by the on-demand price and the ceiling.
@@ -527,13 +527,14 @@ pub struct Offer {
     pub billed_share: Option<BilledShare>,
 }
 
-/// What each leased GPU is billed as, in thousandths of a GPU, when CPU or memory is the lease's largest share of a node.
+/// The billed size of each leased GPU, in thousandths of a GPU, when CPU or memory is the lease's largest share of a
+/// node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BilledShare {
-    /// On the nodes where it is least.
+    /// The minimum across nodes.
     pub milli: u32,
-    /// On the nodes where it is most.
+    /// The maximum across nodes.
     pub most_milli: u32,
 }
 
@@ -548,18 +549,18 @@ impl BilledShare {
     }
 }
 
-/// A line that the work wrote.
+/// A line of workload output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogLine {
-    /// Place in the gang of the member that wrote it.
+    /// The rank that wrote it.
     pub rank: u32,
     /// Generation of the placement.
     pub epoch: u32,
-    /// Position behind the line in that member's log.
+    /// The offset after this line in the rank's log.
     pub position: u64,
-    /// The text, with its line end when there was one.
+    /// The text, including any line terminator.
     pub text: String,
-    /// No output, but what a reader should know of it: where what follows was written, or why a part is missing.
+    /// A notice instead of output, such as which node wrote the following lines or why some are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     /// With `raw=true`, the exact bytes in base64 when they are not valid UTF-8.

@@ -33,7 +33,7 @@ pub struct LinkList {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct LinkTicket {
-    /// Whoever opens it in time is signed in. That of a public link is its permanent address.
+    /// Signs in anyone who opens it before it expires. For a public link, its permanent address.
     pub url: String,
     /// When it stops signing browsers in.
     pub expires_ms: Option<u64>,
@@ -43,7 +43,7 @@ pub struct LinkTicket {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct TemplateView {
-    /// What `--template` takes.
+    /// The value for `--template`.
     pub name: String,
     /// It comes with Holdfast, and no operator has replaced it.
     pub built_in: bool,

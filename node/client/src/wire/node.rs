@@ -1,4 +1,4 @@
-//! Nodes and devices as clients see them.
+//! Requests and responses for nodes and devices.
 
 use holdfast_proto::check::{CheckOutcome, CheckResult};
 use holdfast_proto::device::{DeviceKind, Grade};
@@ -12,13 +12,13 @@ use utoipa::ToSchema;
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
-    /// Its id, born with its data folder.
+    /// Its id, generated when its data directory was created.
     pub id: NodeId,
     /// Its label.
     pub label: Name,
     /// Its failure domain.
     pub zone: Name,
-    /// What its operator says of it, such as `cooling=liquid`.
+    /// Operator-assigned labels, such as `cooling=liquid`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<Label>,
     /// `replica`, `worker` or `witness`.
@@ -27,31 +27,31 @@ pub struct NodeView {
     pub status: NodeStatus,
     /// When the status began.
     pub since_ms: u64,
-    /// Where its HTTP interface is.
+    /// The address of its HTTP API.
     pub address: String,
-    /// It votes.
+    /// It is a Raft voter.
     pub voter: bool,
-    /// It leads.
+    /// It is the Raft leader.
     pub leader: bool,
-    /// Why it takes no new work.
+    /// The reason, if it is cordoned.
     pub cordoned: Option<String>,
-    /// Devices.
+    /// Number of devices.
     pub devices: u32,
-    /// Devices that are healthy and free; none while the node cannot be heard.
+    /// Number of healthy, free devices; 0 while the node is unreachable.
     pub devices_free: u32,
     /// CPU for tenants, in thousandths of a core.
     pub cpu_milli: u32,
     /// Memory for tenants, in MiB.
     pub memory_mib: u32,
-    /// How work is kept apart: `cgroup`, `pid-namespace` or `descendants`.
+    /// Workload isolation: `cgroup`, `pid-namespace` or `descendants`.
     pub isolation: Option<IsolationLevel>,
     /// Its devices are simulated.
     pub simulated: bool,
     /// Version of the daemon.
     pub version: Option<String>,
-    /// Launches that failed in a row.
+    /// Consecutive launch failures.
     pub launch_failures: u32,
-    /// How far its wall clock was off when that was last noticed.
+    /// The last detected clock skew.
     pub clock_offset_ms: Option<i64>,
     /// Its driver and unenforced limits; its GPUs are listed by `/v1/gpus`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,27 +65,27 @@ pub struct NodeList {
     pub nodes: Vec<NodeView>,
 }
 
-/// Why an operator keeps work away.
+/// A request to cordon a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CordonOrder {
-    /// The reason, for people.
+    /// A human-readable reason.
     #[serde(default)]
     pub reason: String,
 }
 
-/// Until when a node is to be empty, and why.
+/// A request to drain a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrainOrder {
-    /// How long leases may go on there.
+    /// How long leases may keep running on the node.
     pub deadline_ms: u64,
-    /// The reason, for people.
+    /// A human-readable reason.
     #[serde(default)]
     pub reason: String,
 }
 
-/// How far the emptying of a node is.
+/// The progress of a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainView {
     /// The node.
@@ -94,27 +94,27 @@ pub struct DrainView {
     pub label: String,
     /// When it began.
     pub since_ms: u64,
-    /// Until when leases may go on there.
+    /// The deadline for leases to leave the node.
     pub until_ms: u64,
-    /// When nothing was left: every lease had proven its end there.
+    /// When the drain completed, with every workload confirmed stopped.
     pub drained_ms: Option<u64>,
-    /// Leases that are still there.
+    /// Leases still on the node.
     pub leases: Vec<DrainLease>,
     /// Whether this drain is known to have copied all logs on the node. Absent before cluster version 24.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub logs_copied: Option<bool>,
 }
 
-/// A lease on a node that is drained.
+/// A lease on a draining node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainLease {
     /// The lease.
     pub lease: LeaseId,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: Name,
     /// Its status.
     pub status: String,
-    /// `stops`, `when-placed` (it moves once there is a place elsewhere) or `at-deadline`.
+    /// `stops`, `when-placed` (it migrates once another node has capacity) or `at-deadline`.
     pub leaves: String,
     /// The newest checkpoint's number: the one in its name, or else a count. It need not be a training step.
     pub checkpoint_step: Option<u64>,
@@ -141,15 +141,15 @@ pub struct GpuView {
     pub grade: Grade,
     /// When the grade began.
     pub since_ms: u64,
-    /// What was seen, for a person.
+    /// A human-readable reason for the grade.
     pub reason: String,
-    /// The driver's fault code behind the grade.
+    /// The Xid error that caused the grade.
     pub xid: Option<u32>,
     /// A lease holds it.
     pub leased: bool,
     /// The lease that holds it, when the caller may see that lease.
     pub lease: Option<LeaseId>,
-    /// Leases that hold parts of it.
+    /// Fractional leases on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<PartView>,
     /// Its UUID as the driver spells it: `MIG-…` for a MIG instance.
@@ -161,7 +161,7 @@ pub struct GpuView {
     /// Its NUMA node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub numa: Option<u16>,
-    /// What the driver reports; absent for simulated and declared devices.
+    /// Details from the driver; absent for simulated and declared devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<GpuDetails>,
     /// The latest result of each of its active checks.
@@ -204,7 +204,7 @@ impl From<&CheckResult> for CheckView {
     }
 }
 
-/// A part of a device that a lease holds.
+/// A leased fraction of a device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PartView {
     /// In thousandths of the device.
@@ -220,13 +220,13 @@ pub struct GpuList {
     pub gpus: Vec<GpuView>,
 }
 
-/// An operator's judgement of a device.
+/// A request to set a device's health grade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GradeOrder {
     /// `healthy`, `suspect`, `dirty`, `quarantined` or `missing`.
     pub grade: Grade,
-    /// Why, for people.
+    /// A human-readable reason.
     #[serde(default)]
     pub reason: String,
 }

@@ -1,34 +1,34 @@
-//! What would come of an order, or of a lease that waits, if it were planned now.
+//! Scheduling previews for a lease request or a queued lease.
 
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::ZoneId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A dry run of the scheduler. Nothing is granted by it.
+/// A dry run of the scheduler. It allocates nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Preview {
     /// It would be placed now.
     pub fits: bool,
-    /// Where, by rank.
+    /// The placement, by rank.
     pub members: Vec<PreviewMember>,
     /// Why it would have to wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Nodes that have devices.
+    /// Number of nodes with devices.
     pub nodes: u32,
-    /// How many of them each constraint takes out, one after the other.
+    /// The nodes that each constraint filters out, applied in order.
     pub removed: Vec<Removed>,
-    /// Most devices of this shape that could be placed now.
+    /// The largest device count that could be placed now under these constraints.
     pub largest: u32,
-    /// When it could start, in milliseconds since 1970, if the leases that run or wait ahead of it use their full duration.
-    /// Absent if too many wait ahead of it.
+    /// Estimated start in Unix milliseconds, if running leases and those queued ahead use their full duration. Absent
+    /// if too many are queued ahead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earliest_ms: Option<u64>,
-    /// Leases that would be stopped for it now if it were first in the queue, because it has a better right to their devices.
+    /// Number of leases that it would preempt if it were first in the queue.
     #[serde(default)]
     pub give_way: u32,
-    /// Leases that wait before it.
+    /// Number of leases queued ahead of it.
     pub before: u32,
 }
 
@@ -39,17 +39,17 @@ pub struct PreviewMember {
     pub node: String,
     /// Its zone.
     pub zone: ZoneId,
-    /// Devices there.
+    /// Number of devices on the node.
     pub devices: u32,
     /// Their models.
     pub models: Vec<ModelName>,
 }
 
-/// Nodes that a constraint takes out.
+/// Nodes filtered out by one constraint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Removed {
-    /// What they lack, as the end of a sentence whose subject they are.
+    /// The reason, as a predicate whose subject is the nodes.
     pub what: String,
-    /// How many.
+    /// Number of nodes.
     pub nodes: u32,
 }

@@ -12,9 +12,9 @@ use utoipa::ToSchema;
 use super::cluster::typed_tariff;
 use super::lease::{default_grace, is_default};
 
-/// The most checkpoints that a comparison takes.
+/// Maximum number of checkpoints in a comparison.
 pub const CHECKPOINTS_MAX: u32 = 100_000;
-/// The largest checkpoint that a comparison takes, 100 TB. The size of all of them fits in 64 bits.
+/// Maximum checkpoint size in a comparison, 100 TB. It keeps the total size within 64 bits.
 pub const CHECKPOINT_BYTES_MAX: u64 = 100_000_000_000_000;
 
 /// Prices and policy. A token that is bound to a tenant sees no other tenant's discount or tax rate.
@@ -66,7 +66,7 @@ pub struct PricingOrder {
     /// When it applies, at most 400 days ahead; now when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effective_ms: Option<u64>,
-    /// Only check it.
+    /// Validate without applying.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
 }
@@ -108,7 +108,7 @@ fn strict_policy<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Policy, D:
 pub struct Fees {
     /// The tenant's discount in parts per million, which the quoted rates include.
     pub discount_ppm: u32,
-    /// The least time billed for a lease that ran.
+    /// Minimum billed time for a lease that ran.
     pub minimum_ms: u64,
     /// The part of the grace period that is billed if the workload uses it.
     pub billed_grace_ms: u64,
@@ -116,7 +116,7 @@ pub struct Fees {
     pub storage_micros_per_gb_month: u64,
     /// Price of copying 1 GB of checkpoints to another zone.
     pub transfer_micros_per_gb: u64,
-    /// What the tax is called.
+    /// The name of the tax.
     pub tax_name: String,
     /// The rate of the tax that is added to the tenant's prices, in parts per million.
     pub tax_ppm: u32,
@@ -129,10 +129,10 @@ pub struct Fees {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ComparisonOrder {
-    /// Whose discount and tax apply; the token's tenant when absent.
+    /// The tenant whose discount and tax apply; defaults to the token's tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Name>,
-    /// How many GPUs.
+    /// Number of GPUs.
     pub devices: u32,
     /// A fraction of one GPU, in thousandths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -158,7 +158,7 @@ pub struct ComparisonOrder {
     pub keep_checkpoints_ms: Option<u64>,
 }
 
-/// What the same usage costs on each model under each plan.
+/// The cost of the same usage for each model and plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Comparison {
     /// ISO 4217 code of the currency.

@@ -4,24 +4,24 @@ use holdfast_proto::rejection::Rejection;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Why a request was not served.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// `urn:holdfast:problem:` and the code.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The class of the error, the same for each problem of the code.
+    /// A summary, the same for all problems with this code.
     pub title: String,
     /// HTTP status.
     pub status: u16,
-    /// What happened here, and what to do next.
+    /// The cause and the next step.
     pub detail: String,
-    /// Stable code: a rejection's, or one of the interface's own.
+    /// Stable error code, from the state machine or the API layer.
     pub code: String,
     /// The request id to retry with, when the outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
-    /// Log index of the entry that refused the command.
+    /// Log index at which the command was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u64>,
     /// The rejection with its values.
@@ -30,60 +30,61 @@ pub struct Problem {
     pub rejection: Option<Rejection>,
 }
 
-/// Codes of the interface's own problems; those of rejections are `Rejection::CODES`.
+/// Error codes of the API layer. The state machine's are in `Rejection::CODES`.
 pub mod code {
-    /// The request is not what its endpoint takes.
+    /// The request is invalid for this endpoint.
     pub const BAD_REQUEST: &str = "bad-request";
-    /// The body is larger than any command may be.
+    /// The body exceeds the size limit.
     pub const TOO_LARGE: &str = "too-large";
-    /// No token was shown.
+    /// The request has no token.
     pub const TOKEN_MISSING: &str = "token-missing";
-    /// What was shown is not a token.
+    /// The token cannot be parsed.
     pub const TOKEN_MALFORMED: &str = "token-malformed";
     /// The token's role does not allow this.
     pub const NOT_ALLOWED: &str = "not-allowed";
     /// There is no such endpoint.
     pub const NO_SUCH_PATH: &str = "no-such-path";
-    /// The endpoint does not take this method.
+    /// The endpoint does not support this method.
     pub const METHOD_NOT_ALLOWED: &str = "method-not-allowed";
     /// The node is not being drained.
     pub const NOT_DRAINED: &str = "not-drained";
-    /// The command needs rules that are not in force yet: some node runs an older version.
+    /// The command needs a higher cluster version; some node still runs an older release.
     pub const LEVEL_TOO_LOW: &str = "level-too-low";
-    /// The request is older than the cluster remembers: a refusal of this try, which says nothing of an earlier one.
+    /// The request id is older than the deduplication window. An earlier attempt may still have taken effect.
     pub const REQUEST_TOO_OLD: &str = "request-too-old";
     /// The command may or may not have taken effect; retry with the same request id.
     pub const OUTCOME_UNKNOWN: &str = "outcome-unknown";
-    /// The read could not be made sure to be fresh.
+    /// The node could not serve a linearizable read.
     pub const NOT_FRESH: &str = "not-fresh";
     /// Too many requests are being served.
     pub const BUSY: &str = "busy";
-    /// The tenant has as many queued leases as it may.
+    /// The tenant has reached its limit of queued leases.
     pub const QUEUE_FULL: &str = "queue-full";
-    /// The request took longer than any may.
+    /// The request exceeded the server's timeout.
     pub const TIMED_OUT: &str = "timed-out";
-    /// The events asked for are gone; the answer says where to go on.
+    /// Retention has deleted the requested events. The response has the cursor to resume after.
     pub const COMPACTED: &str = "compacted";
-    /// A snapshot took this node over the events asked for; another may have them, and the answer says where to go on here.
+    /// This node skipped the requested events by installing a snapshot; another may have them. The response has the
+    /// cursor to resume after on this node.
     pub const RESET: &str = "reset";
-    /// The position asked for lies behind everything that was ever committed.
+    /// The cursor is past the end of the committed log.
     pub const CURSOR_FROM_FUTURE: &str = "cursor-from-future";
     /// The `cursor` of a list is not the `next` of one of its pages.
     pub const CURSOR_INVALID: &str = "cursor-invalid";
-    /// The position asked for is another cluster's.
+    /// The cursor belongs to another cluster.
     pub const OTHER_CLUSTER: &str = "other-cluster";
-    /// A token was made by an earlier copy of this request, and its secret was lost with that answer.
+    /// An earlier attempt of this request created the token, and its secret was lost with that response.
     pub const SECRET_LOST: &str = "secret-lost";
-    /// The work's output is not to be had: its node is gone, or it was never started.
+    /// The workload's log is unavailable: its node is gone, or it never started.
     pub const LOG_ABSENT: &str = "log-absent";
-    /// The node that has the answer cannot be reached.
+    /// The node that has the data is unreachable.
     pub const NODE_UNREACHABLE: &str = "node-unreachable";
-    /// This node cannot do this, another can.
+    /// This node cannot serve the request, but another can.
     pub const NOT_HERE: &str = "not-here";
-    /// The node's operator allows no drills on it.
+    /// Failover drills are disabled on this node.
     pub const DRILLS_OFF: &str = "drills-off";
-    /// The node does not lead in the term that was named.
+    /// The node is not the leader in the given term.
     pub const NOT_LEADING: &str = "not-leading";
-    /// The node failed.
+    /// An internal error.
     pub const INTERNAL: &str = "internal";
 }

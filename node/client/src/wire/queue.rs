@@ -1,57 +1,57 @@
-//! The queue as people see it.
+//! The scheduling queue.
 
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::Plan;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Who waits for devices.
+/// Queued leases and tenant usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueView {
-    /// How many leases wait.
+    /// Number of queued leases.
     pub waiting: u32,
-    /// Those that the caller may see, in queue order; at most 1,000 on a page.
+    /// The queued leases visible to the caller, in queue order; at most 1,000 per page.
     pub leases: Vec<QueueLease>,
-    /// Tenants that the caller may see and that wait, have or lately had devices.
+    /// The tenants visible to the caller that have queued leases, or current or recent usage.
     pub tenants: Vec<QueueTenant>,
 }
 
-/// A lease that waits.
+/// A queued lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueLease {
-    /// Its place; the first is 1.
+    /// Its queue position, starting at 1.
     pub place: u32,
     /// The lease.
     pub lease: LeaseId,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: Name,
-    /// Fewest devices that will do.
+    /// Minimum number of devices.
     pub devices: u32,
     /// Accepted models, best first; empty for any.
     pub models: Vec<Name>,
-    /// Price class; spot goes after all others.
+    /// Pricing plan. Spot leases are scheduled last.
     pub plan: Plan,
     /// Priority; higher first.
     pub priority: u8,
     /// When it was requested.
     pub requested_ms: u64,
-    /// By when it will have started if everybody before it uses all their time; it may well start sooner. Absent where that
-    /// cannot be told, and for all but the first leases of the queue.
+    /// Estimated start if all leases ahead use their full duration; it may start sooner. Absent if unknown, and
+    /// computed only near the head of the queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_by_ms: Option<u64>,
-    /// Why it waits.
+    /// Why it is queued.
     pub waits_because: Option<String>,
 }
 
-/// What a tenant has of the cluster.
+/// A tenant's usage, for fair-share scheduling.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueTenant {
     /// The tenant.
     pub tenant: Name,
-    /// Leases of it that wait.
+    /// Number of its queued leases.
     pub waiting: u32,
-    /// Devices that its leases have now.
+    /// Number of devices allocated to it.
     pub devices: u32,
-    /// Device milliseconds that it has had; what is six hours old counts half.
+    /// Past usage in device-milliseconds, decayed with a half-life of six hours.
     pub had_device_ms: u64,
 }

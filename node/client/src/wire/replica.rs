@@ -21,7 +21,7 @@ pub struct ReplicaView {
     pub term: Option<u64>,
     /// Log index of the last entry that it applied.
     pub applied: Option<u64>,
-    /// How long ago it heard the leader, or as the leader a quorum.
+    /// Time since its last contact with the leader, or with a quorum if it is the leader.
     pub leader_heard_ms_ago: Option<u64>,
 }
 

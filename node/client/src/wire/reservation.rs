@@ -1,4 +1,4 @@
-//! Reservations as clients order and see them.
+//! Requests and responses for reservations.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +13,27 @@ use super::lease::{LeaseOrder, default_cpu, default_memory, default_spread, is_d
 use super::preview::PreviewMember;
 use super::pricing::Fees;
 
-/// An order for devices in a window of time.
+/// A request to reserve devices for a time window.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReservationOrder {
-    /// Who pays; a tenant's token may leave it out or name its own, an operator's order without it is for `default`.
+    /// The tenant to bill. A tenant's token may name only its own. Defaults to the token's tenant, or `default` for an
+    /// operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Name>,
-    /// Label for people, not unique.
+    /// Display name; need not be unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
-    /// When the window begins, in milliseconds since 1970; now when absent or past.
+    /// Start of the window in Unix milliseconds; now if absent or in the past.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_ms: Option<u64>,
-    /// How long it is; required unless `months` is given.
+    /// Length of the window; required unless `months` is given.
     #[serde(default, skip_serializing_if = "is_default")]
     pub duration_ms: u64,
     /// Makes it a commitment for this many months of 730 hours, at a discount. Cancelling owes the remaining term.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub months: Option<u32>,
-    /// How many devices.
+    /// Number of devices.
     pub devices: u32,
     /// Accepted models, best first; empty accepts any.
     #[serde(default)]
@@ -45,10 +46,10 @@ pub struct ReservationOrder {
     /// All devices must be on one node.
     #[serde(default)]
     pub single_node: bool,
-    /// CPU for each device, in thousandths of a core.
+    /// CPU per device, in millicores.
     #[serde(default = "default_cpu")]
     pub cpu_milli_per_device: u32,
-    /// Memory for each device, in MiB.
+    /// Memory per device, in MiB.
     #[serde(default = "default_memory")]
     pub memory_mib_per_device: u32,
     /// Accepted zones; empty accepts any.
@@ -60,13 +61,13 @@ pub struct ReservationOrder {
     /// `gpu`, `fpga` or `other`; any when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_kind: Option<DeviceKind>,
-    /// Least memory of each device, in MiB.
+    /// Minimum memory per device, in MiB.
     #[serde(default, skip_serializing_if = "is_default")]
     pub device_memory_mib_min: u32,
-    /// Least CUDA compute capability of each device, times ten.
+    /// Minimum CUDA compute capability, times ten.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compute_capability_min: u16,
-    /// The devices of each node must have full mutual bandwidth.
+    /// The devices on each node must share one NVLink island.
     #[serde(default, skip_serializing_if = "is_default")]
     pub same_island: bool,
     /// Only these devices, by their UUIDs; any when empty.
@@ -75,12 +76,12 @@ pub struct ReservationOrder {
     /// Only on nodes with all of these labels, such as `cooling=liquid`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<Label>,
-    /// Models that are preferred, with weights from 1 to 1,000; weights of model and zone add up.
+    /// Preferred models, with weights from 1 to 1,000. Model and zone weights are added.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u16>)]
     #[serde(deserialize_with = "holdfast_base::gpus::deserialize_by_model")]
     pub prefer_models: BTreeMap<Name, u16>,
-    /// Zones that are preferred, with weights from 1 to 1,000.
+    /// Preferred zones, with weights from 1 to 1,000.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u16>)]
     pub prefer_zones: BTreeMap<Name, u16>,
@@ -94,7 +95,7 @@ impl Default for ReservationOrder {
 }
 
 impl ReservationOrder {
-    /// The reservation of what a lease of this shape would have.
+    /// Builds a reservation request with the resources and constraints of a lease request.
     pub fn of(shape: LeaseOrder, from_ms: Option<u64>) -> Self {
         let (cpu_milli_per_device, memory_mib_per_device) = shape.reserved_per_device();
         Self {
@@ -122,7 +123,7 @@ impl ReservationOrder {
         }
     }
 
-    /// A lease that would have what is reserved.
+    /// Builds a lease request with the same resources and constraints.
     pub fn shape(&self) -> LeaseOrder {
         LeaseOrder {
             models: self.models.clone(),
@@ -145,14 +146,14 @@ impl ReservationOrder {
     }
 }
 
-/// What a reservation would be. Nothing is reserved by asking.
+/// The placement and price of a reservation request. A quote reserves nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReservationQuote {
-    /// When it would begin.
+    /// Start of the window.
     pub from_ms: u64,
-    /// When it would be over.
+    /// End of the window.
     pub until_ms: u64,
-    /// Where the devices are, by rank.
+    /// The placement, by rank.
     pub members: Vec<PreviewMember>,
     /// ISO 4217 code of the currency.
     pub currency: String,
@@ -160,7 +161,7 @@ pub struct ReservationQuote {
     pub micros_per_hour: u64,
     /// Price of the whole window, used or not.
     pub total_micros: u64,
-    /// What is due at least when it is cancelled.
+    /// Minimum charge if it is cancelled.
     pub cancelled_micros: u64,
     /// The length of a commitment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -173,21 +174,21 @@ pub struct ReservationQuote {
     pub fees: Option<Fees>,
 }
 
-/// A reservation that now exists.
+/// A newly created reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReservationAccepted {
     /// Its id.
     pub reservation: ReservationId,
-    /// Log index of the entry that made it.
+    /// Log index of the entry that created it.
     pub index: u64,
 }
 
-/// A reservation that was given back.
+/// A cancelled reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReservationCancelled {
     /// Log index of the entry that ended it.
     pub index: u64,
-    /// What it came to; absent when the request was answered before.
+    /// The final charge; absent in the response to a retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub charged_micros: Option<u64>,
 }
@@ -197,22 +198,22 @@ pub struct ReservationCancelled {
 pub struct ReservationView {
     /// Its id.
     pub id: ReservationId,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: Name,
-    /// Label for people.
+    /// Display name.
     pub label: Option<Name>,
-    /// How many devices were asked for.
+    /// Number of devices requested.
     pub devices: u32,
     /// Accepted models, best first; empty for any.
     pub models: Vec<Name>,
-    /// What was asked for beyond that, in words.
+    /// Descriptions of its other constraints.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<String>,
-    /// When it begins.
+    /// Start of the window.
     pub from_ms: u64,
-    /// When it is over.
+    /// End of the window.
     pub until_ms: u64,
-    /// Where its devices are, by rank; none while there are none that could serve it.
+    /// The placement, by rank; empty while no suitable devices are available.
     pub members: Vec<PreviewMember>,
     /// Leases that claim it.
     pub leases: Vec<LeaseId>,
@@ -220,12 +221,12 @@ pub struct ReservationView {
     pub currency: String,
     /// Rate of all devices, after the tenant's discount.
     pub micros_per_hour: u64,
-    /// What it costs so far.
+    /// Cost so far.
     pub so_far_micros: u64,
-    /// What it costs in all if it is kept to its end.
+    /// Total cost if it runs to its end.
     #[serde(default)]
     pub total_micros: u64,
-    /// What it costs in all if it is cancelled now.
+    /// Total cost if it is cancelled now.
     #[serde(default)]
     pub cancelled_micros: u64,
     /// The length of a commitment.
@@ -236,6 +237,6 @@ pub struct ReservationView {
 /// A list of reservations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReservationList {
-    /// Those that are not over, the first to begin first.
+    /// Current and future reservations, ordered by start time.
     pub reservations: Vec<ReservationView>,
 }

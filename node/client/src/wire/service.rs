@@ -1,4 +1,4 @@
-//! Services as clients create and see them.
+//! Requests and responses for services.
 
 use std::collections::BTreeMap;
 
@@ -108,7 +108,7 @@ pub struct ServiceView {
     /// While the serving revision is on probation, the one that takes over if it keeps failing.
     #[serde(default)]
     pub fallback_revision: Option<u32>,
-    /// The revision that was asked for last.
+    /// The most recently requested revision.
     pub revision: u32,
     /// The last revision that was rolled out completely.
     pub stable_revision: Option<u32>,
@@ -116,7 +116,7 @@ pub struct ServiceView {
     pub revisions: Vec<u32>,
     /// The lease of `revision`. Only the tenant and operators see the values of its environment.
     pub instance: LeaseOrder,
-    /// Whether `instance` asks for a network of its own.
+    /// Whether `instance` requests its own network.
     #[serde(default)]
     pub own_network: bool,
     /// The snapshot that `instance` reads at each path; `/` stands for a saved image.
@@ -124,9 +124,9 @@ pub struct ServiceView {
     pub snapshots: BTreeMap<String, u64>,
     /// The health check of `revision`.
     pub health: HealthCheck,
-    /// How many instances should run.
+    /// Desired number of instances.
     pub desired: u32,
-    /// How many get requests.
+    /// Number of instances receiving requests.
     pub ready: u32,
     /// Its instances, oldest first.
     pub instances: Vec<InstanceView>,

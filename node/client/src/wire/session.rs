@@ -76,7 +76,7 @@ pub struct DeviceSignIn {
     pub expires_in_ms: u64,
 }
 
-/// Asks whether a device sign-in was confirmed.
+/// Polls for the confirmation of a device sign-in.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DevicePoll {

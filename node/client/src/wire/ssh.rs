@@ -1,4 +1,4 @@
-//! SSH keys and servers, and what an SSH channel asks of a lease's node.
+//! SSH keys and servers, and the requests that an SSH channel sends to a lease's node.
 
 use holdfast_proto::id::{Name, TenantId, TokenId};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Everything at one position.
+//! A consistent view of the cluster state.
 
 use holdfast_proto::id::Cursor;
 use serde::{Deserialize, Serialize};
@@ -9,22 +9,22 @@ use super::lease::LeaseView;
 use super::node::{GpuView, NodeView};
 use super::token::TenantView;
 
-/// All that a token may see of the cluster at one position. Who leads and what the disk holds is
-/// of now, also in a view of the past: the log does not say.
+/// The cluster state visible to a token at one log index. The leader and disk usage are always current, even in a
+/// historical view, because the log does not record them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StateView {
-    /// The entry of the log after which this holds.
+    /// The log index that this view reflects.
     pub index: u64,
-    /// Position of the last event up to it: read on strictly after this.
+    /// Position of the last event in this view. Follow events after it to stay current.
     pub cursor: Cursor,
     /// The cluster.
     pub cluster: ClusterView,
-    /// Nodes that are not removed.
+    /// Nodes, excluding removed ones.
     pub nodes: Vec<NodeView>,
     /// Devices.
     pub gpus: Vec<GpuView>,
     /// Tenants.
     pub tenants: Vec<TenantView>,
-    /// Leases: all that live, and the newest that have ended.
+    /// All live leases and the most recently ended ones.
     pub leases: Vec<LeaseView>,
 }

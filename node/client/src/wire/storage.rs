@@ -1,4 +1,4 @@
-//! What a tenant stores, and what deleting it did.
+//! A tenant's storage usage, and the results of deleting files.
 
 use holdfast_proto::checkpoint::{CheckpointSet, Shard};
 use holdfast_proto::id::{LeaseId, Name};
@@ -109,7 +109,7 @@ pub enum NodeFiles {
     Scratch,
 }
 
-/// What was left of the files that were to be deleted on every node.
+/// The result of deleting files on every node: where they remain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct StorageDeleted {

@@ -1,54 +1,54 @@
-//! Durable subscriptions as readers of the event stream order and see them.
+//! Requests and responses for durable event subscriptions.
 
 use holdfast_proto::id::{Cursor, Name};
 use holdfast_proto::subscription::EventFilter;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// An order for a subscription. What is left out asks for nothing.
+/// A request to create a subscription. An omitted filter matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SubscriptionOrder {
-    /// Its name; given once to each tenant.
+    /// Its name, unique within the tenant.
     pub name: Name,
-    /// Where it begins: `now`, `start` (the first event that is kept), or strictly after a position; `now` when absent.
+    /// The starting point: `now` (the default), `start` (the oldest retained event), or a cursor to start after.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Only these topics, with commas.
+    /// Comma-separated topics to match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// Only these types, with commas, such as `lease-ended`.
+    /// Comma-separated event types to match, such as `lease-ended`.
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// Only about this lease.
+    /// Match only events about this lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
-    /// Only about this tenant.
+    /// Match only events about this tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Only about this node.
+    /// Match only events about this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// A subscription, and how far its reader has come.
+/// A subscription and its consumer's progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SubscriptionView {
     /// Its name.
     pub name: Name,
-    /// The tenant that it belongs to; absent when it is the cluster's.
+    /// The owning tenant; absent for a cluster-wide subscription.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Name>,
-    /// What it is about: `topics` and `types`, which ask for nothing when they are empty, `lease`, `tenant` and `node`.
+    /// The filter: `topics`, `types`, `lease`, `tenant` and `node`. An empty list matches everything.
     #[schema(value_type = Object)]
     pub filter: EventFilter,
-    /// Its reader is done with all events up to this one, and is told everything after it.
+    /// The last acknowledged position. Delivery resumes after it.
     pub acknowledged: Cursor,
-    /// Entries of the log since then, whether they have events for it or not.
+    /// Lag in log entries, including those without matching events.
     pub behind: u64,
-    /// When it was made.
+    /// When it was created.
     pub created_ms: u64,
-    /// When its reader last acknowledged anything.
+    /// Time of the last acknowledgement.
     pub acknowledged_ms: u64,
 }
 
@@ -59,10 +59,10 @@ pub struct SubscriptionList {
     pub subscriptions: Vec<SubscriptionView>,
 }
 
-/// How far a reader has come.
+/// A request to acknowledge events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Acknowledgement {
-    /// It is done with all events up to this one.
+    /// Acknowledges all events up to and including this one.
     pub through: Cursor,
 }

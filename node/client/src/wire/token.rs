@@ -1,4 +1,4 @@
-//! Tokens and tenants as operators order and see them.
+//! Requests and responses for tokens and tenants.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-/// An order for a token.
+/// A request to create a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum TokenOrder {
@@ -23,7 +23,7 @@ pub enum TokenOrder {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         life_ms: Option<u64>,
     },
-    /// Speaks for a person or a program.
+    /// Authenticates a user or program.
     Access {
         /// `operator`, `tenant`, `subscriber`, `read-only` or `metrics`.
         #[schema(value_type = String)]
@@ -36,7 +36,7 @@ pub enum TokenOrder {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Option<String>)]
         project: Option<Name>,
-        /// What it is for, for people.
+        /// A description of its purpose.
         #[serde(default)]
         note: String,
         /// Lifetime. By default unlimited, or the longest allowed if a tenant creates the token.
@@ -68,7 +68,7 @@ impl<'de> Deserialize<'de> for TokenRequest {
     }
 }
 
-/// A token that was made. Its text is shown this once.
+/// A newly created token. Its secret is shown only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenMade {
     /// Public part.
@@ -76,9 +76,9 @@ pub struct TokenMade {
     pub id: TokenId,
     /// The whole token, with its secret.
     pub token: String,
-    /// When it stops working.
+    /// When it expires.
     pub expires_ms: Option<u64>,
-    /// What to type on the machine that joins.
+    /// The command to run on the joining machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join_line: Option<String>,
     /// For an access token: the line to pass to `holdfast login`. It contains the token.
@@ -100,7 +100,7 @@ pub struct TokenView {
     pub id: TokenId,
     /// `access` or `join`.
     pub kind: String,
-    /// What it allows.
+    /// Its role.
     pub role: String,
     /// The tenant that it is bound to.
     #[schema(value_type = Option<String>)]
@@ -108,11 +108,11 @@ pub struct TokenView {
     /// The project that its leases belong to.
     #[schema(value_type = Option<String>)]
     pub project: Option<Name>,
-    /// What it is for.
+    /// A description of its purpose.
     pub note: String,
-    /// When it was made.
+    /// When it was created.
     pub created_ms: u64,
-    /// When it stops working.
+    /// When it expires.
     pub expires_ms: Option<u64>,
     /// `valid`, `expired`, `revoked` or `used`.
     pub state: String,
@@ -129,7 +129,7 @@ pub struct TokenView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub parent: Option<TokenId>,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }
@@ -141,13 +141,13 @@ pub struct TokenList {
     pub tokens: Vec<TokenView>,
 }
 
-/// What a tenant may hold.
+/// A request to create or update a tenant.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantOrder {
-    /// Most devices in all its live leases together; `null` for any number. When it is left out, what the tenant may hold
-    /// stays as it is, and a new tenant gets the tariff's quota for new tenants.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    /// Device quota across all its live leases; `null` for unlimited. If omitted, an existing tenant keeps its quota
+    /// and a new one gets the tariff's default.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "nullable")]
     #[schema(value_type = Option<u32>)]
     pub devices_max: Option<Option<u32>>,
     /// Its workloads run without a sandbox. When absent this stays as it is; a new tenant other than `default` is sandboxed.
@@ -160,39 +160,39 @@ fn before_sandboxes() -> bool {
     true
 }
 
-/// Tells a `null` from what was left out.
-fn said<'a, T: Deserialize<'a>, D: Deserializer<'a>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
+/// Distinguishes an explicit `null` from an omitted field.
+fn nullable<'a, T: Deserialize<'a>, D: Deserializer<'a>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
 }
 
-/// Bounds of a tenant beyond its number of devices. What is not named stays as it is.
+/// A request to set a tenant's limits other than its device quota. Omitted limits are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsOrder {
-    /// Most devices of each named model; `null` for any number.
+    /// Device quota per model; `null` for unlimited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, Option<u32>>)]
     #[serde(deserialize_with = "holdfast_base::gpus::deserialize_by_model")]
     pub models: BTreeMap<Name, Option<u32>>,
-    /// Most that its leases may cost together, micro-units for one hour; `null` for any amount.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    /// Hourly spending limit across its leases, in micro-units; `null` for unlimited.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "nullable")]
     #[schema(value_type = Option<u64>)]
     pub micros_per_hour_max: Option<Option<u64>>,
-    /// Greatest priority that a lease may be requested with; `null` for any.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    /// Maximum lease priority; `null` for unlimited.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "nullable")]
     #[schema(value_type = Option<u8>)]
     pub priority_max: Option<Option<u8>>,
 }
 
-/// A bound on devices of one model, and how many the tenant has.
+/// A tenant's quota and usage for one model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ModelLimitView {
     /// The model.
     #[schema(value_type = String)]
     pub model: Name,
-    /// Most devices of it.
+    /// The device quota.
     pub devices_max: u32,
-    /// Devices of it in live leases, waiting ones too when they accept no other model.
+    /// Devices of this model in live leases, including queued leases that accept no other model.
     pub devices_held: u32,
 }
 
@@ -202,26 +202,26 @@ pub struct TenantView {
     /// Its name.
     #[schema(value_type = String)]
     pub tenant: Name,
-    /// Most devices in all its live leases together; `null` for any number.
+    /// Device quota across all its live leases; `null` for unlimited.
     pub devices_max: Option<u32>,
-    /// Devices of its live leases, waiting ones too.
+    /// Devices counted against the quota, including those of queued leases.
     pub devices_held: u32,
-    /// Devices that its leases have now.
+    /// Devices currently allocated.
     #[serde(default)]
     pub devices: u32,
     /// Its workloads run without a sandbox.
     #[serde(default = "before_sandboxes")]
     pub trusted: bool,
-    /// Bounds on single models.
+    /// Per-model quotas.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLimitView>,
-    /// Most that its leases may cost together, micro-units for one hour; absent for any amount.
+    /// Hourly spending limit across its leases, in micro-units; absent if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub micros_per_hour_max: Option<u64>,
-    /// Greatest priority that each may be requested with; absent for any.
+    /// Maximum lease priority; absent if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority_max: Option<u8>,
-    /// What they come to: those that wait count with the least that they can cost.
+    /// The hourly rate of its leases. Queued leases count at their lowest possible rate.
     #[serde(default)]
     pub micros_per_hour: u64,
     /// Its storage quota in bytes; absent if it has none.

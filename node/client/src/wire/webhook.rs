@@ -1,4 +1,4 @@
-//! Webhooks as people and programs order and see them.
+//! Requests and responses for webhooks.
 
 use holdfast_proto::id::{Cursor, Name, TokenId};
 use holdfast_proto::subscription::EventFilter;
@@ -7,17 +7,17 @@ use utoipa::ToSchema;
 
 use super::subscription::SubscriptionOrder;
 
-/// An order for a webhook.
+/// A request to create a webhook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookOrder {
-    /// Where events are posted to.
+    /// The URL to post events to.
     pub url: String,
-    /// Its name, which events, and from where on.
+    /// Its name, filter and starting point.
     pub subscription: SubscriptionOrder,
 }
 
-/// A webhook that was made, or was given another secret.
+/// A webhook's secret after creation or rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WebhookMade {
     /// Log index of its entry.
@@ -25,7 +25,7 @@ pub struct WebhookMade {
     /// Its name.
     #[schema(value_type = String)]
     pub name: Name,
-    /// What its events are signed with (`whsec_…`). It is not shown again.
+    /// The signing secret (`whsec_…`), shown only once.
     pub secret: String,
 }
 
@@ -40,55 +40,55 @@ pub struct WebhookRotated {
     pub overlap_ms: u64,
 }
 
-/// A webhook, and how far its receiver is.
+/// A webhook and its delivery progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WebhookView {
     /// Its name.
     #[schema(value_type = String)]
     pub name: Name,
-    /// The tenant that it belongs to; absent when it is the cluster's.
+    /// The owning tenant; absent for a cluster-wide webhook.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub owner: Option<Name>,
-    /// Where its events are posted to.
+    /// The URL that events are posted to.
     pub url: String,
-    /// What it is about, as of a subscription.
+    /// The event filter, as for a subscription.
     #[schema(value_type = Object)]
     pub filter: EventFilter,
-    /// `delivering`, `retrying` (the next event was not taken yet), `token-ended` (the token that made it works no more) or `secret-lost` (it
-    /// was made before the cluster was restored). `POST …/rotate` mends both. `gone`: the receiver answered 410, and delivery waits for
-    /// `POST …/retry`.
+    /// `delivering`, `retrying` (the last attempt failed), `token-ended` (its creator's token is no longer valid),
+    /// `secret-lost` (it predates a cluster restore) or `gone` (the receiver responded with 410). `POST …/rotate` fixes
+    /// `token-ended` and `secret-lost`; `POST …/retry` resumes after `gone`.
     pub status: String,
-    /// The receiver is done with all events up to this one.
+    /// The last acknowledged position. Delivery resumes after it.
     #[schema(value_type = String)]
     pub acknowledged: Cursor,
-    /// Entries of the log since then, whether they have events for it or not.
+    /// Lag in log entries, including those without matching events.
     pub behind: u64,
-    /// The token that made it.
+    /// The token that created it.
     #[schema(value_type = String)]
     pub token: TokenId,
-    /// When it was made.
+    /// When it was created.
     pub created_ms: u64,
-    /// The next event, when it was tried in vain.
+    /// The event being retried, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<UndeliveredView>,
-    /// Dead letters: events that were given up. `POST …/retry` tries them once more.
+    /// Events whose delivery was abandoned. `POST …/retry` attempts them once more.
     pub dead_letters: Vec<UndeliveredView>,
 }
 
-/// An event that a receiver did not take.
+/// An event whose delivery failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UndeliveredView {
     /// The event.
     #[schema(value_type = String)]
     pub event: Cursor,
-    /// How often it was tried.
+    /// Number of attempts.
     pub attempts: u32,
-    /// What the last try came to.
+    /// Why the last attempt failed.
     pub reason: String,
-    /// When that was.
+    /// Time of the last attempt.
     pub at_ms: u64,
-    /// When it is tried again; absent when that is now, and for a dead letter.
+    /// Time of the next attempt; absent if it is due now, and for a dead letter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_ms: Option<u64>,
 }

@@ -252,7 +252,7 @@ pub struct VolumeView {
 pub struct RollbackView {
     /// The node.
     pub node: String,
-    /// When its files were given up.
+    /// When the files on that node were abandoned.
     pub at_ms: u64,
     /// The files are as they were at this time.
     pub files_from_ms: u64,
