@@ -1,7 +1,7 @@
-//! The node's configuration: one TOML file, every key with a default.
+//! Node configuration: one TOML file in which every key is optional.
 //!
-//! Read once at the start by `init`, `join` and `serve`; flags and environment override it. The one rule: a key that is not known is
-//! refused, so that a misspelt one cannot be silently ignored.
+//! It is read once at startup; flags and environment variables override it. Unknown keys are rejected, so that a typo
+//! is never silently ignored.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,20 +23,20 @@ pub const MAIN_PORT: u16 = 7_400;
 pub const LEASE_PORT: u16 = 7_401;
 /// UDP port of bulk transfers.
 pub const BULK_PORT: u16 = 7_402;
-/// Failure domain of a node for which none is named.
+/// The default zone (failure domain).
 pub const ZONE: &str = "a";
 
-/// Everything that can be configured.
+/// The contents of `holdfast.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Folder of everything that the node remembers.
+    /// The data directory.
     pub data: PathBuf,
     /// The HTTP proxy of image pulls, buckets, backups, webhooks, payments and sign-in.
     pub proxy: Option<holdfast_net::egress::proxy::ProxyUrl>,
-    /// Hosts, domains and networks that are reached without it.
+    /// Hosts, domains and networks that bypass the proxy.
     pub no_proxy: Vec<String>,
-    /// The node itself.
+    /// The node's name, zone and addresses.
     pub node: NodeConfig,
     /// Devices.
     pub devices: DeviceConfig,
@@ -44,11 +44,11 @@ pub struct Config {
     pub workloads: holdfast_job::Config,
     /// The RDMA fabric.
     pub rdma: RdmaConfig,
-    /// The HTTP interface.
+    /// HTTP API limits.
     pub api: ApiConfig,
-    /// The operator's own certificate for it.
+    /// A custom certificate for the HTTP API.
     pub https: HttpsConfig,
-    /// What each tenant may use of it.
+    /// Per-tenant API limits.
     pub tenant_limits: holdfast_api::TenantLimits,
     /// The gateway in front of services.
     pub gateway: holdfast_gateway::Config,
@@ -62,7 +62,7 @@ pub struct Config {
     pub email: Option<holdfast_api::mail::Config>,
     /// The event log.
     pub events: EventConfig,
-    /// Disk space that is allocated in advance.
+    /// Disk preallocation and the Raft log's location.
     pub storage: StorageConfig,
     /// Coolant, optics and link errors.
     pub sensors: holdfast_control::sensors::Config,
@@ -74,49 +74,49 @@ pub struct Config {
     pub backup: crate::backup::Config,
     /// Webhooks.
     pub webhooks: WebhookConfig,
-    /// What the daemon writes about itself.
+    /// Daemon logging.
     pub log: LogConfig,
-    /// Timing between nodes.
+    /// The timeout profile.
     pub timing: Timing,
 }
 
-/// The node itself. What is absent is what the node was made with; at first, what is told here.
+/// The `[node]` section. An omitted optional key keeps the node's stored value; the defaults apply to a new node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Label for people: the host's name. A node keeps it.
+    /// Display name, fixed when the node is created. Defaults to the host name.
     pub label: Option<Name>,
-    /// Failure domain: [`ZONE`]. A node keeps it.
+    /// Failure domain, fixed when the node is created. Defaults to [`ZONE`].
     pub zone: Option<Name>,
-    /// What leases may ask for of this node beyond zone and devices: nothing.
+    /// Labels by which leases can select this node.
     pub labels: Option<BTreeMap<Name, Name>>,
-    /// Address to listen on: all of them.
+    /// Listen address. Defaults to all interfaces.
     pub bind: Option<IpAddr>,
-    /// Host name or address under which others reach this node: found out.
+    /// Host name or address advertised to other nodes. Detected by default.
     pub host: Option<String>,
-    /// Port of HTTPS and Raft: [`MAIN_PORT`].
+    /// Port for HTTPS and Raft. Defaults to [`MAIN_PORT`].
     pub port: Option<u16>,
-    /// Port of node-lease renewals: [`LEASE_PORT`].
+    /// Port for node-lease renewals. Defaults to [`LEASE_PORT`].
     pub lease_port: Option<u16>,
-    /// Port of bulk transfers: [`BULK_PORT`].
+    /// Port for bulk transfers. Defaults to [`BULK_PORT`].
     pub bulk_port: Option<u16>,
-    /// An operator may have this daemon killed through the interface, to see what the cluster survives: no.
+    /// Lets an operator kill this daemon through the HTTP API, for failover drills. Off by default.
     pub drills: Option<bool>,
-    /// Where other nodes answer now, when all of them came back under new addresses: `host:port`.
+    /// Current `host:port` addresses of other nodes, needed if every node's address has changed.
     pub peers: Vec<String>,
-    /// Say that this build knows no newer rules than those in force, so that the cluster takes up none and can go back.
+    /// Advertises the current cluster version as this node's maximum, which pins the version and allows a rollback.
     pub hold_upgrade: bool,
 }
 
-/// Devices.
+/// The `[devices]` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeviceConfig {
-    /// Simulate devices, such as `8xh100`; real ones are looked for when absent.
+    /// Devices to simulate, such as `8xh100`. If absent, real devices are discovered.
     pub simulate: Option<String>,
     /// File of faults to inject into the simulated devices.
     pub simulate_script: Option<PathBuf>,
-    /// Devices that no probe finds, such as FPGAs.
+    /// Devices that cannot be discovered, such as FPGAs.
     pub declared: Vec<Declaration>,
     /// Commands that program and reset declared devices.
     pub commands: Vec<holdfast_job::boards::Commands>,
@@ -128,7 +128,8 @@ pub struct DeviceConfig {
     pub cpu_milli: Option<u32>,
     /// Memory for tenants, in MiB; all but a reserve when absent.
     pub memory_mib: Option<u32>,
-    /// Carry models of the hosts in this file: for measurements, so no file can ask for it.
+    /// A file of modelled hosts for this daemon to simulate. For benchmarks only, so the configuration file cannot set
+    /// it.
     #[serde(skip)]
     pub model_hosts: Option<PathBuf>,
 }
@@ -145,17 +146,17 @@ pub struct RdmaConfig {
     pub devices: Vec<String>,
 }
 
-/// The HTTP interface.
+/// HTTP API limits.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApiConfig {
-    /// Requests served at once.
+    /// Maximum concurrent requests.
     pub in_flight_max: usize,
-    /// Event and log streams open at once.
+    /// Maximum concurrent event and log streams.
     pub streams_max: usize,
-    /// Time for a client to send its request's head, in milliseconds.
+    /// Timeout for receiving a request's headers, in milliseconds.
     pub header_timeout_ms: u64,
-    /// Time for a request to be answered, in milliseconds.
+    /// Timeout for handling a request, in milliseconds.
     pub request_timeout_ms: u64,
 }
 
@@ -169,21 +170,21 @@ pub struct HttpsConfig {
     pub key: Option<PathBuf>,
 }
 
-/// The event log.
+/// Event log retention.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EventConfig {
-    /// Days that events are kept.
+    /// Maximum age of events, in days.
     pub retention_days: u32,
-    /// Most bytes of events that are kept, in MiB.
+    /// Maximum size of the event log, in MiB.
     pub retention_mib: u64,
-    /// Days that telemetry is kept, if fewer.
+    /// Maximum age of telemetry events, in days, if shorter.
     pub telemetry_days: Option<u32>,
-    /// Only this much of the newest events keeps its telemetry, in MiB.
+    /// Telemetry is retained only within this many MiB of the newest events.
     pub telemetry_mib: Option<u64>,
 }
 
-/// Disk space that is allocated in advance: four segments and the reserve.
+/// The `[storage]` section. Four segments and the reserve are preallocated.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StorageConfig {
@@ -228,7 +229,8 @@ fn segment_mib<'a, D: Deserializer<'a>>(deserializer: D) -> Result<u32, D::Error
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebhookConfig {
-    /// Networks that webhooks may reach beside the public internet, and in clear, such as `10.0.0.0/8`.
+    /// Networks, such as `10.0.0.0/8`, that webhooks may reach in addition to the public internet. Plain HTTP is
+    /// allowed there.
     #[serde(deserialize_with = "networks")]
     pub networks: Vec<IpNet>,
 }
@@ -246,29 +248,29 @@ fn networks<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Vec<IpNet>, D::E
         .collect()
 }
 
-/// What the daemon writes about itself.
+/// Daemon logging.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// Filter, as `RUST_LOG` takes it.
+    /// A filter in `RUST_LOG` syntax.
     pub filter: String,
     /// Write JSON instead of text.
     pub json: bool,
 }
 
-/// Timing between nodes.
+/// The timeout profile, chosen by the latency between voters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Timing {
-    /// Voters in one metro.
+    /// Voters are in one metropolitan area.
     #[default]
     Metro,
-    /// Voters far apart.
+    /// Voters communicate over a wide-area network.
     Wan,
 }
 
 impl Timing {
-    /// The same, as consensus calls it.
+    /// Returns the corresponding consensus profile.
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
@@ -336,14 +338,14 @@ impl Default for EventConfig {
 impl Default for LogConfig {
     fn default() -> Self {
         Self {
-            // At `warn` a node that is down would be told of several times a second.
+            // At `warn`, openraft logs an unreachable node several times a second.
             filter: "info,openraft=error".to_owned(),
             json: false,
         }
     }
 }
 
-/// Why a configuration cannot be used.
+/// An error from loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
@@ -351,18 +353,18 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// The file is not a configuration.
+    /// The file has invalid syntax, an unknown key or an invalid value.
     #[error("invalid configuration {path:?} at line {line}: {what}")]
     Parse {
         /// The file.
         path: PathBuf,
-        /// Where, from 1 on.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong there.
+        /// A description of the error.
         what: String,
     },
 }
@@ -371,7 +373,7 @@ impl Config {
     /// Reads the file; `None` gives the defaults.
     ///
     /// # Errors
-    /// When the file cannot be read, or holds what is not known.
+    /// If the file is unreadable or invalid.
     pub fn read(path: Option<&Path>) -> Result<Self, ConfigError> {
         let Some(path) = path else { return Ok(Self::default()) };
         let text = std::fs::read(path).map_err(|source| ConfigError::Read {
@@ -385,7 +387,7 @@ impl Config {
         })
     }
 
-    /// Limits of the HTTP interface.
+    /// Returns the HTTP API limits.
     pub fn limits(&self) -> Limits {
         Limits {
             in_flight_max: self.api.in_flight_max,
@@ -403,15 +405,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_file_is_every_default() {
+    fn an_empty_file_gives_the_defaults() {
         assert_eq!(toml::from_str::<Config>("").unwrap(), Config::default());
     }
 
     #[test]
-    fn the_sample_that_is_shipped_names_every_key_with_its_default() {
+    fn the_sample_file_matches_the_defaults() {
         let sample = include_str!("../../deploy/holdfast.toml");
         assert_eq!(toml::from_str::<Config>(sample).unwrap(), Config::default());
-        // Keys without a default stand there behind a `#`.
+        // Keys without a default are commented out in the sample.
         let all: String = sample
             .lines()
             .map(|line| {
@@ -433,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_known_is_refused_by_its_name() {
+    fn unknown_keys_and_invalid_values_are_rejected() {
         for text in [
             "datta = \"/x\"",
             "[node]\nzome = \"b\"",
@@ -466,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_is_taken() {
+    fn explicit_values_override_the_defaults() {
         let config: Config =
             toml::from_str("data = \"/d\"\ntiming = \"wan\"\n[node]\nport = 1\n[api]\nstreams_max = 2").unwrap();
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The `holdfast` program: the command line, the daemon behind it, and the small programs that it starts itself.
+//! The `holdfast` binary: the CLI, the daemon, and the helper processes that it spawns.
 
 use std::process::ExitCode;
 
@@ -7,7 +7,7 @@ use holdfast_job::{confine, mpi};
 use holdfast_node::{boot, cli};
 use holdfast_tools::trainer;
 
-/// A committed write makes hundreds of small allocations: a quarter of its CPU went into the system's allocator.
+/// A committed write makes hundreds of small allocations, which take 25 % of its CPU time with the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -23,11 +23,11 @@ fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let first = arguments.next().unwrap_or_default();
     match first.to_str() {
-        // Before anything else: a supervisor has one thread, and every thread started first would break its forks.
+        // The supervisor forks, so it must be dispatched before any thread starts.
         Some("supervise") => holdfast_executor::command::supervise_command(&arguments.collect::<Vec<_>>()),
         Some(holdfast_ssh::tool::COMMAND) => holdfast_ssh::tool::main(&arguments.collect::<Vec<_>>()),
         Some(confine::COMMAND) => confine::main(&arguments.collect::<Vec<_>>()),
-        // The work that the demo leases devices for.
+        // The demo's workload.
         Some("trainer") => trainer::main(std::iter::once(first).chain(arguments)),
         Some(mpi::RANK_COMMAND) => mpi::rank_main(&arguments.collect::<Vec<_>>()),
         Some(mpi::LAUNCH_COMMAND) => mpi::launch_main(&arguments.collect::<Vec<_>>()),
@@ -38,8 +38,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Breaks the rule that the environment names. A name that is none ends the program: a test that breaks nothing proves
-/// nothing.
+/// Enables the injected bug that the environment names. Exits on an unknown name, so that a test cannot run without its
+/// bug.
 #[cfg(feature = "planted")]
 fn plant() {
     use holdfast_storage::planted::{Plant, VARIABLE, plant};

@@ -1,4 +1,4 @@
-//! `holdfast rerun`: runs the tasks of an array that did not succeed.
+//! `holdfast lease rerun`: runs the tasks of an array that did not succeed.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;

@@ -1,4 +1,4 @@
-//! `holdfast reserve`, `reservations` and `unreserve`: devices for a window of time, or a commitment for months.
+//! `holdfast reservation`: reserves devices for a time window, or commits to them for months.
 
 use clap::Args;
 use clap::builder::ArgPredicate;
@@ -25,24 +25,23 @@ use super::render;
 use super::shape::PlaceArgs;
 use super::show::money;
 
-/// What a reservation is, for `--help`.
 const RESERVE_HELP: &str = "\
 Shows the price and asks for confirmation. The devices are exclusively yours during the window. Before it, they can run
 leases that are preemptible or will end in time, allowing five minutes for startup. The whole window is billed, used or
 not; leases on the reservation cost nothing extra:
 
-  holdfast reserve 8xh100 --from 18:00 --for 4h
-  holdfast lease 8xh100 --reservation reservation-12 --for 4h --yes -- python3 train.py
+  holdfast reservation create 8xh100 --from 18:00 --for 4h
+  holdfast lease create 8xh100 --reservation reservation-12 --for 4h --yes -- python3 train.py
 
 Such a lease waits for the window and cannot outlast it. Failed devices and nodes are replaced; billing pauses while no
-replacement is available. `holdfast unreserve` cancels and charges for the time held, at least 10 % of the total.
+replacement is available. `holdfast reservation delete` cancels and charges for the time held, at least 10 % of the total.
 
 With --months it is a commitment at a discount (see `holdfast quote`), and cancelling owes the remaining term. Leases with
 --plan reserved run on it while it has room, and on demand beyond that:
 
-  holdfast reserve 8xh100 --months 12";
+  holdfast reservation create 8xh100 --months 12";
 
-/// What to reserve, and when.
+/// Arguments of `holdfast reservation create`.
 #[derive(Debug, Args)]
 #[command(after_help = RESERVE_HELP)]
 pub struct ReserveArgs {
@@ -72,7 +71,7 @@ pub struct ReserveArgs {
     pub yes: bool,
 }
 
-/// A reservation.
+/// Arguments of `holdfast reservation delete`.
 #[derive(Debug, Args)]
 pub struct UnreserveArgs {
     /// Reservation ID, such as reservation-12.
@@ -85,10 +84,10 @@ pub struct UnreserveArgs {
     pub waive_fee: bool,
 }
 
-/// Reserves devices.
+/// Creates a reservation once the user accepts its price.
 ///
 /// # Errors
-/// When the cluster cannot be asked, says no, or the person does.
+/// If the request fails or the user declines.
 pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let order = order(&args, console)?;
     args.place.optional_models().warn(client, console).await;
@@ -147,7 +146,7 @@ fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
     )
 }
 
-/// Devices and their nodes: `4xh100 on n1, 4xh100 on n2`.
+/// Formats devices and their nodes, such as `4xh100 on n1, 4xh100 on n2`.
 fn places(members: &[PreviewMember]) -> String {
     let place = |member: &PreviewMember| {
         let models: Vec<&str> = member.models.iter().map(Name::as_str).collect();
@@ -159,7 +158,7 @@ fn places(members: &[PreviewMember]) -> String {
 /// Lists reservations.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let list: ReservationList = client.get("/v1/reservations").await?.body;
     console.show(&list, |console, list| {
@@ -206,10 +205,10 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
     })
 }
 
-/// Gives a reservation back.
+/// Cancels a reservation. Cancelling a commitment needs confirmation, unless the fee is waived.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let id = args.reservation;
     let list: ReservationList = client.get("/v1/reservations").await?.body;
@@ -234,7 +233,7 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
 fn confirm_cancel(commitment: &ReservationView, console: &mut Console<'_>) -> Result<(), CliError> {
     let price = |micros| display::amount(micros, &commitment.currency);
     let cost = format!(
-        "{} is a {}: cancelling gives up its GPUs and still owes the remaining term, {} of {} in all, before any added tax",
+        "{} is a {}: cancelling releases its GPUs and still owes the remaining term, {} of {} in all, before any added tax",
         commitment.id,
         plan_name(Plan::Reserved, commitment.months),
         price(commitment.cancelled_micros.saturating_sub(commitment.so_far_micros)),

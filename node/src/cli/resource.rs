@@ -74,7 +74,7 @@ pub(super) struct Optional(pub(super) Vec<Name>);
 
 impl Optional {
     pub(super) async fn warn(self, client: &Client, console: &mut Console<'_>) {
-        // A cluster that does not answer fails the request itself, with a better message.
+        // Errors are ignored: if the cluster is unreachable, the request itself fails with a better message.
         if !self.0.is_empty()
             && !console.json
             && let Ok(present) = present(client).await

@@ -1,4 +1,4 @@
-//! `holdfast serve`: runs the node of an existing data folder.
+//! `holdfast serve`: runs a node from an existing data directory.
 
 use clap::Args;
 use serde_json::json;
@@ -9,7 +9,7 @@ use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use super::join::with_port;
 
-/// What `serve` is given.
+/// Arguments of `holdfast serve`.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
     /// Node options.
@@ -29,7 +29,7 @@ pub struct ServeArgs {
 /// Runs the node until it is stopped.
 ///
 /// # Errors
-/// When there is none, or it fails.
+/// If the configuration is invalid, the data directory is not initialized, or the node fails.
 pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.service {
         return super::service::install(args.node, |_| Origin::Existing, daemon, console);
@@ -37,7 +37,7 @@ pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) ->
     let mut config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     config.node.peers.extend(args.peers.iter().map(|peer| with_port(peer)));
     config.node.hold_upgrade |= args.hold_upgrade;
-    // After a crash the log is read and mended first.
+    // Printed first because log recovery after a crash can be slow.
     console.tell(&format!(
         "starting the node in {}: loading state",
         config.data.display()
@@ -45,12 +45,12 @@ pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) ->
     Ok(daemon.serve(config, &mut |serving| tell(serving, console))?)
 }
 
-/// Says where the node is. The credentials are as they were.
+/// Prints the node's address. Writes credentials only when it completes an interrupted bootstrap.
 fn tell(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
     if serving.operator.is_some() {
-        // The founding was cut short before anybody had the operator's token.
+        // The bootstrap was interrupted before the operator token was saved.
         let mut serving = serving.clone();
-        // More people can read the journal than may add a voter.
+        // Keep the join token out of the systemd journal, whose readers may not be allowed to add a voter.
         serving.join_line.take_if(|_| (console.env)("JOURNAL_STREAM").is_some());
         return announce(&serving, console);
     }

@@ -1,6 +1,4 @@
-//! `--service`: sets a node up and hands it to systemd.
-//!
-//! The node first runs as the service. Running it here and restarting it there could cost a small cluster its quorum.
+//! `--service`: initializes a node and installs it as a systemd unit.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

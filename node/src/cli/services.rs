@@ -27,7 +27,7 @@ Uploads the current directory as `holdfast run` does, and prints the service's U
 127.0.0.1:$PORT. On a terminal it waits until an instance is ready; requests that come earlier wait at the gateway.";
 
 const UPDATE_HELP: &str = "\
-An option that is left out keeps its value. A change to the instances starts a rolling update, which is given up after three \
+An option that is left out keeps its value. A change to the instances starts a rolling update, which halts after three \
 failures; scaling and limits apply at once. Without any option, a failed service tries again.";
 
 /// What to do with services.

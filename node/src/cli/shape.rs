@@ -1,4 +1,4 @@
-//! What a lease consists of, as `lease` and `plan` take it.
+//! Resource and placement flags, shared by the commands that request devices.
 
 use clap::{Arg, Args};
 use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE, PRIORITY_DEFAULT};
@@ -14,7 +14,7 @@ use super::amount;
 use super::error::CliError;
 use super::resource::{self, Devices, Optional};
 
-/// Which devices are wanted, and where.
+/// Requested devices and their placement constraints.
 #[derive(Debug, Clone, Args)]
 pub struct PlaceArgs {
     /// Devices: 8xh100 or H100:8, '1xRTX 4090', '4x(a100|h100)' (in order of preference), 2xany, 2-8xh100 (elastic: as many as are free), 1xa100:40%
@@ -53,10 +53,10 @@ pub struct PlaceArgs {
     /// Require each node's devices to be in one full-bandwidth (NVLink) group.
     #[arg(long)]
     pub same_island: bool,
-    /// Restrict to this device UUID (see `holdfast gpus`); repeatable.
+    /// Restrict to this device UUID (see `holdfast gpu list`); repeatable.
     #[arg(long, value_name = "GPU-UUID")]
     pub device: Vec<DeviceId>,
-    /// Require this node label, such as cooling=liquid (see `holdfast nodes`); repeatable.
+    /// Require this node label, such as cooling=liquid (see `holdfast node list`); repeatable.
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
     /// Workload class; prefers suitable models, cheapest first, and falls back to others.
@@ -70,7 +70,7 @@ pub struct PlaceArgs {
     pub tenant: Option<Name>,
 }
 
-/// What is wanted, where, and in which order.
+/// A lease's resources, placement constraints and priority.
 #[derive(Debug, Clone, Args)]
 #[command(mut_args(allow_no_gpu))]
 pub struct ShapeArgs {
@@ -113,10 +113,10 @@ impl PlaceArgs {
         Optional(alternatives.chain(preferred).cloned().collect())
     }
 
-    /// An order of this shape for `command`, over `length_ms`.
+    /// Builds a lease request that runs `command` for `length_ms`.
     ///
     /// # Errors
-    /// When no accepted model is as fast as is asked.
+    /// If none of the accepted models meets `--fp64`.
     pub fn order(self, length_ms: u64, command: Vec<String>) -> Result<LeaseOrder, CliError> {
         let mut order = LeaseOrder::new(self.devices.count, length_ms, command);
         order.devices_max = self.devices.most;
@@ -159,7 +159,7 @@ impl PlaceArgs {
 }
 
 impl ShapeArgs {
-    /// An order of this shape for `command`, over `length_ms`.
+    /// Builds a lease request that runs `command` for `length_ms`.
     ///
     /// # Errors
     /// As [`PlaceArgs::order`].
@@ -174,7 +174,7 @@ impl ShapeArgs {
     }
 }
 
-/// A model or a zone, and how much it is preferred.
+/// A weighted preference for a model or a zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preference {
     pub(super) zone: bool,
@@ -182,7 +182,7 @@ pub struct Preference {
     pub(super) weight: u16,
 }
 
-/// Reads `9.0`, times ten.
+/// Parses a compute capability into tenths: `9.0` is 90.
 fn capability(text: &str) -> Result<u16, String> {
     let digits = |part: &str, most: usize| {
         let plain = (1..=most).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compute_capabilities_read_as_they_are_written() {
+    fn parses_compute_capabilities() {
         for (text, tenfold) in [("9.0", 90), ("8.6", 86), ("12", 120)] {
             assert_eq!(capability(text), Ok(tenfold));
         }
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn preferences_read_as_they_are_written() {
+    fn parses_preferences() {
         for (text, zone, name, weight) in [
             ("A100=3", false, "a100", 3),
             ("RTX 4090=2", false, "rtx-4090", 2),

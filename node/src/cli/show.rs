@@ -1,4 +1,4 @@
-//! `holdfast leases`, `show`, `release` and `renew`.
+//! `holdfast lease list`, `show`, `delete`, `renew` and `resize`.
 
 use clap::Args;
 use holdfast_base::duration;
@@ -20,7 +20,7 @@ use super::resource::percent;
 use super::which::{self, Located, Which};
 use super::{array, leases, page, release};
 
-/// Which leases.
+/// Filters for listing leases.
 #[derive(Debug, Args)]
 pub struct LeasesArgs {
     /// List ended leases instead of active ones.
@@ -34,18 +34,18 @@ pub struct LeasesArgs {
     pub limit: u32,
 }
 
-/// A lease.
+/// Arguments of a command that takes only a lease.
 #[derive(Debug, Args)]
 pub struct ShowArgs {
-    /// Lease ID, such as lease-12, or the name set with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `--name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
 }
 
-/// A lease and how much more time.
+/// Arguments of `holdfast lease renew`.
 #[derive(Debug, Args)]
 pub struct RenewArgs {
-    /// Lease ID, such as lease-12, or the name set with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `--name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
     /// Time to add, such as 1h.
@@ -53,16 +53,16 @@ pub struct RenewArgs {
     pub more: Span,
 }
 
-/// What becomes of the work, for `--help`.
+/// Help text that explains how a resize affects the workload.
 pub const RESIZE_HELP: &str = "\
 The lease must be elastic, such as 2-8xh100. Once the new size is available, the workload is stopped (SIGTERM, grace
 period, SIGKILL) and resumes from its latest checkpoint, or from scratch if it has none. HOLDFAST_GANG_DEVICES,
 HOLDFAST_LOCAL_DEVICES and HOLDFAST_WORLD_SIZE hold the new size.";
 
-/// An elastic lease and its size.
+/// Arguments of `holdfast lease resize`.
 #[derive(Debug, Args)]
 pub struct ResizeArgs {
-    /// Lease ID, such as lease-12, or the name set with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `--name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
     /// New maximum device count, within the range originally requested.
@@ -72,12 +72,12 @@ pub struct ResizeArgs {
 /// Lists leases.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn leases(args: LeasesArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     leases::list(args.into(), client, console).await
 }
 
-/// Leases, one a row.
+/// Renders leases as a table.
 pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
     let rows = leases.iter().map(|lease| {
         vec![
@@ -110,7 +110,7 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
 /// Shows one lease.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = match args.lease.locate(client).await? {
         Located::Lease(lease) => lease,
@@ -123,20 +123,20 @@ pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) ->
     }
 }
 
-/// Gives a lease back.
+/// Releases a lease.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.locate(client).await?;
     let done = release::request(&lease, client).await?;
     console.show(&done, |_, _| release::message(&lease))
 }
 
-/// Asks for more time.
+/// Extends a lease.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn renew(args: RenewArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
     let order = LeaseRenewal { more_ms: args.more.0 };
@@ -147,10 +147,10 @@ pub async fn renew(args: RenewArgs, client: &Client, console: &mut Console<'_>) 
     console.show(&done, |_, _| format!("{lease} extended by {}", args.more))
 }
 
-/// Gives an elastic lease another size.
+/// Resizes an elastic lease.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn resize(args: ResizeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
     let order = LeaseSize { devices: args.devices };
@@ -166,7 +166,7 @@ pub async fn resize(args: ResizeArgs, client: &Client, console: &mut Console<'_>
     })
 }
 
-/// A unit price or a limit with its currency, not rounded.
+/// Formats a unit price or a limit with its currency, without rounding.
 pub fn money(amount: u64, currency: &str) -> String {
     display::price(amount, currency)
 }
@@ -175,9 +175,9 @@ fn is_over(lease: &LeaseView) -> bool {
     lease.status == "ended"
 }
 
-/// What a lease costs; of one that is not over it says so.
+/// Formats a lease's cost, marked "so far" until the lease ends.
 fn so_far(lease: &LeaseView) -> String {
-    // A node of an earlier version tells what is charged, and no more.
+    // An older node reports only `charged_micros`.
     let amount = display::amount(lease.so_far_micros.max(lease.charged_micros), &lease.currency);
     match is_over(lease) {
         true => amount,
@@ -203,7 +203,7 @@ fn retries(failover: &FailoverView) -> String {
     }
 }
 
-/// Why a lease's workload will be stopped, or was.
+/// Describes when and why the workload will be or was stopped.
 pub(super) fn notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
     let notice = shown.notice.as_ref()?;
     let (when, cause) = (render::when(notice.stop_ms, &console.zone), notice.cause);
@@ -217,7 +217,7 @@ pub(super) fn notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<S
 
 fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 8] {
     let lease = &shown.lease;
-    // The end reason would be `capped` or `released`.
+    // The notice's cause is more specific than the end reason, which would be `capped` or `released`.
     let status = match shown.notice.as_ref().filter(|_| lease.end_reason.is_some()) {
         Some(notice) => format!("{} ({})", lease.status, word(&notice.cause)),
         None => status(lease),
@@ -404,7 +404,7 @@ fn asked(lease: &LeaseView) -> String {
 }
 
 fn places(lease: &LeaseView) -> String {
-    // What it had to leave is still known, and not where it is.
+    // An evicted lease still lists its previous placement, where it no longer runs.
     let has_left = match lease.devices_min {
         0 => lease.status == "migrating",
         _ => lease.devices == 0,

@@ -171,7 +171,7 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
     if args.all && !args.yes {
         if !console.is_terminal {
             return Err(CliError::Usage(
-                "--all deletes checkpoints and outputs for good; confirm with --yes".to_owned(),
+                "--all permanently deletes checkpoints and outputs; confirm with --yes".to_owned(),
             ));
         }
         if !console.ask("delete the checkpoints, outputs, uploads and scratch of every ended lease?")? {

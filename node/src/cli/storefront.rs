@@ -1,4 +1,4 @@
-//! `holdfast storefront`: what strangers see, and who may sign up.
+//! `holdfast storefront`: configures the public pages and the sign-up policy.
 
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_client::Client;

@@ -1,7 +1,7 @@
-//! `holdfast subscribe`: reads events under a name that the cluster keeps, with how far the reader has come.
+//! `holdfast subscription`: durable, named cursors into the event stream.
 //!
-//! Owns the making, reading, listing and removing of durable subscriptions. The one rule: an event is acknowledged after it was written,
-//! so a reader that is started again, here or elsewhere, is told every event at least once.
+//! An event is acknowledged only after it has been printed, so delivery is at least once, even if the reader restarts
+//! on another machine.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -27,16 +27,17 @@ use super::event::{FilterArgs, Labels, print};
 use super::interrupt::interrupted;
 use super::render;
 
-/// Events of one page.
+/// Events per page.
 const PAGE: usize = 1_000;
-/// Time between two acknowledgements: each is an entry of the log.
+/// Minimum interval between acknowledgements, because each costs a Raft log entry.
 const ACKNOWLEDGE_EVERY: Duration = Duration::from_secs(1);
-/// Entries without an event for the reader that are worth an acknowledgement: far fewer than are ever compacted at once.
+/// The cursor is acknowledged after this many log entries without a matching event, so that it stays ahead of
+/// compaction, which removes far more at once.
 const PASSED_ENTRIES: u64 = 4_096;
-/// Patience for the last acknowledgement; what is not acknowledged is told again.
+/// Timeout of the acknowledgement on exit. Unacknowledged events are redelivered.
 const LAST_WORD: Duration = Duration::from_secs(3);
 
-/// Which subscription, and what it is about when it is new.
+/// Arguments of `holdfast subscription follow` and `create`.
 #[derive(Debug, Args)]
 pub struct SubscribeArgs {
     /// Subscription name; created on first use, then resumed after the last acknowledged event.
@@ -47,7 +48,7 @@ pub struct SubscribeArgs {
     /// Print and acknowledge pending events, then exit.
     #[arg(long)]
     pub once: bool,
-    /// Do not acknowledge automatically; use `holdfast acknowledge`.
+    /// Do not acknowledge automatically; use `holdfast subscription acknowledge`.
     #[arg(long)]
     pub no_acknowledge: bool,
     /// Owning tenant, if not your own (operators only).
@@ -58,7 +59,7 @@ pub struct SubscribeArgs {
     pub filter: FilterArgs,
 }
 
-/// Which subscription.
+/// Arguments of `holdfast subscription delete`.
 #[derive(Debug, Args)]
 pub struct UnsubscribeArgs {
     /// Subscription name.
@@ -68,7 +69,7 @@ pub struct UnsubscribeArgs {
     pub owner: Option<Name>,
 }
 
-/// How far a reader has come.
+/// Arguments of `holdfast subscription acknowledge`.
 #[derive(Debug, Args)]
 pub struct AcknowledgeArgs {
     /// Subscription name.
@@ -83,7 +84,7 @@ pub struct AcknowledgeArgs {
 /// Reads a subscription's events, and acknowledges them.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn subscribe(args: SubscribeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let labels = Labels::fetch(client).await;
     let view = open(&args, &labels, client).await?;
@@ -95,12 +96,12 @@ pub async fn subscribe(args: SubscribeArgs, client: &Client, console: &mut Conso
         true => read_page_by_page(&args, &labels, &mut acks, client, console).await,
         false => read_for_ever(&args, &labels, &mut acks, client, console).await,
     };
-    // Also after a failure: what was written need not be told again.
+    // Acknowledge even after a failure, so that printed events are not redelivered.
     let finished = acks.finish().await;
     match read {
         Err(CliError::Interrupted { exit_code, .. }) => {
             let goes_on = format!(
-                "stopped; `holdfast subscribe {}` resumes after {}",
+                "stopped; `holdfast subscription follow {}` resumes after {}",
                 args.name, acks.done
             );
             finished?;
@@ -128,7 +129,7 @@ pub(super) async fn create(args: &SubscribeArgs, console: &mut Console<'_>) -> R
     })
 }
 
-/// The subscription, which is made when there is none.
+/// Returns the subscription, creating it if needed. Fails if it exists with different filters.
 async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<SubscriptionView, CliError> {
     let wanted = args.filter.filter(labels)?;
     let place = path(&args.name, args.owner.as_ref(), "");
@@ -136,8 +137,8 @@ async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<
         Ok(found) if wanted == EventFilter::default() || wanted == found.body.filter => return Ok(found.body),
         Ok(_) => {
             return Err(CliError::Usage(format!(
-                "subscription {0} has different filters (see `holdfast subscriptions`); omit the filters, \
-                 use another name, or run `holdfast unsubscribe {0}` first",
+                "subscription {0} has different filters (see `holdfast subscription list`); omit the filters, \
+                 use another name, or run `holdfast subscription delete {0}` first",
                 args.name
             )));
         }
@@ -150,10 +151,10 @@ async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<
     Ok(client.get::<SubscriptionView>(&place).await?.body)
 }
 
-/// The order for a new subscription.
+/// Builds the request that creates a subscription.
 ///
 /// # Errors
-/// When a node has no such label, or a type is not written like one.
+/// If the filter names an unknown node or a malformed event type.
 pub fn order(name: Name, from: String, filter: &FilterArgs, labels: &Labels) -> Result<SubscriptionOrder, CliError> {
     let wanted = filter.filter(labels)?;
     Ok(SubscriptionOrder {
@@ -176,7 +177,7 @@ fn path(name: &Name, owner: Option<&Name>, rest: &str) -> String {
     format!("/v1/subscriptions/{}{rest}{}", segment(name.as_str()), of(owner))
 }
 
-/// The end of an address that names an owner.
+/// Returns the `?owner=` query string, which is empty without an owner.
 pub fn of(owner: Option<&Name>) -> String {
     owner.map_or(String::new(), |owner| format!("?owner={}", segment(owner.as_str())))
 }
@@ -249,19 +250,19 @@ async fn read_page_by_page(
     }
 }
 
-/// Acknowledgements on their way, while events go on being read.
+/// Sends batched acknowledgements, one at a time, without blocking the reader.
 struct Acks<'a> {
     client: &'a Client,
     path: String,
-    /// Acknowledged.
+    /// The last position that the cluster has confirmed.
     done: Cursor,
-    /// Written, or passed over.
+    /// The last position that was printed or skipped.
     seen: Cursor,
-    /// What was seen is worth an acknowledgement.
+    /// Whether there is enough progress to acknowledge.
     due: bool,
-    /// The reader's reader acknowledges.
+    /// Set by `--no-acknowledge`: the consumer of the output acknowledges instead.
     asleep: bool,
-    /// Until the next acknowledgement may leave.
+    /// Elapses when the next acknowledgement may be sent.
     rest: Pin<Box<Sleep>>,
     flying: Option<Flying<'a>>,
 }
@@ -292,7 +293,7 @@ impl<'a> Acks<'a> {
         self.due |= self.seen.index.saturating_sub(self.done.index) >= PASSED_ENTRIES;
     }
 
-    /// Waits until an acknowledgement has come to something; a call that is dropped loses nothing.
+    /// Waits until an acknowledgement is due, sends it and handles the response. Cancel safe.
     async fn step(&mut self) -> Result<(), CliError> {
         if self.flying.is_none() {
             if !self.due || self.asleep {
@@ -316,17 +317,17 @@ impl<'a> Acks<'a> {
         self.rest = Box::pin(sleep(ACKNOWLEDGE_EVERY));
         match result {
             Ok(()) => self.done = self.done.max(through),
-            // Another reader of the same name is further.
+            // Another reader of this subscription is ahead.
             Err(ClientError::Refused { problem })
                 if matches!(problem.rejection, Some(Rejection::AcknowledgedBeyond { .. })) => {}
             Err(error @ ClientError::Refused { .. }) => return Err(error.into()),
-            // Nobody leads, or nobody answers: the next one says more.
+            // No leader or no response. Acknowledgements are cumulative, so the next one covers this one.
             Err(_) => self.due = true,
         }
         Ok(())
     }
 
-    /// Says the last word, if there is time.
+    /// Sends any outstanding acknowledgement, waiting at most [`LAST_WORD`].
     async fn finish(&mut self) -> Result<(), CliError> {
         let all = async {
             while self.flying.is_some() || (self.due && !self.asleep) {
@@ -346,10 +347,10 @@ fn acknowledge_at(client: &Client, path: String, through: Cursor) -> Flying<'_> 
     })
 }
 
-/// Acknowledges by hand.
+/// Acknowledges events through the given position.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn acknowledge(args: AcknowledgeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let said = Acknowledgement { through: args.through };
     let cursor = path(&args.name, args.owner.as_ref(), "/cursor");
@@ -359,10 +360,10 @@ pub async fn acknowledge(args: AcknowledgeArgs, client: &Client, console: &mut C
     })
 }
 
-/// Forgets a subscription.
+/// Deletes a subscription.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn unsubscribe(args: UnsubscribeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let place = path(&args.name, args.owner.as_ref(), "");
     let done: Applied = client
@@ -375,7 +376,7 @@ pub async fn unsubscribe(args: UnsubscribeArgs, client: &Client, console: &mut C
 /// Lists subscriptions.
 ///
 /// # Errors
-/// When the cluster cannot be asked.
+/// If the cluster is unreachable or rejects the request.
 pub async fn subscriptions(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let list: SubscriptionList = client.get("/v1/subscriptions").await?.body;
     console.show(&list, |console, list| {
@@ -401,7 +402,7 @@ pub async fn subscriptions(client: &Client, console: &mut Console<'_>) -> Result
     })
 }
 
-/// A filter in words.
+/// Formats an event filter for display.
 pub fn about(filter: &EventFilter) -> String {
     let topics: Vec<&str> = filter.topics.iter().map(|topic| topic.name()).collect();
     let types: Vec<&str> = filter.types.iter().map(Name::as_str).collect();

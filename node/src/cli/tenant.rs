@@ -1,4 +1,4 @@
-//! `holdfast tenant`: makes and lists tenants.
+//! `holdfast tenant`: manages tenants, their quotas and their limits.
 
 use clap::{Args, Subcommand};
 use holdfast_client::history::allowance;
@@ -18,7 +18,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::{amount, render};
 
-/// What to do with tenants.
+/// Subcommands of `holdfast tenant`.
 #[derive(Debug, Subcommand)]
 pub enum TenantCommand {
     /// Create a tenant, or update its quotas or trust; omitted settings are unchanged.
@@ -48,7 +48,6 @@ pub enum TenantCommand {
     Account(AccountCommand),
 }
 
-/// How limits count, for `--help`.
 const LIMIT_HELP: &str = "\
 A waiting lease counts at its lowest possible cost, and against a model's limit only if it names that model alone.
 A placed lease counts as allocated. A request is rejected if the limits leave nothing that it accepts; an accepted lease
@@ -56,7 +55,7 @@ that would exceed a limit when scheduled keeps waiting. Lowering a limit does no
 
 Example: holdfast tenant limit blue --model h100=8 --model a100=any --per-hour 60";
 
-/// A tenant and its limits.
+/// Arguments of `holdfast tenant limit`.
 #[derive(Debug, Args)]
 pub struct LimitArgs {
     /// Tenant name.
@@ -72,7 +71,7 @@ pub struct LimitArgs {
     pub priority: Option<Rank>,
 }
 
-/// A bound on priority, or none.
+/// A maximum lease priority; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rank(Option<u8>);
 
@@ -86,7 +85,7 @@ fn rank(text: &str) -> Result<Rank, String> {
     }
 }
 
-/// A bound on money, or none.
+/// A maximum hourly cost, in millionths of the currency; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Spend(Option<u64>);
 
@@ -104,7 +103,7 @@ fn model_limit(text: &str) -> Result<(Name, Most), String> {
     Ok((model, most(count).map_err(|_| wrong())?))
 }
 
-/// A bound on devices, or none.
+/// A maximum device count; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Most(Option<u32>);
 
@@ -126,10 +125,10 @@ fn storage(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Does it.
+/// Runs a `holdfast tenant` subcommand.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
         TenantCommand::Set {
@@ -216,7 +215,7 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
     })
 }
 
-/// What its leases have, and what those that wait ask for: its quota counts both.
+/// Formats the devices that a tenant has allocated and queued. Both count towards its quota.
 fn has(tenant: &TenantView) -> String {
     match tenant.devices_held.saturating_sub(tenant.devices) {
         0 => tenant.devices.to_string(),
@@ -224,7 +223,7 @@ fn has(tenant: &TenantView) -> String {
     }
 }
 
-/// What bounds a tenant beyond its number of devices, and what it has of that.
+/// Formats a tenant's limits other than its device quota, with the current usage.
 fn limits(tenant: &TenantView, currency: &str) -> String {
     let rate = |micros| display::exact(micros, currency);
     let models = tenant
@@ -254,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_read_as_they_are_written() {
+    fn parses_limits() {
         for (text, model, count) in [
             ("h100=8", "h100", Some(8)),
             ("H100=any", "h100", None),

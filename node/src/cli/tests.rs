@@ -1,6 +1,6 @@
-//! The command line against a node's interface: what it prints, where, and what it ends with.
+//! Runs the CLI against an in-process HTTP API and checks its stdout, stderr and exit codes.
 
-// Tables of cases are long; cutting them would hide what they cover.
+// Splitting the long case tables would obscure what they cover.
 #![allow(clippy::unwrap_used, clippy::too_many_lines)]
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ mod lists;
 mod placing;
 mod pricing;
 
-/// A command line that runs no node.
+/// A daemon that fails every attempt to start a node.
 struct NoDaemon;
 
 impl Daemon for NoDaemon {
@@ -53,7 +53,7 @@ impl Daemon for NoDaemon {
         Err(refusal())
     }
     fn demo(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {
-        // Its flags are the real one's; none of these runs anything.
+        // Use the real flag parser. The tests pass only invalid arguments, so nothing runs.
         crate::boot::RealDaemon.demo(arguments, json)
     }
     fn bench(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {
@@ -63,12 +63,12 @@ impl Daemon for NoDaemon {
 
 fn refusal() -> DaemonError {
     DaemonError {
-        reason: "the data folder is in use".to_owned(),
+        reason: "the data directory is in use".to_owned(),
         exit_code: code::REFUSED,
     }
 }
 
-/// What a command ended with.
+/// A command's exit code, stdout and stderr.
 #[derive(Debug)]
 struct Ended {
     code: u8,
@@ -82,7 +82,7 @@ impl Ended {
     }
 }
 
-/// A person at a terminal, or a program that pipes.
+/// A caller of the CLI, either interactive or a script.
 #[derive(Clone)]
 struct Person {
     env: BTreeMap<String, String>,
@@ -146,7 +146,7 @@ impl Person {
         }
     }
 
-    /// Runs a command beside the world, which lives on this test's runtime.
+    /// Runs a command on a blocking thread, so that the test's runtime keeps serving the API.
     async fn run(&self, line: &str) -> Ended {
         let (person, line) = (self.clone(), line.to_owned());
         tokio::task::spawn_blocking(move || person.runs(&line)).await.unwrap()
@@ -160,7 +160,7 @@ async fn operator() -> (Arc<World>, Person) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_failure_has_the_exit_code_of_its_class_and_is_json_when_asked_for() {
+async fn errors_have_their_exit_code_in_text_and_json() {
     let (world, person) = operator().await;
     let free = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
@@ -279,7 +279,7 @@ async fn every_failure_has_the_exit_code_of_its_class_and_is_json_when_asked_for
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_priced_agreed_to_followed_and_ends_with_the_exit_code_of_its_work() {
+async fn an_attached_lease_confirms_its_price_and_exits_with_the_workloads_code() {
     for wanted in [0, 1, 3] {
         let (world, mut person) = operator().await;
         person.is_terminal = true;
@@ -314,7 +314,7 @@ async fn a_lease_is_priced_agreed_to_followed_and_ends_with_the_exit_code_of_its
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_says_no_to_the_price_leases_nothing() {
+async fn declining_the_price_creates_no_lease() {
     let (world, mut person) = operator().await;
     person.is_terminal = true;
     for answer in ["n\n", "\n", "", "yess\n", "maybe\nno\n"] {
@@ -331,7 +331,7 @@ async fn whoever_says_no_to_the_price_leases_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_print_what_a_person_reads_and_what_a_program_parses() {
+async fn commands_print_text_and_json() {
     let (world, person) = operator().await;
     let accepted = person.run("lease 1xh100 --for 1h --yes --detach -- sh -c true").await;
     assert_eq!(accepted.code, code::DONE, "{accepted:?}");
@@ -380,7 +380,7 @@ async fn commands_print_what_a_person_reads_and_what_a_program_parses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cluster_is_shown_as_it_was_after_any_entry() {
+async fn at_shows_the_state_at_a_past_log_index() {
     let (world, person) = operator().await;
     let asked = person.run("lease 1xh100 --for 1m --yes --detach -- true").await;
     assert_eq!(asked.code, code::DONE, "{asked:?}");
@@ -400,7 +400,7 @@ async fn the_cluster_is_shown_as_it_was_after_any_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_a_read_says_so_soon_and_what_one_node_knows_is_there_for_the_asking() {
+async fn without_a_leader_only_stale_reads_succeed() {
     let (world, person) = operator().await;
     world.leaderless.store(true, std::sync::atomic::Ordering::SeqCst);
     let told = person.run("nodes").await;
@@ -425,7 +425,7 @@ async fn without_a_leader_a_read_says_so_soon_and_what_one_node_knows_is_there_f
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_named_by_its_id_or_by_its_label() {
+async fn a_lease_is_found_by_id_or_name() {
     let (world, person) = operator().await;
     let order = "lease 1xh100 --for 1h --yes --detach --name training -- sh -c";
     let words = order
@@ -456,7 +456,7 @@ async fn a_lease_is_named_by_its_id_or_by_its_label() {
     assert!(why.out.contains("2.50 USD per hour"), "{why:?}");
     let unknown = person.run("show nothing").await;
     assert_eq!(unknown.code, code::REFUSED, "{unknown:?}");
-    // What two live leases are called names neither.
+    // A name shared by two live leases is ambiguous.
     person
         .run("lease 1xh100 --for 1h --yes --detach --name training -- true")
         .await;
@@ -469,7 +469,7 @@ async fn a_lease_is_named_by_its_id_or_by_its_label() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
+async fn a_reservation_is_quoted_claimed_and_cancelled() {
     let (world, mut person) = operator().await;
     let early = person.run("reserve 2xh100 --for 4h --yes").await;
     assert!(early.err.contains("requires cluster version 4"), "{early:?}");
@@ -494,7 +494,7 @@ async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
     assert_eq!(refused.code, code::REFUSED, "{refused:?}");
     assert!(
         refused.err.contains("at most 6 are; all of them from"),
-        "what would fit is told: {refused:?}"
+        "the error should report what would fit: {refused:?}"
     );
     let claim = format!("lease 2xh100 --reservation {id} --for 1h --yes --detach -- true");
     let lease = person.run(&claim).await.out.trim().to_owned();
@@ -515,7 +515,7 @@ async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_and_tenants_keep_what_was_said_of_them() {
+async fn tokens_and_tenants_keep_their_settings() {
     let (_world, person) = operator().await;
     let noted = person.run("token create -m rack7").await;
     assert_eq!(noted.code, code::USAGE, "{noted:?}");
@@ -551,7 +551,7 @@ async fn tokens_and_tenants_keep_what_was_said_of_them() {
     assert_eq!(person.run("tenant set blue --devices many").await.code, code::USAGE);
 }
 
-/// Somebody who has read enough.
+/// A pipe whose reader has exited, as after `| head`.
 struct Gone;
 
 impl std::io::Write for Gone {
@@ -564,7 +564,7 @@ impl std::io::Write for Gone {
 }
 
 #[test]
-fn whoever_stops_reading_is_told_nothing() {
+fn a_broken_pipe_exits_silently() {
     let mut err = Vec::new();
     let code = run(
         ["holdfast", "completions", "bash"].map(OsString::from).to_vec(),
@@ -588,7 +588,7 @@ fn whoever_stops_reading_is_told_nothing() {
 }
 
 #[test]
-fn help_names_every_exit_code_and_completions_are_made() {
+fn help_lists_every_exit_code_and_completions_are_generated() {
     let world = Person {
         env: BTreeMap::new(),
         types: String::new(),
@@ -622,7 +622,7 @@ fn help_names_every_exit_code_and_completions_are_made() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_command_prints_the_secret_of_its_bearer() {
+async fn no_command_prints_the_callers_token() {
     let (world, person) = operator().await;
     let text = shown(&world.operator);
     let secret = text.rsplit('.').next().unwrap();
@@ -645,7 +645,7 @@ async fn no_command_prints_the_secret_of_its_bearer() {
 }
 
 #[test]
-fn credentials_are_read_by_their_owner_alone_and_overridden_by_the_environment() {
+fn credentials_are_owner_only_and_overridden_by_the_environment() {
     use std::os::unix::fs::PermissionsExt;
 
     use holdfast_base::identity::ca::Authority;
@@ -702,7 +702,7 @@ fn credentials_are_read_by_their_owner_alone_and_overridden_by_the_environment()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_subscription_prints_each_event_once_while_its_reader_writes_what_it_is_told() {
+async fn a_subscription_redelivers_only_unacknowledged_events() {
     let (world, person) = operator().await;
     for level in [2, 3] {
         world.say(Command::RaiseMachineLevel { level });

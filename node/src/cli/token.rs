@@ -1,4 +1,4 @@
-//! `holdfast token`: makes, lists and revokes tokens.
+//! `holdfast token`: creates, lists and revokes tokens.
 
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_base::duration;
@@ -18,7 +18,7 @@ use super::error::CliError;
 use super::init::JOIN_HINT;
 use super::render;
 
-/// What to do with tokens.
+/// Subcommands of `holdfast token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// Create a join token (default), or an access token with --role operator, tenant, subscriber, read-only or metrics.
@@ -26,7 +26,7 @@ pub enum TokenCommand {
     /// Prints only the token, or for a join token the join command, on standard output. A tenant can create tenant, read-only
     /// and subscriber tokens for itself.
     Create(CreateArgs),
-    /// List tokens; for a tenant, those that its token or its person created.
+    /// List tokens; a tenant sees those created by its token or by the same user.
     List,
     /// Revoke a token.
     Revoke {
@@ -35,7 +35,7 @@ pub enum TokenCommand {
     },
 }
 
-/// What a token is made with.
+/// Arguments of `holdfast token create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     /// Role: replica, worker or witness for a join token; operator, tenant, subscriber, read-only or metrics for an access token.
@@ -58,7 +58,7 @@ pub struct CreateArgs {
     pub uses: Option<u32>,
 }
 
-/// Every role that a token can have.
+/// The role of a join token or an access token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleWord {
     /// Node with devices that is eligible to vote.
@@ -116,7 +116,7 @@ impl CreateArgs {
         if !self.note.is_empty() {
             return Err(CliError::Usage(
                 "a join token is short-lived and cannot have a note; name the node with `holdfast join \
-                 --name`, or use `holdfast note`"
+                 --name`, or use `holdfast event create`"
                     .to_owned(),
             ));
         }
@@ -152,10 +152,10 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
     Ok(())
 }
 
-/// Does it.
+/// Runs a `holdfast token` subcommand.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn token(command: TokenCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
         TokenCommand::Create(args) => create(args, client, console).await,
@@ -198,7 +198,7 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                 .await;
             match revoked {
                 Ok(done) => console.show(&done.body, |_, _| format!("token {token} revoked")),
-                // What was wanted is so already: nothing is refused to whoever asks again.
+                // Revocation is idempotent.
                 Err(ClientError::Refused { problem })
                     if problem.rejection == Some(Rejection::TokenRevoked { token }) && problem.index.is_some() =>
                 {

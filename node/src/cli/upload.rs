@@ -32,7 +32,7 @@ type Places<'a> = BTreeMap<Chunk, (&'a Path, u64)>;
 const IGNORE_FILE: &str = ".holdfastignore";
 /// Bytes in one request: enough to amortize its fsync, and few enough for a slow uplink to send them in time.
 const BATCH_BYTES: usize = CHUNKS_BYTES_MAX / 4;
-/// The node holds chunks for ten minutes after it was last told of them.
+/// Must stay below the ten minutes for which a node keeps chunks after a request last listed them.
 const ROUND_MS: u64 = 5 * 60_000;
 
 #[derive(Debug, Default)]

@@ -37,7 +37,7 @@ pub struct CreateArgs {
     mirror: MirrorFlags,
 }
 
-/// What to do with a workspace or a volume.
+/// Subcommands shared by workspaces and volumes.
 #[derive(Debug, Subcommand)]
 pub enum Shared {
     /// List them with their state and size.
@@ -73,7 +73,7 @@ pub enum Shared {
     Mirror(MirrorArgs),
     /// Delete one earlier snapshot or all of them, to free storage.
     DeleteSnapshot {
-        /// Whose snapshots.
+        /// The workspace or volume.
         #[command(flatten)]
         of: DeleteArgs,
         /// Snapshot ID.
@@ -156,10 +156,10 @@ impl DeleteArgs {
     async fn send(&self, path: &str, what: &str, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
         if !self.yes && !console.is_terminal {
             return Err(CliError::Usage(format!(
-                "this deletes {what} for good; confirm with --yes"
+                "this permanently deletes {what}; confirm with --yes"
             )));
         }
-        if !self.yes && !console.ask(&format!("delete {what} for good?"))? {
+        if !self.yes && !console.ask(&format!("permanently delete {what}?"))? {
             return Err(CliError::Declined);
         }
         let done: Applied = client.command(Method::DELETE, path, &()).await?.body;

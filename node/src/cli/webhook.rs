@@ -1,7 +1,6 @@
-//! `holdfast webhook`: has the cluster post events to a URL.
+//! `holdfast webhook`: manages webhooks, which post events to a URL.
 //!
-//! Owns the making, testing and looking after of webhooks. The one rule: a signing secret is printed once, by
-//! `add` or `rotate`.
+//! A signing secret is printed only once, by `create` or `rotate`.
 
 use std::time::Duration;
 
@@ -23,12 +22,11 @@ use super::event::{FilterArgs, Labels};
 use super::render;
 use super::subscribe::{about, of, order};
 
-/// Longest wait for a receiver to take a test: it has 15 s for one event.
+/// Timeout for the delivery of a test event. It exceeds the 15 s that a receiver has to respond.
 const TEST_WITHIN: Duration = Duration::from_secs(20);
-/// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// What to do with webhooks.
+/// Subcommands of `holdfast webhook`.
 #[derive(Debug, Subcommand)]
 pub enum WebhookCommand {
     /// Create a webhook and print its signing secret once.
@@ -51,7 +49,7 @@ pub enum WebhookCommand {
     Retry(WhichArgs),
 }
 
-/// A new webhook.
+/// Arguments of `holdfast webhook create`.
 #[derive(Debug, Args)]
 pub struct AddArgs {
     /// Receiver URL, such as `https://HOST/PATH`.
@@ -70,7 +68,7 @@ pub struct AddArgs {
     pub filter: FilterArgs,
 }
 
-/// Which webhook.
+/// Arguments that identify a webhook.
 #[derive(Debug, Args)]
 pub struct WhichArgs {
     /// Webhook name.
@@ -80,7 +78,7 @@ pub struct WhichArgs {
     pub owner: Option<Name>,
 }
 
-/// A rotation.
+/// Arguments of `holdfast webhook rotate`.
 #[derive(Debug, Args)]
 pub struct RotateArgs {
     #[command(flatten)]
@@ -100,10 +98,10 @@ impl WhichArgs {
     }
 }
 
-/// Does it.
+/// Runs a `holdfast webhook` subcommand.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no, or a receiver does not take a test.
+/// If the request fails, or the receiver does not accept a test event.
 pub async fn webhook(command: WebhookCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let nothing = serde_json::json!({});
     match command {
@@ -144,12 +142,12 @@ async fn add(args: AddArgs, client: &Client, console: &mut Console<'_>) -> Resul
         Some(name) => name,
         None => name_of(&args.url)?,
     };
-    let made = WebhookOrder {
+    let request = WebhookOrder {
         url: args.url,
         subscription: order(name, args.from, &args.filter, &labels)?,
     };
     let path = format!("/v1/webhooks{}", of(args.owner.as_ref()));
-    let made: WebhookMade = client.command(Method::POST, &path, &made).await?.body;
+    let made: WebhookMade = client.command(Method::POST, &path, &request).await?.body;
     console.show(&made, |_, made| made.secret.clone())?;
     console.tell(&format!(
         "# webhook {}: signing secret; it is not shown again",
@@ -159,7 +157,7 @@ async fn add(args: AddArgs, client: &Client, console: &mut Console<'_>) -> Resul
     Ok(())
 }
 
-/// A name made of a URL's host: `hooks.example:8443` becomes `hooks-example`.
+/// Derives a name from a URL's host: `hooks.example:8443` becomes `hooks-example`.
 fn name_of(url: &str) -> Result<Name, CliError> {
     let host = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned));
     let plain = |c: char| {
@@ -208,7 +206,7 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
             }
             match (view.status.as_str(), &view.waiting) {
                 ("delivering", _) => {}
-                // Being tried now.
+                // An attempt is in flight.
                 ("retrying", Some(waiting)) if waiting.next_ms.is_none() => {}
                 ("retrying", Some(waiting)) => {
                     return Err(CliError::NotTaken(format!(
@@ -225,10 +223,10 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
     timeout(TEST_WITHIN, looking).await.unwrap_or_else(|_| Err(late()))
 }
 
-/// What a status means that is not the receiver's doing.
+/// Explains a status that suspends delivery. Empty for any other status.
 fn hindered(status: &str) -> &'static str {
     match status {
-        "gone" => "delivery suspended: the receiver answered 410 Gone; `holdfast webhook retry` resumes it",
+        "gone" => "delivery suspended: the receiver returned 410 Gone; `holdfast webhook retry` resumes it",
         "token-ended" => {
             "delivery suspended: the webhook's token was revoked or has expired; `holdfast webhook rotate` binds it to yours"
         }

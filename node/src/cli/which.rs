@@ -1,6 +1,6 @@
-//! Which lease is meant: by its id, or by the label that it was given with `lease --name`.
+//! Resolves a lease argument: an ID, a name set with `--name`, or a task of an array.
 //!
-//! Used by every command about one lease. The one rule: a label that several live leases bear names none of them.
+//! A name shared by several live leases is rejected as ambiguous.
 
 pub(super) mod task_flag;
 
@@ -22,16 +22,16 @@ const PAGE_MAX: usize = 1_000;
 /// IDs that the error for an ambiguous name lists.
 const IDS_SHOWN: usize = 10;
 
-/// A lease as a person names it.
+/// An unresolved reference to a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Which {
-    /// By its id.
+    /// A lease ID.
     Id(LeaseId),
-    /// By its label.
+    /// The name of a lease, a workspace or a task.
     Label(Name),
 }
 
-/// What a name refers to.
+/// The lease or task that a [`Which`] resolves to.
 pub(super) enum Located {
     /// A lease or a whole array.
     Lease(LeaseId),
@@ -79,7 +79,7 @@ impl fmt::Display for Which {
 /// Parses an ID, a name or a task. A bare number is an ID, and `lease-12x` is a mistyped one.
 ///
 /// # Errors
-/// When it is neither.
+/// If the text is none of these.
 pub fn parse(text: &str) -> Result<Which, String> {
     // `lr_3` stays a name, because a lease may have it.
     parse_lease(text).or_else(|error| {
@@ -103,7 +103,7 @@ fn parse_lease(text: &str) -> Result<Which, String> {
     };
     if is_id_of("reservation-") {
         return Err(
-            "expected a lease, not a reservation; for reservation charges, see `holdfast events --type reservation-charged`"
+            "expected a lease, not a reservation; for reservation charges, see `holdfast event list --type reservation-charged`"
                 .to_owned(),
         );
     }
@@ -129,10 +129,11 @@ impl Which {
         parse_lease(array).ok().zip(index.parse().ok())
     }
 
-    /// The lease's id. A name is looked for among the caller's workspaces, then live leases, then ended ones, the newest first.
+    /// Resolves the lease ID. A name is looked up among the caller's workspaces, then live leases, then ended ones,
+    /// newest first.
     ///
     /// # Errors
-    /// When the cluster cannot be asked, or the label names no lease, or several.
+    /// If a request fails, or the name is unknown or ambiguous.
     pub async fn find(&self, client: &Client) -> Result<LeaseId, CliError> {
         self.locate(client).await?.lease()
     }
@@ -188,7 +189,7 @@ impl Which {
         own.map(|own| Located::Lease(own.id)).ok_or_else(|| {
             let scope = tenant.map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
             CliError::LeaseUnknown(format!(
-                "no lease named {label}{scope}; see `holdfast leases`, `holdfast workspace list` or `holdfast volume list`"
+                "no lease named {label}{scope}; see `holdfast lease list`, `holdfast workspace list` or `holdfast volume list`"
             ))
         })
     }
@@ -265,7 +266,7 @@ pub(super) fn matches(
     ended: bool,
 ) -> Result<(Vec<LeaseView>, Option<String>), CliError> {
     let mut leases = page.list.leases;
-    // A live lease beyond such a page may have the name too, so no answer is safe.
+    // An older node may have truncated the list, hiding another live lease with this name.
     if page.total.is_none() && leases.len() >= PAGE_MAX && !ended {
         return Err(CliError::LeaseUnknown(format!(
             "the node runs a version that cannot look up {label} among {PAGE_MAX} or more leases; specify the lease by ID"

@@ -1,4 +1,4 @@
-//! `holdfast why`: what happened to a lease, in words, and what keeps it if it waits.
+//! `holdfast why`: prints a lease's history and, if it is queued, the reason.
 
 use clap::Args;
 use holdfast_client::Client;
@@ -14,10 +14,10 @@ use super::error::CliError;
 use super::which::{self, Located, Which};
 use super::{array, plan, render, show};
 
-/// Which lease.
+/// Arguments of `holdfast why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// Lease ID, such as lease-12, or the name set with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `--name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
 }
@@ -48,10 +48,10 @@ fn outages(console: &Console<'_>, outages: &[OutageView], months: &[SlaRow]) -> 
     listed.chain(totals).collect()
 }
 
-/// Tells the history of a lease.
+/// Prints a lease's history, outages and current state.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// If the cluster is unreachable or rejects the request.
 pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = match args.lease.locate(client).await? {
         Located::Task(array, task) if task.lease.is_none() => {
@@ -114,7 +114,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
     if let Some(text) = shown.and_then(|shown| impending(console, &shown)) {
         return console.print(&format!("now: {text}\n"));
     }
-    // Only a lease that waits has more to tell, and only a node that knows how to.
+    // Only a queued lease has a preview, and older nodes lack the endpoint, so errors are ignored.
     match client.get::<Preview>(&format!("/v1/leases/{lease}/preview")).await {
         Ok(preview) => console.print(&format!("now: {}", plan::told(console, &preview.body))),
         Err(_) => Ok(()),

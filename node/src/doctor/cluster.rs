@@ -88,7 +88,7 @@ fn evaluate(nodes: &[(String, Result<Response, String>)]) -> Vec<Check> {
         Ok(response) if response.is_ready => Check::ok("cluster", format!("{address} is ready")),
         Ok(_) => problem(
             format!("{address} is reachable but has no quorum"),
-            "start a majority of the voters, and open the UDP ports between the nodes",
+            "start a quorum of voters, and open the UDP ports between the nodes",
         ),
         Err(error) => problem(
             format!("{address} is unreachable: {error}"),

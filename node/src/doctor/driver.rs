@@ -57,7 +57,7 @@ pub(crate) fn checks(view: &View, has_pci_gpu: bool) -> Vec<Check> {
 /// Physical GPUs by index.
 pub(super) type Gpus<'a> = BTreeMap<u32, &'a Discovered>;
 
-/// Groups GPUs by what is said of them, as in `GPU 0, 1: 18 up; GPU 2: 17 up`.
+/// Groups GPUs with the same text, as in `GPU 0, 1: 18 up; GPU 2: 17 up`.
 pub(super) fn describe(gpus: &Gpus<'_>, text_of: impl Fn(&Discovered) -> Option<String>) -> Option<String> {
     let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (index, text) in gpus.iter().filter_map(|(index, found)| Some((index, text_of(found)?))) {

@@ -1,6 +1,6 @@
-//! Real node processes on loopback, asked through the command line as people ask it.
+//! End-to-end tests that drive real node processes on loopback through the CLI.
 //!
-//! Nothing here sleeps to be safe; every wait is for something that is read from the cluster, with a generous bound.
+//! Waits poll the cluster for a condition, with a generous timeout.
 
 mod doctor;
 mod edges;
@@ -37,7 +37,7 @@ async fn cluster(nodes: usize) -> LocalCluster {
     configured(nodes, None).await
 }
 
-/// The same, with a configuration file.
+/// Starts a cluster of up to three nodes with an optional configuration file, and waits until it is ready.
 async fn configured(nodes: usize, config: Option<&Path>) -> LocalCluster {
     let mut all = [
         LocalSpec::new("a1", "a", "2xa100"),
@@ -46,7 +46,7 @@ async fn configured(nodes: usize, config: Option<&Path>) -> LocalCluster {
     ];
     all.iter_mut().for_each(|spec| spec.config = config.map(Path::to_owned));
     let cluster = LocalCluster::start(program(), &all[..nodes]).await.unwrap();
-    // Two nodes cannot agree against each other, so only one of them votes.
+    // Two voters would tolerate no failure, so the second node stays a learner.
     let voters = if nodes == 2 { 1 } else { nodes };
     until(&cluster, &["nodes"], |list| {
         let list = list["nodes"].as_array()?;
@@ -58,7 +58,7 @@ async fn configured(nodes: usize, config: Option<&Path>) -> LocalCluster {
     cluster
 }
 
-/// Asks until `found` answers.
+/// Repeats a command until `found` returns `Some` for its JSON output.
 async fn until<T>(cluster: &LocalCluster, arguments: &[&str], found: impl Fn(&Value) -> Option<T>) -> T {
     let last = std::cell::RefCell::new(String::new());
     let asking = async {
@@ -76,7 +76,7 @@ async fn until<T>(cluster: &LocalCluster, arguments: &[&str], found: impl Fn(&Va
     match tokio::time::timeout(WITHIN, asking).await {
         Ok(value) => value,
         Err(_) => panic!(
-            "`{}` never showed it; last answer: {}",
+            "timed out polling `{}`; last response: {}",
             arguments.join(" "),
             last.borrow()
         ),
@@ -122,7 +122,7 @@ async fn leader(cluster: &LocalCluster) -> usize {
 }
 
 #[tokio::test]
-async fn an_attached_lease_prints_its_log_and_exits_with_the_works_code() {
+async fn an_attached_lease_prints_its_log_and_exits_with_the_workloads_code() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let arguments = [
@@ -146,7 +146,7 @@ async fn an_attached_lease_prints_its_log_and_exits_with_the_works_code() {
 }
 
 #[tokio::test]
-async fn a_request_that_can_never_be_met_says_what_there_is() {
+async fn infeasible_requests_and_unrunnable_commands_are_explained() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     for (shape, told) in [("1xh900", "a100"), ("64xa100", "2"), ("0xa100", "1")] {
@@ -162,7 +162,7 @@ async fn a_request_that_can_never_be_met_says_what_there_is() {
     assert_eq!(shown["exit_code"], 127);
     let log = text(&run(&cluster, &["logs", &missing]).await.stdout);
     assert!(log.contains("command not found: no-such-program-anywhere"), "{log}");
-    // A tenant's mistake takes no node out, however often it is made.
+    // Repeated user errors must not cordon the node.
     for _ in 0..4 {
         let refused = lease(&cluster, "1xa100", &["/etc/passwd"]).await;
         let shown = status(&cluster, &refused, "ended").await;
@@ -179,7 +179,7 @@ async fn a_request_that_can_never_be_met_says_what_there_is() {
 }
 
 #[tokio::test]
-async fn work_that_its_time_or_money_stops_is_not_started_again() {
+async fn an_expired_or_capped_workload_is_not_restarted() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     for (bound, reason) in [
@@ -203,9 +203,9 @@ async fn work_that_its_time_or_money_stops_is_not_started_again() {
     }
 }
 
-/// Nobody could be asked for hours, all work stood still, and every tenant had a bill for it.
+/// Workloads freeze while there is no leader, and tenants must not pay for that time.
 #[tokio::test]
-async fn frozen_time_without_a_leader_is_on_no_bill_and_time_with_one_is() {
+async fn frozen_time_without_a_leader_is_not_billed() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(1).await;
     let lease = lease(&cluster, "1xa100", &["sleep", "600"]).await;
@@ -217,7 +217,7 @@ async fn frozen_time_without_a_leader_is_on_no_bill_and_time_with_one_is() {
     };
     until(&cluster, &["bill", &lease], ran(6_000)).await;
     cluster.kill_daemon(0).await;
-    // The time is what is measured.
+    // This is the outage whose duration the bill must show.
     tokio::time::sleep(Duration::from_secs(7)).await;
     cluster.restart(0).await.unwrap();
     cluster.json(&["release", &lease]).await.unwrap();
@@ -231,12 +231,12 @@ async fn frozen_time_without_a_leader_is_on_no_bill_and_time_with_one_is() {
     let length = |meter: &str| sum(meter, "until_ms") - sum(meter, "from_ms");
     let (span, unpaid) = (length("device-time"), sum("device-time", "unpaid_ms"));
     assert!(unpaid >= 7_000 && span - unpaid >= 3_000, "{bill}");
-    // It ran on, and pays, until its node lease of four seconds had expired.
+    // The workload kept running, and is billed, until the four-second node lease expired.
     assert!(length("reported-time") + 2_500 <= unpaid, "{bill}");
 }
 
 #[tokio::test]
-async fn work_that_ends_at_once_is_told_as_started_before_it_is_told_as_ended() {
+async fn a_short_workload_reports_its_start_before_its_exit() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let mut leases = Vec::new();
@@ -271,13 +271,13 @@ async fn work_that_ends_at_once_is_told_as_started_before_it_is_told_as_ended() 
 }
 
 #[tokio::test]
-async fn every_process_is_given_the_devices_that_the_log_names_and_no_two_the_same() {
+async fn each_workload_gets_its_committed_devices_exclusively() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let work = ["sh", "-c", "echo $CUDA_VISIBLE_DEVICES; sleep 600"];
     let first = lease(&cluster, "1xa100", &work).await;
     status(&cluster, &first, "active").await;
-    // A change that is none of its devices'.
+    // An unrelated update must not free the first lease's device.
     run(&cluster, &["renew", &first, "--for", "1h"]).await;
     let second = lease(&cluster, "1xa100", &work).await;
     let mut given = Vec::new();
@@ -307,9 +307,10 @@ async fn every_process_is_given_the_devices_that_the_log_names_and_no_two_the_sa
     assert_ne!(given[0], given[1]);
 }
 
-/// Seen in other systems: a lease that was cancelled under a new leader ran after all; restarts took finished work for live.
+/// Guards against running a lease that was cancelled after a leader change, and against treating finished workloads as
+/// live after a restart.
 #[tokio::test]
-async fn what_was_cancelled_under_a_new_leader_never_runs_and_no_device_is_lost_over_restarts() {
+async fn a_lease_cancelled_after_failover_never_runs_and_restarts_leak_no_devices() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     let done = cluster.path().join("done");
@@ -319,7 +320,7 @@ async fn what_was_cancelled_under_a_new_leader_never_runs_and_no_device_is_lost_
     let queued = lease(&cluster, "2xh100", &["true"]).await;
     let old = leader(&cluster).await;
     cluster.kill_daemon(old).await;
-    // Under a new leader.
+    // Retry until a new leader is elected.
     let released = async { while !run(&cluster, &["release", &queued]).await.status.success() {} };
     tokio::time::timeout(WITHIN, released).await.unwrap();
     status(&cluster, &queued, "ended").await;
@@ -358,9 +359,9 @@ async fn what_was_cancelled_under_a_new_leader_never_runs_and_no_device_is_lost_
     assert!(!events.to_string().contains("placement-committed"), "{events}");
 }
 
-/// Seen in other systems: whoever joined with an expired token could not make out what was wrong.
+/// The error must show whether the token is foreign, expired, mistyped or used.
 #[tokio::test]
-async fn four_wrong_join_tokens_get_four_different_answers() {
+async fn each_kind_of_invalid_join_token_has_its_own_error() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(2).await;
     let other = LocalCluster::start(program(), &[LocalSpec::new("x1", "x", "1xt4")])
@@ -370,7 +371,7 @@ async fn four_wrong_join_tokens_get_four_different_answers() {
     let foreign = token(other.json(&["token", "create"]).await.unwrap());
     let good = token(cluster.json(&["token", "create"]).await.unwrap());
     let expired = token(cluster.json(&["token", "create", "--for", "1s"]).await.unwrap());
-    // Cluster time passes only with entries; these are some.
+    // Cluster time advances only with log entries, so write one.
     until(&cluster, &["note", "clock", "ticks"], |_| Some(())).await;
     let mut answers = Vec::new();
     let mut mistyped = good.clone();
@@ -428,7 +429,7 @@ async fn four_wrong_join_tokens_get_four_different_answers() {
 }
 
 #[tokio::test]
-async fn writes_go_on_after_kill_9_of_the_leader_and_nothing_acknowledged_is_lost() {
+async fn writes_resume_after_the_leader_is_killed_and_none_are_lost() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     let before = lease(&cluster, "1xany", &["sleep", "600"]).await;
@@ -447,10 +448,10 @@ async fn writes_go_on_after_kill_9_of_the_leader_and_nothing_acknowledged_is_los
 }
 
 #[tokio::test]
-async fn work_outlives_a_restart_of_every_daemon_and_is_not_started_again() {
+async fn a_workload_keeps_its_attempt_when_every_daemon_restarts() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
-    // On the node that comes back first: the last one may be given up before it is there, on a crowded machine.
+    // Use the node that restarts first. On a loaded machine, the last one may be declared lost before it returns.
     let lease = lease(&cluster, "1xa100", &["sleep", "600"]).await;
     status(&cluster, &lease, "active").await;
     for node in 0..3 {
@@ -473,7 +474,7 @@ async fn work_outlives_a_restart_of_every_daemon_and_is_not_started_again() {
 }
 
 #[tokio::test]
-async fn a_stopped_lease_takes_its_whole_process_group_along() {
+async fn releasing_a_lease_kills_all_its_processes() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let mark = cluster.path().join("grandchild");
@@ -501,9 +502,9 @@ async fn a_stopped_lease_takes_its_whole_process_group_along() {
     );
 }
 
-/// Seen in other systems: events were told by the leader alone, and so by nobody during an election.
+/// If only the leader served events, they would be unavailable during an election.
 #[tokio::test]
-async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_old_it_is() {
+async fn a_node_without_a_leader_serves_committed_events_with_a_staleness_warning() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     let lease = lease(&cluster, "1xany", &["true"]).await;
@@ -525,7 +526,7 @@ async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_
     assert_eq!(
         refused.status.code(),
         Some(75),
-        "a minority acknowledged or refused a write"
+        "a minority acknowledged or rejected a write"
     );
     let told: Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!(told["error"]["code"], "outcome-unknown");
@@ -535,10 +536,10 @@ async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_
     assert_eq!(fresh.status.code(), Some(69), "{}", text(&fresh.stdout));
     let told: Value = serde_json::from_slice(&fresh.stdout).unwrap();
     assert_eq!(told["error"]["code"], "not-fresh", "{told}");
-    // Only whoever follows a log waits for a majority to come back.
+    // Only `logs -f` waits for quorum to return.
     let logs = run(&cluster, &["logs", &lease, "--json"]).await;
     assert_eq!(logs.status.code(), Some(69), "{}", text(&logs.stdout));
-    // The leader that is still named is not said to lead, and those that are down are not said to be there.
+    // The last known leader and the other stopped node must be shown as unreachable.
     until(&cluster, &["cluster", "status", "--stale"], |status| {
         (status["leader_heard_ms_ago"].as_u64() > Some(2_000)).then_some(())
     })
@@ -550,7 +551,7 @@ async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_
 }
 
 #[tokio::test]
-async fn the_demo_keeps_its_promises_and_leaves_nothing_behind() {
+async fn the_demo_passes_its_checks_and_cleans_up() {
     let _slot = cluster_slot().await;
     let traces = Traces::new();
     let output = traces.demo().output().await.unwrap();
@@ -577,7 +578,7 @@ async fn the_demo_interrupted_at_any_moment_leaves_nothing_behind() {
         let traces = Traces::new();
         let mut command = traces.demo();
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        // The moment is the point of this test, not a wait for something.
+        // Interrupt at a random time.
         tokio::time::sleep(Duration::from_millis((moment >> 33) % 8_000)).await;
         let pid = rustix::process::Pid::from_raw(i32::try_from(child.id().unwrap()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
@@ -588,7 +589,7 @@ async fn the_demo_interrupted_at_any_moment_leaves_nothing_behind() {
 
 #[holdfast_test_macros::needs_data]
 #[tokio::test]
-async fn a_real_trace_is_leased_billed_and_told_by_the_events_alone() {
+async fn a_real_trace_runs_to_completion() {
     let pods = holdfast_base::testing::data_path("openb/openb_pod_list_default.csv");
     let _slot = cluster_slot().await;
     let mut command = tokio::process::Command::new(program());
@@ -606,8 +607,8 @@ async fn a_real_trace_is_leased_billed_and_told_by_the_events_alone() {
     assert_eq!((&summary["leases"], &summary["completed"]), (&300.into(), &300.into()));
 }
 
-/// What a cluster could leave on a machine, on which others may run meanwhile: it gets a folder of its own for
-/// temporary files, and everything of it names that folder.
+/// Detects files, processes, mounts and cgroups that a demo leaks. Other clusters may be running, so the demo gets its
+/// own `TMPDIR`, whose path identifies its resources.
 struct Traces {
     scratch: tempfile::TempDir,
     groups: BTreeSet<String>,
@@ -638,20 +639,21 @@ impl Traces {
             };
             names("cmdline") || names("environ")
         };
-        assert!(!names(Path::new("/proc")).iter().any(is_ours), "processes are left");
+        assert!(!names(Path::new("/proc")).iter().any(is_ours), "leaked processes");
         let left: Vec<String> = mounts().into_iter().filter(|mount| mount.contains(&mark)).collect();
         assert_eq!(left, Vec::<String>::new());
-        // A new group that nobody is in was ours, or that of a cluster which is being made or torn down.
+        // A new, empty cgroup is either our leak or belongs to a cluster that is starting or stopping, so wait for it
+        // to clear.
         let empty = |group: &String| !has_processes(&Path::new(GROUPS).join(group));
         let deadline = tokio::time::Instant::now() + WITHIN;
         while groups().difference(&self.groups).any(empty) {
-            assert!(tokio::time::Instant::now() < deadline, "control groups are left");
+            assert!(tokio::time::Instant::now() < deadline, "leaked cgroups");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// Where the control groups of work are frozen.
+/// The cgroup v1 freezer hierarchy.
 const GROUPS: &str = "/sys/fs/cgroup/freezer";
 
 fn names(folder: &Path) -> BTreeSet<String> {

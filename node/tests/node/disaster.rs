@@ -1,7 +1,7 @@
-//! Disasters that befall real processes: kills under load, a backup that is restored, a majority that is lost.
+//! Disaster recovery with real processes: kills under load, restore from a backup, and quorum loss.
 //!
-//! What was acknowledged is written down outside of the cluster and compared at the end. `HOLDFAST_KILLS=1000` kills
-//! more often; `chaos/nightly.sh` does. One cluster at a time, and every wait is for something that can be read.
+//! Acknowledged writes are recorded outside the cluster and compared at the end. `HOLDFAST_KILLS` sets the number of
+//! kills; `chaos/nightly.sh` raises it.
 
 mod copies;
 mod scheduled;
@@ -53,7 +53,13 @@ async fn until(cluster: &LocalCluster, arguments: &[&str], holds: impl Fn(&Value
         }
     };
     let found = tokio::time::timeout(WITHIN, asking).await;
-    found.unwrap_or_else(|_| panic!("`{}` never showed it: {}", arguments.join(" "), last.borrow()))
+    found.unwrap_or_else(|_| {
+        panic!(
+            "timed out polling `{}`; last response: {}",
+            arguments.join(" "),
+            last.borrow()
+        )
+    })
 }
 
 async fn lease(cluster: &LocalCluster) -> String {
@@ -64,10 +70,10 @@ async fn lease(cluster: &LocalCluster) -> String {
         .to_owned()
 }
 
-/// The texts of all notes in the event log, in order. The node that is asked may have been started a moment ago: it has all of them
-/// once it has one that is written now.
+/// Returns the text of every note, in log order. A node that just restarted may lag, so this writes a barrier note and
+/// waits for it.
 async fn notes(cluster: &LocalCluster) -> Vec<String> {
-    const LAST: &str = "whoever has this has all before it";
+    const LAST: &str = "read barrier";
     let client = cluster.client().unwrap();
     while !write_note(&client, LAST).await {}
     let texts = |events: &Value| -> Vec<String> {
@@ -93,7 +99,7 @@ async fn write_note(client: &Client, text: &str) -> bool {
         .is_ok()
 }
 
-/// Writes notes until it is told to stop; keeps those that were acknowledged.
+/// Writes notes until `stop` is set, and records the acknowledged ones.
 async fn load(client: Client, number: u64, stop: Arc<AtomicBool>, acked: Arc<Shared<Vec<String>>>) {
     let mut count = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -105,9 +111,8 @@ async fn load(client: Client, number: u64, stop: Arc<AtomicBool>, acked: Arc<Sha
     }
 }
 
-/// Seen in other systems: a fifth of what was acknowledged was gone after the leader had been killed.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_or_doubled_when_daemons_are_killed_under_load() {
+async fn kills_under_load_neither_lose_nor_duplicate_acknowledged_writes() {
     let _slot = cluster_slot().await;
     let kills: u64 = std::env::var("HOLDFAST_KILLS")
         .ok()
@@ -126,7 +131,7 @@ async fn nothing_acknowledged_is_lost_or_doubled_when_daemons_are_killed_under_l
         let before = acked.lock().unwrap().len();
         let victim = (seed >> 33) as usize % 3;
         cluster.kill_daemon(victim).await;
-        // A third of the time a second one falls before the first is back.
+        // In a third of the rounds, lose quorum by killing a second node.
         let second = (seed >> 40).is_multiple_of(3).then_some((victim + 1) % 3);
         if let Some(second) = second {
             cluster.kill_daemon(second).await;
@@ -139,7 +144,7 @@ async fn nothing_acknowledged_is_lost_or_doubled_when_daemons_are_killed_under_l
             }
         };
         let served = tokio::time::timeout(WITHIN, served).await;
-        assert!(served.is_ok(), "after kill {round} nothing is acknowledged any more");
+        assert!(served.is_ok(), "writes did not resume after kill {round}");
     }
     stop.store(true, Ordering::SeqCst);
     for load in loads {
@@ -147,22 +152,22 @@ async fn nothing_acknowledged_is_lost_or_doubled_when_daemons_are_killed_under_l
     }
     let found = notes(&cluster).await;
     let distinct: BTreeSet<&String> = found.iter().collect();
-    assert_eq!(distinct.len(), found.len(), "a note is there twice");
+    assert_eq!(distinct.len(), found.len(), "a note is duplicated");
     let acked = acked.lock().unwrap().clone();
     let lost: Vec<&String> = acked.iter().filter(|text| !distinct.contains(text)).collect();
     assert!(
         lost.is_empty(),
-        "of {} acknowledged notes are lost: {lost:?}",
+        "lost some of {} acknowledged notes: {lost:?}",
         acked.len()
     );
     let sizes = disk_bytes(&cluster).await;
     let (least, most) = (sizes.iter().min().unwrap(), sizes.iter().max().unwrap());
-    // A segment of each log may have been begun on one node and not yet on another.
+    // One node may be ahead by a preallocated segment in each of the two logs.
     assert!(*most <= 2 * least + (128 << 20), "{sizes:?}");
     println!("{kills} kills, {} acknowledged, {} written", acked.len(), found.len());
 }
 
-/// What each node's logs, snapshots and index take.
+/// Returns the disk usage of each node's logs, snapshots and index.
 async fn disk_bytes(cluster: &LocalCluster) -> Vec<u64> {
     let mut sizes = Vec::new();
     for node in cluster.nodes() {
@@ -176,7 +181,7 @@ async fn disk_bytes(cluster: &LocalCluster) -> Vec<u64> {
     sizes
 }
 
-/// A node that was started by hand, and what it said when it was ready.
+/// Starts a standalone node, and returns it with the JSON that it printed when ready.
 async fn start(config: &Path, arguments: &[&str]) -> (Child, Value) {
     let mut child = Command::new(program())
         .args(arguments)
@@ -219,7 +224,7 @@ const ALONE: [&str; 8] = [
     "0",
 ];
 
-/// Seen in other systems: backups were called good for weeks, and none of them could be restored.
+/// A backup that passes verification must also be restorable.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() {
     let _slot = cluster_slot().await;
@@ -242,7 +247,7 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
     assert_eq!(made, verified);
     assert!(
         cluster.json(&["cluster", "backup", name]).await.is_err(),
-        "a backup is not written over"
+        "an existing backup must not be overwritten"
     );
     let before = cluster.json(&["cluster", "status"]).await.unwrap();
     drop(cluster);
@@ -266,10 +271,10 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
         let status = asked(&config, &["cluster", "status"]).await;
         assert_eq!(status["id"] == before["id"], adopt);
         assert_eq!(status["era"], 1);
-        assert_eq!(status["nodes"], 1, "machines are not taken from a backup");
+        assert_eq!(status["nodes"], 1, "nodes must not be restored from a backup");
         assert!(
             status["applied"].as_u64() > made["index"].as_u64(),
-            "ids go on after the backup's"
+            "log indexes must continue after the backup's"
         );
         let tenants = asked(&config, &["tenant", "list"]).await;
         assert!(tenants.to_string().contains("blue"), "{tenants}");
@@ -278,7 +283,7 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
             leases.to_string().contains(lease["lease"].as_str().unwrap_or("?")),
             "{leases} {lease}"
         );
-        // It is a node like any other: it starts again.
+        // The restored node restarts normally.
         node.kill().await.unwrap();
         let (_again, served) = start(&config, &["serve", "--data", data.to_str().unwrap()]).await;
         assert_eq!(served["node"], ready["node"]);
@@ -287,12 +292,12 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_goes_on_alone_after_a_majority_was_lost() {
+async fn a_survivor_recovers_from_quorum_loss() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster().await;
     let client = cluster.client().unwrap();
     assert!(write_note(&client, "before the loss").await);
-    // All have it: the survivor's log reaches as far as any.
+    // Wait until every node has the note, so that the survivor's log is up to date.
     for node in 0..3 {
         let address = cluster.nodes()[node].address.clone();
         let seen = async {

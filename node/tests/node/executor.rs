@@ -1,7 +1,7 @@
-//! Supervisors with real processes: what survives a killed daemon, what a deadline does, what is left behind.
+//! Supervisor tests with real processes: daemon crashes, deadlines and cleanup.
 //!
-//! Each test uses its own folder and its own cgroup root. Waits are on conditions, with a deadline that only a hang
-//! reaches. What a machine does not permit (cgroups, namespaces) is skipped with a printed reason.
+//! Each test has its own directory and cgroup root. Cases that need cgroups or namespaces are skipped, with a printed
+//! reason, where the machine does not permit them.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -30,7 +30,7 @@ mod grace;
 mod launch;
 mod limits;
 
-/// Longer than any of these tests takes on a machine that is ten times overloaded.
+/// Long enough for any of these tests on a machine that is overloaded tenfold.
 const HANG: Duration = Duration::from_secs(120);
 /// A deadline that no test reaches.
 const FAR_MS: u64 = 3_600_000;
@@ -46,12 +46,12 @@ fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(start.elapsed() < HANG, "never: {what}");
+        assert!(start.elapsed() < HANG, "timed out waiting for: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// One executor folder and cgroup root; ends whatever a failing test left running.
+/// An executor directory and a cgroup root. Kills any remaining processes on drop.
 struct Bench {
     folder: tempfile::TempDir,
     launcher: Launcher,
@@ -76,7 +76,7 @@ impl Bench {
         );
         spec.env.insert("PATH".into(), "/usr/local/bin:/usr/bin:/bin".into());
         spec.env.insert("DIR".into(), self.folder.path().display().to_string());
-        // An overloaded machine may take longer than STOP_BOUND to stop a task; that rule is tested without processes.
+        // An overloaded machine may exceed `STOP_BOUND`, which is tested separately without processes.
         spec.freeze_bound_ms = 30_000;
         spec
     }
@@ -88,8 +88,8 @@ impl Bench {
         }
     }
 
-    /// Launches work that ticks, under a deadline near enough to wait for and far enough that it has ticked before.
-    /// On an overloaded machine the first try may find its deadline passed; each further try gets twice the time.
+    /// Launches a ticker with a short deadline. If the deadline passes before the first tick, as it may on an
+    /// overloaded machine, retries with twice the time.
     fn launch_before_deadline(&self, spec: &mut Spec, first_ms: u64) {
         for attempt in 1..8 {
             spec.run = format!("1-1-e1-a{attempt}");
@@ -109,7 +109,7 @@ impl Bench {
             self.exit(&spec.run);
             let _ = fs::remove_file(self.file("ticks"));
         }
-        panic!("work never ticked before its deadline");
+        panic!("the workload never ticked before its deadline");
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -157,7 +157,7 @@ fn program() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_holdfast"))
 }
 
-/// Whether a file grows: the only thing that tells work that executes from work that does not.
+/// Returns whether the file grows within 300 ms, which shows that its writer is executing.
 fn grows(file: &Path) -> bool {
     let size = || fs::metadata(file).map_or(0, |meta| meta.len());
     let before = size();
@@ -172,7 +172,7 @@ fn detached_ticker() -> String {
     format!("setsid sh -c '{TICKER}' & exec sleep 1000")
 }
 
-/// All ways of keeping work together that this machine has.
+/// Returns the combinations of cgroup version and namespace that this machine supports.
 fn ways() -> Vec<(GroupChoice, NamespaceChoice)> {
     let mut ways = vec![
         (GroupChoice::Off, NamespaceChoice::Auto),
@@ -196,10 +196,10 @@ fn ways() -> Vec<(GroupChoice, NamespaceChoice)> {
     ways
 }
 
-/// Runs a test in every way, each with its own bench, and names the way that fails.
+/// Runs a test in each isolation mode with a fresh fixture. Prints the mode, to identify a failure.
 fn in_every_way(run: &str, script: &str, test: impl Fn(&Bench, Spec)) {
     for (group, namespace) in ways() {
-        println!("way: {group:?} {namespace:?}");
+        println!("mode: {group:?} {namespace:?}");
         let bench = Bench::new();
         let mut spec = bench.spec(run, script);
         (spec.group, spec.namespace) = (group, namespace);
@@ -224,7 +224,7 @@ fn the_exit_code_and_the_output_are_kept_and_nothing_is_left_behind() {
 }
 
 #[test]
-fn a_command_that_cannot_be_run_is_the_works_own_exit_with_a_clear_text() {
+fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
     let bench = Bench::new();
     let script = bench.file("no-interpreter");
     fs::write(&script, "#!/no/such/interpreter\n").unwrap();
@@ -276,7 +276,7 @@ fn a_command_that_cannot_be_run_is_the_works_own_exit_with_a_clear_text() {
         let text = exit.launch_error.clone().unwrap();
         assert_eq!((exit.cause, exit.started_boot_ms), (EndCause::LaunchFailed, None));
         assert!(text.contains(expected), "{text}");
-        // Another node would refuse it too: the lease ends, and this node is not counted as broken.
+        // It would fail on any node, so it counts as the workload's exit and not as a node fault.
         assert_eq!(exit_of(&exit), Exit::Code(code), "{text}");
         let output = read_output(&bench.launcher.folder_of(&spec.run), 0, 1_000).unwrap();
         assert_eq!(output.bytes, format!("holdfast: {text}\n").as_bytes());
@@ -285,7 +285,7 @@ fn a_command_that_cannot_be_run_is_the_works_own_exit_with_a_clear_text() {
 }
 
 #[test]
-fn the_same_attempt_launched_twice_runs_once_and_the_second_gets_the_first_result() {
+fn launching_an_attempt_is_idempotent() {
     let bench = Bench::new();
     let script = "echo started >> $DIR/starts; while [ ! -e $DIR/go ]; do sleep 0.02; done; exit 3";
     let spec = bench.spec("1-1-e1-a1", script);
@@ -302,7 +302,7 @@ fn the_same_attempt_launched_twice_runs_once_and_the_second_gets_the_first_resul
 }
 
 #[test]
-fn a_failing_launch_returns_what_it_took_every_time() {
+fn failed_launches_leak_nothing() {
     let bench = Bench::new();
     for number in 0..20 {
         let mut spec = bench.spec(&format!("1-{number}-e1-a1"), "");
@@ -325,7 +325,7 @@ fn a_setsid_grandchild_that_ignores_sigterm_is_gone_before_the_stop_is_reported(
         attached.send(Some(Order::Stop { grace_ms: 50 })).unwrap();
         let exit = bench.exit(&spec.run);
         for (pid, stat) in members {
-            assert!(procfs::open(pid, stat.start_ticks).is_none(), "{pid} lives");
+            assert!(procfs::open(pid, stat.start_ticks).is_none(), "{pid} is still alive");
         }
         assert_eq!(exit.cause, EndCause::Stopped);
         bench.wait_for_nothing_left();
@@ -333,7 +333,7 @@ fn a_setsid_grandchild_that_ignores_sigterm_is_gone_before_the_stop_is_reported(
 }
 
 #[test]
-fn a_stop_lets_work_leave_within_its_grace() {
+fn a_stopped_workload_can_exit_within_its_grace_period() {
     let bench = Bench::new();
     let script = "trap 'echo saved; exit 85' TERM; echo x > $DIR/up; while :; do sleep 0.02; done";
     let spec = bench.spec("1-1-e1-a1", script);
@@ -346,23 +346,25 @@ fn a_stop_lets_work_leave_within_its_grace() {
 }
 
 #[test]
-fn at_the_deadline_work_is_frozen_though_no_daemon_lives_and_a_thaw_needs_a_renewal_in_force() {
+fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
     in_every_way("1-1-e1-a1", &detached_ticker(), |bench, mut spec| {
         let mut other = bench.spec("1-2-e1-a1", "while :; do echo tick >> $DIR/other; sleep 0.02; done");
         other.group = spec.group;
         bench.launch(&other);
         bench.launch_before_deadline(&mut spec, 500);
         let folder = bench.launcher.folder_of(&spec.run);
-        // No daemon stands behind this test: nobody renews.
+        // There is no daemon to renew the deadline.
         let mut attached = wait_until("frozen", || match attach(&folder).unwrap() {
             Found::Running(attached, status) => matches!(status.phase, Phase::Frozen { .. }).then_some(attached),
             other => panic!("{other:?}"),
         });
         if spec.group != GroupChoice::Off {
-            assert!(attached.identity().group.is_frozen(), "the kernel must say so");
+            assert!(attached.identity().group.is_frozen(), "the cgroup is not frozen");
         }
-        assert!(!grows(&bench.file("ticks")), "it executes though frozen");
-        wait_until("another lease goes on", || grows(&bench.file("other")).then_some(()));
+        assert!(!grows(&bench.file("ticks")), "the frozen workload is executing");
+        wait_until("a tick of the other lease", || {
+            grows(&bench.file("other")).then_some(())
+        });
 
         let lapsed = attached.send(Some(Order::Thaw {
             until_boot_ms: boot_ms(),
@@ -386,7 +388,7 @@ fn at_the_deadline_work_is_frozen_though_no_daemon_lives_and_a_thaw_needs_a_rene
             }))
             .unwrap();
         assert_eq!(status.phase, Phase::Running);
-        wait_until("it runs again", || grows(&bench.file("ticks")).then_some(()));
+        wait_until("a tick after the thaw", || grows(&bench.file("ticks")).then_some(()));
         attached.send(Some(Order::Kill)).unwrap();
         let exit = bench.exit(&spec.run);
         assert_eq!((exit.cause, exit.frozen_ms > 0), (EndCause::Killed, true));
@@ -394,7 +396,7 @@ fn at_the_deadline_work_is_frozen_though_no_daemon_lives_and_a_thaw_needs_a_rene
 }
 
 #[test]
-fn frozen_work_that_is_killed_does_not_run_in_between() {
+fn killing_a_frozen_workload_does_not_let_it_run() {
     in_every_way("1-1-e1-a1", TICKER, |bench, spec| {
         let mut attached = bench.launch(&spec);
         bench.wait_for("ticks");
@@ -409,7 +411,7 @@ fn frozen_work_that_is_killed_does_not_run_in_between() {
 }
 
 #[test]
-fn the_stop_policy_kills_at_the_deadline_and_keep_runs_on_until_the_lease_is_over() {
+fn the_stop_policy_kills_at_the_deadline_and_keep_runs_until_lease_expiry() {
     let bench = Bench::new();
     let mut stop = bench.spec("1-1-e1-a1", TICKER);
     stop.policy = DeadlinePolicy::Stop;
@@ -452,7 +454,10 @@ fn the_guard_freezes_in_place_of_a_supervisor_that_was_stopped() {
         wait_until("its last tick", || {
             (boot_ms() > spec.deadline_boot_ms && !grows(&bench.file("ticks"))).then_some(())
         });
-        assert!(!grows(&bench.file("ticks")), "it executes past its deadline");
+        assert!(
+            !grows(&bench.file("ticks")),
+            "the workload is executing past its deadline"
+        );
         procfs::signal(stopped.pid, stopped.start_ticks, Signal::CONT);
         wait_until("frozen", || match attach(&folder).unwrap() {
             Found::Running(
@@ -468,7 +473,7 @@ fn the_guard_freezes_in_place_of_a_supervisor_that_was_stopped() {
 }
 
 #[test]
-fn work_ends_with_its_supervisor_because_nobody_would_enforce_its_deadline() {
+fn killing_the_supervisor_kills_the_workload() {
     in_every_way("1-1-e1-a1", &detached_ticker(), |bench, spec| {
         let attached = bench.launch(&spec);
         let identity = attached.identity().clone();
@@ -479,13 +484,14 @@ fn work_ends_with_its_supervisor_because_nobody_would_enforce_its_deadline() {
             _ => None,
         });
         assert_eq!(lost, Lost::SupervisorGone);
+        // Without a supervisor, nothing would enforce the deadline.
         wait_until("its end", || (!grows(&bench.file("ticks"))).then_some(()));
         bench.wait_for_nothing_left();
     });
 }
 
 #[test]
-fn a_killed_guard_takes_the_work_along_and_the_supervisor_records_it() {
+fn killing_the_guard_kills_the_workload_and_is_recorded() {
     in_every_way("1-1-e1-a1", &detached_ticker(), |bench, spec| {
         let attached = bench.launch(&spec);
         bench.wait_for("ticks");
@@ -498,13 +504,13 @@ fn a_killed_guard_takes_the_work_along_and_the_supervisor_records_it() {
 }
 
 #[test]
-fn a_restarted_daemon_attaches_stops_the_work_and_the_exit_is_recorded_once() {
+fn a_restarted_daemon_reattaches_and_stops_the_workload() {
     let bench = Bench::new();
     let spec = bench.spec("1-1-e1-a1", "exec sleep 1000");
     let folder = bench.launcher.folder_of(&spec.run);
     fs::create_dir(&folder).unwrap();
     record::write_atomic(&folder, record::SPEC_FILE, &spec).unwrap();
-    // The daemon that launched it is another process, and is killed.
+    // A shell stands in for the daemon, so that the test can kill it.
     let line = format!(
         "'{}' supervise '{}' && exec sleep 1000",
         program().display(),
@@ -515,7 +521,7 @@ fn a_restarted_daemon_attaches_stops_the_work_and_the_exit_is_recorded_once() {
         .stdin(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("the work", || {
+    wait_until("the workload", || {
         matches!(attach(&folder).unwrap(), Found::Running(..)).then_some(())
     });
     daemon.kill().unwrap();
@@ -523,14 +529,14 @@ fn a_restarted_daemon_attaches_stops_the_work_and_the_exit_is_recorded_once() {
 
     let mut attached = wait_until("running", || match attach(&folder).unwrap() {
         Found::Running(attached, status) => (status.phase == Phase::Running).then_some(attached),
-        other => panic!("it should run on: {other:?}"),
+        other => panic!("it should still be running: {other:?}"),
     });
     attached.send(Some(Order::Stop { grace_ms: 60_000 })).unwrap();
     let exit = bench.exit(&spec.run);
     assert_eq!((exit.cause, exit.signal), (EndCause::Stopped, Some(15)));
     for _ in 0..2 {
         let Found::Ended(again) = attach(&folder).unwrap() else {
-            panic!("it has ended")
+            panic!("it should have ended")
         };
         assert_eq!(again, exit);
     }
@@ -538,13 +544,13 @@ fn a_restarted_daemon_attaches_stops_the_work_and_the_exit_is_recorded_once() {
 }
 
 #[test]
-fn an_exit_while_no_daemon_lives_is_found_by_the_next_one() {
+fn an_exit_while_the_daemon_is_down_is_found_on_restart() {
     let bench = Bench::new();
     let spec = bench.spec("1-1-e1-a1", "exit 5");
     drop(bench.launcher.launch(&spec).unwrap());
     let exit = bench.exit(&spec.run);
     let Found::Ended(found) = attach(&bench.launcher.folder_of(&spec.run)).unwrap() else {
-        panic!("it has ended")
+        panic!("it should have ended")
     };
     assert_eq!((found.code, found), (Some(5), exit));
 }
@@ -576,18 +582,18 @@ fn a_bystander_with_the_recorded_pid_is_not_touched() {
     check(start + 1, &identity.boot_id, Lost::SupervisorGone);
     // Even the right start time does not help after a reboot.
     check(start, "another-boot", Lost::Reboot);
-    assert!(bystander.try_wait().unwrap().is_none(), "the bystander was ended");
+    assert!(bystander.try_wait().unwrap().is_none(), "the bystander was killed");
     bystander.kill().unwrap();
     bystander.wait().unwrap();
 }
 
 #[test]
-fn a_record_that_names_another_groups_cgroup_is_refused() {
+fn a_record_that_names_another_workloads_cgroup_is_rejected() {
     let bench = Bench::new();
     let first = bench.launch(&bench.spec("1-1-e1-a1", "exec sleep 1000"));
     let second = bench.launch(&bench.spec("1-2-e1-a1", "exec sleep 1000"));
     if !first.identity().group.can_freeze() {
-        holdfast_base::testing::skip("no cgroup may be made here");
+        holdfast_base::testing::skip("cannot create cgroups here");
         return;
     }
     let mut forged = first.identity().clone();
@@ -599,7 +605,7 @@ fn a_record_that_names_another_groups_cgroup_is_refused() {
 }
 
 #[test]
-fn work_without_a_record_is_found_and_ended() {
+fn an_orphaned_workload_is_found_and_killed() {
     in_every_way("1-1-e1-a1", &detached_ticker(), |bench, spec| {
         let attached = bench.launch(&spec);
         let kept = bench.spec("1-2-e1-a1", "exec sleep 1000");
@@ -620,7 +626,7 @@ fn work_without_a_record_is_found_and_ended() {
 }
 
 #[test]
-fn a_flood_of_output_is_bounded_on_disk_and_does_not_block_the_work() {
+fn heavy_output_is_bounded_on_disk_and_does_not_block_the_workload() {
     let bench = Bench::new();
     let mut spec = bench.spec("1-1-e1-a1", "head -c 20000000 /dev/zero; echo end");
     spec.output = OutputLimits {
@@ -638,9 +644,9 @@ fn a_flood_of_output_is_bounded_on_disk_and_does_not_block_the_work() {
 }
 
 #[test]
-fn the_environment_is_the_specs_own_and_the_work_leads_a_session() {
+fn a_workload_gets_only_the_specs_environment_and_leads_a_session() {
     let bench = Bench::new();
-    // The last program replaces the shell: a shell's own mask changes while it starts others.
+    // Use `exec`, because a shell changes its signal mask while it spawns children.
     let script = "env; echo session $(cut -d' ' -f1,6 /proc/$$/stat); exec cat /proc/self/status";
     let mut spec = bench.spec("1-1-e1-a1", script);
     spec.env.insert("HOLDFAST_FENCING_TOKEN".into(), "1.42".into());
@@ -660,10 +666,10 @@ fn the_environment_is_the_specs_own_and_the_work_leads_a_session() {
 }
 
 #[test]
-fn a_memory_limit_holds_and_the_kill_is_counted_though_the_shell_exits_cleanly() {
+fn an_oom_kill_is_counted_even_if_the_shell_exits_cleanly() {
     let isolation = isolation::report(&program(), &Bench::new().root).unwrap();
     if !isolation.memory {
-        holdfast_base::testing::skip(format!("no memory limit holds here: {:?}", isolation.missing));
+        holdfast_base::testing::skip(format!("memory limits are not enforced here: {:?}", isolation.missing));
         return;
     }
     let bench = Bench::new();
@@ -677,7 +683,7 @@ fn a_memory_limit_holds_and_the_kill_is_counted_though_the_shell_exits_cleanly()
 }
 
 #[test]
-fn the_report_says_what_was_tried_and_the_trial_leaves_nothing() {
+fn the_isolation_report_matches_a_real_launch_and_leaks_nothing() {
     let bench = Bench::new();
     let found = isolation::report(&program(), &bench.root).unwrap();
     println!("{}", found.summary());

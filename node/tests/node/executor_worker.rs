@@ -1,7 +1,6 @@
-//! The executor's thread with real processes: a lease from its placement to its end, restarts, a lost record.
+//! Tests the executor thread with real processes: the lease lifecycle, daemon restarts and lost records.
 //!
-//! The log is a table in the test: it applies what the executor proposes, as the rules of the machine would. Waits are
-//! on conditions only.
+//! A fake state machine applies the executor's proposals immediately.
 
 mod slow;
 
@@ -40,7 +39,7 @@ fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(start.elapsed() < HANG, "never: {what}");
+        assert!(start.elapsed() < HANG, "timed out waiting for: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -98,7 +97,7 @@ fn work(script: &str, folder: &Path) -> Arc<Work> {
     })
 }
 
-/// What the log has applied, and the node lease.
+/// The fake state machine and node lease.
 #[derive(Default)]
 struct Log {
     duties: Duties,
@@ -299,24 +298,24 @@ fn a_lease_is_prepared_started_and_its_exit_code_reported_once() {
     assert_eq!(output, b"rank 0 lease lease-42\n");
     assert_eq!(node.log.lock().unwrap().exits.len(), 1);
 
-    // The lease is forgotten: its folder goes, and nothing is left.
+    // Once the state machine drops the lease, its directory is removed.
     node.log.lock().unwrap().duties = Duties::default();
     node.wake();
-    wait_until("the folder's removal", || {
+    wait_until("the directory's removal", || {
         (!node.folder_of(first()).exists()).then_some(())
     });
     assert_eq!(node.strays(), 0);
 }
 
 #[test]
-fn work_lives_through_daemon_restarts_is_adopted_stopped_and_reported_once() {
+fn a_workload_is_adopted_after_daemon_restarts_and_reported_once() {
     let mut node = Node::new("restart");
     node.start(7);
     node.place("exec sleep 1000");
     node.wait_started(1);
     for incarnation in 8..10 {
         node.stop();
-        assert_eq!(node.strays(), 1, "the work goes on without a daemon");
+        assert_eq!(node.strays(), 1, "the workload should keep running without a daemon");
         node.start(incarnation);
     }
     let worker = node.worker.as_ref().unwrap();
@@ -347,7 +346,7 @@ fn an_exit_without_a_daemon_is_reported_by_the_next_one() {
 }
 
 #[test]
-fn without_a_renewal_nothing_starts_and_with_one_it_does() {
+fn a_start_waits_for_a_node_lease_renewal() {
     let mut node = Node::new("permit");
     node.log.lock().unwrap().renewed = false;
     node.start(7);
@@ -368,7 +367,7 @@ fn without_a_renewal_nothing_starts_and_with_one_it_does() {
 }
 
 #[test]
-fn a_running_lease_without_its_records_is_ended_and_its_lease_told() {
+fn a_workload_without_records_is_killed_and_reported_as_vanished() {
     let mut node = Node::new("record");
     node.start(7);
     node.place("exec sleep 1000");
@@ -382,7 +381,7 @@ fn a_running_lease_without_its_records_is_ended_and_its_lease_told() {
 }
 
 #[test]
-fn a_command_that_does_not_exist_ends_the_work_with_the_shells_code_for_that() {
+fn a_missing_command_exits_with_127() {
     let mut node = Node::new("missing");
     let mut broken = Work::clone(&work("", node.folder.path()));
     let mut requested = LeaseRequested::clone(&broken.requested);
@@ -401,7 +400,7 @@ fn a_command_that_does_not_exist_ends_the_work_with_the_shells_code_for_that() {
 }
 
 #[test]
-fn what_was_only_prepared_when_the_daemon_died_is_prepared_anew() {
+fn an_interrupted_preparation_is_redone_after_a_restart() {
     let mut node = Node::new("prepared");
     std::fs::create_dir_all(node.folder_of(first()).join("checkpoints/half-restored")).unwrap();
     node.start(7);

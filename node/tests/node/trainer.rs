@@ -1,4 +1,4 @@
-//! The trainer as a process: what its signals and exit codes promise to the node that runs it.
+//! Tests the trainer process's signal handling and exit codes.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
@@ -43,7 +43,7 @@ fn follow(mut child: Child, signal: Option<(&str, Signal)>) -> (ExitStatus, Vec<
 }
 
 #[test]
-fn work_told_to_stop_saves_itself_and_work_killed_resumes_from_its_last_checkpoint() {
+fn sigterm_checkpoints_and_sigkill_resumes_from_the_last_checkpoint() {
     let whole = tempfile::tempdir().unwrap();
     let (status, undisturbed) = follow(start(whole.path(), "0"), None);
     assert!(status.success());

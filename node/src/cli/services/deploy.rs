@@ -1,4 +1,4 @@
-//! `service create` and `service update`: from flags to an order.
+//! `service create` and `service update`: builds the request from flags.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! `service logs`: the output of every instance, each line behind its lease's ID.
+//! `service logs`: prints the output of every instance, each line prefixed with its lease ID.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

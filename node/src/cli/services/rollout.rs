@@ -55,7 +55,7 @@ pub(super) async fn follow(
         }
         if detach || has_failed || matches!(&*view.status, "ready" | "idle") {
             if let Some(url) = view.host_url.as_ref().filter(|_| !has_failed && !console.json) {
-                console.tell(&format!("its own host name: {url}"));
+                console.tell(&format!("dedicated host name: {url}"));
             }
             if console.json || !has_failed {
                 console.show(&view, |_, view| view.url.clone().unwrap_or_default())?;

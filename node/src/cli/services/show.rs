@@ -107,7 +107,7 @@ fn revision(view: &ServiceView) -> String {
         .stable_revision
         .filter(|stable| *stable != view.revision)
         .map(|stable| match &*view.status {
-            "halted" => format!(" was given up; {stable} is serving"),
+            "halted" => format!(" halted; {stable} is serving"),
             _ => format!(", replacing {stable}"),
         });
     format!(

@@ -1,4 +1,4 @@
-//! What operators and tenants say about who gets which devices.
+//! Preemption, placement constraints, plans and prices through the CLI.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use holdfast_storage::machine::LEVEL_MAX;
 
 use super::*;
 
-/// An operator at a cluster whose every rule is in force.
+/// Starts a cluster at the latest cluster version and returns its operator.
 async fn operator_of_today() -> (Arc<World>, Person) {
     let (world, person) = operator().await;
     for level in 2..=LEVEL_MAX {
@@ -19,7 +19,7 @@ async fn operator_of_today() -> (Arc<World>, Person) {
     (world, person)
 }
 
-/// Leases without staying attached, and places it.
+/// Creates a detached lease, starts it and returns its ID.
 async fn leased(world: &World, person: &Person, line: &str) -> String {
     let accepted = person
         .run(&format!("--json lease {line} --yes --detach -- sleep 9"))
@@ -30,7 +30,7 @@ async fn leased(world: &World, person: &Person, line: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_lets_priority_take_devices_and_bounds_what_a_tenant_may_ask_for() {
+async fn an_operator_enables_preemption_and_limits_a_tenants_priority() {
     let (_world, person) = operator().await;
     let early = person.run("--json cluster preemption 10m").await;
     assert_eq!(early.json()["error"]["code"], "level-too-low", "{early:?}");
@@ -77,7 +77,7 @@ async fn an_operator_lets_priority_take_devices_and_bounds_what_a_tenant_may_ask
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_found_by_the_labels_that_their_operators_gave_them() {
+async fn leases_select_nodes_by_label() {
     let (world, person) = operator_of_today().await;
     world.say(Command::ReportLabels {
         node: world.node,
@@ -111,7 +111,7 @@ async fn nodes_are_found_by_the_labels_that_their_operators_gave_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_may_start_too_late_says_so_and_ends_at_no_cost() {
+async fn a_missed_start_deadline_is_reported_and_costs_nothing() {
     let (world, person) = operator_of_today().await;
     let past = "lease 1xh100 --for 1h --start-by 2020-01-01T10:00:00Z --yes -- true";
     let refused = person.run(past).await;
@@ -144,7 +144,7 @@ async fn a_lease_that_may_start_too_late_says_so_and_ends_at_no_cost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reservation_takes_the_words_of_a_lease_about_its_devices() {
+async fn a_reservation_accepts_the_placement_flags_of_a_lease() {
     let (_world, person) = operator_of_today().await;
     let never = "reserve 2xh100 --for 4h --yes --label cooling=liquid";
     let refused = person.run(never).await;
@@ -157,7 +157,7 @@ async fn a_reservation_takes_the_words_of_a_lease_about_its_devices() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prices_change_for_leases_that_come_later() {
+async fn a_price_change_applies_only_to_later_leases() {
     let (_world, person) = operator().await;
     let order = "--json lease 1xh100 --for 1h --yes --detach -- true";
     let before = person.run(order).await.json()["lease"].as_str().unwrap().to_owned();
@@ -175,7 +175,7 @@ async fn prices_change_for_leases_that_come_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn devices_too_slow_for_double_precision_are_no_choice() {
+async fn fp64_excludes_slower_models() {
     let (_world, person) = operator_of_today().await;
     let slow = person.run("plan 1x(l4|rtx4090) --fp64 9.7").await;
     assert_eq!(slow.code, code::USAGE, "{slow:?}");
@@ -185,7 +185,7 @@ async fn devices_too_slow_for_double_precision_are_no_choice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plan_is_refused_as_the_lease_would_be_and_names_what_can_never_be() {
+async fn plan_and_lease_reject_infeasible_requests_identically() {
     let (world, person) = operator_of_today().await;
     let mut inventory = inventory();
     inventory.devices.push(Device {
@@ -225,7 +225,7 @@ async fn a_plan_is_refused_as_the_lease_would_be_and_names_what_can_never_be() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn before_every_node_knows_a_rule_a_plan_is_refused_in_the_words_of_the_lease() {
+async fn plan_and_lease_report_the_same_cluster_version_error() {
     let (_world, person) = operator().await;
     let planned = person.run("plan 1xh100:40%").await;
     let leased = person.run("lease 1xh100:40% --for 1h --yes --detach -- true").await;
@@ -234,7 +234,7 @@ async fn before_every_node_knows_a_rule_a_plan_is_refused_in_the_words_of_the_le
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_model_that_is_not_here_is_told_beside_the_price_of_those_that_are() {
+async fn a_quote_warns_about_absent_models() {
     let (_world, mut person) = operator_of_today().await;
     person.is_terminal = true;
     person.types = "y\n".to_owned();
@@ -246,7 +246,7 @@ async fn a_model_that_is_not_here_is_told_beside_the_price_of_those_that_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_cannot_be_read_or_written_is_named() {
+async fn io_errors_name_the_file() {
     let (_world, person) = operator().await;
     let folder = tempfile::tempdir().unwrap();
     let (nodes, pods) = (folder.path().join("nodes.csv"), folder.path().join("pods.csv"));
@@ -270,7 +270,7 @@ async fn a_file_that_cannot_be_read_or_written_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_state_is_read_where_it_is_asked_for_and_never_written_to() {
+async fn stale_and_at_apply_only_to_reads() {
     let (_world, person) = operator().await;
     let read = person.run("plan 1xh100 --stale").await;
     assert_eq!(read.code, code::DONE, "{read:?}");
@@ -288,7 +288,7 @@ async fn an_old_state_is_read_where_it_is_asked_for_and_never_written_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_cluster_is_called_that() {
+async fn a_node_of_another_cluster_is_reported_as_a_ca_mismatch() {
     let (_world, person) = operator().await;
     let (other, _) = operator().await;
     let ended = person.run(&format!("leases --address {}", other.address)).await;

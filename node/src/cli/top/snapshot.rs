@@ -1,4 +1,4 @@
-//! What `top` shows, as fetched from the API.
+//! The data that `top` fetches from the API.
 
 use holdfast_client::wire::cluster::{ClusterView, LEADER_SILENT_MS};
 use holdfast_client::wire::lease::{LeaseList, LeaseView};

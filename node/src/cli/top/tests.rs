@@ -1,4 +1,4 @@
-//! What `top` draws.
+//! Rendering tests for `top`.
 
 #![allow(clippy::unwrap_used)]
 

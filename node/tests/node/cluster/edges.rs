@@ -1,4 +1,4 @@
-//! One machine and what can be wrong with it: folders, ports, disks, files, secrets. The program is run as its users run it.
+//! Single-node edge cases with the real binary: data directories, ports, full disks, corrupt logs and leaked secrets.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -10,12 +10,12 @@ use tokio::process::{Child, Command};
 
 use super::*;
 
-/// A machine with its own home.
+/// A machine with its own home directory.
 struct Machine {
     folder: tempfile::TempDir,
 }
 
-/// A node that serves.
+/// A running daemon and the JSON that it printed when ready.
 struct Node {
     child: Child,
     ready: Value,
@@ -60,7 +60,7 @@ impl Machine {
         command
     }
 
-    /// Starts a node and waits until it serves; what it said instead when it does not.
+    /// Starts a node and waits until it is ready or exits.
     async fn start(&self, words: &[&str], data: &Path) -> Result<Node, Ended> {
         self.start_as(self.node(words, data)).await
     }
@@ -100,7 +100,7 @@ impl Machine {
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// Waits until a lease is in a state.
+    /// Waits until a lease has the given status.
     async fn status(&self, lease: &str, wanted: &str) -> Value {
         let asking = async {
             loop {
@@ -114,7 +114,7 @@ impl Machine {
     }
 }
 
-/// How a start ended.
+/// The exit code and error message of a node that failed to start.
 #[derive(Debug)]
 struct Ended {
     code: Option<i32>,
@@ -132,7 +132,7 @@ impl Node {
         self.child.kill().await.unwrap();
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the daemon to exit, and returns its exit code and log.
     async fn ended(mut self) -> (Option<i32>, String) {
         let status = tokio::time::timeout(WITHIN, self.child.wait()).await.unwrap().unwrap();
         let mut log = String::new();
@@ -148,7 +148,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
+async fn data_directories_and_ports_are_exclusive() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let data = machine.path("data");
@@ -162,14 +162,14 @@ async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
         .to_owned();
     let cluster = node.ready["cluster"].clone();
     let told = |ended: Result<Node, Ended>, code: i32, words: &[&str]| {
-        let Err(ended) = ended else { panic!("it serves") };
+        let Err(ended) = ended else { panic!("the node started") };
         assert_eq!(ended.code, Some(code), "{ended:?}");
         assert!(words.iter().all(|word| ended.told.contains(word)), "{ended:?}");
     };
     for words in [&["init"], &["serve"]] {
         told(machine.start(words, &data).await, 65, &["in use by process", "--data"]);
     }
-    // A taken port leaves nothing behind, and the same command works with another.
+    // A port conflict leaves no data directory behind, so the command can be retried with another port.
     let other = machine.path("other");
     let taken = machine.node_on([&port, "0", "0"], &["init"], &other);
     told(
@@ -187,7 +187,7 @@ async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
         65,
         &["already holds node", "holdfast serve"],
     );
-    // Nor does it become a node of another cluster.
+    // An initialized node cannot join another cluster either.
     let elsewhere = machine.start(&["init"], &machine.path("elsewhere")).await.unwrap();
     let line = elsewhere.ready["join"].as_str().unwrap().to_owned();
     let join: Vec<&str> = line.split_whitespace().skip(1).collect();
@@ -206,7 +206,7 @@ async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
     let file = machine.path("file");
     std::fs::write(&file, "").unwrap();
     told(machine.start(&["init"], &file).await, 65, &["file"]);
-    // What a node had promised to remember is gone: it must not vote again under its old name.
+    // A node that has lost its Raft log must not vote again under the same ID.
     std::fs::rename(data.join("raft"), machine.path("raft-moved-away")).unwrap();
     told(
         machine.start(&["serve"], &data).await,
@@ -215,7 +215,7 @@ async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
     );
 
     if !rustix::process::geteuid().is_root() {
-        holdfast_base::testing::skip("only root can give a folder to another user");
+        holdfast_base::testing::skip("only root can change a directory's owner");
         return;
     }
     std::os::unix::fs::chown(&data, Some(12_345), None).unwrap();
@@ -225,7 +225,7 @@ async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
 }
 
 #[tokio::test]
-async fn a_founding_that_was_cut_short_is_gone_on_with_and_its_operator_gets_the_token() {
+async fn an_interrupted_bootstrap_resumes_and_saves_the_operator_token() {
     let _slot = cluster_slot().await;
     let mut moment = u64::from(std::process::id());
     for round in 0..8 {
@@ -235,13 +235,13 @@ async fn a_founding_that_was_cut_short_is_gone_on_with_and_its_operator_gets_the
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
         let mut child = machine.node(&["init"], &data).spawn().unwrap();
-        // The moment is the point of this test, not a wait for something.
+        // Kill at a random time.
         tokio::time::sleep(Duration::from_millis((moment >> 33) % 600)).await;
         child.kill().await.unwrap();
         let words = if round % 2 == 0 { "init" } else { "serve" };
         let again = match machine.start(&[words], &data).await {
             Ok(node) => node,
-            // Too early for a node to be there, or too late for another founding.
+            // Killed too early for `serve`, or too late for another `init`.
             Err(ended) => {
                 assert!(
                     ended.told.contains("holdfast init") || ended.told.contains("holdfast serve"),
@@ -261,13 +261,13 @@ async fn a_founding_that_was_cut_short_is_gone_on_with_and_its_operator_gets_the
 }
 
 #[tokio::test]
-async fn a_node_that_is_served_again_is_what_it_was_made() {
+async fn a_restarted_node_keeps_its_settings() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let data = machine.path("data");
     let made = ["init", "--label", "cooling=liquid", "--drills"];
     let mut node = machine.start(&made, &data).await.unwrap();
-    // Each start writes down anew what the next one finds.
+    // Restart twice, because each start rewrites the settings file.
     for _ in 0..2 {
         node.kill().await;
         node = machine.start(&["serve"], &data).await.unwrap();
@@ -286,7 +286,7 @@ async fn a_node_that_is_served_again_is_what_it_was_made() {
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_mended_at_its_end_and_stops_the_node_with_a_text_before_it() {
+async fn a_torn_log_tail_is_repaired_but_earlier_corruption_is_fatal() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let data = machine.path("data");
@@ -299,7 +299,7 @@ async fn a_damaged_log_is_mended_at_its_end_and_stops_the_node_with_a_text_befor
     let bytes = std::fs::read(&segment).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
 
-    // The tail: what a power loss leaves of the last write.
+    // A torn last write, as after a power loss.
     let mut torn = bytes.clone();
     torn[end - 3..=end].fill(0);
     std::fs::write(&segment, &torn).unwrap();
@@ -311,13 +311,13 @@ async fn a_damaged_log_is_mended_at_its_end_and_stops_the_node_with_a_text_befor
     }
     node.kill().await;
 
-    // The middle: entries that were acknowledged are unreadable.
+    // Corruption of an acknowledged entry.
     let mut bytes = std::fs::read(&segment).unwrap();
     let middle = bytes.windows(5).position(|part| part == b"three").unwrap();
     bytes[middle] ^= 1;
     std::fs::write(&segment, &bytes).unwrap();
     let Err(ended) = machine.start(&["serve"], &data).await else {
-        panic!("it serves with a damaged log")
+        panic!("the node started with a corrupt log")
     };
     assert_eq!(ended.code, Some(70), "{ended:?}");
     let name = segment.file_name().unwrap().to_string_lossy().into_owned();
@@ -327,9 +327,9 @@ async fn a_damaged_log_is_mended_at_its_end_and_stops_the_node_with_a_text_befor
     machine.start(&["serve"], &data).await.unwrap().stop().await;
 }
 
-/// Seen in other systems: nobody could go back behind an upgrade, because its data could not.
+/// A rollback is possible only while the data stays at the old cluster version.
 #[tokio::test]
-async fn new_rules_wait_until_no_node_holds_the_upgrade() {
+async fn hold_upgrade_pins_the_cluster_version() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let (data, config) = (machine.path("data"), machine.path("hold.toml"));
@@ -338,7 +338,8 @@ async fn new_rules_wait_until_no_node_holds_the_upgrade() {
         .start(&["init", "--config", config.to_str().unwrap()], &data)
         .await
         .unwrap();
-    // The scheduler turns new rules on before it looks at leases.
+    // The scheduler raises the cluster version before it places leases, so a finished lease shows that it had the
+    // chance.
     for _ in 0..2 {
         let order = ["lease", "1xt4", "--for", "1h", "--yes", "--detach", "--", "true"];
         let lease = machine.json(&order).await["lease"].as_str().unwrap().to_owned();
@@ -355,7 +356,7 @@ async fn new_rules_wait_until_no_node_holds_the_upgrade() {
     node.stop().await;
 }
 
-/// A small disk of its own; gone with the value.
+/// A size-limited tmpfs, unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -411,7 +412,7 @@ async fn a_node_starts_without_a_free_block_or_inode_by_releasing_its_reserve() 
 }
 
 #[tokio::test]
-async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_room() {
+async fn a_full_disk_stops_the_node_until_space_is_freed() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let Some(disk) = SmallDisk::new(machine.path("disk"), 100) else {
@@ -421,7 +422,7 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
     let data = disk.0.join("data");
     let told = |ended: Result<Node, Ended>| {
         let Err(ended) = ended else {
-            panic!("it serves without room")
+            panic!("the node started on a full disk")
         };
         assert_eq!(ended.code, Some(70), "{ended:?}");
         assert!(
@@ -432,11 +433,11 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
     told(machine.start(&["init"], &data).await);
     told(machine.start(&["init"], &data).await);
     disk.remount("size=600m");
-    // The same command goes on.
+    // The same command resumes the bootstrap.
     let node = machine.start(&["init"], &data).await.unwrap();
     machine.json(&["note", "before", "full"]).await;
 
-    // The trial container's files would free space when they go.
+    // Wait for the trial container, whose cleanup would otherwise free space later.
     let tried = async { while !machine.json(&["nodes"]).await.to_string().contains("\"containers\"") {} };
     tokio::time::timeout(WITHIN, tried).await.unwrap();
     // Without its reserved blocks, as on a file system that has no `fallocate`, the journal's next append fails.
@@ -465,7 +466,7 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
 }
 
 #[tokio::test]
-async fn no_secret_is_in_any_log_event_or_file_but_where_its_owner_keeps_it() {
+async fn token_secrets_are_stored_only_in_the_credentials_file() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let data = machine.path("data");
@@ -488,7 +489,7 @@ async fn no_secret_is_in_any_log_event_or_file_but_where_its_owner_keeps_it() {
         .lines()
         .find_map(|line| line.strip_prefix("token = "))
         .unwrap();
-    // The last part is the secret; a join token has its check behind it.
+    // The last component is the secret, followed in a join token by a checksum.
     let secret = |token: &str| token.trim_matches('"').rsplit('.').next().unwrap()[..32].to_owned();
     let secrets = [
         secret(operator),
@@ -497,7 +498,7 @@ async fn no_secret_is_in_any_log_event_or_file_but_where_its_owner_keeps_it() {
         secret(node.ready["join"].as_str().unwrap()),
     ];
     assert_eq!(secrets.iter().collect::<BTreeSet<_>>().len(), 4);
-    // Everything that could write one down: good and bad commands, and a machine that joins.
+    // Exercise the paths that could leak a secret: successful commands, failed commands and a join.
     let mut printed = String::new();
     let bad = format!("hfa.0000000000000000.{}{}", secrets[0], "0".repeat(32));
     for (words, token) in [
@@ -529,15 +530,15 @@ async fn no_secret_is_in_any_log_event_or_file_but_where_its_owner_keeps_it() {
     assert!(!secrets.iter().any(|secret| printed.contains(secret.as_str())));
     let owners = machine.path("config/credentials.toml");
     let found = holding(machine.folder.path(), &secrets);
-    assert_eq!(found, [owners], "a secret was written down");
+    assert_eq!(found, [owners], "a secret leaked to disk");
     for file in ["identity/node.key", "identity/ca.key"] {
         let mode = std::fs::metadata(data.join(file)).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0, "{file}");
     }
 }
 
-/// The files below a folder that hold one of these texts, or the bytes that they write out. A search of its own would take
-/// minutes over logs of this length without optimization.
+/// Returns the files in a directory tree that contain any of these hex strings, as text or decoded. Uses `grep`,
+/// because a debug build would take minutes to search logs of this size.
 fn holding(folder: &Path, secrets: &[String]) -> Vec<PathBuf> {
     let search = |kind: &str, patterns: &[String]| {
         let patterns = patterns.iter().flat_map(|pattern| ["-e", pattern]);
@@ -558,12 +559,12 @@ fn holding(folder: &Path, secrets: &[String]) -> Vec<PathBuf> {
             .map(|pair| format!("\\x{}", text(pair)))
             .collect::<String>()
     };
-    // One pattern is all that -P takes.
+    // -P accepts only one pattern.
     let raw = secrets.iter().map(raw).collect::<Vec<_>>().join("|");
     [search("-F", secrets), search("-P", &[raw])].concat()
 }
 
-/// The segment of a log that holds a text.
+/// Returns the log segment that contains the text.
 fn segment_with(folder: &Path, wanted: &str) -> PathBuf {
     let mut found = holding(folder, &[hex::encode(wanted)]);
     assert_eq!(found.len(), 1, "{found:?}");

@@ -1,4 +1,4 @@
-//! Joining many machines with one token, and what operators type and scrape afterwards.
+//! Joining nodes with a reusable token, and the operator commands and metrics used afterwards.
 
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};

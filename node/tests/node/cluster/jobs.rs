@@ -1,4 +1,4 @@
-//! What a training job finds when it starts: rendezvous variables, limits and unbuffered output.
+//! A training job's environment: rendezvous variables, limits and unbuffered output.
 
 use super::*;
 

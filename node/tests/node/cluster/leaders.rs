@@ -1,9 +1,9 @@
-//! What must not change when leaders and followers come and go: the time and the price of a lease, and who leads.
+//! Leader changes must not affect a lease's expiry or cost, and follower restarts must not disrupt the leader.
 
 use super::*;
 
 #[tokio::test]
-async fn a_lease_ends_in_its_time_and_at_its_price_however_often_its_leader_is_killed() {
+async fn leader_changes_affect_neither_lease_expiry_nor_cost() {
     const LENGTH_MS: u64 = 15_000;
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
@@ -19,7 +19,7 @@ async fn a_lease_ends_in_its_time_and_at_its_price_however_often_its_leader_is_k
     let mut changes = 0;
     let ended = loop {
         let old = leader(&cluster).await;
-        // The node that runs the work stays: its loss would be another story.
+        // Spare the workload's node, so that the lease does not fail over.
         if cluster.nodes()[old].spec.label != "b1" {
             cluster.kill_daemon(old).await;
             changes += 1;
@@ -34,7 +34,7 @@ async fn a_lease_ends_in_its_time_and_at_its_price_however_often_its_leader_is_k
         assert_eq!(
             shown["expires_ms"].as_u64(),
             Some(expires),
-            "it was given its time again: {shown}"
+            "the expiry changed: {shown}"
         );
     };
     assert_eq!(ended["end_reason"], "expired", "after {changes} changes: {ended}");
@@ -56,8 +56,12 @@ async fn a_lease_ends_in_its_time_and_at_its_price_however_often_its_leader_is_k
     let at = |event: &Value| event["timems"].as_u64().unwrap();
     let started = at(of("lease-activated")[0]);
     assert_eq!(expires - started, LENGTH_MS);
-    assert!(at(of("lease-ending")[0]) >= expires, "it ended before its time");
-    // However late the expiry was proposed, its time is what it pays for; less where nobody could hear its node.
+    assert!(
+        at(of("lease-ending")[0]) >= expires,
+        "the lease ended before its expiry"
+    );
+    // However late the expiry is proposed, the lease pays only for its duration, less any time its node was
+    // unreachable.
     let bill = cluster.json(&["bill", &lease]).await.unwrap();
     let rate = bill["lines"][0]["micros_per_hour"].as_u64().unwrap();
     let whole = rate * LENGTH_MS / 3_600_000;
@@ -69,7 +73,7 @@ async fn a_lease_ends_in_its_time_and_at_its_price_however_often_its_leader_is_k
 }
 
 #[tokio::test]
-async fn a_follower_that_is_killed_and_comes_back_is_fed_again_and_unseats_nobody() {
+async fn a_restarted_follower_catches_up_without_disrupting_the_leader() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     let term = |status: &Value| status["term"].as_u64();
@@ -77,7 +81,7 @@ async fn a_follower_that_is_killed_and_comes_back_is_fed_again_and_unseats_nobod
     for round in 0..3 {
         let leads = leader(&cluster).await;
         let follower = (0..3).find(|node| *node != leads).unwrap();
-        // The leader's connection to it stays open: nothing says goodbye. It comes back under the same address.
+        // SIGKILL leaves the leader with a stale connection, and the follower returns at the same address.
         let address = cluster.nodes()[follower].address.clone();
         cluster.kill_daemon(follower).await;
         cluster.restart(follower).await.unwrap();
@@ -92,7 +96,8 @@ async fn a_follower_that_is_killed_and_comes_back_is_fed_again_and_unseats_nobod
         })
         .await;
     }
-    // A crowded machine may cost the leader its place by itself; a follower that is starved would raise the term for ever.
+    // A loaded machine may cause a few elections, but a follower that gets no heartbeats would raise the term without
+    // bound.
     let after = until(&cluster, &["cluster", "status"], term).await;
     assert!(after <= before + 3, "term {before} became {after}");
 }

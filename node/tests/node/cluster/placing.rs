@@ -1,8 +1,8 @@
-//! Where leases go and how they leave: parts of a card, nodes that are emptied.
+//! Placement and eviction: fractional GPUs, drains, preemption and node labels.
 
 use super::*;
 
-/// Waits until the rules that every node knows are in force: parts and drains need them.
+/// Waits for cluster version 2, which fractional GPUs and drains require.
 async fn rules(cluster: &LocalCluster) {
     until(cluster, &["cluster", "status"], |status| {
         (status["machine_level"].as_u64() >= Some(2)).then_some(())
@@ -10,7 +10,8 @@ async fn rules(cluster: &LocalCluster) {
     .await;
 }
 
-/// The types of a lease's events, or of the whole cluster's, in order; those of one epoch carry it.
+/// Waits for the event `last`, then returns the event types of a lease or the cluster in order, each followed by its
+/// epoch if it has one.
 async fn course(cluster: &LocalCluster, lease: Option<&str>, last: &str) -> Vec<String> {
     let mut arguments = vec!["events", "--after", "0"];
     arguments.extend(lease.iter().flat_map(|lease| ["--lease", lease]));
@@ -33,7 +34,7 @@ async fn course(cluster: &LocalCluster, lease: Option<&str>, last: &str) -> Vec<
 }
 
 #[tokio::test]
-async fn a_card_is_shared_up_to_the_whole_and_each_part_pays_its_part_over_a_restart() {
+async fn fractional_leases_share_a_gpu_pay_pro_rata_and_survive_a_restart() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(1).await;
     rules(&cluster).await;
@@ -63,7 +64,7 @@ async fn a_card_is_shared_up_to_the_whole_and_each_part_pays_its_part_over_a_res
     let printed = async { while text(&run(&cluster, &["logs", &leases[0]]).await.stdout) != told {} };
     tokio::time::timeout(WITHIN, printed).await.unwrap();
 
-    // A whole card waits, and is told why; a part that fits beside the others does not.
+    // Both GPUs are partly allocated, so a request for a whole one is queued.
     let waits = lease(&cluster, "1xa100", &["true"]).await;
     let reason = until(&cluster, &["show", &waits], |shown| {
         shown["waits_because"].as_str().map(str::to_owned)
@@ -95,19 +96,19 @@ async fn a_card_is_shared_up_to_the_whole_and_each_part_pays_its_part_over_a_res
     );
 }
 
-/// Seen in other systems: a drain was called complete while work still stopped, and that work was started elsewhere beside itself.
+/// A drain that completed while a workload was still stopping would let it run on two nodes at once.
 #[tokio::test]
-async fn a_drained_node_is_empty_when_it_says_so_even_when_its_leader_is_killed_meanwhile() {
+async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     rules(&cluster).await;
     let may_end = cluster.path().join("may-end");
-    // It takes its time to end, and says when it does.
+    // After SIGTERM, the workload exits only once the test creates the file.
     let script = format!(
         "trap 'while [ ! -e {path} ]; do sleep 0.05; done; exit 0' TERM; while :; do sleep 0.05; done",
         path = may_end.display()
     );
-    // The leader that is killed has no part in it: the loss of a node would be another story.
+    // Keep the leases off the leader, so that killing it does not make them fail over.
     let old = leader(&cluster).await;
     let (first, second) = [("h100", "rtx4090"), ("a100", "rtx4090"), ("a100", "h100")][old];
     let shape = format!("1x({first}|{second})");
@@ -127,7 +128,7 @@ async fn a_drained_node_is_empty_when_it_says_so_even_when_its_leader_is_killed_
     cluster.json(&drain).await.unwrap();
     cluster.kill_daemon(old).await;
     cluster.restart(old).await.unwrap();
-    // It was told to stop and is not gone: the node is not drained.
+    // The workload is evicted but has not exited, so the drain is incomplete.
     let course_so_far = course(&cluster, Some(&moved), "lease-evicted 1").await;
     assert!(
         !course_so_far.contains(&"allocation-ended 1".to_owned()),
@@ -155,7 +156,7 @@ async fn a_drained_node_is_empty_when_it_says_so_even_when_its_leader_is_killed_
         (1, true),
         "{all:?}"
     );
-    // What had no part in it was left alone, and takes no part in the failures of the lease that had to move.
+    // The lease on the other node is unaffected.
     assert_eq!(status(&cluster, &stays, "active").await["epoch"], 1);
     assert!(run(&cluster, &["uncordon", &from]).await.status.success());
     let after = run(&cluster, &["node", "drain", &from, "--watch"]).await;
@@ -163,7 +164,7 @@ async fn a_drained_node_is_empty_when_it_says_so_even_when_its_leader_is_killed_
 }
 
 #[tokio::test]
-async fn limits_are_told_when_they_are_met_and_spot_gives_way_to_who_pays_the_whole_price() {
+async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     rules(&cluster).await;
@@ -221,13 +222,14 @@ async fn limits_are_told_when_they_are_met_and_spot_gives_way_to_who_pays_the_wh
 }
 
 #[tokio::test]
-async fn recorded_requests_go_through_a_cluster_and_are_placed_where_they_fit() {
+async fn a_trace_replays_through_a_cluster() {
     let _slot = cluster_slot().await;
     let folder = tempfile::tempdir().unwrap();
     let (nodes, pods) = (folder.path().join("nodes.csv"), folder.path().join("pods.csv"));
     let hosts = "sn,cpu_milli,memory_mib,gpu,model\nn1,32000,65536,2,A\nn2,32000,65536,4,B\n";
     std::fs::write(&nodes, hosts).unwrap();
-    // They fill every device; `d` asks for none, `h` comes too late, and so does `a` when it comes again, with which the load is at its end.
+    // These fill every GPU. `d` requests none. `h` does not fit, nor does the repeat of `a`, which reaches the target
+    // load.
     let asked = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n\
         a,4000,1024,1,1000,\nb,1000,1024,1,400,A\nc,1000,1024,1,600,A\nd,1000,1024,0,0,\n\
         e,8000,1024,2,1000,B\nf,1000,1024,1,1000,\ng,1000,1024,1,1000,\nh,1000,1024,1,1000,A\n";
@@ -253,13 +255,13 @@ async fn recorded_requests_go_through_a_cluster_and_are_placed_where_they_fit() 
 }
 
 #[tokio::test]
-async fn a_node_is_labelled_by_its_configuration_and_who_would_start_there_too_late_ends_at_no_cost() {
+async fn configured_labels_survive_a_restart_and_a_missed_start_deadline_is_free() {
     let _slot = cluster_slot().await;
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("node.toml");
     std::fs::write(&config, "[node]\nlabels = { cooling = \"liquid\" }\n").unwrap();
     let mut cluster = configured(1, Some(&config)).await;
-    // The rules for labels come into force first; a later start of the daemon says them anew.
+    // Labels are reported once the cluster version supports them, and again after each restart.
     let labelled = |list: &Value| (list["nodes"][0]["labels"][0] == "cooling=liquid").then_some(());
     until(&cluster, &["nodes"], labelled).await;
     cluster.kill_daemon(0).await;

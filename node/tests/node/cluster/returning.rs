@@ -1,4 +1,4 @@
-//! A whole cluster that comes back changed: years later, and everywhere else.
+//! Nodes that restart with expired certificates, new addresses or a cloned data directory.
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_base::identity::ca::{Authority, NodeKey};
@@ -17,7 +17,8 @@ fn certificate(path: &Path) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-/// Gives a node that is off the certificate that it has after three years; `signer` is the identity of the founder.
+/// Replaces a stopped node's certificate with one issued three years ago. `signer` is an identity directory with the CA
+/// key.
 fn age(identity: &Path, signer: &Path) {
     let secret = |path: PathBuf| Secret::new(std::fs::read_to_string(path).unwrap());
     let root = certificate(&signer.join("ca.crt"));
@@ -28,9 +29,9 @@ fn age(identity: &Path, signer: &Path) {
     std::fs::write(identity.join("node.crt"), pem(&old.unwrap())).unwrap();
 }
 
-/// Seen in other systems: nodes that came back at other addresses, or after their certificates had run out, did not meet again.
+/// It is enough to give one node the others' new addresses.
 #[tokio::test]
-async fn a_cluster_that_was_off_for_years_forms_again_when_one_node_is_told_where_the_others_are() {
+async fn a_cluster_recovers_from_expired_certificates_and_changed_addresses() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     for node in 0..3 {
@@ -40,7 +41,7 @@ async fn a_cluster_that_was_off_for_years_forms_again_when_one_node_is_told_wher
     for identity in &identities {
         age(identity, &identities[0]);
     }
-    // One that does not hold the authority's key has to ask for its certificate; it may not have been given it yet.
+    // A node without the CA key must request its certificate. The key may not have reached it yet, so ignore errors.
     let _ = std::fs::remove_file(identities[2].join("ca.key"));
 
     let elsewhere = ["--port", "0", "--lease-port", "0", "--bulk-port", "0"];
@@ -54,7 +55,7 @@ async fn a_cluster_that_was_off_for_years_forms_again_when_one_node_is_told_wher
         .await
         .unwrap();
 
-    // These commands do not talk to a node whose certificate has run out.
+    // The CLI rejects a node whose certificate has expired.
     let addresses: BTreeSet<String> = cluster.nodes().iter().map(|node| node.address.clone()).collect();
     until(&cluster, &["nodes"], |list| {
         let list = list["nodes"].as_array()?;
@@ -77,9 +78,9 @@ async fn a_cluster_that_was_off_for_years_forms_again_when_one_node_is_told_wher
     tokio::time::timeout(WITHIN, renewed).await.unwrap();
 }
 
-/// A machine was cloned with its disk: both would be the same node.
+/// Cloning a machine's disk gives two daemons the same node ID.
 #[tokio::test]
-async fn a_daemon_on_a_copy_of_a_data_folder_takes_part_in_nothing_and_says_so() {
+async fn a_daemon_on_a_cloned_data_directory_is_rejected() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     cluster.kill_daemon(2).await;
@@ -124,7 +125,7 @@ async fn a_daemon_on_a_copy_of_a_data_folder_takes_part_in_nothing_and_says_so()
                 return;
             }
         }
-        panic!("it ended and did not say why");
+        panic!("the daemon exited without reporting the duplicate");
     };
     tokio::time::timeout(WITHIN, told).await.unwrap();
     assert_eq!(until(&cluster, &["nodes"], ready).await, address);

@@ -1,4 +1,4 @@
-//! Output and events of work, read through another node than the one that it runs on, and through one that hangs.
+//! Log and event streams through nodes that proxy them, hang or restart.
 
 use std::process::Stdio;
 
@@ -9,7 +9,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::*;
 
-/// A command that goes on, and the lines that it prints.
+/// A running CLI command and its output lines.
 struct Running {
     child: Child,
     out: UnboundedReceiver<String>,
@@ -50,10 +50,10 @@ impl Running {
     async fn line(&mut self) -> Option<String> {
         tokio::time::timeout(WITHIN, self.out.recv())
             .await
-            .expect("it stands still")
+            .expect("timed out waiting for output")
     }
 
-    /// Reads until a line holds `wanted`; gives all that were read.
+    /// Returns the lines up to and including the first that contains `wanted`.
     async fn until(&mut self, wanted: &str) -> Vec<String> {
         let mut read = Vec::new();
         while let Some(line) = self.line().await {
@@ -62,7 +62,7 @@ impl Running {
                 return read;
             }
         }
-        panic!("{wanted} never came: {read:?}");
+        panic!("output ended without {wanted}: {read:?}");
     }
 
     async fn rest(&mut self) -> Vec<String> {
@@ -84,7 +84,10 @@ impl Running {
 
     async fn code(&mut self) -> Option<i32> {
         let ended = tokio::time::timeout(WITHIN, self.child.wait()).await;
-        ended.expect("it does not end").unwrap().code()
+        ended
+            .expect("timed out waiting for the command to exit")
+            .unwrap()
+            .code()
     }
 
     fn signal(&self, signal: Signal) {
@@ -96,7 +99,7 @@ fn send(pid: Option<i32>, signal: Signal) {
     kill_process(Pid::from_raw(pid.unwrap()).unwrap(), signal).unwrap();
 }
 
-/// Work that counts until a file is there.
+/// Returns a script that counts until the file exists, then exits with 5.
 fn counting(until: &Path) -> String {
     format!(
         "i=0; while [ ! -e {} ]; do echo count $i; i=$((i+1)); sleep 0.1; done; exit 5",
@@ -110,12 +113,12 @@ fn counts(lines: &[String]) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn streams_go_on_through_another_node_when_the_one_that_serves_them_hangs() {
+async fn streams_fail_over_when_the_serving_node_hangs() {
     let _slot = cluster_slot().await;
     let cluster = cluster(3).await;
     let done = cluster.path().join("done");
     let work = counting(&done);
-    // The work runs on the second node, and is read through the first.
+    // The workload runs on the second node and is read through the first.
     let order = ["lease", "1xh100", "--for", "10m", "--yes", "--", "sh", "-c", &work];
     let mut attached = Running::start(&cluster, &[0, 1, 2], &order);
     let mut seen = attached.until("count 3").await;
@@ -130,11 +133,11 @@ async fn streams_go_on_through_another_node_when_the_one_that_serves_them_hangs(
 
     let paused = cluster.nodes()[0].pid();
     send(paused, Signal::STOP);
-    // Lines that were written after the node had stopped can only have come another way.
+    // Lines written after the pause must have come through another node.
     let beyond = format!("count {}", counts(&logged).last().unwrap() + 100);
     seen.extend(attached.until(&beyond).await);
     logged.extend(logs.until(&beyond).await);
-    // A stream that is opened at the node that hangs is served by another too.
+    // A new stream that tries the paused node first also fails over.
     let mut late = Running::start(&cluster, &[0, 1, 2], &["logs", "-f", &lease]);
     let mut late_lines = late.until(&beyond).await;
     std::fs::write(&done, "").unwrap();
@@ -177,7 +180,7 @@ async fn streams_go_on_through_another_node_when_the_one_that_serves_them_hangs(
 }
 
 #[tokio::test]
-async fn the_output_of_a_gang_is_read_through_any_node_with_the_rank_in_front() {
+async fn any_node_serves_gang_logs_with_rank_prefixes() {
     let _slot = cluster_slot().await;
     let cluster = cluster(3).await;
     let work = "echo rank $HOLDFAST_RANK of $HOLDFAST_WORLD_SIZE under $HOLDFAST_LEADER_HOST; exit 0";
@@ -186,7 +189,7 @@ async fn the_output_of_a_gang_is_read_through_any_node_with_the_rank_in_front() 
     arguments.extend(shape);
     arguments.extend(["--for", "10m", "--yes", "--", "sh", "-c", work]);
     let expected = ["[0] rank 0 of 2 under 127.0.0.1", "[1] rank 1 of 2 under 127.0.0.1"];
-    // The third node runs no member.
+    // The third node runs no rank.
     let mut attached = Running::start(&cluster, &[2], &arguments);
     let mut lines = attached.rest().await;
     lines.sort();
@@ -205,7 +208,7 @@ async fn the_output_of_a_gang_is_read_through_any_node_with_the_rank_in_front() 
 }
 
 #[tokio::test]
-async fn whoever_goes_away_from_a_lease_is_told_that_it_goes_on() {
+async fn interrupting_an_attached_cli_leaves_the_lease_running() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let done = cluster.path().join("done");
@@ -227,7 +230,7 @@ async fn whoever_goes_away_from_a_lease_is_told_that_it_goes_on() {
         run(&cluster, &["release", &lease]).await;
         status(&cluster, &lease, "ended").await;
     }
-    // Nobody reads any more, as after `| head`; and a terminal that is gone.
+    // A closed pipe, as after `| head`, and then a terminal hangup.
     let mut unread = Running::start(&cluster, &[0], &order);
     unread.until("count 1").await;
     let closed = unread.out;
@@ -247,10 +250,10 @@ async fn whoever_goes_away_from_a_lease_is_told_that_it_goes_on() {
 }
 
 #[tokio::test]
-async fn whoever_interrupts_at_the_price_leases_nothing_and_later_is_told_what_is_not_known() {
+async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outcome_in_flight() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
-    // A terminal at which the price is asked for.
+    // The confirmation prompt needs a terminal.
     let pty = nix::pty::openpty(None, None).unwrap();
     let order = ["lease", "1xa100", "--for", "10m", "--", "sleep", "600"];
     let mut asked = cluster
@@ -267,19 +270,19 @@ async fn whoever_interrupts_at_the_price_leases_nothing_and_later_is_told_what_i
             let read = std::io::Read::read(&mut terminal, &mut part).unwrap();
             seen.extend_from_slice(&part[..read]);
         }
-        // It stays open: a terminal that is gone would be another story.
+        // Keep the terminal open, so that only the signal can end the command.
         terminal
     });
     let _terminal = tokio::time::timeout(WITHIN, reading).await.unwrap().unwrap();
     let pid = |child: &Child| child.id().and_then(|pid| i32::try_from(pid).ok());
-    // Not Ctrl-C: programs that a script started in the background ignore it, and these tests may be one.
+    // Not SIGINT, which is ignored if a script started these tests in the background.
     send(pid(&asked), Signal::TERM);
     let ended = tokio::time::timeout(WITHIN, asked.wait()).await.unwrap().unwrap();
     assert!(!ended.success(), "{ended}");
     let listed = cluster.json(&["leases"]).await.unwrap();
     assert!(listed["leases"].as_array().unwrap().is_empty(), "{listed}");
 
-    // The order is on its way to a node that hangs.
+    // Interrupt while the request is in flight to a paused node.
     let node = cluster.nodes()[0].pid();
     send(node, Signal::STOP);
     let order = ["lease", "1xa100", "--for", "10m", "--yes", "--detach", "--", "true"];
@@ -307,7 +310,7 @@ async fn whoever_interrupts_at_the_price_leases_nothing_and_later_is_told_what_i
 }
 
 #[tokio::test]
-async fn what_a_lost_node_wrote_is_said_to_be_missing_and_each_place_has_its_head() {
+async fn logs_label_each_epoch_and_report_a_lost_nodes_output_as_missing() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     let work = "echo written on $HOLDFAST_NODE; sleep 600";
@@ -350,7 +353,7 @@ async fn what_a_lost_node_wrote_is_said_to_be_missing_and_each_place_has_its_hea
     }
 }
 
-/// The numbers in the notes that a reader was told, in the order in which it was.
+/// Extracts the number from each note event, in delivery order.
 fn numbers(lines: &[String]) -> Vec<u64> {
     let told = lines
         .iter()
@@ -359,12 +362,11 @@ fn numbers(lines: &[String]) -> Vec<u64> {
         .collect()
 }
 
-/// Seen in other systems: a rolling restart delivered some messages twice.
 #[tokio::test]
-async fn a_subscription_is_told_each_number_once_while_its_nodes_are_restarted_one_by_one() {
+async fn a_subscription_delivers_each_event_once_during_a_rolling_restart() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
-    // It is told of the first node only, and learns of the others there.
+    // The reader is given only the first node, and discovers the others from it.
     let order = [
         "--json",
         "subscribe",
@@ -395,7 +397,7 @@ async fn a_subscription_is_told_each_number_once_while_its_nodes_are_restarted_o
     }
     let all: Vec<u64> = (1..=written).collect();
     assert_eq!(numbers(&told), all);
-    // What it had written it has acknowledged; the next reader of that name goes on behind it.
+    // The reader acknowledges what it printed, so the next one resumes after that.
     reader.signal(Signal::INT);
     assert_eq!(reader.code().await, Some(130));
     written += 1;
@@ -405,7 +407,7 @@ async fn a_subscription_is_told_each_number_once_while_its_nodes_are_restarted_o
     assert_eq!(next.code().await, Some(0));
 }
 
-/// Takes what is posted; gives where, and the texts of the notes with their `webhook-id`.
+/// Starts a webhook receiver. Returns its URL and a channel of each delivery's `webhook-id` and note text.
 async fn receiver() -> (String, UnboundedReceiver<(String, String)>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/notes", listener.local_addr().unwrap());
@@ -422,7 +424,7 @@ async fn receiver() -> (String, UnboundedReceiver<(String, String)>) {
 }
 
 #[tokio::test]
-async fn a_webhook_goes_on_behind_what_was_taken_when_the_node_that_delivers_is_killed() {
+async fn webhook_delivery_resumes_after_the_leader_is_killed() {
     let _slot = cluster_slot().await;
     let (url, mut posts) = receiver().await;
     let folder = tempfile::tempdir().unwrap();
@@ -430,10 +432,10 @@ async fn a_webhook_goes_on_behind_what_was_taken_when_the_node_that_delivers_is_
     std::fs::write(&config, "[webhooks]\nnetworks = [\"127.0.0.0/8\"]\n").unwrap();
     let mut cluster = configured(3, Some(&config)).await;
     let order = ["webhook", "add", &url, "--name", "notes", "--type", "annotated"];
-    // Every node has to tell first that it knows webhooks.
+    // Retry until the cluster version supports webhooks.
     until(&cluster, &order, |made| made["secret"].as_str().map(str::to_owned)).await;
-    // The secret is made with the authority's key, which voters are given in the moment after they become voters: were its only holder
-    // killed within that moment, delivery would wait for it to come back.
+    // The signing secret is derived from the CA key, which a voter receives shortly after its promotion. Killing the
+    // key's only holder before then would stall delivery until it returned.
     let keys = || cluster.nodes().iter().map(|node| node.data.join("identity/ca.key"));
     while !keys().all(|key| key.exists()) {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -448,8 +450,8 @@ async fn a_webhook_goes_on_behind_what_was_taken_when_the_node_that_delivers_is_
     }
     while told.last().is_none_or(|(_, text)| text != "12") {
         let posted = tokio::time::timeout(WITHIN, posts.recv()).await;
-        let posted = posted.expect("nothing is posted any more").unwrap();
-        // Told again, it has the id that it had.
+        let posted = posted.expect("timed out waiting for a delivery").unwrap();
+        // A redelivery has the same ID.
         if !told.contains(&posted) {
             told.push(posted);
         }

@@ -1,4 +1,4 @@
-//! Values as people type them, through the CLI and the API.
+//! Parsing of user-entered values, through the CLI and the API.
 
 use std::os::unix::fs::PermissionsExt;
 

@@ -1,4 +1,4 @@
-//! What a cluster says before it loses its voters, and the ids that it issues afterwards.
+//! Warnings before a cluster loses its voters, and the IDs that it issues after recovery.
 
 use super::*;
 

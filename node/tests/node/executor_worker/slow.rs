@@ -84,7 +84,7 @@ fn a_blocked_launch_or_clean_up_holds_up_neither_launches_nor_renewals() {
         });
         assert!(
             !node.folder_of(first()).join("control.sock").exists(),
-            "no order can wait for an answer"
+            "a request could block on the control socket"
         );
         assert_eq!(node.log.lock().unwrap().exits, []);
         drop(writer);
