@@ -45,7 +45,7 @@ enum Grouping {
     User,
 }
 
-/// Arguments of `holdfast invoice`.
+/// Arguments of `holdfast invoice show`.
 #[derive(Debug, Args)]
 pub struct InvoiceArgs {
     /// Tenant [default: the token's].
@@ -65,7 +65,7 @@ pub struct InvoiceArgs {
     format: Option<InvoiceFormat>,
 }
 
-/// Arguments of `holdfast invoices`.
+/// Arguments of `holdfast invoice list`.
 #[derive(Debug, Args)]
 pub struct InvoicesArgs {
     /// Filter by tenant.

@@ -79,7 +79,7 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
     let Some(array) = &view.array else {
         return Err(CliError::NotTaken(match view.task {
             Some(task) => format!(
-                "{name} is one task; `holdfast rerun {}` runs all that did not succeed",
+                "{name} is one task; `holdfast lease rerun {}` runs all that did not succeed",
                 task.array
             ),
             None => format!("{name} is not an array; submit it again with `holdfast run`"),

@@ -34,7 +34,8 @@ not; leases on the reservation cost nothing extra:
   holdfast lease create 8xh100 --reservation reservation-12 --for 4h --yes -- python3 train.py
 
 Such a lease waits for the window and cannot outlast it. Failed devices and nodes are replaced; billing pauses while no
-replacement is available. `holdfast reservation delete` cancels and charges for the time held, at least 10 % of the total.
+replacement is available. `holdfast reservation delete` cancels and charges for the time held, at least
+10 % of the total.
 
 With --months it is a commitment at a discount (see `holdfast quote`), and cancelling owes the remaining term. Leases with
 --plan reserved run on it while it has room, and on demand beyond that:

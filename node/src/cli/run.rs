@@ -19,7 +19,7 @@ use super::lease::{self, LeaseArgs, Run};
 use super::upload::Upload;
 
 pub(super) const RUN_HELP: &str = "\
-Uploads the files that Git tracks or does not ignore, unless .holdfastignore excludes them, then behaves as `holdfast lease`, except that the \
+Uploads the files that Git tracks or does not ignore, unless .holdfastignore excludes them, then behaves as `holdfast lease create`, except that the \
 workload's stdout and stderr stay separate and stdin is forwarded to rank 0.
 
 A job file has the long flags as keys, and `gpus` and `command`; flags on the command line win:
@@ -28,7 +28,7 @@ A job file has the long flags as keys, and `gpus` and `command`; flags on the co
   secret = [\"HF_TOKEN\"]
   command = [\"torchrun\", \"train.py\"]";
 
-/// What to upload, lease and run.
+/// Arguments of `holdfast run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
     /// Read options from a TOML job file.

@@ -20,7 +20,7 @@ use super::job::text;
 use super::render;
 use super::services::tenant_query;
 
-/// What to do with secrets.
+/// Subcommands of `holdfast secret`.
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
     /// Store a secret; `--secret NAME` sets it as an environment variable.
@@ -31,7 +31,7 @@ pub enum SecretCommand {
         /// Its value, up to 32 KiB [default: read from stdin, which keeps it out of the shell's history].
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
-        /// Whose secret.
+        /// The owning tenant.
         #[command(flatten)]
         of: Owner,
     },
@@ -43,13 +43,13 @@ pub enum SecretCommand {
     Remove {
         /// Its name.
         name: String,
-        /// Whose secret.
+        /// The owning tenant.
         #[command(flatten)]
         of: Owner,
     },
 }
 
-/// Whose secrets.
+/// The tenant that owns the secrets.
 #[derive(Debug, Args)]
 pub struct Owner {
     /// Tenant, for an operator [default: the token's, or `default`].

@@ -30,7 +30,7 @@ const UPDATE_HELP: &str = "\
 An option that is left out keeps its value. A change to the instances starts a rolling update, which halts after three \
 failures; scaling and limits apply at once. Without any option, a failed service tries again.";
 
-/// What to do with services.
+/// Subcommands of `holdfast service`.
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     /// Create a service.
@@ -49,7 +49,7 @@ pub enum ServiceCommand {
     Logs(logs::LogsArgs),
     /// Set the number of instances, or the range within which they are autoscaled.
     Scale {
-        /// Which service.
+        /// The target service.
         #[command(flatten)]
         target: Target,
         /// A number such as 3, or a range such as 0-8.
@@ -64,7 +64,7 @@ pub enum ServiceCommand {
     Update(Box<deploy::UpdateArgs>),
     /// Return to an earlier revision.
     Rollback {
-        /// Which service.
+        /// The target service.
         #[command(flatten)]
         target: Target,
         /// The revision [default: the last one that served].
@@ -80,7 +80,7 @@ pub enum ServiceCommand {
     /// Delete a service; its open requests finish first.
     #[command(aliases = ["rm", "remove"])]
     Delete {
-        /// Which service.
+        /// The target service.
         #[command(flatten)]
         target: Target,
         /// Do not ask for confirmation on a terminal.
@@ -100,15 +100,15 @@ pub enum ServiceCommand {
     Open(open::OpenArgs),
 }
 
-/// What to do with API keys.
+/// Subcommands of `holdfast service key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Create a key and print it, this once.
     Create {
-        /// Which service.
+        /// The target service.
         #[command(flatten)]
         target: Target,
-        /// What it is for.
+        /// Description of the key.
         #[arg(long, default_value = "")]
         note: String,
     },
@@ -117,7 +117,7 @@ pub enum KeyCommand {
     List(Target),
     /// Revoke a key and end its open requests.
     Revoke {
-        /// Which service.
+        /// The target service.
         #[command(flatten)]
         target: Target,
         /// The key, or its ID from `holdfast service key list`.
@@ -126,7 +126,7 @@ pub enum KeyCommand {
     },
 }
 
-/// Which service.
+/// The target service.
 #[derive(Debug, Clone, Args)]
 pub struct Target {
     /// Service name.

@@ -12,7 +12,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::render;
 
-/// What to do with sign-ups.
+/// Subcommands of `holdfast sign-up`.
 #[derive(Debug, Subcommand)]
 pub enum SignUpCommand {
     /// List sign-ups, oldest first.

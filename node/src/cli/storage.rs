@@ -12,7 +12,7 @@ use super::error::CliError;
 use super::render::{self, size};
 use super::which::{self, Which};
 
-/// What to do with stored files.
+/// Subcommands of `holdfast storage`.
 #[derive(Debug, Subcommand)]
 pub enum StorageCommand {
     /// Show the quota, and the uploads, outputs, checkpoints, volumes, caches and images that use it.
@@ -23,7 +23,7 @@ pub enum StorageCommand {
     Delete(DeleteArgs),
 }
 
-/// Whose files.
+/// The tenant that owns the files.
 #[derive(Debug, Args)]
 pub struct Owner {
     /// Tenant, for an operator [default: the token's, or `default`].
@@ -31,10 +31,10 @@ pub struct Owner {
     tenant: Option<Name>,
 }
 
-/// What to delete.
+/// Arguments of `holdfast storage delete`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
-    /// Ended leases, whose uploads, outputs, checkpoints and scratch are deleted for good.
+    /// Ended leases, whose uploads, outputs, checkpoints and scratch are permanently deleted.
     #[arg(value_name = "LEASE", value_parser = which::parse, required_unless_present_any = ["cache", "images", "uploads", "all"])]
     leases: Vec<Which>,
     /// Delete the cache on every node.

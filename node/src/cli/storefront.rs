@@ -14,7 +14,7 @@ use super::render;
 
 const PATH: &str = "/v1/storefront";
 
-/// What to do with the storefront.
+/// Subcommands of `holdfast storefront`.
 #[derive(Debug, Subcommand)]
 pub enum StorefrontCommand {
     /// Show the settings.

@@ -29,7 +29,7 @@ prices and tax rate.
 
 At most one tariff is scheduled: applying a change drops the one that was scheduled before.";
 
-/// What to do with the tariff.
+/// Subcommands of `holdfast tariff`.
 #[derive(Debug, Subcommand)]
 pub enum TariffCommand {
     /// Print the tariff in force as a tariff file, with any scheduled changes as comments.

@@ -35,7 +35,7 @@ const DEFAULT_CURRENCY: &str = "USD";
 /// The default purchase price, in hours at the catalog's on-demand price.
 const PURCHASE_HOURS: u64 = 12_000;
 
-/// What to compare. Amounts are `PRICE` rather than `AMOUNT`, whose currency check needs a cluster.
+/// Arguments of `holdfast tco`. Amounts are `PRICE` rather than `AMOUNT`, whose currency check needs a cluster.
 #[derive(Debug, Args)]
 #[command(after_help = TCO_HELP)]
 pub struct TcoArgs {

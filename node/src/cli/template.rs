@@ -16,7 +16,7 @@ use super::error::CliError;
 use super::job::text;
 use super::render;
 
-/// What to do with templates.
+/// Subcommands of `holdfast template`.
 #[derive(Debug, Subcommand)]
 pub enum TemplateCommand {
     /// List the templates.

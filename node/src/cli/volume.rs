@@ -18,12 +18,12 @@ use super::console::Console;
 use super::error::CliError;
 use super::render;
 
-/// What to do with volumes.
+/// Subcommands of `holdfast volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// Create a volume, which leases mount with --volume NAME:/PATH.
     Create(CreateArgs),
-    /// What workspaces can do too.
+    /// Subcommands shared with workspaces.
     #[command(flatten)]
     Shared(Shared),
 }
@@ -56,7 +56,7 @@ pub enum Shared {
     Snapshots(Target),
     /// Go back to a snapshot or a mirror while no lease writes. The files that it replaces remain as a snapshot.
     Restore {
-        /// What to restore.
+        /// The workspace or volume.
         #[command(flatten)]
         target: Target,
         /// Snapshot ID.
@@ -95,7 +95,7 @@ pub struct Target {
     pub(super) tenant: Option<Name>,
 }
 
-/// What to delete.
+/// Arguments of a deletion that needs confirmation.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
     #[command(flatten)]
@@ -134,7 +134,7 @@ impl Target {
         Ok(client.get(&self.path(kind, "")).await?.body)
     }
 
-    /// How to name it in another command.
+    /// Returns the arguments that identify this target in a suggested command.
     pub(super) fn words(&self) -> String {
         let tenant = self.tenant.as_ref().map(|tenant| format!(" --tenant {tenant}"));
         format!("{}{}", self.name, tenant.unwrap_or_default())

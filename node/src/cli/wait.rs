@@ -35,7 +35,7 @@ Keeps waiting while the cluster is unreachable. Ctrl-C and --timeout release not
 Exit codes: 0 if all succeeded, and 124 at the timeout. Otherwise that of the first one that did not succeed: its workload's, \
 1 for an array with failed or cancelled tasks, or 66 if it was ended early or never started.";
 
-/// What to wait for.
+/// Arguments of `holdfast wait`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub struct WaitArgs {

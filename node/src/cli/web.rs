@@ -14,7 +14,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::exec::raw_stdin;
 
-/// Where to serve the console.
+/// Arguments of `holdfast console`.
 #[derive(Debug, Args)]
 pub struct WebArgs {
     /// Local port to listen on [default: a free one].

@@ -31,7 +31,7 @@ use super::{job, link, quote, render};
 
 const KIND: VolumeKind = VolumeKind::Workspace;
 
-/// What to do with workspaces.
+/// Subcommands of `holdfast workspace`.
 #[derive(Debug, Subcommand)]
 pub enum WorkspaceCommand {
     /// Create a workspace, and return once it runs.
@@ -53,7 +53,7 @@ pub enum WorkspaceCommand {
     },
     /// Copy a running or stopped workspace into a new, stopped one.
     Fork(CopyArgs),
-    /// What volumes can do too.
+    /// Subcommands shared with volumes.
     #[command(flatten)]
     Shared(Shared),
 }
@@ -327,7 +327,7 @@ async fn launch(
     });
     let advice = match flags.length.is_none() && lease.duration_ms < DURATION_MS_DEFAULT {
         true => ", before a reservation needs its node".to_owned(),
-        false => format!("; `holdfast renew {name} --for 1d` adds time"),
+        false => format!("; `holdfast lease renew {name} --for 1d` adds time"),
     };
     let links = link::lines(client, id, name.as_str()).await;
     let mut rows = vec![

@@ -32,7 +32,7 @@ const LATER_ROWS: [&str; 9] = [
     "freeze",
     "health",
 ];
-const DIAGNOSE: &str = "check `holdfast gpus`, `nvidia-smi` and `dmesg`; after a repair, run `holdfast node clear-gpu`";
+const DIAGNOSE: &str = "check `holdfast gpu list`, `nvidia-smi` and `dmesg`; after a repair, run `holdfast gpu clear`";
 
 pub(crate) struct Test<'a> {
     pub(crate) driver: &'a View,

@@ -1,4 +1,4 @@
-//! What protects the running daemon from its workloads, and the Raft log's disk.
+//! Checks the running daemon's protection from its workloads, and the Raft log's disk.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

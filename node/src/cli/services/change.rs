@@ -1,4 +1,4 @@
-//! What an update changes: merges its flags into a service's order, and describes the difference.
+//! Merges the flags of `service update` into the service's current spec, and describes the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -29,7 +29,7 @@ use super::rollout::follow;
 use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
-/// Flags of `lease` that make no sense for an instance.
+/// Flags of `lease create` that make no sense for an instance.
 const UNFIT: [(&str, &str); 17] = [
     ("array", "--array"),
     ("matrix", "--matrix"),
@@ -50,7 +50,7 @@ const UNFIT: [(&str, &str); 17] = [
     ("template", "--template"),
 ];
 
-/// The flags of `lease`, and which of them were given.
+/// The flags of `lease create`, and which of them were given.
 #[derive(Debug)]
 struct InstanceArgs {
     lease: LeaseArgs,
@@ -102,7 +102,7 @@ impl Args for InstanceArgs {
     }
 }
 
-/// What `create` and `update` have in common.
+/// Flags shared by `create` and `update`.
 #[derive(Debug, Args)]
 struct DeployArgs {
     /// Service name.

@@ -22,7 +22,7 @@ use super::Target;
 /// How often `--follow` looks for new instances.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Whose logs, and which part.
+/// Arguments of `holdfast service logs`.
 #[derive(Debug, Args)]
 pub struct LogsArgs {
     #[command(flatten)]

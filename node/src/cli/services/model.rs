@@ -22,7 +22,7 @@ use crate::cli::{recipe, render, resource};
 /// The values that vLLM's `--max-lora-rank` takes.
 const LORA_RANKS: [u32; 9] = [1, 8, 16, 32, 64, 128, 256, 320, 512];
 
-/// What the service needs beyond its lease.
+/// Settings that the inference engine needs beyond the lease request.
 pub(super) struct Engine {
     pub(super) upload: Upload,
     pub(super) health: Option<String>,
@@ -35,7 +35,7 @@ pub(super) struct Wanted<'a> {
     pub(super) name: &'a str,
     pub(super) flags: &'a EngineArgs,
     pub(super) has_gpus: bool,
-    /// What an update keeps of the service.
+    /// For an update, the settings that carry over from the service.
     pub(super) kept: Option<&'a LeaseOrder>,
 }
 

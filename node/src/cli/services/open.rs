@@ -12,7 +12,7 @@ use crate::cli::error::CliError;
 use crate::cli::open;
 use crate::cli::web::open_browser;
 
-/// Which service to open.
+/// Arguments of `holdfast service open`.
 #[derive(Debug, Args)]
 pub struct OpenArgs {
     #[command(flatten)]

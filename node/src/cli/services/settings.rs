@@ -44,7 +44,7 @@ impl Instances {
     }
 }
 
-/// What the autoscaler goes by.
+/// Autoscaling flags.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Scaling")]
 pub(super) struct ScalingArgs {

@@ -24,7 +24,7 @@ use crate::cli::{exec, render};
 
 const READ_BYTES: usize = 64 << 10;
 
-/// What to print entries for.
+/// Arguments of `holdfast ssh-config`.
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
     /// Workspace, lease name or lease ID [default: every workspace].

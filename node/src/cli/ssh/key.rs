@@ -21,7 +21,7 @@ use crate::cli::render;
 /// As for a file.
 const INPUT_BYTES_MAX: u64 = 1 << 20;
 
-/// What to do with SSH keys.
+/// Subcommands of `holdfast ssh-key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Store public keys: Ed25519, ECDSA or RSA.
@@ -35,7 +35,7 @@ pub enum KeyCommand {
         /// The key's name [default: derived from the key].
         #[arg(long)]
         name: Option<Name>,
-        /// Whose keys.
+        /// The owner of the keys.
         #[command(flatten)]
         of: Owner,
     },
@@ -47,13 +47,13 @@ pub enum KeyCommand {
     Remove {
         /// Its name, fingerprint or .pub file.
         key: String,
-        /// Whose key.
+        /// The owner of the key.
         #[command(flatten)]
         of: Owner,
     },
 }
 
-/// Whose keys.
+/// The owner of the keys.
 #[derive(Debug, Args)]
 pub struct Owner {
     /// Tenant, for an operator [default: the token's, or `default`].
@@ -146,7 +146,7 @@ fn read(file: Option<PathBuf>, console: &mut Console<'_>) -> Result<Vec<Key>, Cl
 
 fn table(console: &Console<'_>, list: &SshKeyList) -> String {
     if list.keys.is_empty() {
-        return "No SSH keys; add one with `holdfast ssh-key add`".to_owned();
+        return "No SSH keys; add one with `holdfast ssh-key create`".to_owned();
     }
     let rows = list.keys.iter().map(|key| {
         let by = key

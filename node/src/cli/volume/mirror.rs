@@ -77,7 +77,7 @@ impl MirrorFlags {
     }
 }
 
-/// Where to mirror.
+/// Arguments of the `mirror` subcommand.
 #[derive(Debug, Args)]
 pub struct MirrorArgs {
     #[command(flatten)]

@@ -35,7 +35,7 @@ pub(in crate::cli) fn price(view: &VolumeView) -> String {
     )
 }
 
-/// What its lease waits for or is doing.
+/// Describes the wait reason or current activity of the volume's lease.
 pub(in crate::cli) fn activity(view: &VolumeView) -> Option<String> {
     let lease = writer(view).filter(|lease| lease.status != "active")?;
     let text = if placed(view).is_some() {

@@ -73,7 +73,7 @@ pub(super) async fn in_sandboxes(
         Ok(detail) => Check::ok(name, detail),
         Err(failure) => failure.check(name, fix),
     };
-    let plain = check("sandbox", None, "check `holdfast nodes` and the CDI spec").await;
+    let plain = check("sandbox", None, "check `holdfast node list` and the CDI spec").await;
     let fix = "check the CDI spec, and that tenants can pull the image; it needs a glibc as new as this machine's";
     match image {
         Some(_) => [plain, check("sandbox-image", image, fix).await],

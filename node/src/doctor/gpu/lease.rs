@@ -423,7 +423,7 @@ impl<'a> Runner<'a> {
         if self.has_opened_tenant.get()
             && let Err(error) = self.set_tenant("/status", StatusOrder { status: Status::Closed }).await
         {
-            let fix = format!("unless another node is being tested, run `holdfast tenant close {SANDBOX_TENANT}`");
+            let fix = format!("unless another node is being tested, run `holdfast tenant delete {SANDBOX_TENANT}`");
             errors.push(Check::warning(
                 "cleanup",
                 format!("cannot close the test's tenant: {error}"),

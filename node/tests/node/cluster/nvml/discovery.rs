@@ -1,4 +1,4 @@
-//! What is discovered, and what is offered.
+//! GPU discovery, and which of the discovered GPUs become schedulable.
 
 use serde_json::json;
 
