@@ -1,6 +1,6 @@
 //! Scheduled backups of the cluster state to a directory or an S3 bucket.
 //!
-//! Every node with a destination runs this loop, and the destination is its only memory: a backup is due when the newest one there
+//! Every node with a destination runs this loop, and the destination is its only state: a backup is due when the newest one there
 //! is an interval old, or cannot be verified. So nodes that share a destination need no election, and a restart loses nothing. If two
 //! write at once, the cost is one extra backup.
 

@@ -13,7 +13,7 @@ use super::store::Store;
 
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
-/// A backup, as its name describes it. Ordered by log index, which no clock can upset.
+/// A backup, as its name describes it. Ordered by log index, which clock skew cannot affect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Taken {
     index: u64,

@@ -170,12 +170,12 @@ async fn prepare(
         .iter()
         .find(|device| !here.contains(device))
     {
-        return Err(format!("device {missing} is not here any more"));
+        return Err(format!("device {missing} is no longer present"));
     }
     let folder = order.folder.join(CHECKPOINTS_DIR);
     tokio::fs::create_dir_all(&folder)
         .await
-        .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
+        .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
     engine.prepare(order, preparing).await?;
     jobs.prepare(order).await?;
     let recorded = engine.record_start(order).await;

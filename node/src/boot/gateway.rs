@@ -20,7 +20,7 @@ use super::bootstrap::Beginning;
 use super::link::Link;
 use crate::config::{Config, MAIN_PORT};
 
-/// A client takes two open files, and the log and the API need theirs.
+/// Each client uses two file descriptors, and the Raft log and the API need some too.
 const FILES_PER_CLIENT: u64 = 4;
 const CLIENTS_MAX: u64 = 65_536;
 
@@ -99,7 +99,7 @@ fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Re
     Ok(config.url.clone().unwrap_or_else(|| format!("https://{address}")))
 }
 
-/// Binds the configured port or a free one. `record` holds both numbers, and a port that was drawn stays open beside the configured one.
+/// Binds the configured port or a free one. `record` holds both numbers, and an earlier ephemeral port stays open beside the configured one.
 fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<(TcpListener, Option<TcpListener>)> {
     let (recorded, prefix) = (
         std::fs::read_to_string(record).unwrap_or_default(),

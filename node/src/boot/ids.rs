@@ -2,7 +2,7 @@
 //!
 //! Lease ids, reservation ids and event positions are log indexes, and nobody knows how far the lost log reached. So the new log
 //! starts at an index derived from the wall clock, which rises faster than any log does on average. That also orders two restores
-//! of one backup. The state waits at that index as a snapshot.
+//! of one backup. The state is written as a snapshot at that index.
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_storage::machine::State;
@@ -13,12 +13,12 @@ use holdfast_storage::types::stored::{EntryId, Members, MembersAt};
 const EPOCH_MS: u64 = 1_735_689_600_000;
 /// Room for 100,000 entries a second. Indexes have 13 digits until 2028, and stay below 2^53 for 2,800 years.
 const INDEXES_PER_MS: u64 = 100;
-/// Smallest step when the clock is of no use: a day at that rate.
+/// Minimum index gap if the clock is wrong: a day at that rate.
 const BLIND_STEP: u64 = 86_400_000 * INDEXES_PER_MS;
 /// Half of what JSON numbers hold exactly; only a broken clock gets there.
 const INDEX_MAX: u64 = 1 << 52;
 
-/// The index after which a log continues that is known to have reached `last`.
+/// Returns the index after which the new log starts, given the old log's last known index.
 fn restart_index(last: u64, wall_ms: u64) -> u64 {
     let by_clock = wall_ms.saturating_sub(EPOCH_MS).saturating_mul(INDEXES_PER_MS);
     if last < by_clock && by_clock < INDEX_MAX {

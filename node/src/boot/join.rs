@@ -173,7 +173,7 @@ async fn ask(address: &str, token: &JoinToken, request: &JoinRequest, key_path: 
             Err(DaemonError {
                 reason: format!(
                     "an unfinished join made this machine node {node}, which was removed or has another name, zone or \
-                     role; run `holdfast node remove {node}` if it is still listed, then join again"
+                     role; run `holdfast node delete {node}` if it is still listed, then join again"
                 ),
                 exit_code: code::REFUSED,
             })

@@ -14,7 +14,7 @@ use holdfast_control::context::NodeKeeper;
 use holdfast_net::tls::custom::CustomCertificate;
 use rustix::fs::{StatVfs, statvfs};
 
-/// Runs the keeper's task and reads the deadline after each of its steps, which sees every renewal without a timer.
+/// Runs the lease driver's task and reads the deadline after each of its steps, which sees every renewal without a timer.
 pub(super) async fn observe_renewals(task: impl Future<Output = ()>, keeper: Weak<NodeKeeper>, timings: Timings) {
     let (mut task, mut last) = (pin!(task), None);
     poll_fn(|context| {

@@ -32,7 +32,7 @@ const OWNER: &str = "owner";
 enum Error {
     #[error(
         "this node's Raft log is missing from {0:?}; mount its disk there. If the log was moved while the disk was unmounted, \
-         it is hidden underneath the mount point. If the disk is lost, run `holdfast node remove` on a \
+         it is hidden underneath the mount point. If the disk is lost, run `holdfast node delete` on a \
          healthy node, then `holdfast join` here with an empty data directory"
     )]
     Missing(PathBuf),

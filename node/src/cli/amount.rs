@@ -3,7 +3,9 @@
 use clap::{ArgMatches, Command};
 use holdfast_base::decimal::Decimal;
 use holdfast_base::money::Money;
-pub use holdfast_base::size::{gpu_mib as card_memory, host_mib as memory};
+#[doc(hidden)]
+pub use holdfast_base::size::gpu_mib as card_memory;
+pub use holdfast_base::size::{gpu_mib as gpu_memory, host_mib as memory};
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::TariffView;
 pub(super) use holdfast_proto::billing::display::rounded;

@@ -17,7 +17,7 @@ use super::error::CliError;
 use super::page::grouped;
 use super::which::Which;
 
-/// Time between two reads of something that is awaited.
+/// Poll interval while waiting for a lease or task.
 pub(super) const POLL: Duration = Duration::from_millis(250);
 /// Tasks that a message names; the others are counted.
 pub(super) const NAMED_MAX: usize = 10;

@@ -34,7 +34,7 @@ pub async fn attach(
     attach_with(lease, Options::default(), client, console, interrupts).await
 }
 
-/// How `holdfast run` differs from `holdfast lease` while attached.
+/// How `holdfast run` differs from `holdfast lease create` while attached.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Options {
     /// The workload's standard error goes to ours.

@@ -10,7 +10,7 @@ use super::event::{FilterArgs, Labels};
 use super::page::{self, parameter};
 use super::render;
 
-/// Which requests to list.
+/// Arguments of `holdfast audit`.
 #[derive(Debug, Args)]
 pub struct AuditArgs {
     /// Filter by person or token ID.

@@ -107,7 +107,7 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
     let done = daemon.recover(config, false)?;
     console.show(&done, |_, done| {
         format!(
-            "{}node {} is now the only voter: run `holdfast serve` here\nthen run `holdfast node remove \
+            "{}node {} is now the only voter: run `holdfast serve` here\nthen run `holdfast node delete \
              NODE` for each lost machine\n",
             tell_recovery(done),
             done.node

@@ -17,7 +17,7 @@ use super::which::{self, Located, Which};
 /// Arguments of `holdfast lease bill`.
 #[derive(Debug, Args)]
 pub struct BillArgs {
-    /// Lease ID, such as lease-12, or the name set with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease create --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
     /// Show the events behind each line item.
@@ -28,14 +28,14 @@ pub struct BillArgs {
 /// Shows the bill.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let located = args.lease.locate(client).await?;
     let lease = located.lease()?;
     if let Located::Task(_, task) = &located {
         for earlier in task.earlier.iter().filter(|earlier| **earlier != lease) {
             console.tell(&format!(
-                "note: `holdfast bill {earlier}` shows an earlier run of this task"
+                "note: `holdfast lease bill {earlier}` shows an earlier run of this task"
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! `holdfast checkpoints` and `holdfast checkpoint commit`, `download` and `delete`.
+//! `holdfast checkpoint list`, `commit`, `download` and `delete`.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use super::show::ShowArgs;
 
 const COMMIT_POLL: Duration = Duration::from_millis(50);
 
-/// What to do with checkpoints.
+/// Subcommands of `holdfast checkpoint`.
 #[derive(Debug, Subcommand)]
 pub enum CheckpointCommand {
     /// Declare a directory complete and wait until it is replicated; run this inside the workload.
@@ -62,7 +62,7 @@ pub struct DownloadArgs {
     of: ShowArgs,
     /// A new or empty directory [default: the lease ID].
     directory: Option<PathBuf>,
-    /// Checkpoint ID from `holdfast checkpoints` [default: the newest].
+    /// Checkpoint ID from `holdfast checkpoint list` [default: the newest].
     #[arg(long)]
     id: Option<u64>,
     /// Whose file to take where several ranks wrote the same path.
@@ -176,8 +176,8 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
         .into_iter()
         .map(|view| view.checkpoint)
         .find(|one| args.id.is_none_or(|id| id == one.id));
-    let checkpoint =
-        found.ok_or_else(|| CliError::NotTaken(format!("no such checkpoint; see `holdfast checkpoints {lease}`")))?;
+    let checkpoint = found
+        .ok_or_else(|| CliError::NotTaken(format!("no such checkpoint; see `holdfast checkpoint list {lease}`")))?;
     if fs::create_dir_all(&directory)
         .and_then(|()| fs::read_dir(&directory))
         .map_err(&failed)?

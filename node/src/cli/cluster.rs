@@ -140,7 +140,7 @@ pub struct NoteArgs {
 /// Runs a `cluster` subcommand that uses the API.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn cluster(command: ClusterCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
         ClusterCommand::Status => status(client, console).await,
@@ -261,7 +261,7 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
             ),
             (
                 "position",
-                format!("{}; resume with `holdfast events --after {0}`", view.cursor),
+                format!("{}; resume with `holdfast event list --after {0}`", view.cursor),
             ),
             (
                 "devices",
@@ -324,7 +324,7 @@ async fn reach(client: &Client, nodes: &[NodeView]) -> String {
 /// Adds a note to the event log.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn note(args: NoteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let order = NoteOrder {
         subject: args.subject,

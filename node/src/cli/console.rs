@@ -98,7 +98,7 @@ impl Console<'_> {
     /// Writes text to stdout unchanged.
     ///
     /// # Errors
-    /// When the other end is gone.
+    /// Fails if the output cannot be written.
     pub fn print(&mut self, text: &str) -> Result<(), CliError> {
         self.print_bytes(text.as_bytes())
     }
@@ -113,7 +113,7 @@ impl Console<'_> {
     /// Prints a value as one line of JSON.
     ///
     /// # Errors
-    /// When the other end is gone.
+    /// Fails if the output cannot be written.
     pub fn print_json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
         let text = serde_json::to_string(value).map_err(|error| CliError::Io(error.into()))?;
         self.print(&format!("{text}\n"))
@@ -122,7 +122,7 @@ impl Console<'_> {
     /// Prints a value as JSON with `--json`, and otherwise formats it with `words`.
     ///
     /// # Errors
-    /// When the other end is gone.
+    /// Fails if the output cannot be written.
     pub fn show<T: Serialize>(&mut self, value: &T, words: impl FnOnce(&Self, &T) -> String) -> Result<(), CliError> {
         if self.json {
             return self.print_json(value);

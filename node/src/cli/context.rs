@@ -10,7 +10,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::render;
 
-/// What to do with contexts.
+/// Subcommands of `holdfast context`.
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
     /// List contexts.

@@ -50,7 +50,7 @@ const NAMED_MAX: usize = 10;
 /// More than the longest report after an archive.
 const TRAILER_BYTES_MAX: u64 = 32 << 20;
 
-/// What to copy where.
+/// Arguments of `holdfast cp`.
 #[derive(Debug, Args)]
 pub struct CopyArgs {
     /// A local path or NAME:PATH, for a lease, a volume or a workspace.

@@ -162,7 +162,7 @@ async fn test_gpus(test: &gpu::Test<'_>, console: &mut Console<'_>) -> Result<Ve
             Some(check) => format!("{}; {}", check.detail, check.fix.unwrap_or_default()),
             None => "the test's leases have ended".to_owned(),
         },
-        _ = interrupts.next() => "the test's leases will expire; `holdfast leases` lists them".to_owned(),
+        _ = interrupts.next() => "the test's leases will expire; `holdfast lease list` lists them".to_owned(),
     };
     Err(interrupted(exit_code, outcome))
 }

@@ -24,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const DRAIN_HELP: &str = "\
 The node is cordoned immediately. A lease that has a checkpoint, or has not started, moves as soon as it fits elsewhere.
 Others run until the deadline, then get their grace period and are rescheduled. A workload always stops before its
-replacement starts. `holdfast uncordon NODE` cancels the drain; draining again sets a new deadline.
+replacement starts. `holdfast node uncordon NODE` cancels the drain; draining again sets a new deadline.
 The node hands over leadership, and its vote if three others can vote or the quorum would depend on it.
 
 Ctrl-C only stops watching. Exit code 0 means the node is drained (with --detach, that the drain has started).";
@@ -63,7 +63,7 @@ fn notice(now_ms: u64, terminates_ms: u64) -> String {
 /// Starts a drain or watches one in progress.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let path = format!("/v1/nodes/{}/drain", segment(&args.node));
     let name = render::plain(&args.node);

@@ -13,7 +13,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::render;
 
-/// What to do about email.
+/// Subcommands of `holdfast email`.
 #[derive(Debug, Subcommand)]
 pub enum EmailCommand {
     /// Show how many messages wait for delivery, and why.

@@ -71,7 +71,7 @@ pub enum CliError {
     #[error("local I/O error")]
     Io(#[source] io::Error),
     /// No node has this name or ID.
-    #[error("node `{0}` not found; see `holdfast nodes`")]
+    #[error("node `{0}` not found; see `holdfast node list`")]
     NodeUnknown(String),
     /// A name matches no lease, or several.
     #[error("{0}")]

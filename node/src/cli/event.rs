@@ -140,7 +140,7 @@ impl FilterArgs {
 /// Lists or follows events.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn events(args: EventsArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let labels = Labels::fetch(client).await;
     if !args.follow {
@@ -200,7 +200,7 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
 /// Prints one event.
 ///
 /// # Errors
-/// When the other end is gone.
+/// Fails if the output cannot be written.
 pub fn print(event: &CloudEvent, labels: &Labels, console: &mut Console<'_>) -> Result<(), CliError> {
     if console.json {
         return console.print_json(event);

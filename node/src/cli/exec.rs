@@ -27,7 +27,7 @@ use super::which::{self, Which};
 
 const DEFAULT_SHELL: [&str; 3] = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"];
 const READ_BYTES: usize = 64 << 10;
-/// Longest pause between two tries to connect to a lease that has not started.
+/// Maximum backoff between attempts to connect to a lease that has not started.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A command to run in a lease.

@@ -16,7 +16,7 @@ use super::which::{self, Which};
 /// Above the largest loads or plan that the planner takes.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
-/// What to do with experts.
+/// Subcommands of `holdfast experts`.
 #[derive(Debug, Subcommand)]
 pub enum ExpertsCommand {
     /// Map experts to GPUs so that all get the same load.
@@ -25,7 +25,7 @@ pub enum ExpertsCommand {
     Plan(PlanArgs),
 }
 
-/// What to place where.
+/// Arguments of `holdfast experts plan`.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
     /// CSV of routed tokens: a row for each layer, a column for each expert.

@@ -1,4 +1,4 @@
-//! `holdfast migrate` and `holdfast transfers`.
+//! `holdfast lease migrate` and `holdfast checkpoint transfers`.
 
 use clap::Args;
 use holdfast_client::Client;
@@ -24,7 +24,7 @@ pub struct MigrateArgs {
     from: Option<String>,
 }
 
-/// Which transfers.
+/// Arguments of `holdfast checkpoint transfers`.
 #[derive(Debug, Args)]
 pub struct TransfersArgs {
     /// Only those of this lease.

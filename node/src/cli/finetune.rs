@@ -25,7 +25,7 @@ const AUTO: &str = "auto";
 
 /// Arguments of `holdfast finetune`.
 #[derive(Debug, Args)]
-#[command(mut_args = adapt, after_help = "The remaining options are those of `holdfast lease`. `holdfast recipe copy finetune` writes the script.")]
+#[command(mut_args = adapt, after_help = "The remaining options are those of `holdfast lease create`. `holdfast recipe copy finetune` writes the script.")]
 pub struct FinetuneArgs {
     /// A Hugging Face name, a model's directory, VOLUME:PATH, or a path below a --volume.
     model: String,

@@ -101,7 +101,7 @@ impl EngineArgs {
     }
 }
 
-/// What to size.
+/// Arguments of `holdfast fit`.
 #[derive(Debug, Args)]
 pub struct FitArgs {
     /// A Hugging Face name, a model's directory or its config.json, VOLUME:PATH, or a path below a --volume.

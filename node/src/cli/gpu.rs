@@ -19,20 +19,20 @@ const POLL: Duration = Duration::from_millis(500);
 /// A little more than the kernel check's default timeout.
 const POLLS_MAX: usize = 300;
 
-/// Arguments of `node clear-gpu`.
+/// Arguments of `holdfast gpu clear`.
 #[derive(Debug, Args)]
 pub struct ClearArgs {
-    /// The GPU's UUID, as `holdfast gpus` lists it.
+    /// The GPU's UUID, as `holdfast gpu list` lists it.
     uuid: DeviceId,
     /// What was done about the fault, for the event log.
     #[arg(short = 'm', long, default_value = "cleared by an operator")]
     reason: String,
 }
 
-/// Arguments of `node quarantine-gpu`.
+/// Arguments of `holdfast gpu quarantine`.
 #[derive(Debug, Args)]
 pub struct QuarantineArgs {
-    /// The GPU's UUID, as `holdfast gpus` lists it.
+    /// The GPU's UUID, as `holdfast gpu list` lists it.
     uuid: DeviceId,
     /// The fault, which tenants can read.
     #[arg(short = 'm', long, default_value = "quarantined by an operator")]
@@ -54,7 +54,7 @@ pub(super) async fn quarantine(
 ) -> Result<(), CliError> {
     let done = set_grade(client, args.uuid, Grade::Quarantined, args.reason).await?;
     console.show(&done, |_, _| {
-        "GPU quarantined; `holdfast node clear-gpu` returns it to service".to_owned()
+        "GPU quarantined; `holdfast gpu clear` returns it to service".to_owned()
     })
 }
 
@@ -115,5 +115,5 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
         }
         tokio::time::sleep(POLL).await;
     }
-    later("which has not finished; see `holdfast gpus`")
+    later("which has not finished; see `holdfast gpu list`")
 }

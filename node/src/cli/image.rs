@@ -14,7 +14,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::{render, volume, workspace};
 
-/// What to do with the catalog.
+/// Subcommands of `holdfast image`.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
     /// List catalog images and their variants, best first, and saved images.

@@ -31,7 +31,7 @@ An array shows its progress instead, and exits with 1 if any task did not succee
 
 On Ctrl-C or terminal hangup:
   at the prompt      nothing is leased
-  during submission  the outcome is unknown; check `holdfast leases`
+  during submission  the outcome is unknown; check `holdfast lease list`
   afterwards         the lease stays active and is billed: `holdfast logs -f LEASE` follows its logs,
                      `holdfast release LEASE` ends it
 
@@ -131,7 +131,7 @@ pub(super) fn spot() -> Arg {
 pub enum PlanWord {
     /// Billed per second; preemptible by higher priority if the operator enables it.
     OnDemand,
-    /// Runs on one of the tenant's current reservations that has room, and otherwise on demand; see `holdfast reserve`.
+    /// Runs on one of the tenant's current reservations that has room, and otherwise on demand; see `holdfast reservation create`.
     Reserved,
     /// Preemptible by non-spot leases, with the grace period as notice.
     Spot,
@@ -258,7 +258,7 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
 const NO_COMMAND: &str = "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]` and `[matrix]`";
 
 pub(super) const MAY_EXIST: &str =
-    "the lease may have been created; `holdfast leases` shows it, `holdfast release LEASE` ends it";
+    "the lease may have been created; `holdfast lease list` shows it, `holdfast release LEASE` ends it";
 
 /// The options that `holdfast run` adds to a lease.
 pub(super) struct Run {

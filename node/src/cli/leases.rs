@@ -1,4 +1,4 @@
-//! `holdfast leases`.
+//! `holdfast lease list`.
 
 use clap::{Args, ValueEnum};
 use holdfast_client::Client;
@@ -11,7 +11,7 @@ use super::page::{self, Filters, parameter};
 use super::render::word_of;
 use super::show::{LeasesArgs, table};
 
-/// Which leases to list.
+/// Arguments of `holdfast lease list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
     #[command(flatten)]
@@ -91,7 +91,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<
     if all.list.leases.is_empty() && limit > 0 && !ended && statuses.is_empty() {
         let which = if filters.is_empty() { "" } else { "matching " };
         console.tell(&format!(
-            "no {which}active leases; `holdfast leases --ended` lists ended ones"
+            "no {which}active leases; `holdfast lease list --ended` lists ended ones"
         ));
     }
     Ok(())

@@ -47,7 +47,7 @@ pub(super) async fn ticket(client: &Client, lease: LeaseId, port: u16) -> Result
     Ok(client.command(Method::POST, &path, &()).await?.body)
 }
 
-/// What `holdfast open` takes for a link.
+/// Returns the argument that selects a link in `holdfast open`.
 pub(super) fn word(link: &LinkView) -> String {
     link.template
         .as_ref()

@@ -31,7 +31,7 @@ const BULK_BYTES: usize = 32 * 1_024;
 /// Arguments of `holdfast logs`.
 #[derive(Debug, Args)]
 pub struct LogsArgs {
-    /// Lease ID, such as lease-12, or the name set with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease create --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
     /// Stream logs until the lease ends.
@@ -69,7 +69,7 @@ pub(super) fn line_count(text: &str) -> Result<u64, &'static str> {
 /// Prints or follows the logs of a lease or an array.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let mut located = args.lease.locate(client).await?;
     while let Located::Task(array, task) = &mut located
@@ -175,7 +175,7 @@ impl Printer {
     /// Prints a line as the workload wrote it, including escape sequences.
     ///
     /// # Errors
-    /// When the other end is gone.
+    /// Fails if the output cannot be written.
     pub async fn print(&mut self, line: &LogLine, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
         if console.json {
             return console.print_json(line);

@@ -18,12 +18,12 @@ use super::console::Console;
 use super::error::CliError;
 use super::{context, render, secret};
 
-/// What RFC 8628 adds to the time between polls after `slow_down`.
+/// Increase of the poll interval after `slow_down`, from RFC 8628.
 const SLOW_DOWN_MS: u64 = 5_000;
-/// Time to wait for a cluster that is unreachable. A person is watching.
+/// Timeout for an unreachable cluster. It is short because the command is interactive.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How to sign in.
+/// Arguments of `holdfast login`.
 #[derive(Debug, Args)]
 pub struct LoginArgs {
     /// Invitation (hfi.…). Omit it, or pass -, to read it from standard input and keep it out of the shell's history.
@@ -42,7 +42,7 @@ pub struct LoginArgs {
     print_invitation: bool,
 }
 
-/// How to sign out.
+/// Arguments of `holdfast logout`.
 #[derive(Debug, Args)]
 pub struct LogoutArgs {
     /// Remove the token even if it is an operator's or the cluster is unreachable.
@@ -207,7 +207,7 @@ async fn session(credentials: &Credentials, console: &Console<'_>) -> Result<Res
     Ok(response.map(|response| response.body))
 }
 
-/// Nobody may be able to issue an operator's token again, whereas single sign-on can be repeated.
+/// An operator token may be impossible to reissue, whereas single sign-on can be repeated.
 fn is_irreplaceable(session: &Session) -> bool {
     session.role == "operator" && !session.sso
 }

@@ -35,7 +35,7 @@ pub enum TeamCommand {
     Unshare(share::ShareArgs),
 }
 
-/// What to do with members.
+/// Subcommands of `holdfast member`.
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
     /// List members with their GPUs, spending and limits.
@@ -154,7 +154,7 @@ impl Change {
     }
 }
 
-/// Whom to invite, and how.
+/// Arguments of `holdfast member invite`.
 #[derive(Debug, Args)]
 pub struct InviteArgs {
     #[command(flatten)]

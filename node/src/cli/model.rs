@@ -43,7 +43,7 @@ pub(super) enum Weights {
 pub(super) struct Model {
     pub(super) architecture: Architecture,
     pub(super) weights: Weights,
-    /// The directory and rank of a LoRA adapter, whose base model the other members describe.
+    /// The directory and rank of a LoRA adapter, whose base model the other fields describe.
     pub(super) adapter: Option<(PathBuf, u32)>,
     config: Value,
     /// Why the config alone gives no exact size.

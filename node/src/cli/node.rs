@@ -69,7 +69,7 @@ pub enum NodeCommand {
 /// Lists nodes.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let list: NodeList = client.get("/v1/nodes").await?.body;
     console.show(&list, |console, list| table(console, &list.nodes))?;
@@ -168,7 +168,7 @@ fn row(node: &NodeView) -> Vec<String> {
 /// Lists devices.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let list: GpuList = client.get("/v1/gpus").await?.body;
     console.show(&list, |console, list| {
@@ -215,7 +215,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
 /// Marks a node as unschedulable.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn cordon(args: CordonArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let path = format!("/v1/nodes/{}/cordon", segment(&args.node));
     let done: Applied = client
@@ -228,7 +228,7 @@ pub async fn cordon(args: CordonArgs, client: &Client, console: &mut Console<'_>
 /// Marks a node as schedulable.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn uncordon(args: NodeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let path = format!("/v1/nodes/{}/uncordon", segment(&args.node));
     let done: Applied = client.command(Method::POST, &path, &json!({})).await?.body;
@@ -238,7 +238,7 @@ pub async fn uncordon(args: NodeArgs, client: &Client, console: &mut Console<'_>
 /// Runs a `node` subcommand.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let args = match command {
         NodeCommand::Drain(args) => return drain::drain(args, client, console).await,

@@ -23,7 +23,7 @@ use super::web::{lines, open_browser};
 use super::which::{self, Which};
 use super::{link, port};
 
-/// What to open.
+/// Arguments of `holdfast open`.
 #[derive(Debug, Args)]
 pub struct OpenArgs {
     /// Workspace name, or lease ID or name.

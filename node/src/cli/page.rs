@@ -16,7 +16,7 @@ pub(super) struct Filters {
     /// Filter by project.
     #[arg(long)]
     project: Option<Name>,
-    /// Filter by the name set with `lease --name`.
+    /// Filter by the name set with `lease create --name`.
     #[arg(long)]
     name: Option<Name>,
     /// Only leases requested since then: a duration such as 2h, or a time such as 18:00 or 2027-01-15.

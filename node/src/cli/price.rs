@@ -19,7 +19,7 @@ use super::lease::PlanWord;
 use super::show::money;
 use super::{amount, render, resource};
 
-/// What to do with prices.
+/// Subcommands of `holdfast price`.
 #[derive(Debug, Subcommand)]
 pub enum PriceCommand {
     /// List prices per GPU and hour, with the spot prices that are charged now.
@@ -41,7 +41,7 @@ pub enum PriceCommand {
 /// Runs a `price` subcommand.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn price(command: PriceCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let (tariff, pricing) = match client.get::<PricingView>("/v1/pricing").await {
         Ok(response) => (response.body.tariff.clone(), Some(response.body)),

@@ -14,7 +14,7 @@ use super::render::{self, word};
 
 /// Explains the queue order in `--help`.
 pub const QUEUE_HELP: &str = "\
-Spot leases go last. Then higher priority goes first (`holdfast lease --priority`). Within a priority, the order is:
+Spot leases go last. Then higher priority goes first (`--priority`). Within a priority, the order is:
 leases that lost their placement; leases that have waited an hour, oldest first; the tenant with the least recent usage.
 Usage has a half-life of six hours, and each device currently held counts as one device-hour.
 
@@ -23,7 +23,7 @@ leases and assumes that all leases ahead use their full duration; most start soo
 
 const LIMIT_DEFAULT: u32 = 1_000;
 
-/// Which waiting leases to list.
+/// Arguments of `holdfast queue`.
 #[derive(Debug, Args)]
 pub struct QueueArgs {
     /// Filter by tenant.
@@ -39,7 +39,7 @@ pub struct QueueArgs {
 /// Shows the head of the queue.
 ///
 /// # Errors
-/// When the cluster cannot be asked, or says no.
+/// Fails if the cluster is unreachable or rejects the request.
 pub async fn queue(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let args = QueueArgs {
         tenant: None,

@@ -14,7 +14,7 @@ use super::error::CliError;
 use super::lease::LeaseArgs;
 use super::render;
 
-/// What to do with recipes.
+/// Subcommands of `holdfast recipe`.
 #[derive(Debug, Subcommand)]
 pub enum RecipeCommand {
     /// List the recipes.

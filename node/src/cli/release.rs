@@ -14,7 +14,7 @@ use super::which::{self, Located, Which};
 /// The leases to release.
 #[derive(Debug, Args)]
 pub struct ReleaseArgs {
-    /// Lease IDs, such as lease-12, or names set with `lease --name`.
+    /// Lease IDs, such as lease-12, or names set with `lease create --name`.
     #[arg(value_name = "LEASE", value_parser = which::parse, required = true)]
     leases: Vec<Which>,
 }

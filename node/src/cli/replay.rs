@@ -30,7 +30,7 @@ Without --order, requests repeat until demand reaches 130 % of GPU capacity. `at
 allocated at that demand. Small clusters are not representative: a policy needs a few hundred requests to learn from.
 --churn also requires the columns creation_time and deletion_time, in seconds.";
 
-/// What to replay.
+/// Arguments of `holdfast replay`.
 #[derive(Debug, Args)]
 #[command(after_help = REPLAY_HELP)]
 pub struct ReplayArgs {

@@ -70,7 +70,7 @@ pub(super) fn is_cluster(target: &str) -> bool {
         .any(|(listed, modules)| *listed == parent && modules.split(' ').any(|name| name == module))
 }
 
-/// Stands for a text, of which only an OS error at its end is kept.
+/// Redacts a text, keeping only a trailing OS error.
 pub(super) fn placeholder(text: &str) -> String {
     let code = text.strip_suffix(')').and_then(|text| text.rsplit_once("(os error "));
     match code.and_then(|(_, code)| code.parse::<u8>().ok()) {

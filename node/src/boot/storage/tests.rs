@@ -26,7 +26,7 @@ use openraft_rt_tokio::TokioRuntime;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// What the released binary reported at one log index.
+/// The released binary's state hash and responses at one log index.
 #[derive(Deserialize)]
 struct Expected {
     index: u64,

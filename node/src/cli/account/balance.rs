@@ -12,7 +12,7 @@ use crate::cli::error::CliError;
 use crate::cli::render::{self, word};
 use crate::cli::show::money;
 
-/// Whose balance; every tenant that the token sees by default.
+/// Arguments of `holdfast balance`. By default, it shows every tenant visible to the token.
 #[derive(Debug, Args)]
 #[command(mut_group("Tenant", |group| group.required(false)))]
 pub struct BalanceArgs {

@@ -11,7 +11,7 @@ use crate::cli::amount;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 
-/// What to do with a budget.
+/// Subcommands of `holdfast budget`.
 #[derive(Debug, Subcommand)]
 pub enum BudgetCommand {
     /// Limit a calendar month's charges before tax; `spend-alerted` events warn at 50, 80 and 100 %.

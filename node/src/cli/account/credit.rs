@@ -19,7 +19,7 @@ const LIMIT_HELP: &str = "\
 AMOUNT may also be `prepaid` (the same as 0) or `none` (the default for a new tenant).
 Charges from before the limit was set count against the balance.";
 
-/// What to record.
+/// Subcommands of `holdfast credit`.
 #[derive(Debug, Subcommand)]
 pub enum CreditCommand {
     /// Record a payment from a tenant.

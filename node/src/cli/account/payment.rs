@@ -12,7 +12,7 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::{page, render, web};
 
-/// How much to pay, and how.
+/// Arguments of `holdfast top-up`.
 #[derive(Debug, Args)]
 #[command(allow_negative_numbers = true)]
 pub struct TopUpArgs {
@@ -29,7 +29,7 @@ pub struct TopUpArgs {
     no_open: bool,
 }
 
-/// What to do with online payments.
+/// Subcommands of `holdfast payment`.
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 pub enum PaymentCommand {

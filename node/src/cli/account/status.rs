@@ -9,7 +9,7 @@ use super::Tenant;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 
-/// What to do with a tenant's account.
+/// The `holdfast tenant` subcommands that change an account.
 #[derive(Debug, Subcommand)]
 pub enum AccountCommand {
     /// Stop a tenant's workloads, hold its queued leases and reject new ones; it can still read and download.

@@ -183,13 +183,13 @@ pub(in crate::cli) async fn failures(view: &LeaseView, failed: &[TaskView], clie
     match (view.end_reason, view.cap_micros) {
         _ if progress.succeeded == progress.tasks => {}
         (Some(EndReason::Capped), Some(cap)) => lines.push(format!(
-            "The cap of {} is used up; `holdfast rerun {id} --cap AMOUNT` runs the remaining {left} under a new one",
+            "The cap of {} is used up; `holdfast lease rerun {id} --cap AMOUNT` runs the remaining {left} under a new one",
             money(cap, &view.currency)
         )),
         (Some(EndReason::NotStarted), _) if view.ended_because.is_some() => lines.push(format!(
             "If that dependency is an array, rerun it first, and then {id}; otherwise submit both again"
         )),
-        (Some(_), _) => lines.push(format!("`holdfast rerun {id}` runs the {left} that did not succeed")),
+        (Some(_), _) => lines.push(format!("`holdfast lease rerun {id}` runs the {left} that did not succeed")),
         (None, _) => {}
     }
     lines

@@ -14,7 +14,7 @@ use holdfast_proto::lease::EndReason;
 use crate::cli::console::Console;
 use crate::cli::job::sweep::paying_tenant;
 
-/// What a node sets regardless of the request, apart from `HOLDFAST_*`, which a matrix rejects.
+/// Variables that a node sets regardless of the request, apart from `HOLDFAST_*`, which a matrix rejects.
 const OVERRIDDEN: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
 
 pub(in crate::cli) async fn request(

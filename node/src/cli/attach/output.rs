@@ -19,7 +19,7 @@ struct Source<'a> {
     silent: bool,
 }
 
-/// What happened at one of the sources.
+/// An event from one of the log sources.
 pub(super) enum Next {
     Line(LogLine),
     End,
@@ -68,7 +68,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Cancel-safe. Some source must not be silent.
+    /// Cancel-safe. At least one source must still be open.
     pub(super) async fn next(&mut self) -> Result<(usize, Next), ClientError> {
         let open = self.sources.iter_mut().enumerate().filter(|(_, source)| !source.silent);
         let waits = open.map(|(at, Source { log, printer, .. })| {

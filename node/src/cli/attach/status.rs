@@ -25,7 +25,7 @@ pub(super) struct Status {
     labels: Labels,
     /// The lease as of its latest placement.
     view: Option<LeaseView>,
-    /// That placement in words.
+    /// A description of that placement.
     placement: String,
     announced: bool,
     launched: bool,
@@ -132,7 +132,7 @@ impl Status {
             Event::AllocationExited { node, exit, .. } => {
                 self.launched = true;
                 let members = self.view.as_ref().map_or(&[][..], |view| &view.members);
-                // The summary has the exit code; for a gang it also matters which member failed.
+                // The summary has the exit code; for a gang it also matters which rank failed.
                 let in_summary = matches!(exit, Exit::Code(code) if *code == 0 || members.len() == 1);
                 if !in_summary && !matches!(exit, Exit::Stopped | Exit::NotStarted) {
                     let (node, advice) = (self.labels.of(*node), memory_advice(event, members));

@@ -102,7 +102,7 @@ impl Stored {
         Ok(warnings)
     }
 
-    /// Returns what the copy lacks.
+    /// Returns warnings about data that is missing from the copy.
     pub(super) async fn download(
         &self,
         path: &str,
@@ -162,7 +162,7 @@ impl Stored {
         let packing = tokio::task::spawn_blocking(move || {
             frames.send(Frame::Control(Control::Put(source.destination.clone())))?;
             let packed = source.pack(BufWriter::with_capacity(FRAME_BYTES, &mut frames));
-            // An archive that was cut between two files looks complete, so the node commits only on this word.
+            // An archive that was cut between two files looks complete, so the node commits only after this message.
             let confirmed = frames.send(Frame::Control(Control::Exit(packed.is_err().into())));
             packed.and(confirmed)
         });

@@ -23,7 +23,7 @@ const PARALLEL_MAX: usize = 4;
 /// More than the headers of a tar entry with the longest name and link.
 const HEAD_BYTES: u64 = 16 << 10;
 
-/// Copies what there is, and then fails if any task's files are missing.
+/// Copies the available files, and then fails if any task's files are missing.
 pub(super) async fn download(
     (id, count): (LeaseId, u32),
     path: &str,

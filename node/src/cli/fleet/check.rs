@@ -9,7 +9,7 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render::{self, word};
 
-/// What to show of the checks, which each node's configuration defines.
+/// Subcommands of `holdfast check`.
 #[derive(Debug, Subcommand)]
 pub enum CheckCommand {
     /// List the latest result of each check on each GPU.

@@ -10,7 +10,7 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render;
 
-/// Which period.
+/// Arguments of `holdfast utilization`.
 #[derive(Debug, Args)]
 pub struct UtilizationArgs {
     /// How far to look back, such as 7d; the start is rounded down to the hour.

@@ -13,7 +13,7 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render;
 
-/// Which GPUs to show.
+/// Arguments of `holdfast health`.
 #[derive(Debug, Args)]
 pub struct HealthArgs {
     /// Also list GPUs whose score is 0; --json always does.

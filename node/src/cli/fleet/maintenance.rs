@@ -20,7 +20,7 @@ use crate::cli::render;
 const PATH: &str = "/v1/maintenance";
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// What to do with maintenance.
+/// Subcommands of `holdfast maintenance`.
 #[derive(Debug, Subcommand)]
 pub enum MaintenanceCommand {
     /// Run the [maintenance] command of each node's configuration, and follow the progress.
@@ -35,7 +35,7 @@ pub enum MaintenanceCommand {
     Stop,
 }
 
-/// Which nodes, and how many at a time.
+/// Arguments of `holdfast maintenance start`.
 #[derive(Debug, Args)]
 pub struct StartArgs {
     /// Nodes in order [default: all, learners first and the leader last].
@@ -128,7 +128,7 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
                 }
                 shown = view.nodes;
             }
-            // The node that this command talks to has its turn too.
+            // The node that serves this command also undergoes maintenance.
             Err(ClientError::Unreachable { .. }) => {}
             Err(error) if error.problem().is_some_and(|problem| problem.status >= 500) => {}
             Err(error) => return Err(error.into()),
@@ -136,7 +136,7 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
         if let Ok(exit_code) = tokio::time::timeout(POLL_EVERY, interrupts.next()).await {
             return Err(interrupted(
                 exit_code,
-                "maintenance continues; see `holdfast maintenance status` and `stop`",
+                "maintenance continues; see `holdfast maintenance show` and `stop`",
             ));
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::cli::inspect::Lookup;
 
-/// What a spelling does with its target.
+/// The action that a spelling takes on its target command.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cli) enum Action {
     /// Runs it. Help omits the target.

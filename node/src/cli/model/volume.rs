@@ -26,7 +26,7 @@ const LFS_POINTER: &[u8] = b"version https://git-lfs";
 /// More than the tar headers before a file's content.
 const HEADER_BYTES: usize = 4_096;
 
-/// Whose volumes a model may be in, and those that its workload mounts.
+/// The tenant and the mounts in which to look for a model's volume.
 #[derive(Clone, Copy, Default)]
 pub(in crate::cli) struct Scope<'a> {
     pub(in crate::cli) tenant: Option<&'a Name>,

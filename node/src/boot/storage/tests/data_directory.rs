@@ -33,7 +33,7 @@ use crate::boot::settings::Kept;
 /// Each archive, and whether its node starts from a snapshot.
 const ARCHIVES: [(&str, bool); 2] = [("07fe530/log.tar.gz", false), ("07fe530/snapshot.tar.gz", true)];
 
-/// What the scenario chose or was given, from the same file as [`Expected`].
+/// The scenario's inputs and generated values, from the same file as [`Expected`].
 #[derive(Deserialize)]
 struct Scenario {
     /// The closed month.
