@@ -10,15 +10,15 @@ use crate::supervisor::output::output_end;
 use crate::supervisor::progress::Progress;
 use crate::supervisor::record::{self, IDENTITY_FILE, Identity};
 
-/// Bounds the work that one tenant's directory causes.
+/// Limits the cost of scanning one tenant's directory.
 const ENTRIES_MAX: usize = 200_000;
 /// Experiment trackers keep appending to small files while a job hangs, so only this much counts as a save.
 const SAVE_BYTES_MIN: u64 = 1 << 20;
 
-/// What a supervisor has recorded.
+/// The counters in a supervisor's latest progress record.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counters {
-    /// When it last did so, on the boot clock.
+    /// When the record was written, on the boot clock.
     pub at_ms: u64,
     /// Bytes of standard output and standard error.
     pub output_bytes: u64,

@@ -1,7 +1,6 @@
-//! Reads this node's duties out of the applied state.
+//! Derives this node's assignments from the applied state.
 //!
-//! The rule: what the state says of a placement is turned into a standing once, here, so that `diff` and the machine
-//! mean the same by it.
+//! This is the only place that maps a placement to a [`Standing`], so the reconciler and the state machine agree on it.
 
 use std::sync::Arc;
 
@@ -11,17 +10,17 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Run};
-use holdfast_storage::machine::view::Assignment;
+use holdfast_storage::machine::view;
 
 use crate::assignment::{Duties, Duty, MemberRun, Part, RunKey, Standing, Work};
 use crate::supervisor::checkpoint_path;
 
-/// What the state asks of a node. `runs` are those that have a folder here.
+/// Returns a node's assignments. `runs` are the runs that have a directory on it.
 pub fn duties(state: &State, node: NodeId, runs: &[RunKey]) -> Duties {
     let assigned = state.assignments(node);
     let members = assigned
         .iter()
-        .map(|one| ((one.lease.id(), one.placement.epoch), duty(state, one)))
+        .map(|one| ((one.lease.id(), one.placement.epoch), assignment(state, one)))
         .collect();
     let remembered = runs
         .iter()
@@ -31,8 +30,8 @@ pub fn duties(state: &State, node: NodeId, runs: &[RunKey]) -> Duties {
     Duties { members, remembered }
 }
 
-fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
-    let Assignment {
+fn assignment(state: &State, assigned: &view::Assignment<'_>) -> Duty {
+    let view::Assignment {
         lease,
         placement,
         member,
@@ -48,7 +47,7 @@ fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
     let leader = members.first().and_then(|node| state.nodes.get(node));
     Duty {
         token: placement.token,
-        standing: standing(assigned, run),
+        standing: placement_status(assigned, run),
         attempt: placement.attempt,
         run,
         prepared: member.prepared,
@@ -60,7 +59,7 @@ fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
             leader_host: leader.map(|node| node.spec.address.host.clone()).unwrap_or_default(),
             restore: placement.restore.clone(),
             gang_devices: placement.devices(),
-            part: part(state, assigned),
+            part: gpu_fraction(state, assigned),
         }),
     }
 }
@@ -102,8 +101,8 @@ fn requested(state: &State, lease: &Lease, node: NodeId) -> Arc<LeaseRequested> 
     requested
 }
 
-/// The part of its device that a member has, if it does not have all of it.
-fn part(state: &State, assigned: &Assignment<'_>) -> Option<Part> {
+/// Returns the rank's fractional GPU, or `None` if it has whole GPUs.
+fn gpu_fraction(state: &State, assigned: &view::Assignment<'_>) -> Option<Part> {
     let milli = Some(state.milli_of(assigned.lease.id())).filter(|milli| *milli < DEVICE_MILLI)?;
     let device = assigned.member.allocation.devices.first()?;
     let all_mib = state.devices.get(device).map_or(0, |slot| slot.device.memory_mib);
@@ -114,8 +113,8 @@ fn part(state: &State, assigned: &Assignment<'_>) -> Option<Part> {
     })
 }
 
-fn standing(assigned: &Assignment<'_>, run: MemberRun) -> Standing {
-    let Assignment { lease, placement, .. } = assigned;
+fn placement_status(assigned: &view::Assignment<'_>, run: MemberRun) -> Standing {
+    let view::Assignment { lease, placement, .. } = assigned;
     if placement.epoch != lease.epoch {
         return Standing::Replaced;
     }
@@ -123,10 +122,10 @@ fn standing(assigned: &Assignment<'_>, run: MemberRun) -> Standing {
         return Standing::Ending;
     }
     match run {
-        // Over for all, and this member has not ended yet. Whether another attempt follows here shows afterwards.
+        // The attempt is over, but this rank has yet to exit. Whether it is retried here is decided afterwards.
         MemberRun::Accepted(_) | MemberRun::Started if placement.over => Standing::Waiting,
         MemberRun::Accepted(_) | MemberRun::Started => Standing::Current,
-        // An attempt may be used up without having been accepted, so the lease says whether the next one is awaited.
+        // An attempt can fail before it is accepted, so only the lease status shows whether another is expected.
         MemberRun::Idle | MemberRun::Exited if lease.status == LeaseStatus::Placed => Standing::Waiting,
         MemberRun::Idle | MemberRun::Exited => Standing::Current,
     }

@@ -1,7 +1,7 @@
-//! What the log asks of this node: its member of each placement, as plain values.
+//! The desired state of this node: its rank in each placement.
 //!
-//! `duties` reads them out of the applied state, `diff` compares them with what runs. The rule: everything that a
-//! decision about a process may rest on is here, so that the decision can be tested with values made by hand.
+//! These plain values hold everything that the reconciler needs from the log, so it can be tested without a state
+//! machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,19 +14,19 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::workload::Checkpoint;
 use serde::{Deserialize, Serialize};
 
-/// Names one start of one placement of one lease on this node.
+/// Identifies a run: one attempt of one placement of a lease on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RunKey {
     /// The lease.
     pub lease: LeaseId,
-    /// The placement.
+    /// The placement's epoch.
     pub epoch: Epoch,
-    /// The start.
+    /// The attempt within the placement.
     pub attempt: Attempt,
 }
 
 impl fmt::Display for RunKey {
-    /// As in folder and cgroup names: `0-42-e3-a1`.
+    /// The format used in directory and cgroup names: `0-42-e3-a1`.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
@@ -36,7 +36,7 @@ impl fmt::Display for RunKey {
     }
 }
 
-/// A name that is not a run's.
+/// A string that does not parse as a [`RunKey`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid run name {0:?}")]
 pub struct NotARun(pub String);
@@ -61,90 +61,90 @@ impl FromStr for RunKey {
     }
 }
 
-/// What the log says of a placement, as far as this node's member goes.
+/// The status of a placement in the log, as it concerns this node's rank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// The newest placement of a live lease, and no attempt of it runs: the next one may be prepared.
+    /// The latest placement of a live lease, between attempts. The next attempt may be prepared.
     Waiting,
-    /// The newest placement, with an accepted attempt that is not over.
+    /// The latest placement, with an accepted attempt in progress.
     Current,
-    /// The newest placement, and it must end: the lease is over or will be placed anew.
+    /// The latest placement, which must stop because the lease has ended or will be rescheduled.
     Ending,
     /// A newer placement is in the log.
     Replaced,
 }
 
-/// What the log knows of this member's process.
+/// The status of this rank's process in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberRun {
-    /// Nothing was ever started.
+    /// Never started.
     Idle,
-    /// This daemon start, and no other, may spawn the attempt.
+    /// Accepted. Only this incarnation of the daemon may spawn the attempt.
     Accepted(Incarnation),
-    /// It was reported running.
+    /// Reported as running.
     Started,
-    /// Its end is proven.
+    /// Confirmed to have exited.
     Exited,
 }
 
-/// What does not change over the life of a placement.
+/// The immutable part of an assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Work {
-    /// The lease as it was requested: what to run, on what terms, for whom.
+    /// The lease request: workload, terms and tenant.
     pub requested: Arc<LeaseRequested>,
-    /// The devices and limits of this member.
+    /// This rank's devices and limits.
     pub allocation: Allocation,
-    /// Nodes of all members, by rank: rank 0 leads.
+    /// The gang's nodes, indexed by rank.
     pub members: Vec<NodeId>,
-    /// Where the member of rank 0 is reached, for the members to find each other.
+    /// The host of rank 0, for rendezvous.
     pub leader_host: String,
-    /// The saved state that the placement resumes from.
+    /// The checkpoint to resume from.
     pub restore: Option<Checkpoint>,
-    /// Devices of all members together.
+    /// The number of devices across all ranks.
     pub gang_devices: u32,
-    /// The part of its device that it has; none when it has whole devices.
+    /// The rank's fractional GPU, or `None` if it has whole GPUs.
     pub part: Option<Part>,
 }
 
-/// A part of a device.
+/// A fraction of one GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
     /// In thousandths of the device.
     pub milli: u16,
-    /// The same part of the device's memory, in MiB.
+    /// The same fraction of the device's memory, in MiB.
     pub memory_mib: u32,
 }
 
-/// This node's member of one placement.
+/// This node's rank in one placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Duty {
-    /// Fences everything that this placement does.
+    /// The placement's fencing token.
     pub token: FencingToken,
-    /// What the log says of the placement.
+    /// The placement's status.
     pub standing: Standing,
     /// The last attempt of the placement; 0 before the first.
     pub attempt: Attempt,
-    /// What the log knows of the process of that attempt.
+    /// The status of that attempt's process in the log.
     pub run: MemberRun,
-    /// The daemon start that reported the next attempt as prepared.
+    /// The daemon incarnation that reported the next attempt as prepared.
     pub prepared: Option<Incarnation>,
-    /// The lost generation of this node has not been taken back yet.
+    /// The node was declared lost, and this rank has not been reinstated yet.
     pub lost: bool,
-    /// The work itself.
+    /// The workload and its resources.
     pub work: Arc<Work>,
 }
 
-/// All duties of this node at one applied index.
+/// All of this node's assignments at one applied index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Duties {
-    /// By lease and placement.
+    /// The assignments, by lease and placement epoch.
     pub members: BTreeMap<(LeaseId, Epoch), Duty>,
-    /// Leases with a folder here that the state still remembers: their scratch may still be read.
+    /// Leases that have a directory here and are still in the state, so their scratch files may still be read.
     pub remembered: BTreeSet<LeaseId>,
 }
 
 impl Duty {
-    /// What the gates are shown for an attempt.
+    /// Returns the fence that an attempt presents to the fencing gates.
     pub fn fence(&self, epoch: Epoch, attempt: Attempt) -> Fence {
         Fence {
             token: self.token,
@@ -154,7 +154,7 @@ impl Duty {
     }
 }
 
-/// Folders of attempts are named by it and the run.
+/// A run's directory is named with this prefix and its [`RunKey`].
 pub(crate) const FOLDER_PREFIX: &str = "lease-";
 
 #[cfg(test)]
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_is_read_back_from_its_name() {
+    fn run_key_round_trips_through_its_name() {
         let lease = LeaseId { cell: 2, index: 42 };
         let run = RunKey {
             lease,

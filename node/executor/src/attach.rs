@@ -1,8 +1,7 @@
-//! Finding supervisors again: after a restart of the daemon, after a reboot, after somebody killed one.
+//! Reattaches to supervisors after a daemon restart, and cleans up after dead ones.
 //!
-//! Called at the start of the executor and whenever a supervisor stops answering. A saved pid proves nothing: it may
-//! belong to anybody by now. The rule: a process is ours only by boot id, start time and pidfd together, and a cgroup
-//! only by its own name; anything else is left alone.
+//! Pids are reused, so a process is identified by boot id, start time and pidfd together, and a cgroup by its run's
+//! name. Anything that does not match is left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,51 +20,51 @@ use crate::supervisor::record;
 use crate::supervisor::record::{CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity};
 use crate::{cgroup, procfs};
 
-/// How long a supervisor may take to answer. A freeze takes longer than anything else it does, and has its own bound.
-/// Short, because one that is stopped by a signal holds up the renewals of all others for this long, once.
+/// Timeout for a supervisor's response. Its slowest operation, a freeze, has its own timeout. This one is short because
+/// a supervisor under SIGSTOP delays all other renewals by this long, once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause between two rounds of ending something.
+/// Delay between rounds of SIGKILL.
 const SWEEP_AGAIN: Duration = Duration::from_millis(2);
-/// Rounds of ending something: two seconds of pauses.
+/// Rounds of SIGKILL before failing: about two seconds.
 const SWEEP_ROUNDS: u32 = 1_000;
 
-/// What became of an attempt that has a folder.
+/// The state in which a run was found.
 #[derive(Debug)]
 pub enum Found {
-    /// Its supervisor runs and answers.
+    /// The supervisor is alive and responding.
     Running(Box<Attached>, Status),
-    /// Its supervisor runs and does not answer (stopped by a signal, or its machine is overloaded). Its guard watches.
+    /// The supervisor is alive but unresponsive, as under SIGSTOP or overload. Its guard still enforces the deadline.
     Silent(OwnedFd),
-    /// It has ended, with proof.
+    /// The run ended and left an exit record.
     Ended(ExitRecord),
-    /// It runs no more and nothing says how it ended.
+    /// The run ended without an exit record.
     Lost(Lost),
-    /// No supervisor ever took it.
+    /// No supervisor has claimed the directory.
     NotStarted,
 }
 
 /// Why an attempt is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    /// The machine was booted again.
+    /// The host rebooted.
     Reboot,
-    /// The supervisor was killed. What was left of the work has been ended.
+    /// The supervisor died, and the workload's remaining processes have been killed.
     SupervisorGone,
-    /// A supervisor took the folder and was gone before it started anything.
+    /// A supervisor claimed the directory and died before starting the workload.
     BeforeStart,
 }
 
-/// Why nothing could be said about an attempt.
+/// Why a run's state could not be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    /// A file of the folder is damaged or unreadable.
+    /// A record is corrupt or unreadable.
     #[error("could not read {0}")]
     Read(PathBuf, #[source] io::Error),
-    /// The record names things that are not this attempt's.
+    /// The identity record names another run or its cgroup.
     #[error("{0} belongs to another attempt")]
     Foreign(PathBuf),
-    /// A process of the work could not be ended.
-    #[error("processes of {0} do not end")]
+    /// A workload process survived SIGKILL.
+    #[error("processes of {0} are still alive after SIGKILL")]
     Unending(String),
 }
 
@@ -79,31 +78,31 @@ pub struct Attached {
 }
 
 impl Attached {
-    /// The run.
+    /// The run's name.
     pub fn run(&self) -> &str {
         &self.identity.run
     }
 
-    /// The folder with its records and its output.
+    /// The directory that holds the run's records and output.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Who supervises.
+    /// The supervisor's identity record.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Becomes readable when the supervisor has ended.
+    /// A pidfd that becomes readable when the supervisor exits.
     pub fn ended(&self) -> BorrowedFd<'_> {
         self.handle.as_fd()
     }
 
-    /// Sends an order, or only asks. After a failed exchange, attach again.
+    /// Sends a request, or queries the status if given `None`. Reattach after a failed exchange.
     pub fn send(&mut self, order: Option<Order>) -> Result<Status, ControlError> {
         match self.client.send(order) {
             Err(ControlError::Exchange(error)) if error.kind() != io::ErrorKind::WouldBlock => {
-                // The supervisor keeps few connections and drops the oldest; a new one settles whether it lives.
+                // The supervisor evicts its oldest connections, so reconnect before concluding that it is dead.
                 self.client = ControlClient::connect(&self.folder, &self.identity.nonce, ANSWER_TIMEOUT)?;
                 self.client.send(order)
             }
@@ -112,12 +111,12 @@ impl Attached {
     }
 }
 
-/// Finds out what became of the attempt in a folder, and attaches to it when it runs.
+/// Determines the state of the run in a directory, and attaches to its supervisor if that is alive.
 pub fn attach(folder: &Path) -> Result<Found, AttachError> {
     attach_in(folder, &procfs::boot_id(), ANSWER_TIMEOUT)
 }
 
-/// The same, with the id of the present boot, and how long to wait for an answer, as values.
+/// Like [`attach`], with an explicit boot id and response timeout.
 pub fn attach_in(folder: &Path, boot_id: &str, timeout: Duration) -> Result<Found, AttachError> {
     if let Some(exit) = read_exit(folder)? {
         return Ok(Found::Ended(exit));
@@ -149,7 +148,7 @@ pub fn attach_in(folder: &Path, boot_id: &str, timeout: Duration) -> Result<Foun
             };
             Ok(Found::Running(Box::new(attached), status))
         }
-        // It may have ended between the two looks.
+        // The supervisor may have exited since the first check.
         Err(_) => match (read_exit(folder)?, procfs::open(identity.pid, identity.start_ticks)) {
             (Some(exit), _) => Ok(Found::Ended(exit)),
             (None, Some(handle)) => Ok(Found::Silent(handle)),
@@ -162,7 +161,7 @@ fn read_exit(folder: &Path) -> Result<Option<ExitRecord>, AttachError> {
     record::read(folder, EXIT_FILE).map_err(|error| AttachError::Read(folder.join(EXIT_FILE), error))
 }
 
-/// Whether a record is this folder's own: otherwise its pids and cgroups are somebody else's business.
+/// Whether an identity record belongs to this directory. If not, its pids and cgroups must not be touched.
 fn is_of(identity: &Identity, folder: &Path) -> bool {
     let named = folder
         .file_name()
@@ -171,7 +170,7 @@ fn is_of(identity: &Identity, folder: &Path) -> bool {
     named == Some(identity.run.as_str()) && identity.group.seats.values().all(|seat| group(&seat.dir))
 }
 
-/// A folder without an identity record: nothing was ever started in it, but a supervisor may be about to.
+/// Handles a directory without an identity record. No workload has started, but a supervisor may be about to start one.
 fn unidentified(folder: &Path) -> Result<Found, AttachError> {
     if !folder.join(CLAIM_FILE).exists() {
         return Ok(Found::NotStarted);
@@ -189,15 +188,15 @@ fn unidentified(folder: &Path) -> Result<Found, AttachError> {
     }
 }
 
-/// The supervisor is dead and left no exit record. Its guard ends the work when it notices; when that was killed too,
-/// nobody would enforce a deadline any more, so what is left is ended here and now.
+/// Cleans up after a dead supervisor. Its guard normally kills the workload, but if the guard died too, nothing
+/// enforces the deadline, so any remaining processes are killed here.
 fn without_supervisor(folder: &Path, identity: &Identity) -> Result<Found, AttachError> {
     if let Some(exit) = read_exit(folder)? {
         return Ok(Found::Ended(exit));
     }
     for _ in 0..SWEEP_ROUNDS {
         identity.group.kill();
-        // The guard leaves by itself. One that was stopped by a signal does not.
+        // The guard exits on its own unless it is under SIGSTOP.
         let guard = procfs::open(identity.guard_pid, identity.guard_start_ticks);
         if guard.is_none() && identity.group.pids().is_empty() {
             identity.group.remove();
@@ -209,7 +208,7 @@ fn without_supervisor(folder: &Path, identity: &Identity) -> Result<Found, Attac
     Err(AttachError::Unending(identity.run.clone()))
 }
 
-/// Ends a guard and what it guards. Its descendants first: without a PID namespace they would outlive it.
+/// Kills a guard, descendants first: without a PID namespace they would outlive it.
 fn end_guard(pid: i32, start_ticks: u64) {
     let Some(guard) = procfs::open(pid, start_ticks) else {
         return;
@@ -226,12 +225,12 @@ struct Supervisor {
     folder: PathBuf,
     pid: i32,
     start_ticks: u64,
-    /// A guard whose supervisor lives: it ends the work by itself once that one is gone.
+    /// Whether this is the guard of a live supervisor. A guard kills the workload once its supervisor is gone.
     is_guard: bool,
 }
 
-/// The supervisors of attempts below an executor's folder, whether or not the folders still exist. The guard, forked
-/// from a supervisor, has the same command line.
+/// Finds the supervisors of runs under `root`, even if their directories were deleted. Guards match too, because they
+/// are forks with the same command line.
 fn supervisors(root: &Path) -> Vec<Supervisor> {
     let mut found = Vec::new();
     for pid in procfs::pids().into_iter().flatten() {
@@ -267,17 +266,17 @@ fn supervisors(root: &Path) -> Vec<Supervisor> {
     found.into_iter().map(guards).collect()
 }
 
-/// Work that runs below this node's roots, by run.
+/// A run that has processes on this node but is unknown to the executor.
 #[derive(Debug, Default)]
 pub struct Unknown {
-    /// The run, as far as folder or cgroup tell.
+    /// The run's name, taken from its directory or cgroup.
     pub run: String,
     group: Group,
     supervisors: Vec<Supervisor>,
 }
 
 impl Unknown {
-    /// Ends it: the supervision first, so that nothing restarts or records anything, then the group.
+    /// Kills the run. Supervisors go first, so that they cannot start or record anything more.
     pub fn end(&self) -> Result<(), AttachError> {
         for round in 0..SWEEP_ROUNDS {
             for supervisor in &self.supervisors {
@@ -302,8 +301,7 @@ impl Unknown {
     }
 }
 
-/// Everything that runs below this node's executor folder and cgroup root but is not among the `known` runs: the
-/// executor's own record of it was lost.
+/// Finds live runs under the executor's directory or cgroup root that are not in `known`.
 pub fn unknown(folder: &Path, group_root: &str, known: &BTreeSet<String>) -> Vec<Unknown> {
     let mut found: BTreeMap<String, Unknown> = BTreeMap::new();
     for choice in [GroupChoice::V1, GroupChoice::V2] {
@@ -329,7 +327,7 @@ pub fn unknown(folder: &Path, group_root: &str, known: &BTreeSet<String>) -> Vec
     found.into_values().collect()
 }
 
-/// The names of the runs that have a folder.
+/// Returns the names of the runs that have a directory.
 pub fn recorded(folder: &Path) -> io::Result<BTreeSet<String>> {
     let mut runs = BTreeSet::new();
     for entry in fs::read_dir(folder)? {

@@ -1,9 +1,7 @@
-//! The cgroup of one attempt: made, limited, frozen, thawed, emptied, counted, removed.
+//! Creates, limits, freezes, kills and removes the cgroup of one run.
 //!
-//! The supervisor makes it, the guard of the work and the attach code use it through its record, so that it can be
-//! swept after whoever made it was killed. Version 1 hierarchies and the unified one both work, also mixed: each
-//! controller is taken where this machine has it. The rule: SIGKILL first and thaw second, because a version 1
-//! freezer holds SIGKILL back, and between the two nothing may run.
+//! A [`Group`] is stored in the supervisor's identity record, so it can be cleaned up if the supervisor dies. cgroup
+//! v1, v2 and hybrid hosts all work: each controller is used in whichever hierarchy has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -27,23 +25,23 @@ pub mod spec;
 
 use self::hierarchy::{Hierarchies, Version};
 
-/// The controllers that a lease's group uses, where the machine has them.
+/// The controllers to use, where the host has them.
 const CONTROLLERS: [&str; 4] = ["freezer", "memory", "cpu", "pids"];
 
 /// Processes and threads per lease. Eight ranks with 16 DataLoader workers each and a thread per core on 256 cores need
 /// about half of it.
 pub(crate) const PIDS_PER_LEASE: u64 = 65_536;
 
-/// Tries at creating a group while other leases end.
+/// Attempts to create a cgroup, which races with other leases removing the empty root.
 const CREATE_TRIES: u32 = 32;
 
-/// Pause between two looks at a state that the kernel is changing.
+/// Interval for polling the freezer state.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 
-/// One directory of a group.
+/// A cgroup's directory in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seat {
-    /// Which interface its files have.
+    /// The hierarchy's cgroup version.
     pub version: Version,
     /// The directory.
     pub dir: PathBuf,
@@ -52,29 +50,29 @@ pub struct Seat {
 /// The cgroup of one attempt: up to one directory per controller (several may share one).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Controller to directory. Empty when no cgroup could be made.
+    /// The directory for each controller. Empty if no cgroup could be created.
     pub seats: BTreeMap<String, Seat>,
-    /// What was asked for and could not be had, in words.
+    /// Controllers and limits that are unavailable, each with the reason.
     pub missing: Vec<String>,
 }
 
-/// A freeze that did not take hold.
+/// Why a freeze failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FreezeError {
-    /// This machine gave the group no freezer.
-    #[error("the group has no freezer")]
+    /// The host has no usable freezer.
+    #[error("the cgroup has no freezer")]
     NoFreezer,
-    /// The kernel refused.
-    #[error("could not write the freezer")]
+    /// The kernel rejected the write.
+    #[error("could not write the freezer state")]
     Write(#[source] io::Error),
-    /// Some task did not stop in time, for example one that waits for a broken disk.
-    #[error("tasks still run after {0} ms of freezing")]
+    /// A task did not stop in time, for example because it is blocked on a failed disk.
+    #[error("freeze timed out after {0} ms")]
     Timeout(u64),
 }
 
 impl Group {
-    /// Makes the group `root/name` in every hierarchy that permits it and sets the limits. What is not permitted is
-    /// listed in `missing`; that is not an error, because a node without cgroups still runs work.
+    /// Creates the cgroup `root/name` in every hierarchy that permits it, and sets its limits. Failures are only listed
+    /// in `missing`, because a node can run workloads without cgroups.
     pub fn create(choice: GroupChoice, root: &str, name: &str, limits: &GroupLimits) -> Self {
         let mut group = Self::default();
         if choice == GroupChoice::Off {
@@ -86,7 +84,7 @@ impl Group {
                 Some((version, base)) => {
                     make_dir(&base, root, name, version, controller).map(|dir| Seat { version, dir })
                 }
-                None => Err(io::Error::new(io::ErrorKind::NotFound, "no such controller here")),
+                None => Err(io::Error::new(io::ErrorKind::NotFound, "controller not available")),
             };
             match made {
                 Ok(seat) => drop(group.seats.insert(controller.to_owned(), seat)),
@@ -127,7 +125,7 @@ impl Group {
         }
     }
 
-    /// The `cgroupsPath` under which runc finds this very group.
+    /// The `cgroupsPath` that makes runc use this cgroup.
     pub(crate) fn oci_path(&self, root: &str, name: &str) -> Option<PathBuf> {
         match self.seats.get("freezer")? {
             // Relative to the caller's cgroup, which differs between hierarchies.
@@ -143,10 +141,11 @@ impl Group {
         self.seats.contains_key("freezer")
     }
 
-    /// The files into which a process with one thread writes `0` to enter the group, opened by whoever may.
+    /// Opens the files to which a single-threaded process writes `0` to join the cgroup. The caller needs write
+    /// permission.
     ///
-    /// In version 1 that is `tasks`: for a thread that moves itself the kernel skips the lock of all thread groups,
-    /// whose grace period costs some 10 ms for each hierarchy on a busy machine.
+    /// On v1 this is `tasks`: when a thread moves itself, the kernel skips the global threadgroup lock, whose RCU grace
+    /// period costs about 10 ms per hierarchy on a busy host.
     pub fn entrances(&self) -> io::Result<Vec<File>> {
         let files: BTreeSet<PathBuf> = self
             .seats
@@ -162,7 +161,7 @@ impl Group {
             .collect()
     }
 
-    /// Stops every task of the group from executing; returns when the kernel says that all have stopped.
+    /// Freezes the cgroup and waits until the kernel reports it frozen.
     pub fn freeze(&self, bound_ms: u64) -> Result<(), FreezeError> {
         let seat = self.seats.get("freezer").ok_or(FreezeError::NoFreezer)?;
         let (file, text) = match seat.version {
@@ -170,7 +169,7 @@ impl Group {
             Version::V2 => ("cgroup.freeze", "1"),
         };
         fs::write(seat.dir.join(file), text).map_err(FreezeError::Write)?;
-        // Counted in looks and not on a clock: a supervisor that was itself not scheduled gives the tasks more time.
+        // Count polls, not elapsed time, so that a descheduled supervisor does not time out early.
         for _ in 0..=bound_ms {
             if self.is_frozen() {
                 return Ok(());
@@ -180,7 +179,7 @@ impl Group {
         Err(FreezeError::Timeout(bound_ms))
     }
 
-    /// Whether the kernel says that every task has stopped.
+    /// Whether the kernel reports every task as frozen.
     pub fn is_frozen(&self) -> bool {
         let Some(seat) = self.seats.get("freezer") else {
             return false;
@@ -206,7 +205,7 @@ impl Group {
         }
     }
 
-    /// The processes in the group and below it, as this PID namespace numbers them.
+    /// The pids in the cgroup and its descendants, in the caller's PID namespace.
     pub fn pids(&self) -> Vec<i32> {
         let mut pids: Vec<i32> = self
             .dirs()
@@ -219,18 +218,18 @@ impl Group {
         pids
     }
 
-    /// SIGKILL to everything in the group, then a thaw, so that the signal is delivered. One round: callers repeat
-    /// until `pids` is empty, because a task may fork between the reading and the signal.
+    /// Sends SIGKILL to every process in the cgroup, then thaws it. Repeat until `pids` is empty, because a task can
+    /// fork between being listed and being signalled.
     pub fn kill(&self) {
         if let Some(Seat {
             version: Version::V2,
             dir,
         }) = self.seats.get("freezer")
         {
-            // One write reaches everything below, forks included. Kernels before 5.14 lack the file.
+            // This kills the whole subtree, including concurrent forks. Kernels before 5.14 lack the file.
             let _ = fs::write(dir.join("cgroup.kill"), "1");
         }
-        // A pidfd taken before the second reading belongs to a process that is in the group, whatever its number.
+        // Open pidfds, then list the cgroup again, so that a reused pid is never signalled.
         let held: Vec<_> = self
             .pids()
             .into_iter()
@@ -242,10 +241,11 @@ impl Group {
                 let _ = pidfd_send_signal(handle, Signal::KILL);
             }
         }
+        // A v1 freezer holds SIGKILL back until the thaw. Thawing first would let a fenced workload run.
         let _ = self.thaw();
     }
 
-    /// How often the kernel killed for lack of memory here: the exit code of the work does not tell.
+    /// The number of OOM kills in the cgroup, which the workload's exit code does not reveal.
     pub fn oom_kills(&self) -> u64 {
         let Some(seat) = self.seats.get("memory") else { return 0 };
         let file = match seat.version {
@@ -258,7 +258,8 @@ impl Group {
             .unwrap_or(0)
     }
 
-    /// Removes the empty group, its sub-groups and the root when nobody else is in it. False while the kernel keeps it.
+    /// Removes the empty cgroup, its descendants and, if unused, the node's root. Returns false if the cgroup is still
+    /// busy.
     pub fn remove(&self) -> bool {
         let mut gone = true;
         for dir in self.dirs() {
@@ -338,11 +339,10 @@ fn host_tasks_max() -> u64 {
 
 /// The kernel's default bandwidth period.
 const CPU_PERIOD_US: u64 = 100_000;
-/// The kernel refuses quotas below a millisecond.
+/// The kernel rejects quotas below a millisecond.
 const CPU_QUOTA_MIN_US: u64 = 1_000;
 
-/// The groups below `root` in the freezer hierarchy (or the first one that has it) that hold processes, by name.
-/// With it a daemon finds work of which it has no record.
+/// Lists the cgroups under `root` in all hierarchies by name, including empty ones.
 pub fn inhabited(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
     let mut groups: BTreeMap<String, Group> = BTreeMap::new();
     for (controller, version, dir) in roots(choice, root) {
@@ -416,7 +416,7 @@ fn make_dir(base: &Path, root: &str, name: &str, version: Version, controller: &
     }
     result?;
     if version == Version::V2 && controller != "freezer" {
-        // Freezing and killing belong to every group of the unified hierarchy; the others are enabled from above.
+        // Every v2 cgroup can freeze and kill. Other controllers must be enabled by its ancestors.
         for parent in [base.to_owned(), base.join(root)] {
             fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"))?;
         }
@@ -437,7 +437,7 @@ fn pids_below(dir: &Path) -> Vec<i32> {
     pids
 }
 
-/// Removes everything below `root` and itself, in every hierarchy; only what is empty goes.
+/// Removes `root` and its descendants from every hierarchy, skipping cgroups that are not empty.
 pub fn remove_all(choice: GroupChoice, root: &str) {
     for (_, _, dir) in roots(choice, root) {
         remove_below(&dir);

@@ -9,8 +9,8 @@ use crate::enter;
 use crate::isolation;
 use crate::supervisor::supervise;
 
-/// The hidden `holdfast supervise` command: `FOLDER` supervises, `--probe ROOT` prints what isolation holds here, and
-/// `--enter FOLDER MODE COMMAND…` runs a command beside a workload.
+/// The hidden `holdfast supervise` command: `DIRECTORY` supervises a run, `--probe ROOT` prints the available
+/// isolation, and `--enter DIRECTORY MODE COMMAND…` runs a command beside a workload.
 pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
     if let Err(error) = delegation::enter_assigned() {
         eprintln!("could not enter the delegated cgroup: {error}");

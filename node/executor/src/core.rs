@@ -1,8 +1,7 @@
-//! The executor without threads and clocks: one `turn` takes what is known, acts, and returns what others must do.
+//! The executor's reconciliation logic, free of threads and clocks so that it can be simulated.
 //!
-//! The thread in `worker` calls it in production, the simulator calls it with a model of processes. It keeps what
-//! runs beside what the log asks (`diff`), writes its journal before it acts, and passes renewals on. The rule: a turn
-//! may be repeated at any time; nothing happens twice, because each step is taken from the difference that is left.
+//! Each [`Core::turn`] compares desired and actual state, journals its intent, acts, and forwards node lease renewals
+//! to the supervisors. Turns are idempotent, because every step is derived from the remaining difference.
 
 mod launches;
 mod queued;
@@ -25,34 +24,34 @@ use crate::launch_config::{Outfit, Until};
 use crate::processes::{Observed, Processes};
 use crate::supervisor::lifecycle::Order;
 
-/// A report that the applied state does not show yet is made again after this long, then after twice as long.
+/// Initial backoff for resending a report that has not been applied. It doubles with each retry.
 const REPORT_AGAIN_MS: u64 = 500;
-/// At most this long: a report that is always refused must not fill the log.
+/// Maximum backoff, high enough that a report that is always rejected does not fill the log.
 const REPORT_AGAIN_MS_MAX: u64 = 30_000;
-/// Each renewal tells anew when a lease's time ends here, earlier than it does by as long as the answer took: by up to this
-/// much a later one may put off what has stopped the work already.
+/// Tolerance for jitter in a lease's local expiry. Each renewal underestimates it by its round-trip time, so a later
+/// renewal can postpone an expiry that has already stopped the workload.
 const SPENT_SLACK_MS: u64 = 1_000;
-/// How often processes without a record are looked for.
+/// Interval between scans for orphaned processes.
 const SURVEY_EVERY_MS: u64 = 10_000;
-/// The same while nothing runs that could leave any behind. A survey reads all of `/proc`.
+/// The interval on an idle node, which cannot produce new orphans. A scan reads all of `/proc`.
 const IDLE_SURVEY_EVERY_MS: u64 = 300_000;
-/// Rounds of comparing and acting in one turn; what is left then is for the next turn.
+/// Maximum rounds of reconciliation in one turn.
 const ROUNDS: usize = 4;
 
-/// What the node lease permits now.
+/// The time limits granted by the latest node lease renewal, on the boot clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Authority {
-    /// Until when steps may be taken, boot clock: from a renewal in force, of the generation in the applied state,
-    /// whose barrier has been applied. Asked for *before* the duties are read, so that they are not older than it.
+    /// The executor may act until this time. It requires a valid renewal for the node's applied generation, whose
+    /// barrier index has been applied. Read it *before* the assignments, so that they are at least as recent.
     pub permit_until_ms: Option<u64>,
-    /// The supervisors' deadline; `None` before the first renewal of this daemon start.
+    /// The supervisors' fencing deadline. `None` until this incarnation's first renewal.
     pub deadline_ms: Option<u64>,
-    /// When each lease's own time ends here.
+    /// When each lease expires or runs out of money.
     pub run_until_ms: BTreeMap<LeaseId, u64>,
 }
 
 impl Authority {
-    /// The leases whose time or money is up here.
+    /// The leases that have expired or run out of money by the local clock.
     fn spent(&self, now_ms: u64) -> BTreeSet<LeaseId> {
         let up = |until: u64| until <= now_ms.saturating_add(SPENT_SLACK_MS);
         let all = self.run_until_ms.iter();
@@ -60,44 +59,44 @@ impl Authority {
     }
 }
 
-/// A preparation to carry out elsewhere.
+/// A request to prepare a run outside the executor's thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrepareOrder {
-    /// The coming run.
+    /// The run to prepare.
     pub run: RunKey,
-    /// What to show to the gates.
+    /// The fence to present to the fencing gates.
     pub fence: Fence,
-    /// The work, with the saved state to bring.
+    /// The workload, including the checkpoint to fetch.
     pub work: Arc<Work>,
-    /// The folder that the run will have.
+    /// The run's future directory.
     pub folder: PathBuf,
 }
 
-/// What a turn asks of others.
+/// The output of one turn, for the caller to act on.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Turn {
-    /// To be proposed to the log. No answer is needed: the applied state is the answer.
+    /// Commands to propose. Their results show up in the applied state, so no response is needed.
     pub commands: Vec<Command>,
-    /// To be carried out, and answered in `Inputs::prepared`.
+    /// Runs to prepare. The results go into `Inputs::prepared`.
     pub prepare: Vec<PrepareOrder>,
-    /// What a person should know, in words.
+    /// Warnings to log.
     pub notes: Vec<String>,
 }
 
-/// What a turn is given.
+/// The input of one turn.
 #[derive(Debug)]
 pub struct Inputs<'a> {
     /// The boot clock.
     pub now_ms: u64,
-    /// What the node lease permits.
+    /// The node lease's time limits.
     pub authority: &'a Authority,
-    /// What the log asks.
+    /// This node's assignments.
     pub duties: &'a Duties,
-    /// Preparations that are done, or have failed.
+    /// Results of finished preparations.
     pub prepared: Vec<(RunKey, Result<(), String>)>,
 }
 
-/// The executor's core.
+/// Reconciles a node's processes with its assignments.
 #[derive(Debug)]
 pub struct Core<P> {
     outfit: Outfit,
@@ -107,11 +106,11 @@ pub struct Core<P> {
     journal: Journal,
     actual: BTreeMap<RunKey, Actual>,
     frozen_ms: BTreeMap<RunKey, u64>,
-    /// Since when a run that is frozen now was seen so.
+    /// When each frozen run was first observed as frozen.
     frozen_since: BTreeMap<RunKey, u64>,
-    /// What each adopted run was last told: deadline and end of the lease's time.
+    /// The fencing deadline and lease expiry last sent to each adopted run.
     told: BTreeMap<RunKey, (u64, Option<u64>)>,
-    /// Reports made: when to make them again, and the gap until then.
+    /// The next retry time and current backoff of each pending report.
     reported: BTreeMap<Step, (u64, u64)>,
     launching: BTreeMap<RunKey, launches::Launch>,
     /// The daemon is stopping, and begins no launch.
@@ -128,7 +127,7 @@ pub struct Core<P> {
 }
 
 impl<P: Processes> Core<P> {
-    /// Begins with what the journal and the processes of earlier daemon starts say.
+    /// Recovers from the journal and from the processes that earlier incarnations left.
     pub fn new(
         outfit: Outfit,
         incarnation: Incarnation,
@@ -146,9 +145,9 @@ impl<P: Processes> Core<P> {
         }
         for (run, remembered) in journal.runs() {
             match remembered {
-                // The first end that was recorded is the one that the log may have been told.
+                // The journaled exit wins, because it may already have been reported.
                 Remembered::Ended(exit) => drop(actual.insert(*run, Actual::Ended(exit.clone()))),
-                // Spawned or about to be, and nothing is left of it: never spawned again.
+                // If a possibly spawned run left no trace, it counts as vanished and is never respawned.
                 Remembered::Spawned => drop(actual.entry(*run).or_insert(Actual::Ended(Exit::Vanished))),
             }
         }
@@ -184,9 +183,9 @@ impl<P: Processes> Core<P> {
         })
     }
 
-    /// Lets nothing here run past a time without a renewal. To be called before this daemon start registers: that ends the
-    /// planned silence of the one before it, and from then on a leader may declare the node lost while the work would
-    /// still hold out to that silence's end.
+    /// Caps every run's fencing deadline. Call it before this incarnation registers: registering cancels the previous
+    /// incarnation's planned restart, so the leader could declare the node lost while workloads still had the restart's
+    /// extended deadline.
     pub fn bind(&mut self, until_boot_ms: u64) -> Result<(), JournalError> {
         let lives = |(run, actual): (&RunKey, &Actual)| (!matches!(actual, Actual::Ended(_))).then_some(*run);
         let runs: Vec<RunKey> = self.actual.iter().filter_map(lives).collect();
@@ -208,7 +207,8 @@ impl<P: Processes> Core<P> {
         Ok(self.actual.values().all(is_renewed))
     }
 
-    /// Acts on what is known. An error is a fault of this node's disk: the daemon must stop, the supervisors go on.
+    /// Runs one reconciliation pass. An error means a disk fault: the daemon must stop, while the supervisors keep
+    /// running.
     pub fn turn(&mut self, inputs: Inputs<'_>) -> Result<Turn, JournalError> {
         let mut turn = Turn::default();
         let permitted = inputs
@@ -245,7 +245,7 @@ impl<P: Processes> Core<P> {
         Ok(turn)
     }
 
-    /// The runs that exist here and how long each was frozen: shown when the node returns.
+    /// The live runs and the time each has spent frozen, which a lost node reports when it returns.
     pub fn work(&self) -> Vec<NodeWork> {
         let lives = self
             .actual
@@ -261,12 +261,12 @@ impl<P: Processes> Core<P> {
             .collect()
     }
 
-    /// What runs and what has ended here, as this node knows it.
+    /// The last observed state of each run, including ended ones.
     pub fn actual(&self) -> &BTreeMap<RunKey, Actual> {
         &self.actual
     }
 
-    /// Whoever has the processes: to wait for them, and for models to be looked at.
+    /// The process backend.
     pub fn processes(&mut self) -> &mut P {
         &mut self.processes
     }
@@ -293,7 +293,7 @@ impl<P: Processes> Core<P> {
         for (run, result) in prepared {
             self.preparing.remove(&run);
             match result {
-                // The log went on meanwhile; nobody waits for this one any more.
+                // The assignment changed during the preparation.
                 _ if !awaited(duties, run) => {}
                 Ok(()) => drop(self.ready.insert(run)),
                 Err(text) => self.ended(run, Exit::LaunchFailed(text))?,
@@ -302,7 +302,7 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
-    /// Takes the results of launches, and what has changed by itself.
+    /// Records launch results and other changes in process state.
     fn take_changes(&mut self, changes: &[(RunKey, Observed)]) -> Result<(), JournalError> {
         // One sync for all: the journal skips these entries when `ended` repeats them.
         let end = |(run, observed): &(RunKey, Observed)| end_entry(*run, &actual_of(observed, false));
@@ -336,7 +336,7 @@ impl<P: Processes> Core<P> {
         }
     }
 
-    /// An end is an obligation to report it: durable before anything else happens.
+    /// Records an exit. It is journaled first, so that it is still reported after a crash.
     fn ended(&mut self, run: RunKey, exit: Exit) -> Result<(), JournalError> {
         self.journal.append(&[Entry::Ended(run, exit.clone())])?;
         self.told.remove(&run);
@@ -345,7 +345,7 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
-    /// Passes the deadline on to every run that this daemon start answers for. Nothing is thawed by it.
+    /// Forwards the deadlines to every adopted or launching run. This never thaws a run.
     fn renew(&mut self, authority: &Authority) -> Result<(), JournalError> {
         let Some(deadline_ms) = authority.deadline_ms else {
             return Ok(());
@@ -378,12 +378,12 @@ impl<P: Processes> Core<P> {
     fn survey(&mut self, now_ms: u64) {
         let known = self.actual.keys().copied().collect();
         self.unknown = self.processes.unknown(&known);
-        // The first survey may miss a launch that the previous daemon had just begun.
+        // The first scan may miss a launch that the previous daemon had just begun.
         let is_idle = self.next_survey_ms > 0 && self.actual.is_empty() && self.unknown.is_empty();
         self.next_survey_ms = now_ms + if is_idle { IDLE_SURVEY_EVERY_MS } else { SURVEY_EVERY_MS };
     }
 
-    /// Carries a step out. True when the picture has changed by it.
+    /// Executes a step. Returns whether the state changed, so that another diff is needed.
     fn act(
         &mut self,
         step: &Step,
@@ -414,7 +414,7 @@ impl<P: Processes> Core<P> {
                 }
                 Ok(false)
             }
-            // Carried out in batches.
+            // Executed in batches.
             Step::Spawn(_) | Step::Collect(_) => Ok(false),
             Step::Adopt(run) => {
                 if let Some(Actual::Running { adopted, .. }) = self.actual.get_mut(run) {
@@ -443,9 +443,8 @@ impl<P: Processes> Core<P> {
             }
             Step::EndUnknown(name) => {
                 let gone = self.processes.end_unknown(name);
-                let what = if gone { "was ended" } else { "does not end" };
-                turn.notes
-                    .push(format!("work {name} ran here without a record and {what}"));
+                let outcome = if gone { "was killed" } else { "could not be killed" };
+                turn.notes.push(format!("orphaned workload {name} {outcome}"));
                 if gone {
                     self.unknown.retain(|other| other != name);
                 }
@@ -454,7 +453,7 @@ impl<P: Processes> Core<P> {
         }
     }
 
-    /// Forgets the runs that `steps` collect. True if there were any.
+    /// Garbage-collects the runs of all `Collect` steps. Returns whether there were any.
     fn collect(&mut self, steps: &[Step]) -> Result<bool, JournalError> {
         let runs = steps.iter().filter_map(|step| match step {
             Step::Collect(run) => Some(*run),
@@ -474,7 +473,7 @@ impl<P: Processes> Core<P> {
         self.folder.join(format!("{FOLDER_PREFIX}{run}"))
     }
 
-    /// Whether a report is to be made now; notes that it was.
+    /// Whether a report is due. If so, schedules its next retry.
     fn due(&mut self, step: &Step, now_ms: u64) -> bool {
         let gap = match self.reported.get(step) {
             Some((next, _)) if now_ms < *next => return false,
@@ -526,7 +525,7 @@ fn duty_of(duties: &Duties, run: RunKey) -> Option<&Duty> {
     duties.members.get(&(run.lease, run.epoch))
 }
 
-/// Whether the log still waits for this preparation.
+/// Whether this run is still the next attempt of a waiting placement.
 fn awaited(duties: &Duties, run: RunKey) -> bool {
     duty_of(duties, run).is_some_and(|duty| duty.standing == Standing::Waiting && duty.attempt.0 + 1 == run.attempt.0)
 }
@@ -543,7 +542,8 @@ fn actual_of(observed: &Observed, adopted: bool) -> Actual {
     }
 }
 
-/// Whether what is seen proves that the program executed. With the shell's codes for what cannot be run, it may not have.
+/// Whether the state proves that the program started. Exit codes 126 and 127 do not, because a failed exec produces
+/// them too.
 fn shows_a_start(actual: &Actual) -> bool {
     match actual {
         Actual::Running { .. } => true,

@@ -1,9 +1,8 @@
-//! Compares what the log asks of this node with what runs here, and says what to do. Pure.
+//! Computes the steps that take this node from its actual state to its desired state, as a pure function.
 //!
-//! The executor calls it after every change and carries out the steps. Every rule is a sentence below, named as in
-//! the model of the node lease where it comes from there. The rule above all: without a renewal in force, of the
-//! generation in the applied state, whose barrier has been applied, nothing is prepared, spawned, adopted, thawed or
-//! ended here, because the state may be an old one. Only proven facts are reported without it.
+//! The applied state may be stale, so preparing, spawning, adopting, thawing and stopping all require a permit: a valid
+//! node lease renewal for the applied generation, whose barrier index has been applied. Without one, the node only
+//! reports starts and exits that it has observed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,89 +11,88 @@ use holdfast_proto::placement::Exit;
 
 use crate::assignment::{Duties, Duty, MemberRun, RunKey, Standing};
 
-/// Grace for the rest of an attempt that is over: long enough to flush a file, short enough that the next attempt of
-/// the gang does not wait for it.
+/// Grace period for the surviving ranks of a failed attempt: long enough to flush a file, short enough not to delay the
+/// retry.
 const OVER_GRACE_MS: u64 = 2_000;
 
-/// What really is, for one run.
+/// The actual state of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Actual {
     /// Its processes exist.
     Running {
-        /// They do not execute.
+        /// Whether they are frozen.
         frozen: bool,
-        /// This daemon start answers for it: it was spawned or adopted.
+        /// Whether this incarnation spawned or adopted the run, and so renews its deadline.
         adopted: bool,
-        /// It was told to end.
+        /// Whether the run is being stopped.
         ending: bool,
     },
-    /// Its supervisor does not answer, or is still being launched.
+    /// Its supervisor is unresponsive or still launching.
     Silent,
-    /// Nothing of it is left.
+    /// All of its processes have exited.
     Ended(Exit),
 }
 
-/// What is compared.
+/// The desired and actual state to compare.
 #[derive(Debug, Clone, Copy)]
 pub struct Picture<'a> {
-    /// This daemon start.
+    /// This daemon's incarnation.
     pub incarnation: Incarnation,
-    /// Whether a renewal is in force, of the applied generation, with its barrier applied.
+    /// Whether the node holds a valid renewal for the applied generation, and has applied its barrier index.
     pub permitted: bool,
-    /// What the log asks.
+    /// This node's assignments.
     pub duties: &'a Duties,
-    /// What really is, by run: from the journal and the supervisors.
+    /// The state of each run, from the journal and the supervisors.
     pub actual: &'a BTreeMap<RunKey, Actual>,
-    /// Names of processes and groups of this node that belong to no run in `actual`.
+    /// Names of orphans: processes and cgroups of this node that belong to no run in `actual`.
     pub unknown: &'a [String],
-    /// Preparations that go on now.
+    /// Preparations in progress.
     pub preparing: &'a BTreeSet<RunKey>,
-    /// Preparations that are done: the gates have acknowledged the fence.
+    /// Finished preparations, whose fence the fencing gates have acknowledged.
     pub ready: &'a BTreeSet<RunKey>,
     /// Runs whose program is known to have executed.
     pub ran: &'a BTreeSet<RunKey>,
-    /// Leases whose own time or money is up here.
+    /// Leases that have expired or run out of money by the local clock.
     pub spent: &'a BTreeSet<LeaseId>,
 }
 
-/// One thing to do.
+/// One reconciliation step.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// Check the node, bring the saved state, show the coming fence to the gates; then report it prepared. The key
-    /// names the attempt that will follow.
+    /// Prepare the next attempt: check the node, fetch the checkpoint and present the new fence to the fencing gates.
     Prepare(RunKey),
-    /// Tell the log that this daemon start has prepared it.
+    /// Report that this incarnation has prepared the run.
     ReportPrepared(RunKey),
-    /// Start it.
+    /// Launch the run.
     Spawn(RunKey),
-    /// Answer for it from now on: renew its deadline.
+    /// Take over the renewal of the run's deadline.
     Adopt(RunKey),
-    /// Let it execute again.
+    /// Thaw the run.
     Thaw(RunKey),
-    /// End it: SIGTERM, grace in milliseconds, then the whole group.
+    /// Send SIGTERM, then SIGKILL after this grace period in milliseconds. Zero kills immediately.
     Stop(RunKey, u64),
-    /// End what has no record.
+    /// Kill an orphan.
     EndUnknown(String),
-    /// Tell the log that it runs.
+    /// Report that the run has started.
     ReportStarted(RunKey),
-    /// Tell the log how it ended.
+    /// Report how the run ended.
     ReportExited(RunKey, ReportedExit),
-    /// Forget it, and remove its files except for the logs.
+    /// Forget the run, and remove its files except for the logs.
     Collect(RunKey),
 }
 
-/// An exit that can be ordered, so that steps can be.
+/// The kind of exit to report. It stands in for [`Exit`] so that steps can be `Ord`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReportedExit {
     /// As the supervisor recorded it.
     Recorded,
     /// Accepted, and never started here.
     NotStarted,
-    /// It was running, and nothing of it is left.
+    /// Reported as started, but gone without a record.
     Vanished,
 }
 
-/// Says what to do. The order of the result is the order in which to do it: facts first, then ends, then starts.
+/// Returns the steps in execution order: start and exit reports first, and stops before launches.
 pub fn diff(picture: &Picture<'_>) -> Vec<Step> {
     let mut steps = Vec::new();
     for ((lease, epoch), duty) in &picture.duties.members {
@@ -113,7 +111,7 @@ pub fn diff(picture: &Picture<'_>) -> Vec<Step> {
         without_duty(picture, *run, actual, &mut steps);
     }
     if picture.permitted {
-        // Work without a record is nobody's: it is ended, and its lease is told by the rule for vanished work.
+        // Once an orphan is killed, a later diff reports its run as vanished.
         steps.extend(picture.unknown.iter().cloned().map(Step::EndUnknown));
     }
     steps.sort_by_key(urgency);
@@ -131,7 +129,7 @@ fn urgency(step: &Step) -> u8 {
     }
 }
 
-/// This node's member of one placement, beside what runs.
+/// Reconciles this node's rank in one placement.
 struct Member<'a> {
     picture: &'a Picture<'a>,
     lease: LeaseId,
@@ -153,17 +151,18 @@ impl Member<'_> {
         self.key(self.duty.attempt)
     }
 
-    /// The run that would follow.
+    /// The run of the next attempt.
     fn next(&self) -> RunKey {
         self.key(Attempt(self.duty.attempt.0 + 1))
     }
 
-    /// Facts that the log does not have yet. They are proven here and stay true, so they need no renewal.
+    /// Reports starts and exits that the log lacks. They were observed locally and cannot go stale, so they need no
+    /// permit.
     fn report(&self, steps: &mut Vec<Step>) {
         let last = self.last();
         match (self.picture.actual.get(&last), self.duty.run) {
-            // The log hears of a start before it hears of its end, however short the work was: only what has started is
-            // charged. Once its placement is not current any more, nothing is waited for.
+            // Only started runs are billed, so even the shortest run reports its start before its exit. This is skipped
+            // once the placement is no longer current.
             (Some(Actual::Ended(exit)), MemberRun::Accepted(_))
                 if self.duty.standing == Standing::Current
                     && self.picture.ran.contains(&last)
@@ -171,8 +170,8 @@ impl Member<'_> {
             {
                 steps.push(Step::ReportStarted(last));
             }
-            // Its own time or money has stopped it, a moment before it was up by the log's clock. The log ends the lease for
-            // that; told of an exit first, it would begin another attempt.
+            // The lease expired or ran out of money slightly earlier here than by the log's clock. Wait for the log to
+            // end it: reporting the exit first would trigger another attempt.
             (Some(Actual::Ended(Exit::Stopped)), _)
                 if self.duty.standing == Standing::Current && self.picture.spent.contains(&self.lease) => {}
             // An exit is reported until the applied state shows it.
@@ -185,14 +184,14 @@ impl Member<'_> {
             }
             _ => {}
         }
-        // A preparation that failed uses up the attempt that it was for.
+        // A failed preparation consumes its attempt.
         let next = self.next();
         if self.duty.standing == Standing::Waiting && matches!(self.picture.actual.get(&next), Some(Actual::Ended(_))) {
             steps.push(Step::ReportExited(next, ReportedExit::Recorded));
         }
     }
 
-    /// Everything that needs a renewal in force.
+    /// Adds the steps that require a permit.
     fn resolve(&self, steps: &mut Vec<Step>) {
         self.end_older(steps);
         let last = self.last();
@@ -211,13 +210,13 @@ impl Member<'_> {
         }
     }
 
-    /// A member is ended by a newer epoch or attempt in the log, by the end of its lease or attempt, and by nothing
-    /// else: not by the loss of its peers (V7). The grace is the lease's own when the lease ends, short when only the
-    /// attempt is over, and none when the placement has been replaced.
+    /// Returns the grace period if the rank must stop: the lease's own if the placement is ending, a short one if only
+    /// the attempt is over, and zero if the placement was replaced. Only the log stops a rank; losing its peers does
+    /// not.
     fn must_end(&self) -> Option<u64> {
         match (self.duty.standing, self.duty.run) {
             (Standing::Current, MemberRun::Accepted(_) | MemberRun::Started) => None,
-            // The log has its end already, so nothing of it may run.
+            // According to the log nothing is running, so nothing may be.
             (Standing::Current, MemberRun::Idle | MemberRun::Exited) => Some(0),
             (Standing::Waiting, _) => Some(OVER_GRACE_MS),
             (Standing::Ending, _) => Some(self.duty.work.requested.terms.grace.0),
@@ -236,37 +235,37 @@ impl Member<'_> {
             return;
         }
         if !adopted {
-            // An accepted attempt that runs here is adopted, whichever daemon start spawned it (V5).
+            // Adopt an accepted attempt regardless of which incarnation spawned it.
             steps.push(Step::Adopt(run));
         }
         if frozen {
-            // A thaw needs a renewal in force, its barrier applied, and the allocation still current (V2).
+            // Thawing is safe here: the node has a permit, and the placement is still current.
             steps.push(Step::Thaw(run));
         }
     }
 
-    /// Nothing of the last attempt exists here, nor a record of its end.
+    /// Handles an attempt that has neither processes nor an exit record here.
     fn absent(&self, run: RunKey, steps: &mut Vec<Step>) {
         if self.strays() || self.runs_earlier() {
-            // It may be what the log means: ended first, spoken of afterwards.
+            // Those processes may be the run that the log refers to. Kill them before reporting anything.
             return;
         }
         match (self.duty.standing, self.duty.run) {
-            // Only the daemon start that prepared an accepted attempt spawns it (V5).
+            // Only the incarnation that prepared an attempt may spawn it.
             (Standing::Current, MemberRun::Accepted(by)) if by == self.picture.incarnation => {
-                // A start is accepted while an earlier member sits on a lost generation, which may be this node's.
+                // An attempt can be accepted while an older run survives on a lost node, possibly this one.
                 if self.is_free() {
                     steps.push(Step::Spawn(run));
                 }
             }
-            // A member that runs nothing of an accepted attempt, and will not start it, says so (V5).
+            // This incarnation will never spawn the attempt, so the log must stop waiting for it.
             (_, MemberRun::Accepted(_)) => steps.push(Step::ReportExited(run, ReportedExit::NotStarted)),
             (_, MemberRun::Started) => steps.push(Step::ReportExited(run, ReportedExit::Vanished)),
             (_, MemberRun::Idle | MemberRun::Exited) => self.prepare(steps),
         }
     }
 
-    /// The next attempt is prepared when the last one has ended in the log and here, once, by this daemon start (V4).
+    /// Prepares the next attempt, once per incarnation, after the previous one has ended both in the log and locally.
     fn prepare(&self, steps: &mut Vec<Step>) {
         let next = self.next();
         let ended_in_log = matches!(self.duty.run, MemberRun::Idle | MemberRun::Exited);
@@ -277,7 +276,7 @@ impl Member<'_> {
             && !self.picture.preparing.contains(&next)
             && !self.picture.actual.contains_key(&next)
         {
-            // Fence first, report second: the gates have seen the coming attempt before the log hears of it.
+            // The fencing gates must know the new attempt before the log can accept it.
             let ready = self.picture.ready.contains(&next);
             steps.push(if ready {
                 Step::ReportPrepared(next)
@@ -304,15 +303,15 @@ impl Member<'_> {
             .take_while(move |(run, _)| run.lease == first.lease)
     }
 
-    /// Whether an earlier attempt of this placement still exists here. The log takes it for the last one when a peer has
-    /// used up an attempt meanwhile, by a preparation that failed.
+    /// Whether an earlier attempt of this placement is still alive. The log mistakes it for the last attempt if a
+    /// peer's failed preparation has since consumed an attempt number.
     fn runs_earlier(&self) -> bool {
         let last = self.last();
         let mut earlier = self.picture.actual.range(self.key(Attempt(0))..last);
         earlier.any(|(_, actual)| !matches!(actual, Actual::Ended(_)))
     }
 
-    /// Whether something without a record, and with this lease's name, exists here.
+    /// Whether this lease has orphaned processes here.
     fn strays(&self) -> bool {
         let mut runs = self
             .picture
@@ -322,7 +321,7 @@ impl Member<'_> {
         runs.any(|run| run.lease == self.lease)
     }
 
-    /// Runs of this placement other than its last attempt are ended: a newer attempt is in the log (V4).
+    /// Kills all runs of this placement except its last attempt.
     fn end_older(&self, steps: &mut Vec<Step>) {
         let last = self.last();
         for (run, actual) in self.runs() {
@@ -340,8 +339,7 @@ fn end(run: RunKey, actual: &Actual, steps: &mut Vec<Step>) {
     }
 }
 
-/// A run whose placement this node has no part in any more (or never had): with a fresh state, it is ended, and its
-/// directory is collected once the state has forgotten the lease.
+/// Given a permit, kills a run that has no assignment, and garbage-collects it once its lease has left the state.
 fn without_duty(picture: &Picture<'_>, run: RunKey, actual: &Actual, steps: &mut Vec<Step>) {
     if picture.duties.members.contains_key(&(run.lease, run.epoch)) || !picture.permitted {
         return;

@@ -1,4 +1,4 @@
-//! Reaches into a running workload from outside: runs a command beside it, writes its input, connects to its ports, or kills it.
+//! Access to a running workload from outside: exec, standard input, port connections and kill.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -28,13 +28,13 @@ use crate::supervisor::setup::{
 use crate::supervisor::spec::Spec;
 use crate::supervisor::{container, pause, process, rlimits};
 
-/// Loopback answers at once, unless the server's backlog is full.
+/// A loopback connection is immediate unless the server's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// In a run's directory: the Unix sockets of its templates, named by their ports. The workload can write there.
 pub const SOCKETS_DIR: &str = "sockets";
 
-/// Returns the file whose existence says that a Unix socket stands in for a port.
+/// Returns the marker file that exists if a Unix socket replaces a port.
 pub fn socket_marker(folder: &Path, port: u16) -> PathBuf {
     folder.join(format!("socket-{port}"))
 }
@@ -116,7 +116,7 @@ fn network_of(folder: &Path, setup: &Setup) -> io::Result<Option<File>> {
     running(folder)?;
     match &setup.container {
         Some(container) if container.slirp.is_none() => Ok(None),
-        // An earlier release has started it.
+        // Started by an earlier release.
         Some(container) if container.config[Container::EXTRAS].is_null() => open(&folder.join(BUNDLE_DIR)).map(Some),
         Some(_) => open(STAGE.as_ref()).map(Some),
         None if folder.join(PROCESS_NETWORK_FILE).exists() => open(STAGE.as_ref()).map(Some),
@@ -216,7 +216,7 @@ impl OwnPorts {
     }
 }
 
-/// Kills a workload as the kernel would at its memory limit, and tells the tenant why.
+/// Kills a workload as the OOM killer would, and appends the reason to its output.
 pub fn kill(folder: &Path, reason: &str) -> io::Result<()> {
     let run = running(folder)?;
     // The disk may be full; the kill matters more.

@@ -1,7 +1,6 @@
-//! Which isolation holds on this node: namespaces and cgroup controllers, found by trying.
+//! Probes which namespaces and cgroup controllers work on this node by using them.
 //!
-//! The daemon asks once at start (`report`) and shows it in `nodes`. The trial runs in a child process, because a
-//! process that has entered a namespace cannot leave it. The rule: what is reported was done, not deduced.
+//! The probe runs in a child process, because a process cannot leave a namespace that it has entered.
 
 use std::io;
 use std::path::Path;
@@ -16,20 +15,20 @@ use crate::supervisor::process::{become_work, enter_namespace, try_in_child};
 use crate::supervisor::record::Namespace;
 use crate::supervisor::spec::NamespaceChoice;
 
-/// What holds here.
+/// The isolation features available on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Isolation {
-    /// How the processes of a lease are kept together.
+    /// The namespace that contains a lease's processes.
     pub namespace: Namespace,
-    /// The interface that freezes a lease; without one, stop signals do it.
+    /// The freezer's cgroup version. Without a freezer, SIGSTOP is used.
     pub freezer: Option<Version>,
-    /// Whether memory limits hold.
+    /// Whether memory limits are enforced.
     pub memory: bool,
-    /// Whether CPU limits hold.
+    /// Whether CPU limits are enforced.
     pub cpu: bool,
-    /// Whether limits on the number of processes hold.
+    /// Whether process count limits are enforced.
     pub pids: bool,
-    /// What could not be had and why, in words.
+    /// Unavailable features, each with the reason.
     pub missing: Vec<String>,
 }
 
@@ -47,7 +46,7 @@ impl Isolation {
         unenforced.map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// A few words for a table.
+    /// A short description for a table cell.
     pub fn summary(&self) -> String {
         let namespace = match self.namespace {
             Namespace::Pid => "pid namespace",
@@ -72,7 +71,7 @@ impl Isolation {
     }
 }
 
-/// Asks a child process what holds here. Blocking; on cgroup v2 the first call also asks systemd for a scope.
+/// Runs the probe and blocks for its result. On cgroup v2, the first call also requests a scope from systemd.
 pub fn report(program: &Path, group_root: &str) -> io::Result<Isolation> {
     let mut command = Command::new(program);
     command
@@ -91,7 +90,7 @@ pub fn report(program: &Path, group_root: &str) -> io::Result<Isolation> {
     Ok(isolation)
 }
 
-/// The child's side: tries, cleans up, prints.
+/// Runs in the child: probes, cleans up and prints the result as JSON.
 pub(crate) fn print_probe(group_root: &str) -> ExitCode {
     let limits = GroupLimits {
         memory_bytes: Some(1 << 30),

@@ -1,8 +1,7 @@
-//! The executor's own memory on disk: which attempts it began to spawn, and which ends it still has to report.
+//! The executor's write-ahead journal of spawned attempts and their exits.
 //!
-//! The executor appends before it acts and reads everything back at its start. It lies outside the replica's files, so
-//! it survives the install of a snapshot and knows what the state has forgotten. The rule: an attempt that is in here
-//! as spawned is never spawned again, whatever became of its processes.
+//! It makes spawning at-most-once: a journaled attempt is never spawned again, whatever happened to its processes. It
+//! is separate from the replica's files, so it survives a snapshot install and covers leases that have left the state.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,45 +16,45 @@ use crate::assignment::RunKey;
 
 /// Length and checksum before each record.
 const HEADER_BYTES: usize = 8;
-/// Longer records do not exist; a length beyond it is damage.
+/// Maximum record size. A greater length indicates corruption.
 const RECORD_BYTES_MAX: usize = 64 << 10;
-/// Beyond this size the file is rewritten with what still matters.
+/// The file is compacted when it exceeds this size.
 const COMPACT_BYTES: u64 = 1 << 20;
-/// File names in the executor's folder.
+/// The journal's name in the executor's directory.
 const FILE: &str = "journal";
 const REWRITTEN: &str = "journal.new";
 
-/// What is remembered of one run.
+/// A journal entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Entry {
-    /// It is about to be spawned.
+    /// The run is about to be spawned.
     Spawning(RunKey),
-    /// It has ended; the log may not know yet.
+    /// The run has ended, which the Raft log may not show yet.
     Ended(RunKey, Exit),
-    /// Nobody will ask for it again.
+    /// The run was garbage-collected.
     Forgotten(RunKey),
 }
 
-/// What the journal says of one run.
+/// The state of one run according to the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remembered {
-    /// It was spawned, or was about to be.
+    /// The run was spawned, or was about to be.
     Spawned,
-    /// It ended like this.
+    /// The run has ended.
     Ended(Exit),
 }
 
-/// Why the journal cannot be used. The executor does nothing then: it could start something twice.
+/// Why the journal is unusable. The executor must then stop, or it could spawn an attempt twice.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// The file could not be read.
     #[error("cannot read executor journal {0}")]
     Read(PathBuf, #[source] io::Error),
-    /// A record in the middle is damaged.
+    /// A record other than the last is corrupt.
     #[error("executor journal {0} is corrupt at byte {1}")]
     Damaged(PathBuf, usize),
-    /// A record could not be made durable. Final: a failed sync is never tried again.
+    /// A write or fsync failed. This is fatal, because retrying an fsync is unsafe.
     #[error("cannot write executor journal {0}")]
     Write(PathBuf, #[source] io::Error),
     /// An earlier write failed.
@@ -75,8 +74,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in a folder, or makes it. A record torn by a crash at the end of the file is dropped: its
-    /// append was never acknowledged, so nothing was done on the strength of it.
+    /// Opens or creates the journal in a directory. A torn final record is dropped: its append was never acknowledged,
+    /// so nothing depends on it.
     pub fn open(disk: Arc<dyn Disk>, folder: &Path) -> Result<Self, JournalError> {
         let path = folder.join(FILE);
         let failed = |error| JournalError::Read(path.clone(), error);
@@ -87,7 +86,7 @@ impl Journal {
             Err(error) => return Err(failed(error)),
         };
         let runs = replay(&path, &bytes)?;
-        // Rewriting at each start drops the torn tail and everything forgotten.
+        // Compacting on open drops a torn tail and garbage-collected runs.
         let (file, end) = rewrite(disk.as_ref(), folder, &runs)?;
         Ok(Self {
             disk,
@@ -99,12 +98,12 @@ impl Journal {
         })
     }
 
-    /// What is remembered.
+    /// The state of each journaled run.
     pub fn runs(&self) -> &BTreeMap<RunKey, Remembered> {
         &self.runs
     }
 
-    /// Makes entries durable. What the journal says already is not written again.
+    /// Appends and fsyncs entries, skipping those that change nothing.
     pub fn append(&mut self, entries: &[Entry]) -> Result<(), JournalError> {
         if self.failed {
             return Err(JournalError::Failed);
@@ -147,13 +146,13 @@ impl Journal {
     }
 }
 
-/// Takes an entry in. False when it says nothing new.
+/// Applies an entry. Returns whether it changed anything.
 fn remember(runs: &mut BTreeMap<RunKey, Remembered>, entry: &Entry) -> bool {
     match entry {
-        // An end is never undone by a late intention.
+        // A late spawn entry must not overwrite an exit.
         Entry::Spawning(run) if runs.contains_key(run) => false,
         Entry::Spawning(run) => runs.insert(*run, Remembered::Spawned).is_none(),
-        // The first end that was recorded is the one that was reported.
+        // The first exit wins, because it may already have been reported.
         Entry::Ended(run, _) if matches!(runs.get(run), Some(Remembered::Ended(_))) => false,
         Entry::Ended(run, exit) => {
             runs.insert(*run, Remembered::Ended(exit.clone()));
@@ -163,10 +162,10 @@ fn remember(runs: &mut BTreeMap<RunKey, Remembered>, entry: &Entry) -> bool {
     }
 }
 
-/// One record for all entries of an append, so that a torn append is torn as a whole.
+/// Encodes entries as one checksummed record, so that they are written atomically.
 fn encode(entries: &[Entry]) -> Vec<u8> {
-    let record = serde_json::to_vec(entries).expect("ids and texts have a JSON form");
-    let length = u32::try_from(record.len()).expect("an append holds a few entries with bounded texts");
+    let record = serde_json::to_vec(entries).expect("ids and strings serialize to JSON");
+    let length = u32::try_from(record.len()).expect("a batch of entries is smaller than 4 GiB");
     let mut bytes = length.to_le_bytes().to_vec();
     bytes.extend_from_slice(&crc32c::crc32c(&record).to_le_bytes());
     bytes.extend_from_slice(&record);
@@ -210,12 +209,12 @@ fn decode(bytes: &[u8]) -> Option<(Vec<Entry>, usize)> {
     Some((serde_json::from_slice(record).ok()?, HEADER_BYTES + length))
 }
 
-/// Whether no whole record follows anywhere: then what is here was never acknowledged.
+/// Whether no valid record follows, which distinguishes a torn write from corruption.
 fn is_torn_tail(bytes: &[u8]) -> bool {
     (1..bytes.len()).all(|at| decode(&bytes[at..]).is_none())
 }
 
-/// Writes a new file with what is remembered and puts it in place of the old one.
+/// Compacts the journal by atomically replacing it with one record per run.
 fn rewrite(
     disk: &dyn Disk,
     folder: &Path,

@@ -1,8 +1,7 @@
-//! Starting a supervisor for an attempt.
+//! Launches the supervisor of a run.
 //!
-//! A launch blocks, so the executor gives each a thread. The folder of an attempt is made once and claimed
-//! once, so a launch that is repeated, after a crash in the middle too, finds what the first one did. The rule: the
-//! same attempt is never started twice on this node.
+//! A launch blocks, so the executor gives each one a thread. It is idempotent, even across a crash: a run's directory
+//! can be claimed only once, and a repeated launch attaches to the result of the first.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -19,12 +18,12 @@ use crate::supervisor::record;
 use crate::supervisor::record::{CLAIM_FILE, SPEC_FILE};
 use crate::supervisor::spec::{Spec, SpecError};
 
-/// Name of the file that takes what a supervisor has to complain about.
+/// Receives the supervisor's standard error.
 const COMPLAINTS_FILE: &str = "supervisor.log";
-/// How much of it an error repeats.
+/// Characters of that log to include in an error.
 const COMPLAINTS_SHOWN: usize = 2_000;
 
-/// Starts supervisors below one folder.
+/// Launches supervisors, each in a subdirectory of the executor's directory.
 #[derive(Debug, Clone)]
 pub struct Launcher {
     program: PathBuf,
@@ -34,50 +33,51 @@ pub struct Launcher {
 /// Why no supervisor was started.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    /// The spec cannot be run.
-    #[error("the attempt cannot be started")]
+    /// The spec is invalid.
+    #[error("invalid run spec")]
     Spec(#[source] SpecError),
-    /// The folder or the spec could not be written.
-    #[error("could not prepare the folder {0}")]
+    /// The run's directory or spec could not be written.
+    #[error("could not prepare the directory {0}")]
     Folder(PathBuf, #[source] io::Error),
     /// The supervisor's program could not be executed.
     #[error("could not start the supervisor {0}")]
     Program(PathBuf, #[source] io::Error),
-    /// It started and gave up.
-    #[error("the supervisor gave up: {0}")]
+    /// The supervisor exited during startup.
+    #[error("the supervisor failed to start: {0}")]
     GaveUp(String),
-    /// It started and could not be found again.
+    /// The supervisor started, but attaching to it failed.
     #[error("could not attach to the supervisor")]
     Attach(#[source] AttachError),
 }
 
 impl Launcher {
-    /// `program` is the `holdfast` binary, `folder` the executor's own folder; it is made when absent.
+    /// Takes the path of the `holdfast` binary and the executor's directory, which is created if missing.
     pub fn new(program: PathBuf, folder: &Path) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        // The supervisor works from another directory, and is found by this path in its command line.
+        // The path must be canonical: supervisors run from `/`, and are found by this path in their arguments.
         Ok(Self {
             program,
             folder: fs::canonicalize(folder)?,
         })
     }
 
-    /// The executor's folder, absolute.
+    /// The absolute path of the executor's directory.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The folder of a run.
+    /// A run's directory.
     pub fn folder_of(&self, run: &str) -> PathBuf {
         self.folder.join(format!("{FOLDER_PREFIX}{run}"))
     }
 
-    /// Whether no supervisor was ever started for a run. Its folder may exist: preparation comes before the launch.
+    /// Whether no supervisor has claimed a run. Its directory may still exist, because preparation precedes the launch.
     pub fn is_unclaimed(&self, run: &str) -> bool {
         !self.folder_of(run).join(CLAIM_FILE).exists()
     }
 
-    /// Starts the attempt and returns once its program executes or is known not to. Launched before: what became of it.
+    /// Launches a run and waits until its program has started or failed to. If it was already launched, returns its
+    /// state.
     pub fn launch(&self, spec: &Spec) -> Result<Found, LaunchError> {
         spec.validate().map_err(LaunchError::Spec)?;
         let folder = self.folder_of(&spec.run);
@@ -104,7 +104,7 @@ impl Launcher {
         let status = delegation::assign(&mut command)
             .and_then(|_| command.status())
             .map_err(|error| LaunchError::Program(self.program.clone(), error))?;
-        // One that was claimed may have run for a moment and died; `attach` finds out.
+        // A supervisor that wrote its identity may have run the workload before dying. `attach` determines that.
         if status.success() || folder.join(CLAIM_FILE).exists() && record_exists(folder) {
             return Ok(());
         }
@@ -126,7 +126,7 @@ fn record_exists(folder: &Path) -> bool {
 
 fn prepare(folder: &Path, spec: &Spec) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(folder) {
-        // Made by the preparation, perhaps for everybody; the spec holds the tenant's environment.
+        // Preparation may have left it world-readable, and the spec contains the tenant's environment.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
         }

@@ -1,7 +1,7 @@
-//! What a run is given: the spec of its supervisor, made from a duty. Pure.
+//! Builds the supervisor spec for an assignment.
 //!
-//! The rule: what the cluster says (`HOLDFAST_*`, the visible devices) wins over what the tenant set, because gates
-//! and drivers rely on it.
+//! Cluster-defined variables (`HOLDFAST_*` and the visible devices) override the tenant's, because fencing and the GPU
+//! driver rely on them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,35 +17,35 @@ use crate::notice;
 use crate::supervisor::setup::NO_COMMAND;
 use crate::supervisor::spec::{DeadlinePolicy, Spec};
 
-/// Where checkpoints of an attempt are saved, below its folder. A path of its own for each attempt: what a late
-/// writer of an older one leaves there is visible to nobody.
+/// The checkpoint directory inside a run's directory. Each attempt has its own, so a stale attempt's late writes are
+/// never visible.
 pub const CHECKPOINTS_DIR: &str = "checkpoints";
 
 /// How long torchrun lets its workers live after SIGTERM by default, which would cut a longer grace period short.
 const TORCHRUN_SHUTDOWN_S: u64 = 30;
 
-/// What is the same for all runs of a node.
+/// Launch settings shared by all runs on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outfit {
     /// This node.
     pub node: NodeId,
     /// The cgroup under which this node keeps its leases.
     pub group_root: String,
-    /// Where programs are looked up.
+    /// The default `PATH` of workloads.
     pub path: String,
 }
 
-/// What differs with the moment of the start.
+/// A run's deadlines at launch, on the boot clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Until {
-    /// The deadline of the node lease, boot clock.
+    /// The fencing deadline from the node lease.
     pub deadline_ms: u64,
-    /// The end of the lease's own time, boot clock.
+    /// When the lease expires or runs out of money.
     pub run_until_ms: Option<u64>,
 }
 
 impl Outfit {
-    /// The group root of a node: several nodes may share a machine.
+    /// The cgroup root of a node. It includes the node id because several nodes may share a host.
     pub fn group_root_of(node: NodeId) -> String {
         format!("holdfast-{:016x}", node.0)
     }
@@ -56,7 +56,7 @@ impl Outfit {
         format!("{}-trial", Self::group_root_of(node))
     }
 
-    /// The spec of a run, whose folder will be `folder`.
+    /// Builds the spec of a run that will use the given directory.
     pub fn spec(&self, run: RunKey, duty: &Duty, folder: &Path, until: Until) -> Spec {
         let work = &duty.work;
         let workload = &work.requested.workload;
@@ -104,7 +104,7 @@ impl Outfit {
         environment.extend(work.requested.workload.environment.iter().cloned());
         rendezvous(&mut environment, run, work);
         let ours = [
-            // By UUID: indexes change when a card falls off the bus.
+            // By UUID: indexes change when a GPU falls off the bus.
             ("CUDA_VISIBLE_DEVICES", devices.clone()),
             ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
             ("HOLDFAST_LEASE", run.lease.to_string()),
@@ -156,8 +156,8 @@ fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Wo
     }
 }
 
-/// What work is told of its part of a device. CUDA's multi-process service keeps to its two variables when the node runs
-/// it; without it they are a request to the work.
+/// The variables that describe a GPU fraction. CUDA MPS enforces its two if the node runs it; otherwise they are
+/// advisory.
 fn part(part: Option<Part>) -> impl Iterator<Item = (&'static str, String)> {
     let percent = |milli: u16| match milli % 10 {
         0 => format!("{}", milli / 10),
@@ -174,7 +174,7 @@ fn part(part: Option<Part>) -> impl Iterator<Item = (&'static str, String)> {
     std::iter::once(("HOLDFAST_GPU_SHARE", share)).chain(limits)
 }
 
-/// Whole per cent, rounded up: work that has a part is never told that it has none.
+/// Rounds up to a whole percentage, so that a small fraction never becomes zero.
 fn percent_up(milli: u16) -> String {
     milli.div_ceil(10).to_string()
 }
@@ -194,7 +194,7 @@ mod tests {
     use crate::assignment::{MemberRun, Standing};
 
     #[test]
-    fn the_clusters_words_win_over_the_tenants_and_devices_are_named_by_uuid() {
+    fn cluster_variables_override_the_tenants_and_gpus_are_named_by_uuid() {
         let base = crate::diff::tests::work();
         let mut requested = LeaseRequested::clone(&base.requested);
         requested.workload.environment = vec![
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn work_with_a_part_of_a_device_is_told_which() {
+    fn fractional_gpu_sets_share_and_mps_variables() {
         let told = |milli| {
             part(Some(Part {
                 milli,

@@ -1,4 +1,4 @@
-//! Where a run's logs are, including after the state has forgotten its lease.
+//! Locates a run's logs, including after its lease has left the state.
 //!
 //! The executor then renames the run's directory into [`RETIRED_DIR`] and forgets it too. Housekeeping strips it down to its logs
 //! and moves it to `logs/ERA-N`, a bucket of neighbouring lease IDs, so that neither a read nor a sweep lists all logs.

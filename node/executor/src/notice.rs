@@ -1,4 +1,4 @@
-//! The notice file, which tells a workload that it will be stopped, when and why.
+//! The notice file, which warns a workload of when and why it will be stopped.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -38,8 +38,8 @@ pub fn protect_daemon() -> io::Result<()> {
     }
 }
 
-/// Keeps the code that this process has run in memory. `memory.min` does not: a file's pages are charged to whoever read or
-/// wrote them first, such as the package manager. Children do not inherit the locks.
+/// Keeps the code that this process has run in memory. `memory.min` does not: a file's pages are charged to the cgroup
+/// that first touched them, such as the package manager's. Children do not inherit the locks.
 pub(crate) fn lock_code() {
     // An ordinary user's small allowance is better spent on RDMA.
     if !rustix::process::geteuid().is_root() {

@@ -1,7 +1,6 @@
-//! The seam to what runs: the executor core orders, something else has the processes.
+//! The interface between the executor core and its process backend, real or simulated.
 //!
-//! `supervised` is the real one; the simulator has a model. The rule: `Ended` is said only of what is proven to be
-//! gone, and nothing here decides anything.
+//! A backend makes no decisions, and reports a run as ended only after confirming that its processes are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,48 +13,48 @@ use crate::supervisor::lifecycle::{EndCause, Order, Phase};
 use crate::supervisor::record::ExitRecord;
 use crate::supervisor::spec::Spec;
 
-/// What is seen of one run.
+/// The observed state of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observed {
     /// Its processes exist.
     Running {
-        /// They do not execute.
+        /// Whether they are frozen.
         frozen: bool,
-        /// It is being ended.
+        /// Whether the run is being stopped.
         ending: bool,
-        /// How long it has been frozen in all.
+        /// Total time spent frozen.
         frozen_ms: u64,
     },
-    /// Whoever has it does not answer now.
+    /// Its supervisor is unresponsive or still launching.
     Silent,
-    /// Nothing of it is left.
+    /// All of its processes have exited.
     Ended(Exit),
 }
 
-/// Whoever has the processes. Calls may block for a moment, never for a run.
+/// A process backend. Calls may block briefly, but never wait for a workload to finish.
 pub trait Processes: Send {
-    /// Everything that earlier daemon starts left here, running or ended.
+    /// Returns the runs that earlier daemon incarnations left, whether running or ended.
     fn recover(&mut self) -> BTreeMap<RunKey, Observed>;
 
-    /// Starts a run, once: a second call finds the first one's. Returns when the program executes or cannot.
+    /// Launches a run and waits until its program has started or failed to. Idempotent.
     fn launch(&mut self, run: RunKey, spec: &Spec) -> Observed;
 
     /// Starts a run like [`Self::launch`], but may return `None` at once and leave the result to [`Self::poll`]. Until then,
-    /// orders for the run return [`Observed::Silent`].
+    /// requests for the run return [`Observed::Silent`].
     fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
         Some(self.launch(run, spec))
     }
 
-    /// Gives an order.
-    fn order(&mut self, run: RunKey, order: Order) -> Observed;
+    /// Sends a control request to a run's supervisor and returns the resulting state.
+    fn order(&mut self, run: RunKey, request: Order) -> Observed;
 
-    /// What has changed by itself since the last call.
+    /// Returns the state changes since the last call that no request has returned.
     fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, Observed)>;
 
-    /// Names of what runs as this node's work and is none of the `known` runs.
+    /// Returns the names of orphans: live runs of this node that are not in `known`.
     fn unknown(&mut self, known: &BTreeSet<RunKey>) -> Vec<String>;
 
-    /// Ends what `unknown` has named; true when it is gone.
+    /// Kills an orphan. Returns whether it is gone.
     fn end_unknown(&mut self, name: &str) -> bool;
 
     /// Removes the files of a run that has ended.
@@ -77,12 +76,12 @@ pub fn run_time_of(record: &ExitRecord) -> RunTime {
     RunTime::new(Span(alive_ms), Span(record.frozen_ms))
 }
 
-/// What a run looks like while its supervisor answers.
+/// Maps a responsive supervisor's phase to the run's state.
 pub fn running(phase: Phase, frozen_ms: u64) -> Observed {
     let (frozen, ending) = match phase {
         Phase::Launching | Phase::Running => (false, false),
         Phase::Frozen { .. } => (true, false),
-        // Also when it is proven empty already: the exit record says so, and it comes next.
+        // Even an empty cgroup counts as stopping until the exit record is written.
         Phase::Stopping { .. } | Phase::Killing { .. } | Phase::Ended { .. } => (false, true),
     };
     Observed::Running {
@@ -92,10 +91,10 @@ pub fn running(phase: Phase, frozen_ms: u64) -> Observed {
     }
 }
 
-/// How an end is told to the log.
+/// Maps an exit record to the exit that is reported to the log.
 pub fn exit_of(record: &ExitRecord) -> Exit {
     match record.cause {
-        // The tenant's mistake is an exit of the work; only what is wrong with the node counts against the node.
+        // A tenant's error is reported as an exit code, so that it does not count against the node.
         EndCause::LaunchFailed if record.code.is_some() => Exit::Code(record.code.unwrap_or_default()),
         EndCause::LaunchFailed => Exit::LaunchFailed(
             record
@@ -103,7 +102,7 @@ pub fn exit_of(record: &ExitRecord) -> Exit {
                 .clone()
                 .unwrap_or_else(|| "the program could not be started".into()),
         ),
-        // A shell may swallow the kill of its child and leave with 0: then the work got over it.
+        // A shell may survive its child's OOM kill and exit with 0, which counts as success.
         EndCause::Exited if record.oom_kills > 0 && record.code != Some(0) => Exit::OutOfMemory,
         EndCause::Exited => match (record.code, record.signal) {
             (Some(code), _) => Exit::Code(code),
@@ -124,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_told_by_its_cause_and_memory_by_the_kernels_counter() {
+    fn exit_is_derived_from_cause_and_oom_kill_count() {
         let check = |cause, code, signal, oom_kills, expected| {
             let record = ExitRecord {
                 run: "r".into(),

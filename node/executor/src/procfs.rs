@@ -1,8 +1,7 @@
-//! What the kernel says about processes: boot id, start times, states, ancestry.
+//! Reads the boot id and process states, start times and ancestry from `/proc`.
 //!
-//! Called by the supervisor (which must find everything that descends from it) and by the attach code (which must
-//! not mistake another program for ours). The rule: a pid alone names nothing. It is compared with a start time and
-//! a boot id, or it is held as a pidfd, before anything is done to it.
+//! Pids are reused, so a process is checked against its start time and boot id, or held as a pidfd, before it is
+//! signalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,11 +20,11 @@ pub struct ProcessStat {
     pub state: char,
     /// The parent, as seen in this PID namespace.
     pub parent: i32,
-    /// Clock ticks between boot and the start of the process: with the boot id it names one process for ever.
+    /// Start time in clock ticks since boot. With the pid and boot id, it uniquely identifies a process.
     pub start_ticks: u64,
 }
 
-/// The random id of this boot of the kernel. Empty when `/proc` does not show it, which then never matches a record.
+/// The kernel's random boot id, or an empty string if `/proc` does not provide it.
 pub fn boot_id() -> String {
     procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
@@ -40,7 +39,7 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
     })
 }
 
-/// The arguments of a process, each ended by a zero byte, as far as 4 KiB go; empty when there is no such process.
+/// The first 4 KiB of a process's NUL-terminated arguments. Empty if there is no such process.
 pub fn command_line(pid: i32) -> Vec<u8> {
     // `Process::cmdline` would fail on arguments that are not UTF-8.
     let mut line = Vec::new();
@@ -104,10 +103,10 @@ pub fn all() -> io::Result<BTreeMap<i32, ProcessStat>> {
     Ok(pids()?.filter_map(|pid| Some((pid, stat(pid)?))).collect())
 }
 
-/// The live processes that descend from `root`, without it and without zombies.
+/// The live descendants of `root`, excluding zombies.
 ///
-/// A subreaper, and the init of a PID namespace, is an ancestor of everything that was ever started below it:
-/// orphans return to it. So this finds daemonised grandchildren too.
+/// Orphans are reparented to a subreaper or the init of a PID namespace, so for such a root this includes daemonized
+/// processes.
 pub fn descendants(root: i32) -> io::Result<BTreeMap<i32, ProcessStat>> {
     Ok(descendants_in(&all()?, root))
 }
@@ -133,10 +132,10 @@ fn descendants_in(all: &BTreeMap<i32, ProcessStat>, root: i32) -> BTreeMap<i32, 
         .collect()
 }
 
-/// A handle on the process that has this pid *and* this start time. `None` when it is gone or is another one.
+/// Opens a pidfd for the process with this pid and start time. Returns `None` if it has exited or the pid was reused.
 pub fn open(pid: i32, start_ticks: u64) -> Option<OwnedFd> {
     let handle = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
-    // Checked after opening: from here on the handle cannot move to another process.
+    // Check after opening, because a pidfd cannot switch to another process.
     let now = stat(pid)?;
     (now.start_ticks == start_ticks && !matches!(now.state, 'Z' | 'X')).then_some(handle)
 }

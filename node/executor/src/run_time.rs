@@ -1,4 +1,4 @@
-//! Tells the log how long runs have lasted: with each exit, and on request after a gap in their billing.
+//! Reports how long runs have lasted: with each exit, and on request after a gap in their billing.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Stops a workload when its time, its cap or its tenant's funds run out while no order can reach it: in a partition or a daemon restart.
+//! Stops a workload whose duration, spending cap or tenant's funds run out during a partition or daemon restart, when
+//! no stop request can reach it.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +21,12 @@ const MARGIN_MS: u64 = 3_000;
 pub(crate) struct Runways {
     next_ms: u64,
     until_ms: BTreeMap<LeaseId, u64>,
-    /// The ends of leases that have just started, which no renewal has named yet.
+    /// Estimated expiries of leases that have just started and are in no renewal yet.
     provisional_ms: BTreeMap<LeaseId, u64>,
 }
 
 impl Runways {
-    /// Brings the end of each lease forward to the last estimate that was made with a node lease in force.
+    /// Caps each lease's expiry at the last estimate made under a valid node lease.
     pub(crate) fn shorten(&mut self, authority: &mut Authority, state: &State, node: NodeId, now_ms: u64) {
         let is_current = authority.permit_until_ms.is_some_and(|until| now_ms < until);
         let leases = state.leases_on(node).into_iter().filter_map(|id| state.leases.get(&id));
@@ -42,7 +43,7 @@ impl Runways {
             self.next_ms = now_ms + ESTIMATE_MS;
             let estimate = |id| {
                 let lease = state.leases.get(&id)?;
-                // A paused meter tells no rate.
+                // A suspended meter has no rate.
                 let until_ms = match lease.meter.open?.suspended {
                     None => (now_ms + MARGIN_MS).saturating_add(runway(state, lease)?.0),
                     Some(since) => {
@@ -95,7 +96,7 @@ fn runway(state: &State, lease: &Lease) -> Option<Span> {
     cap.into_iter().chain(state.funded_runway(lease)).min()
 }
 
-/// Any other workload is frozen when its node is cut off, and spends nothing.
+/// Any other workload is frozen when its node is partitioned, and spends nothing.
 fn may_run_unobserved(lease: &Lease) -> bool {
     lease.requested.terms.isolation == Isolation::Keep || (lease.status == LeaseStatus::Active && !lease.meter.runs())
 }

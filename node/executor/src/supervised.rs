@@ -1,8 +1,8 @@
-//! The real processes: one supervisor per run, launched, attached, ordered, waited for.
+//! The production process backend, with one supervisor process per run.
 //!
-//! Used by the executor's thread only. An order blocks for at most the answer time of one supervisor; launches, forced stops
-//! and the clean-up after a dead supervisor run in the background. What a supervisor does not answer is looked up in its
-//! records, never guessed.
+//! It runs on the executor's thread. A request blocks only until one supervisor responds or times out; launches, forced
+//! stops and cleanup after a dead supervisor run in the background. The state of an unresponsive supervisor is read
+//! from its records.
 
 mod background;
 
@@ -40,9 +40,9 @@ use crate::supervisor::spec::Spec;
 #[doc(hidden)]
 pub const TRASH_DIR: &str = "trash";
 
-/// How long a supervisor that was silent before is waited for: it must not hold up the others.
+/// Response timeout for a supervisor that was already unresponsive, short so that it does not delay the others.
 const SILENT_TIMEOUT: Duration = Duration::from_millis(30);
-/// How often it is tried.
+/// Interval between attempts to reattach to such a supervisor.
 const SILENT_EVERY_MS: u64 = 1_000;
 /// How long a stop waits for a supervisor that is starting or recording its exit, and the time between forced stops.
 const FORCE_AFTER_MS: u64 = 5_000;
@@ -56,7 +56,7 @@ enum Outcome {
     Unknown(AttachError),
 }
 
-/// A supervisor as this daemon holds it.
+/// The daemon's link to a live supervisor: a control connection, or only a pidfd.
 #[derive(Debug)]
 enum Held {
     Attached(Box<Attached>),
@@ -78,8 +78,8 @@ pub struct Supervised {
     launcher: Launcher,
     group_root: String,
     held: BTreeMap<RunKey, Held>,
-    /// For each workload that exited by itself, until when no daemon watched it; 0 if one did throughout. It keeps its GPUs from
-    /// then until its results are saved.
+    /// For each workload that exited on its own, when a restarted daemon found it, or 0 if a daemon saw it exit. It
+    /// keeps its GPUs from then until its results are saved.
     unwatched_ms: BTreeMap<RunKey, u64>,
     next_silent_ms: u64,
     /// A run with a step here is neither in `held` nor in `unresolved`.
@@ -88,14 +88,14 @@ pub struct Supervised {
     launching: BTreeMap<RunKey, u64>,
     /// Runs whose last outcome was unknown.
     unresolved: BTreeSet<RunKey>,
-    /// For each run that could not take a stop order, when it is next killed from outside.
+    /// When to next force-kill each run that could not receive a stop request.
     force_ms: BTreeMap<RunKey, u64>,
     /// Each [`Order::Bound`] that its supervisor has not acknowledged. The core sends it only once.
     bounds: BTreeMap<RunKey, Order>,
 }
 
 impl Supervised {
-    /// Supervisors are launched by `launcher`; their cgroups lie below `group_root`.
+    /// Creates a backend whose runs have their cgroups under `group_root`.
     pub fn new(launcher: Launcher, group_root: String) -> Self {
         Self {
             launcher,
@@ -116,11 +116,11 @@ impl Supervised {
         self.background.wake = Some(wake);
     }
 
-    /// Waits until a supervisor ends, `wake` is readable, or the time is up.
+    /// Waits until a supervisor exits, `wake` is readable, or the timeout expires.
     pub fn wait(&self, wake: BorrowedFd<'_>, timeout_ms: u16) {
         let fds = self.held.values().map(Held::ended).chain([wake]);
         let mut fds: Vec<PollFd<'_>> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        // Whatever wakes us: everything is looked at.
+        // The result does not matter, because the next turn checks everything.
         let _ = poll(&mut fds, PollTimeout::from(timeout_ms));
     }
 
@@ -133,7 +133,8 @@ impl Supervised {
         self.settle(run, outcome)
     }
 
-    /// Looks at a run again. Without an exit record that may mean killing what is left of it, so `poll` gets the result.
+    /// Refreshes a run's state. Without an exit record this may have to kill leftover processes, so it runs in the
+    /// background and `poll` returns the result.
     fn look_again(&mut self, run: RunKey) -> Option<Observed> {
         if self.background.wake.is_none() || self.has_file(run, EXIT_FILE) {
             return Some(self.look(run, SILENT_TIMEOUT));
@@ -201,7 +202,7 @@ impl Supervised {
         Observed::Ended(exit)
     }
 
-    /// Leaves an order for a supervisor that does not listen yet. A stop is never replaced.
+    /// Writes a request to a file for a supervisor that is not listening yet. A stop is never overwritten.
     fn leave_order(&mut self, run: RunKey, order: Order) {
         if let (Order::Deadline { until_boot_ms, .. }, Some(deadline_ms)) = (order, self.launching.get_mut(&run)) {
             // After a gap between renewals the lease may run elsewhere, so a later one must not revive the launch.
@@ -211,7 +212,7 @@ impl Supervised {
             *deadline_ms = until_boot_ms;
         }
         if !self.force_ms.contains_key(&run) {
-            // Whether or not it is read, the order is repeated once the launch has a result.
+            // Whether or not it is read, the request is repeated once the launch has a result.
             let _ = record::write_atomic(&self.launcher.folder_of(&run.to_string()), ORDER_FILE, &order);
         }
     }
@@ -234,7 +235,7 @@ impl Supervised {
         }
     }
 
-    /// Kills a run whose supervisor does not take orders. Its end is then noticed like any other.
+    /// Kills a run whose supervisor is unresponsive. Its exit is then detected as usual.
     fn force(&mut self, run: RunKey) {
         let now_ms = clock::boot_ms();
         let is_busy = self.launching.contains_key(&run) || !self.has_file(run, SOCKET_FILE);
@@ -265,7 +266,7 @@ fn launch(launcher: &Launcher, spec: &Spec) -> Outcome {
         Ok(found) => return Outcome::Found(found),
         Err(error) => chain(&error),
     };
-    // Whether anything runs is asked of the records, not of the error.
+    // The workload may have started despite the error, so check the records.
     let folder = launcher.folder_of(&spec.run);
     match attach(&folder) {
         Ok(Found::NotStarted | Found::Lost(Lost::BeforeStart)) => Outcome::LaunchFailed(text),
@@ -287,7 +288,7 @@ impl Processes for Supervised {
         let mut found = BTreeMap::new();
         for run in runs.iter().filter_map(|run| run.parse::<RunKey>().ok()) {
             if self.launcher.is_unclaimed(&run.to_string()) {
-                // Prepared by a daemon start that is over, and never spawned: whoever comes next prepares anew.
+                // An earlier incarnation prepared this run but never spawned it. It must be prepared again.
                 self.discard(run);
                 continue;
             }
@@ -450,14 +451,14 @@ fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
 }
 
 fn remove(folder: &Path) -> std::io::Result<()> {
-    // A tree can be too large to wait for. Whoever made the trash empties it.
+    // Deleting a large tree would block, so move it to the trash, which is emptied elsewhere.
     if let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) {
         // A run that was launched has logs to keep.
         if folder.join(CLAIM_FILE).exists() && fs::rename(folder, parent.join(RETIRED_DIR).join(name)).is_ok() {
             return Ok(());
         }
         let moved = fs::rename(folder, parent.join(TRASH_DIR).join(name));
-        // A stranger's tree can also be too deep for the stack.
+        // An untrusted tree can also be deep enough to overflow the stack.
         if moved.is_ok() || folder.join(SETUP_FILE).exists() {
             return moved;
         }

@@ -1,11 +1,8 @@
-//! The supervisor: one small process per attempt that outlives the daemon.
+//! The supervisor: a single-threaded process per run that outlives the daemon.
 //!
-//! `holdfast supervise FOLDER` is started by `launch`; it detaches, makes the cgroup and the PID namespace, forks the
-//! guard that starts the work, copies the output to disk, follows the daemon's orders and, when those stop coming,
-//! enforces the deadline on its own. It ends by proving that the group is empty and writing `exit.json`. The rule:
-//! synchronous, one thread, and no decision here that is not in `lifecycle`.
-//!
-//! Not here: what ought to run (`diff`), talking to the log, GPUs.
+//! It creates the cgroup and PID namespace, forks the guard that starts the workload, records the output and serves the
+//! daemon's requests. If renewals stop, it enforces the fencing deadline on its own. Once the cgroup is empty, it
+//! writes `exit.json`. All decisions are made in [`lifecycle`].
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -68,11 +65,11 @@ use crate::cgroup::Group;
 use crate::cgroup::delegation::STOP_SIGNAL;
 use crate::procfs;
 
-/// First pause between two rounds of SIGKILL. It grows, because a process that is stuck in a driver may take hours to die.
+/// Initial backoff between rounds of SIGKILL. A process that is stuck in a driver may take hours to die.
 const SWEEP_AGAIN_MS: u64 = 5;
-/// Rounds in which an emptied cgroup may still be kept by the kernel before the exit is recorded without it.
+/// Attempts to remove an empty but busy cgroup before recording the exit anyway.
 const REMOVE_ROUNDS: u32 = 400;
-/// Read through a descriptor.
+/// The signals read through a signalfd.
 const SIGNALS: [Signal; 5] = [
     Signal::SIGCHLD,
     Signal::SIGTERM,
@@ -81,23 +78,23 @@ const SIGNALS: [Signal; 5] = [
     STOP_SIGNAL,
 ];
 
-/// Why a supervisor could not take up its work. The text ends up in the folder's `supervisor.log`.
+/// Why a supervisor failed to start. The message goes to the run's `supervisor.log`.
 #[derive(Debug, thiserror::Error)]
 enum SuperviseError {
     #[error("could not read the spec")]
     ReadSpec(#[source] io::Error),
-    #[error("there is no spec in the folder")]
+    #[error("the run directory has no spec")]
     NoSpec,
-    #[error("the spec is refused")]
+    #[error("invalid spec")]
     Spec(#[source] spec::SpecError),
-    #[error("the folder was already taken by a supervisor")]
+    #[error("another supervisor has already claimed the run directory")]
     Claimed(#[source] io::Error),
     #[error("could not {0}")]
     System(&'static str, #[source] io::Error),
 }
 
-/// Entry of `holdfast supervise FOLDER`. Returns, in the process that the daemon started, once the detached
-/// supervisor has executed the program or has recorded why not; in the supervisor itself, when the run has ended.
+/// Entry point of `holdfast supervise DIRECTORY`. It forks: the parent returns once the program has started or its
+/// failure is recorded, and the detached supervisor returns when the run has ended.
 pub fn supervise(folder: &Path) -> ExitCode {
     match start(folder) {
         Ok(code) => code,
@@ -125,7 +122,7 @@ fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
         .create_new(true)
         .open(folder.join(record::CLAIM_FILE))
         .map_err(SuperviseError::Claimed)?;
-    let (mut ready, tell_ready) = process::pipe(OFlag::empty()).map_err(system("make a pipe"))?;
+    let (mut ready, tell_ready) = process::pipe(OFlag::empty()).map_err(system("create a pipe"))?;
     match process::split().map_err(|error| SuperviseError::System("fork", error.into()))? {
         Side::Parent(_) => {
             drop(tell_ready);
@@ -150,7 +147,6 @@ fn os(step: &'static str) -> impl FnOnce(nix::Error) -> SuperviseError {
     move |error| SuperviseError::System(step, error.into())
 }
 
-/// The running supervisor.
 struct Supervisor {
     folder: PathBuf,
     spec: Spec,
@@ -168,7 +164,7 @@ struct Supervisor {
     timer: clock::Timer,
     tell_ready: Option<File>,
     missing: Vec<String>,
-    /// What the guard was last told.
+    /// The deadlines last sent to the guard.
     watch: Option<ToGuard>,
     started_boot_ms: Option<u64>,
     main_status: (Option<i32>, Option<i32>),
@@ -193,25 +189,25 @@ fn create_group(spec: &Spec, setup: &Setup) -> Group {
 
 impl Supervisor {
     fn prepare(folder: &Path, spec: Spec, setup: Setup, tell_ready: File) -> Result<Self, SuperviseError> {
-        setsid().map_err(os("make a session"))?;
+        setsid().map_err(os("create a session"))?;
         let _ = nix::sys::prctl::set_name(c"holdfast-superv");
-        // The guard's orphans come here when it has no PID namespace and dies.
+        // Adopt the guard's orphans if it dies without a PID namespace.
         nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
-        let signals = process::signals(&SIGNALS).map_err(os("take signals"))?;
-        make_work_dir(folder).map_err(system("make the working folder"))?;
+        let signals = process::signals(&SIGNALS).map_err(os("create a signalfd"))?;
+        make_work_dir(folder).map_err(system("create the working directory"))?;
         let gate = Gate::open(folder).map_err(system("watch the placeholders"))?;
 
         let group = create_group(&spec, &setup);
         let me = std::process::id().cast_signed();
-        let (streams, stdout, stderr) = Streams::open(folder, spec.output, &setup).map_err(system("make a pipe"))?;
-        let (orders_out, orders) = process::pipe(OFlag::O_NONBLOCK).map_err(system("make a pipe"))?;
-        let (reports, reports_in) = process::pipe(OFlag::O_NONBLOCK).map_err(system("make a pipe"))?;
+        let (streams, stdout, stderr) = Streams::open(folder, spec.output, &setup).map_err(system("create a pipe"))?;
+        let (orders_out, orders) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
+        let (reports, reports_in) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
 
         let namespace = process::enter_namespace(spec.namespace);
         let guard = match process::split().map_err(os("fork the guard"))? {
             Side::Parent(pid) => pid,
             Side::Child => {
-                // The guard must see its pipe close when the supervisor ends, so it keeps no other end.
+                // Close the supervisor's pipe ends, so that the guard sees EOF when the supervisor dies.
                 drop((streams, orders, reports, tell_ready));
                 let guard = Guard {
                     spec: &spec,
@@ -255,7 +251,7 @@ impl Supervisor {
             streams,
             control,
             signals,
-            timer: clock::Timer::new().map_err(os("make a timer"))?,
+            timer: clock::Timer::new().map_err(os("create a timer"))?,
             tell_ready: Some(tell_ready),
             missing,
             watch: None,
@@ -272,7 +268,7 @@ impl Supervisor {
 
     fn run(mut self) {
         if let Ok(Some(order)) = record::read(&self.folder, record::ORDER_FILE) {
-            // Nothing runs yet, so there is nothing to carry out.
+            // Nothing runs yet, so there is no action to perform.
             let _ = self.course.order(order, clock::boot_ms());
         }
         self.tell_watch();
@@ -343,7 +339,7 @@ impl Supervisor {
 
     fn take_signals(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
-            // A supervisor is told to leave only when the machine goes down; hang-ups and ^C are not for it.
+            // These signals mean that the host is shutting down. SIGHUP and SIGINT only wake the loop.
             if [Signal::SIGTERM as u32, STOP_SIGNAL as u32].contains(&signal.ssi_signo) {
                 let act = self.course.shutdown(clock::boot_ms());
                 self.carry_out(act);
@@ -353,7 +349,7 @@ impl Supervisor {
 
     fn take_reports(&mut self) {
         let (reports, _) = guard::drain_reports(&mut self.reports);
-        // Between reading an exit and acting on it: a shutdown that caused the exit must be seen first.
+        // Handle signals before the reports, so that an exit caused by a shutdown is attributed to it.
         self.take_signals();
         let now = clock::boot_ms();
         for report in reports {
@@ -385,16 +381,15 @@ impl Supervisor {
                         self.carry_out(Some(Act::Freeze));
                     }
                 }
-                // It acts only when we are late, so time itself names the cause.
+                // The guard kills only after a missed deadline, so a tick determines the cause.
                 FromGuard::Killed => self.tick(now),
             }
         }
     }
 
-    /// `code` is what the work counts as having exited with when the fault is the tenant's; without it the node is to
-    /// blame, and the lease is tried elsewhere.
+    /// `code` is the exit code if the tenant is at fault. `None` blames the node, and the lease is retried elsewhere.
     fn launch_failed(&mut self, text: String, code: Option<i32>) {
-        // As shells do: what the tenant named cannot be run here, and the tenant reads why in the work's own output.
+        // Like a shell, print the reason to the workload's own output.
         self.streams.drain();
         self.streams.report(&format!("holdfast: {text}\n"));
         self.main_status = (code, None);
@@ -411,7 +406,7 @@ impl Supervisor {
                 _ => return,
             };
             if ended == self.guard {
-                // Its last words arrive before its end is noticed: the pipe is read once more.
+                // Read the guard's final reports before handling its exit.
                 self.take_reports();
                 self.guard_gone = true;
                 let act = self.course.main_ended(EndCause::GuardLost, clock::boot_ms());
@@ -423,11 +418,11 @@ impl Supervisor {
     fn serve(&mut self) {
         for (from, order) in self.control.requests() {
             let now = clock::boot_ms();
-            // The deadline comes first: an order that arrives with it does not overtake it.
+            // Enforce the deadline first, so that a late request cannot override it.
             self.tick(now);
             let refused = match order.map(|order| self.course.order(order, now)) {
                 Some(Ok(act)) => {
-                    // Carried out before the answer, so that an answer never says what is not yet so.
+                    // Act before responding, so that the reported status is already true.
                     self.carry_out(act);
                     None
                 }
@@ -470,7 +465,7 @@ impl Supervisor {
                 }
             }
             Act::Thaw => {
-                // The guard learns of the new deadline first, or it would freeze again at the old one.
+                // Send the guard the new deadline first, or it would freeze again at the old one.
                 self.tell_watch();
                 self.pause.cancel();
                 self.reach.thaw();
@@ -506,10 +501,10 @@ impl Supervisor {
         }
     }
 
-    /// One more round against what is left, until there is proof that nothing is.
+    /// Runs another round of SIGKILL, or ends the run if no process is left.
     fn sweep(&mut self) {
         if !self.guard_gone {
-            // With a PID namespace this ends whatever is in it; without one, orphans now come to us.
+            // This kills the whole PID namespace, if any. Otherwise orphans are reparented to the supervisor.
             let _ = kill(self.guard, Signal::SIGKILL);
             self.reap();
         }
@@ -529,12 +524,11 @@ impl Supervisor {
     }
 
     fn tell_guard(&mut self, message: ToGuard) {
-        // The pipe holds thousands of messages. When it is full the guard has not run for as long, and acting on an
-        // older deadline is the safe side.
+        // The pipe fills only if the guard stalls for thousands of messages. It then fails safe, on an older deadline.
         let _ = self.orders.write(&message.encode());
     }
 
-    /// The starting process may return: the program executes, or it is known why not.
+    /// Lets the launching process return. After a failed launch, it must wait for the exit record.
     fn ready(&mut self) {
         if self.launch_error.is_none()
             && let Some(mut ready) = self.tell_ready.take()
@@ -545,7 +539,7 @@ impl Supervisor {
 
     fn finish(mut self, cause: EndCause) {
         let ended_boot_ms = clock::boot_ms();
-        // The rest may be slow, and the daemon must not wait for an answer meanwhile.
+        // The rest may be slow, and the daemon must not wait for a response meanwhile.
         let _ = fs::remove_file(self.folder.join(record::SOCKET_FILE));
         drop(self.control);
         self.streams.drain();
@@ -577,7 +571,7 @@ impl Supervisor {
             boot_id: procfs::boot_id(),
         };
         while let Err(error) = record::write_durable(&self.folder, record::EXIT_FILE, &record) {
-            // A full disk may get room; a folder that was removed will not come back.
+            // Retry on a full disk, but not if the directory was deleted.
             if !self.folder.exists() {
                 break;
             }

@@ -1,9 +1,6 @@
-//! The executor's own thread: waits, looks, turns.
+//! The executor's thread, which runs a [`Cycle`] in a loop.
 //!
-//! `boot` starts it with what it needs to look at (the node lease and the applied state) and where its commands go.
-//! A thread and not a task, because it syncs its journal and waits for supervisors; what it repeats is a [`Cycle`],
-//! which the simulator repeats too. The rule: the permit is read
-//! before the duties, so that the duties are at least as new as the barrier that the permit has seen.
+//! It is a thread and not an async task because it blocks on fsync and on supervisors.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -29,21 +26,21 @@ use crate::run_time::{Reporter, measured};
 use crate::runway::Runways;
 use crate::supervised::Supervised;
 
-/// Longest time between two turns: a permit runs out, a survey is due, a report must be made again.
+/// Maximum time between turns, which drive permit expiry, orphan scans and report retries.
 const TURN_EVERY_MS: u16 = 200;
-/// The same while nothing runs here and nothing shall: then only strays are looked for.
+/// The maximum on a node without runs or assignments, where turns only scan for orphans.
 const IDLE_TURN_EVERY_MS: u16 = 1_000;
 /// Pause between turns while many launches are in progress, so that their results share a turn and its syncs.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// How long a stopping daemon waits for its launches. One that has no supervisor by then is retried as a new attempt.
 const DRAIN_MS: u64 = 2_000;
 
-/// What the executor looks at and speaks to. Implemented where the parts are wired.
+/// The executor's interface to the rest of the node.
 pub trait Surroundings: Send + 'static {
-    /// What the node lease permits now. Called before `duties`.
+    /// Returns the node lease's time limits. Called before the assignments are read.
     fn authority(&mut self, now_ms: u64) -> Authority;
 
-    /// What the applied state asks of this node; `runs` are those that have a folder here, in order.
+    /// Returns this node's assignments in the applied state. `runs` are the runs that have a directory here, sorted.
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties>;
 
     /// This node and the applied state, which says whose run times to report. Without them, none is reported.
@@ -55,18 +52,18 @@ pub trait Surroundings: Send + 'static {
     #[doc(hidden)]
     fn follow_restarts(&mut self, _shorten: &mut dyn FnMut(u64) -> bool) {}
 
-    /// When the newest reading of a card was taken, boot clock, if a kernel ran in the period that it covers.
+    /// The boot-clock time of a GPU's latest sample, if that sample shows a running kernel.
     fn computed_ms(&self, device: DeviceId) -> Option<u64>;
 
-    /// Proposes a command, without waiting for what becomes of it.
+    /// Proposes a command without waiting for the result.
     fn propose(&mut self, command: Command);
 
-    /// Prepares a run, in its own time: checks the node, brings the saved state, shows the fence to every gate. The
-    /// answer goes to `done`, from any thread.
-    fn prepare(&mut self, order: PrepareOrder, done: Prepared);
+    /// Prepares a run asynchronously: checks the node, fetches the checkpoint and presents the fence to every fencing
+    /// gate. The result goes to `done`, from any thread.
+    fn prepare(&mut self, request: PrepareOrder, done: Prepared);
 }
 
-/// Takes the result of one preparation.
+/// Delivers the result of one preparation to the executor.
 pub struct Prepared {
     run: RunKey,
     results: Sender<(RunKey, Result<(), String>)>,
@@ -74,31 +71,32 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Says how it went. The text of a failure is for the tenant.
+    /// Delivers the result. An error message is shown to the tenant.
     pub fn done(self, result: Result<(), String>) {
-        // Nobody listens any more when the executor has been stopped.
+        // This fails only if the executor has stopped.
         let _ = self.results.send((self.run, result));
         self.waker.wake();
     }
 }
 
-/// Makes the executor look at once: after a change of the applied state, or a renewal.
+/// Triggers an immediate turn, as after a renewal or a change in the applied state.
 #[derive(Clone)]
 pub struct Waker(Arc<dyn Fn() + Send + Sync>);
 
 impl Waker {
-    /// A waker that calls this; it must be cheap and never block.
+    /// Wraps a callback, which must be cheap and never block.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         Self(Arc::new(wake))
     }
 
-    /// Wakes it.
+    /// Wakes the executor.
     pub fn wake(&self) {
         (self.0)();
     }
 }
 
-/// The executor without its thread and its clock: looks at everything, acts, and hands out what others must do.
+/// Connects the core to the node: gathers each turn's inputs and dispatches its outputs. It has no thread or clock, so
+/// the simulator can drive it too.
 pub struct Cycle<P, S> {
     core: Core<P>,
     surroundings: S,
@@ -111,7 +109,7 @@ pub struct Cycle<P, S> {
 }
 
 impl<P: Processes, S: Surroundings> Cycle<P, S> {
-    /// `waker` makes whoever repeats it look again.
+    /// Creates a reconciler. `waker` must make the caller run another turn.
     pub fn new(core: Core<P>, surroundings: S, waker: Waker) -> Self {
         let (results, prepared) = channel();
         Self {
@@ -131,11 +129,12 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
         &mut self.core
     }
 
-    /// One turn; tells whether there is anything here to look after.
+    /// Runs one turn. Returns whether the node has any assignments or runs.
     ///
     /// # Errors
-    /// A fault of this node's disk: the daemon must stop.
+    /// A disk fault, after which the daemon must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
+        // Read the permit first, so that the assignments are at least as recent as its barrier index.
         let mut authority = self.surroundings.authority(now_ms);
         let runs: Vec<RunKey> = self.core.actual().keys().copied().collect();
         let duties = self.surroundings.duties(&runs);
@@ -194,12 +193,12 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
     }
 }
 
-/// The devices for which work executes on this node: what loads simulated cards.
+/// The devices that have a running workload. Simulated GPUs derive their load from it.
 #[derive(Debug, Clone, Default)]
 pub struct AtWork(Arc<Mutex<BTreeSet<DeviceId>>>);
 
 impl AtWork {
-    /// Whether work executes for this device now.
+    /// Whether a workload is running on the device.
     pub fn has(&self, device: DeviceId) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&device)
     }
@@ -230,7 +229,7 @@ impl Worker {
         woken.set_nonblocking(true)?;
         let wake = Arc::new(wake);
         core.processes().use_threads(Arc::clone(&wake));
-        // Full means that it is being woken already.
+        // If the socket is full, a wakeup is already pending.
         let waker = Waker::new(move || drop((&*wake).write(&[1])));
         let stopping = Arc::new(AtomicBool::new(false));
         let work = Arc::new(Mutex::new(core.work()));
@@ -255,27 +254,27 @@ impl Worker {
         })
     }
 
-    /// Wakes the executor.
+    /// Returns a handle that wakes the executor.
     pub fn waker(&self) -> Waker {
         self.waker.clone()
     }
 
-    /// What runs here and how long it was frozen: shown when the node returns.
+    /// The live runs and the time each has spent frozen, which a lost node reports when it returns.
     pub fn work(&self) -> Vec<NodeWork> {
         self.work.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The devices for which work executes here, as the last turn saw it.
+    /// The devices that had a running workload in the last turn.
     pub fn at_work(&self) -> AtWork {
         self.at_work.clone()
     }
 
-    /// Whether the thread has ended by itself: a fault of the disk, with which the daemon must end too.
+    /// Whether the thread has exited unexpectedly, as after a disk fault. The daemon must then stop too.
     pub fn has_failed(&self) -> bool {
         self.thread.as_ref().is_some_and(thread::JoinHandle::is_finished) && !self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Stops the thread; the work goes on under its supervisors until its deadline.
+    /// Stops the thread. Workloads keep running under their supervisors until their deadlines.
     pub fn stop(mut self) -> Result<(), JournalError> {
         self.end()
     }

@@ -1,4 +1,4 @@
-//! The executor's core against the real machine: both sides of the protocol between a node and the log.
+//! Tests the executor core against the real state machine, covering both sides of the node's protocol with the log.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ struct Node {
     core: Core<Model>,
 }
 
-/// A machine and the executors of its nodes; all see every entry at once.
+/// A state machine and its nodes' executors, with no replication lag.
 struct Cluster {
     machine: Machine,
     index: u64,
@@ -204,7 +204,7 @@ impl Cluster {
         self.apply(Principal::Node(node), node, command);
     }
 
-    /// Starts a node's daemon (again): same disk, same processes, another incarnation.
+    /// Starts or restarts a daemon under a new incarnation, keeping its disk and processes.
     fn restart(&mut self, node: NodeId, incarnation: Incarnation) {
         let before = self.machine.state().nodes.get(&node).unwrap().incarnation;
         let boot = BootProof {
@@ -289,7 +289,7 @@ impl Cluster {
         );
     }
 
-    /// One turn of one node; what it proposes is applied at once.
+    /// Runs one turn on a node and applies its proposals. Returns whether it made any.
     fn turn(&mut self, node: NodeId) -> bool {
         let state = self.machine.state().clone();
         let held = self.nodes.get_mut(&node).unwrap();
@@ -327,7 +327,7 @@ impl Cluster {
         busy
     }
 
-    /// Turns of all nodes until nobody has anything to say.
+    /// Runs turns on all nodes until none proposes anything.
     fn settle(&mut self) {
         self.events.clear();
         while self
@@ -388,7 +388,7 @@ fn run(lease: LeaseId, epoch: u32, attempt: u32) -> RunKey {
 }
 
 #[test]
-fn a_gang_starts_together_and_ends_when_one_member_fails() {
+fn gang_starts_together_and_fails_with_any_rank() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(2);
     cluster.place(lease, 1, &[2, 3]);
@@ -402,7 +402,7 @@ fn a_gang_starts_together_and_ends_when_one_member_fails() {
     assert_eq!(
         cluster.status(lease),
         LeaseStatus::Ending(EndReason::Failed),
-        "the other member must end first"
+        "the other rank must exit first"
     );
     cluster.model(3).set(run(lease, 1, 1), Observed::Ended(Exit::Stopped));
     cluster.settle();
@@ -411,7 +411,7 @@ fn a_gang_starts_together_and_ends_when_one_member_fails() {
 }
 
 #[test]
-fn a_job_ends_completed_when_all_members_have() {
+fn job_completes_when_all_ranks_exit_cleanly() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(2);
     cluster.place(lease, 1, &[2, 3]);
@@ -421,7 +421,7 @@ fn a_job_ends_completed_when_all_members_have() {
     assert_eq!(
         cluster.model(3).runs[&run(lease, 1, 1)],
         RUNNING,
-        "a clean end leaves the others alone"
+        "a clean exit does not stop the other ranks"
     );
     cluster.model(3).set(run(lease, 1, 1), Observed::Ended(Exit::Code(0)));
     cluster.settle();
@@ -429,7 +429,7 @@ fn a_job_ends_completed_when_all_members_have() {
 }
 
 #[test]
-fn a_released_lease_is_stopped_everywhere_and_ends_when_that_is_proven() {
+fn released_lease_ends_once_its_exit_is_confirmed() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
@@ -443,7 +443,7 @@ fn a_released_lease_is_stopped_everywhere_and_ends_when_that_is_proven() {
 }
 
 #[test]
-fn a_lost_node_that_returns_before_a_newer_placement_thaws_its_work() {
+fn lost_node_returning_before_failover_thaws_its_workload() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
@@ -459,7 +459,7 @@ fn a_lost_node_that_returns_before_a_newer_placement_thaws_its_work() {
 }
 
 #[test]
-fn a_lost_node_that_returns_after_a_newer_placement_ends_its_work_without_a_thaw() {
+fn lost_node_returning_after_failover_kills_without_thawing() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
@@ -487,12 +487,12 @@ fn a_lost_node_that_returns_after_a_newer_placement_ends_its_work_without_a_thaw
 }
 
 #[test]
-fn a_daemon_that_dies_between_acceptance_and_spawn_leads_to_the_next_attempt() {
+fn daemon_crash_between_accept_and_spawn_starts_a_new_attempt() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(2);
     cluster.place(lease, 1, &[2, 3]);
     cluster.turn(NodeId(2));
-    // Node 3 prepares: accepted. It spawns, node 2 dies before it does.
+    // Node 3 prepares, so the attempt is accepted. Node 3 spawns it, but node 2 crashes first.
     cluster.turn(NodeId(3));
     cluster.turn(NodeId(3));
     assert_eq!(cluster.status(lease), LeaseStatus::Starting);
@@ -501,7 +501,7 @@ fn a_daemon_that_dies_between_acceptance_and_spawn_leads_to_the_next_attempt() {
     cluster.settle();
     assert!(
         cluster.model(2).runs.is_empty(),
-        "another start's attempt is never spawned"
+        "another incarnation's attempt is never spawned"
     );
     cluster.model(3).set(run(lease, 1, 1), Observed::Ended(Exit::Stopped));
     cluster.settle();
@@ -510,7 +510,7 @@ fn a_daemon_that_dies_between_acceptance_and_spawn_leads_to_the_next_attempt() {
 }
 
 #[test]
-fn a_restarted_daemon_goes_on_with_what_runs() {
+fn restarted_daemon_adopts_running_workloads() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
@@ -524,7 +524,7 @@ fn a_restarted_daemon_goes_on_with_what_runs() {
 }
 
 #[test]
-fn a_launch_that_fails_moves_the_lease_and_frees_the_node() {
+fn failed_launch_migrates_the_lease_and_frees_the_node() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);

@@ -1,4 +1,4 @@
-//! Where this machine mounts its cgroup hierarchies, and where in them this process is.
+//! Finds the host's cgroup hierarchies and this process's cgroup in each.
 //!
 //! A lease's group is created below the cgroup of its supervisor, or beside it where that is a leaf of a delegated
 //! subtree.
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cgroup::spec::GroupChoice;
 
-/// Which cgroup interface a directory has.
+/// A cgroup version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Version {
@@ -26,12 +26,12 @@ struct Hierarchy {
     version: Version,
     /// Version 1: mount options, among them the controllers. Version 2: the contents of `cgroup.controllers`.
     controllers: Vec<String>,
-    /// The group of this process in it.
+    /// This process's cgroup.
     own: PathBuf,
     mount: PathBuf,
 }
 
-/// All hierarchies of this machine, version 1 and 2.
+/// All of the host's hierarchies, v1 and v2.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hierarchies(Vec<Hierarchy>);
 
@@ -110,7 +110,7 @@ impl Hierarchies {
             .map(|each| (each.mount.display().to_string(), each.version, each.own))
     }
 
-    /// The directory below which a group with this controller is to be made, and its interface.
+    /// Returns the version and parent directory for a new cgroup that uses `controller`.
     pub fn base(&self, controller: &str, choice: GroupChoice) -> Option<(Version, PathBuf)> {
         let has = |hierarchy: &&Hierarchy| match hierarchy.version {
             Version::V1 => choice != GroupChoice::V2 && hierarchy.controllers.iter().any(|name| name == controller),
@@ -123,7 +123,7 @@ impl Hierarchies {
         if choice == GroupChoice::Off {
             return None;
         }
-        // On a mixed machine the version 1 freezer is listed first or not at all; prefer it, beside its controllers.
+        // On a hybrid host, prefer the v1 freezer, since the other controllers are on v1 too.
         let mut candidates: Vec<&Hierarchy> = self.0.iter().filter(has).collect();
         candidates.sort_by_key(|hierarchy| hierarchy.version == Version::V2);
         let hierarchy = candidates.first()?;
@@ -152,8 +152,8 @@ fn own_path<'a>(own: &'a str, version: Version, controllers: &[String]) -> Optio
     })
 }
 
-/// Turns a path in the hierarchy into a directory. Inside a container the mount shows only a part of it, or the
-/// path names a place that the mount does not show at all; then the mount itself is the best base there is.
+/// Maps a cgroup path to a directory. A container's mount exposes only a subtree; for a path outside it, this falls
+/// back to the mount point.
 fn locate(mount: &Path, root: &str, own: &str, exists: impl Fn(&Path) -> bool) -> PathBuf {
     let inside = if root == "/" { Some(own) } else { own.strip_prefix(root) };
     let dir = inside.map(|path| mount.join(path.trim_start_matches('/')));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mixed_machine_freezes_in_version_1_unless_told_otherwise() {
+    fn hybrid_host_defaults_to_the_v1_freezer() {
         let found = parse(MIXED, "6:freezer:/a\n3:cpu,cpuacct:/b\n0::/c\n");
         let base = |controller, choice| found.base(controller, choice).map(|(_, dir)| dir.display().to_string());
         assert_eq!(
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_in_its_delegated_leaf_gets_siblings() {
+    fn leases_are_siblings_of_a_delegated_daemon_leaf() {
         let own = "0::/system.slice/holdfast.service/daemon\n";
         let base = parse(PURE, own).base("memory", GroupChoice::Auto);
         assert_eq!(
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_the_mount_does_not_show_falls_back_to_the_mount() {
+    fn path_outside_the_mount_falls_back_to_the_mount_point() {
         let mount = Path::new("/cg");
         assert_eq!(locate(mount, "/", "/gone", |_| false), Path::new("/cg"));
         assert_eq!(locate(mount, "/docker/7", "/docker/7/x", |_| true), Path::new("/cg/x"));

@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupChoice {
-    /// The version that carries the controllers on this machine.
+    /// Whichever version has the controllers on this host.
     #[default]
     Auto,
     /// Only version 1 hierarchies.
     V1,
     /// Only the unified hierarchy.
     V2,
-    /// No cgroup: stop signals and descendant scans do the work.
+    /// No cgroup. Falls back to SIGSTOP and scanning for descendants.
     Off,
 }
 
-/// Resource limits of the work; `None` is unlimited.
+/// A workload's resource limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupLimits {
     /// Memory in bytes.

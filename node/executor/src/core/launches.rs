@@ -15,7 +15,7 @@ pub(super) const SLOW_LAUNCH_MS: u64 = 500;
 #[derive(Debug)]
 pub(super) struct Launch {
     began_ms: u64,
-    /// The deadline and the end of the lease's time in its spec.
+    /// The fencing deadline and lease expiry in its spec.
     pub told: (u64, Option<u64>),
 }
 
@@ -61,12 +61,12 @@ impl<P: Processes> Core<P> {
                 deadline_ms: authority.deadline_ms?,
                 run_until_ms: authority.run_until_ms.get(&run.lease).copied(),
             };
-            // Otherwise a supervisor would start nothing, and the node would get the blame. The log ends a lease whose time is up.
+            // Past either deadline the launch would fail and count against the node. The log ends an expired lease.
             let has_time = now_ms < until.deadline_ms && until.run_until_ms.is_none_or(|end_ms| now_ms < end_ms);
             has_time.then_some((run, duty_of(duties, run)?, until))
         };
         let batch: Vec<(RunKey, _, _)> = steps.iter().filter_map(launchable).take(slots).collect();
-        // The intention is durable before the act: whatever happens next, these attempts are never spawned again.
+        // Journal the intent first, so that these attempts are never respawned after a crash.
         let intentions: Vec<Entry> = batch.iter().map(|(run, ..)| Entry::Spawning(*run)).collect();
         self.journal.append(&intentions)?;
         for (run, duty, until) in batch {

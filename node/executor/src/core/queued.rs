@@ -1,16 +1,15 @@
-//! Kernels that run on after their work was frozen.
+//! Kills frozen workloads whose queued GPU kernels keep running.
 //!
-//! A freeze holds processes; what they had queued on a card goes on. It is given a moment to drain, then the work is killed, and its
-//! kernels with it: by the time that the lease may run elsewhere, nothing of it computes here. The rule: this needs no renewal, because
-//! it only ends what the deadline has stopped.
+//! A freeze stops processes, but not the kernels that they have queued. If those do not drain in time, the workload is
+//! killed, so that it no longer computes here when the lease may start elsewhere. This needs no valid node lease,
+//! because it only affects workloads that are already fenced.
 //!
-//! A lease with a failover wait is spared for that long, because NCCL kernels spin until their peer responds. They are killed after
-//! the wait, [`RECONNECT_MS`] and the next full reading. A drain or a failed rank ends the wait early, unknown to this node, so they
-//! may outlast a failover by all of that time.
-//! That is safe: they reach only the memory of their own attempt, whose frozen processes can save
-//! nothing, and whose checkpoints and outputs are fenced.
+//! A lease with a failover wait is spared for that long, because NCCL kernels spin until their peer responds. They are
+//! killed after the wait, [`RECONNECT_MS`] and the next full sample. A drain or a failed rank ends the wait early
+//! without this node knowing, so they may outlast a failover by all of that time. That is safe: they can access only
+//! their own attempt's memory, its frozen processes cannot write anything, and its checkpoints and outputs are fenced.
 //!
-//! Not here: work with a part of a card. Readings are the card's, so its kernels cannot be told from those of others.
+//! Fractional GPUs are exempt, because utilization is sampled per GPU and cannot be attributed to one workload.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +24,8 @@ const DRAIN_MS: u64 = 1_000;
 const RECONNECT_MS: u64 = 5_000;
 
 impl<P: Processes> Core<P> {
-    /// Kills frozen work whose cards are still computing when they should have drained, and says so. `computed_ms` is when a card's
-    /// newest reading was taken, if a kernel ran in the period that it covers.
+    /// Kills frozen workloads whose GPUs are still busy after the drain period, and returns a warning for each.
+    /// `computed_ms` returns the time of a GPU's latest sample if that sample shows a running kernel.
     pub fn end_queued(
         &mut self,
         now_ms: u64,
@@ -73,13 +72,13 @@ impl<P: Processes> Core<P> {
                 0 => DRAIN_MS,
                 wait_ms => wait_ms + RECONNECT_MS,
             };
-            // The reading must cover no moment before the time to drain was over.
+            // The whole sample period must fall after the drain period.
             let drained_ms = since_ms.saturating_add(spared_ms + SAMPLE_PERIOD_MS);
             let mut devices = duty.work.allocation.devices.iter();
             if let Some(device) = devices.find(|device| computed_ms(**device).is_some_and(|at_ms| at_ms >= drained_ms))
             {
                 notes.push(format!(
-                    "{device} went on computing for frozen work {run}, which is killed"
+                    "{device} is still running kernels of frozen workload {run}; killing the workload"
                 ));
                 let observed = self.processes.order(run, Order::Kill);
                 self.observe(run, &observed)?;
@@ -88,8 +87,8 @@ impl<P: Processes> Core<P> {
         Ok(notes)
     }
 
-    /// Queries the supervisors of overdue workloads whose GPUs are busy. A supervisor reports a freeze only in response to
-    /// an order, and a node without renewals sends none.
+    /// Queries the supervisors of overdue workloads whose GPUs are busy. A supervisor reports a freeze only in response
+    /// to a request, and a node without renewals sends none.
     fn notice_freezes(
         &mut self,
         now_ms: u64,
@@ -124,7 +123,7 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
-    /// The devices for which work executes here now.
+    /// The devices of workloads that are running and not frozen.
     pub fn at_work(&self, duties: &Duties) -> BTreeSet<DeviceId> {
         let executes = |actual: &Actual| matches!(actual, Actual::Running { frozen: false, .. });
         let runs = self.actual.iter().filter(|(_, actual)| executes(actual));

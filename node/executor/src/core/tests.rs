@@ -1,4 +1,4 @@
-//! The core with a model of processes: what it orders, what it reports, what it remembers.
+//! Tests the core's control requests, reports and journaling against fake processes.
 #![allow(clippy::unwrap_used)]
 
 use holdfast_proto::id::{DeviceId, Epoch, FencingToken, NodeId};
@@ -38,7 +38,7 @@ const ENDING: Observed = Observed::Running {
     frozen_ms: 0,
 };
 
-/// Processes that do as they are told, and that tests can change.
+/// A fake process backend that records calls and whose state tests can set.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Model {
     pub(crate) runs: BTreeMap<RunKey, Observed>,
@@ -180,7 +180,7 @@ impl World {
         self.core.processes().calls()
     }
 
-    /// The daemon is killed and started again: the disk and the processes stay.
+    /// Crashes and restarts the daemon, keeping its disk and processes.
     fn restart(&mut self, incarnation: Incarnation) {
         self.disk.crash();
         let mut model = self.core.processes().clone();
@@ -222,7 +222,7 @@ fn started() -> Command {
 }
 
 #[test]
-fn a_lease_from_its_placement_to_its_end() {
+fn lease_runs_from_placement_to_garbage_collection() {
     let mut world = World::new();
     world.duty(Standing::Waiting, 0, MemberRun::Idle);
     let turn = world.turn();
@@ -260,7 +260,7 @@ fn a_lease_from_its_placement_to_its_end() {
     assert_eq!(
         (world.turn(), world.calls()),
         (Turn::default(), Vec::new()),
-        "it is told once"
+        "the stop is sent once"
     );
     world.core.processes().set(run(3, 1), Observed::Ended(Exit::Stopped));
     assert_eq!(world.turn().commands, [exited(Exit::Stopped)]);
@@ -278,7 +278,7 @@ fn a_lease_from_its_placement_to_its_end() {
 }
 
 #[test]
-fn work_that_ends_at_once_is_told_as_started_before_it_is_told_as_ended() {
+fn immediate_exit_is_reported_after_its_start() {
     for (how, told_started) in [(0, true), (7, true), (127, false), (126, false)] {
         let mut world = World::new();
         world
@@ -297,17 +297,17 @@ fn work_that_ends_at_once_is_told_as_started_before_it_is_told_as_ended() {
         assert_eq!(
             world.turn(),
             Turn::default(),
-            "the end waits until the log has the start"
+            "the exit waits until the start is applied"
         );
 
         world.restart(Incarnation(8));
-        assert_eq!(world.turn().commands, [first], "also over a restart");
+        assert_eq!(world.turn().commands, [first], "also after a restart");
         if told_started {
             world.duty(Standing::Current, 1, MemberRun::Started);
             assert_eq!(world.turn().commands, [exited(Exit::Code(how))]);
         }
     }
-    // It was seen running: then even the shell's code for a missing program is an end of something that started.
+    // A run that was observed running has started, even if it exits with 127.
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
     assert_eq!(world.turn().commands, [started()]);
@@ -318,7 +318,7 @@ fn work_that_ends_at_once_is_told_as_started_before_it_is_told_as_ended() {
 }
 
 #[test]
-fn a_daemon_start_binds_the_work_that_an_announced_silence_had_let_go_on() {
+fn restart_caps_the_deadlines_of_live_runs() {
     let mut world = World::new();
     world.core.processes().set(run(3, 1), RUNNING);
     world.core.processes().set(run(2, 1), Observed::Ended(Exit::Code(0)));
@@ -328,7 +328,7 @@ fn a_daemon_start_binds_the_work_that_an_announced_silence_had_let_go_on() {
 }
 
 #[test]
-fn a_lease_whose_time_is_up_is_not_started_and_no_node_is_blamed() {
+fn expired_lease_is_neither_launched_nor_reported_as_failed() {
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
     world.authority.run_until_ms.insert(LEASE, world.now_ms);
@@ -338,7 +338,7 @@ fn a_lease_whose_time_is_up_is_not_started_and_no_node_is_blamed() {
 }
 
 #[test]
-fn a_report_is_made_until_the_state_shows_it_ever_more_rarely() {
+fn unapplied_report_is_retried_with_exponential_backoff() {
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
     let mut at = Vec::new();
@@ -353,7 +353,7 @@ fn a_report_is_made_until_the_state_shows_it_ever_more_rarely() {
 }
 
 #[test]
-fn a_failed_preparation_is_reported_and_the_next_attempt_is_another_one() {
+fn failed_preparation_is_reported_and_consumes_its_attempt() {
     let mut world = World::new();
     world.duty(Standing::Waiting, 0, MemberRun::Idle);
     world.turn();
@@ -367,7 +367,7 @@ fn a_failed_preparation_is_reported_and_the_next_attempt_is_another_one() {
 }
 
 #[test]
-fn a_preparation_that_nobody_waits_for_any_more_is_dropped() {
+fn stale_preparation_result_is_dropped() {
     let mut world = World::new();
     world.duty(Standing::Waiting, 0, MemberRun::Idle);
     world.turn();
@@ -377,7 +377,7 @@ fn a_preparation_that_nobody_waits_for_any_more_is_dropped() {
 }
 
 #[test]
-fn a_restarted_daemon_adopts_what_runs_and_spawns_nothing_that_another_start_prepared() {
+fn restarted_daemon_adopts_runs_but_never_respawns_them() {
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
     world.turn();
@@ -393,7 +393,7 @@ fn a_restarted_daemon_adopts_what_runs_and_spawns_nothing_that_another_start_pre
     assert_eq!(world.turn().commands, [started()]);
     assert_eq!(world.calls(), ["deadline 0-42-e3-a1 4000"]);
 
-    // Killed between the journal and the launch: nothing runs, and it is said.
+    // After a crash between journaling and launching, the run is reported as vanished.
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
     world.turn();
@@ -404,27 +404,27 @@ fn a_restarted_daemon_adopts_what_runs_and_spawns_nothing_that_another_start_pre
 }
 
 #[test]
-fn an_end_that_was_recorded_is_reported_after_every_restart_and_stays_the_same() {
+fn journaled_exit_is_reported_unchanged_after_every_restart() {
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Started);
     world.core.processes().set(run(3, 1), Observed::Ended(Exit::Code(5)));
     assert_eq!(world.turn().commands, [exited(Exit::Code(5))]);
     for incarnation in 8..11 {
-        // The folder is lost; the journal is not.
+        // The run's directory is lost, but the journal survives.
         world.core.processes().runs.clear();
         world.restart(Incarnation(incarnation));
         world.authority.permit_until_ms = None;
         assert_eq!(
             world.turn().commands,
             [exited(Exit::Code(5))],
-            "an obligation survives, renewal or not"
+            "the exit is reported even without a node lease"
         );
     }
 }
 
-/// Seen in other systems: what could not be sent in an outage overflowed its queue, and was lost as if it had been sent.
+/// Guards against a bounded queue that silently drops reports during an outage.
 #[test]
-fn however_many_ends_nobody_could_be_told_of_are_all_told_when_somebody_listens() {
+fn no_exit_report_is_dropped_during_an_outage() {
     const LEASES: u64 = 2_000;
     let mut world = World::new();
     let of = |index| RunKey {
@@ -446,20 +446,20 @@ fn however_many_ends_nobody_could_be_told_of_are_all_told_when_somebody_listens(
         leases.collect::<BTreeSet<_>>()
     };
     let all: BTreeSet<u64> = (1..=LEASES).collect();
-    // Nobody leads: the proposals of these turns come to nothing. The daemon is killed in between.
+    // With no leader, these proposals are lost. The daemon also crashes in between.
     world.authority.permit_until_ms = None;
     assert_eq!(told(world.turn()), all);
     world.restart(Incarnation(8));
     world.authority.permit_until_ms = None;
     assert_eq!(told(world.turn()), all);
-    // The log has taken all but one.
+    // All reports but one have been applied.
     world.duties.members.retain(|(lease, _), _| lease.index == 7);
     world.now_ms += REPORT_AGAIN_MS_MAX;
     assert_eq!(told(world.turn()), BTreeSet::from([7]));
 }
 
 #[test]
-fn frozen_work_is_thawed_by_a_renewal_and_its_time_is_known() {
+fn renewal_thaws_a_frozen_run_and_frozen_time_is_tracked() {
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
     world.turn();
@@ -470,7 +470,7 @@ fn frozen_work_is_thawed_by_a_renewal_and_its_time_is_known() {
     assert_eq!(
         (world.turn(), world.calls()),
         (Turn::default(), Vec::new()),
-        "the permit has run out"
+        "the permit has expired"
     );
     assert_eq!(world.core.work()[0].frozen, Span(70));
     world.authority = Authority {
@@ -483,12 +483,12 @@ fn frozen_work_is_thawed_by_a_renewal_and_its_time_is_known() {
 }
 
 #[test]
-fn work_without_a_record_is_ended_said_and_its_lease_told() {
+fn orphan_is_killed_logged_and_reported_as_vanished() {
     let mut world = World::new();
     world.duty(Standing::Current, 1, MemberRun::Started);
     world.core.processes().unknown = vec![run(3, 1).to_string()];
     let turn = world.turn();
-    assert_eq!(turn.notes, ["work 0-42-e3-a1 ran here without a record and was ended"]);
+    assert_eq!(turn.notes, ["orphaned workload 0-42-e3-a1 was killed"]);
     assert_eq!(
         (turn.commands, world.calls()),
         (vec![exited(Exit::Vanished)], vec!["end 0-42-e3-a1".to_owned()])
@@ -552,14 +552,14 @@ fn a_launch_in_progress_is_renewed_and_then_stopped_with_its_grace() {
     assert_eq!(world.turn(), Turn::default(), "it may execute, so it keeps its GPUs");
     assert_eq!(world.calls(), ["kill 0-42-e3-a1"]);
 
-    // The program had started, so neither order reached it.
+    // The program had started, so neither request reached it.
     world.core.processes().set(run(3, 1), RUNNING);
     assert_eq!(world.turn().commands, [started()]);
     assert_eq!(world.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
 }
 
 #[test]
-fn slow_launches_give_up_their_slots() {
+fn slow_launches_release_their_slots() {
     let mut world = World::new();
     world.core.processes().is_slow = true;
     let duty = world.duty(Standing::Current, 1, MemberRun::Accepted(ME)).clone();
@@ -582,7 +582,7 @@ fn slow_launches_give_up_their_slots() {
 }
 
 #[test]
-fn more_ends_than_fit_one_journal_record_survive_a_restart() {
+fn exits_spanning_several_journal_records_survive_a_restart() {
     let mut world = World::new();
     world.authority.permit_until_ms = None;
     for attempt in 0..2_000 {
@@ -597,7 +597,7 @@ fn more_ends_than_fit_one_journal_record_survive_a_restart() {
     assert_eq!(world.core.actual().len(), 2_000);
 }
 
-/// A small random number generator: the walk needs no quality.
+/// A linear congruential generator, good enough for a random walk.
 fn random(state: &mut u64, below: u64) -> u64 {
     *state = state
         .wrapping_mul(6_364_136_223_846_793_005)
@@ -606,7 +606,7 @@ fn random(state: &mut u64, below: u64) -> u64 {
 }
 
 #[test]
-fn on_any_walk_no_run_is_launched_twice_nor_without_a_permit_nor_beside_another_of_its_lease() {
+fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
     for seed in 0..800 {
         let mut world = World::new();
         world.core.processes().is_slow = seed >= 400;
@@ -665,7 +665,7 @@ fn on_any_walk_no_run_is_launched_twice_nor_without_a_permit_nor_beside_another_
 }
 
 #[test]
-fn frozen_work_whose_kernels_do_not_drain_is_killed_unless_others_compute_on_its_card() {
+fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
     let card = DeviceId([7; 16]);
     for (part, computed_ms, killed) in [
         (None, None, false),
@@ -695,19 +695,15 @@ fn frozen_work_whose_kernels_do_not_drain_is_killed_unless_others_compute_on_its
         assert_eq!(
             look(0, Some(3_000)),
             0,
-            "a stalled turn's time does not date the freeze"
+            "a stalled turn's timestamp is not used as the freeze time"
         );
-        assert_eq!(
-            look(1_000, Some(900)),
-            0,
-            "what computed before the freeze says nothing"
-        );
+        assert_eq!(look(1_000, Some(900)), 0, "samples from before the freeze are ignored");
         assert_eq!(
             look(3_100, computed_ms),
             usize::from(killed),
             "{part:?} {computed_ms:?}"
         );
-        assert_eq!(look(3_200, computed_ms), 0, "it is told once");
+        assert_eq!(look(3_200, computed_ms), 0, "the kill is sent once");
         assert_eq!(world.calls().len(), usize::from(killed));
     }
 }

@@ -1,4 +1,4 @@
-//! Each rule of the diff as one row: a duty, what runs, the steps.
+//! Table tests of the reconciler: an assignment, the actual state and the expected steps.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const GRACE: u64 = 30_000;
 pub(crate) fn work() -> Arc<Work> {
     let requested = LeaseRequested {
         lease: LEASE,
-        tenant: "blue".parse().expect("a plain name"),
+        tenant: "blue".parse().expect("valid tenant name"),
         project: None,
         kind: LeaseKind::Job,
         label: None,
@@ -114,7 +114,7 @@ fn ended() -> Actual {
     Actual::Ended(Exit::Code(0))
 }
 
-/// A scene: one placement, epoch 3 and attempt 2 unless said otherwise, and what runs.
+/// The input of one diff. The placement defaults to epoch 3, attempt 2.
 struct Scene {
     permitted: bool,
     duties: Duties,
@@ -161,7 +161,7 @@ impl Scene {
             self.duties
                 .members
                 .get_mut(&(LEASE, Epoch(3)))
-                .expect("the scene has it"),
+                .expect("the case has an assignment"),
         );
         self
     }
@@ -202,52 +202,49 @@ use ReportedExit::{NotStarted, Recorded, Vanished};
 use Standing::{Current, Ending, Replaced, Waiting};
 
 #[test]
-fn an_attempt_is_prepared_once_and_by_this_daemon_start() {
-    Scene::new(Waiting, Idle).check(
-        "a waiting member prepares the next attempt",
-        &[Step::Prepare(run(3, 3))],
-    );
+fn attempt_is_prepared_once_per_incarnation() {
+    Scene::new(Waiting, Idle).check("a waiting rank prepares the next attempt", &[Step::Prepare(run(3, 3))]);
     Scene::new(Waiting, Exited)
         .with(run(3, 2), ended())
         .check("also after an attempt", &[Step::Prepare(run(3, 3))]);
     Scene::new(Waiting, Idle)
         .without_permit()
-        .check("V2: not without a renewal in force", &[]);
+        .check("preparing needs a permit", &[]);
     Scene::new(Waiting, Idle)
         .duty(|duty| duty.prepared = Some(ME))
-        .check("V4: once", &[]);
+        .check("already prepared", &[]);
     Scene::new(Waiting, Idle)
         .duty(|duty| duty.prepared = Some(BEFORE))
         .check(
-            "V5: what another start prepared does not count",
+            "another incarnation's preparation does not count",
             &[Step::Prepare(run(3, 3))],
         );
     Scene::new(Waiting, Idle)
         .duty(|duty| duty.lost = true)
-        .check("V7: not while the generation is lost", &[]);
+        .check("not while the node is lost", &[]);
     let mut busy = Scene::new(Waiting, Idle);
     busy.preparing.insert(run(3, 3));
-    busy.check("not twice at a time", &[]);
+    busy.check("already being prepared", &[]);
     let mut ready = Scene::new(Waiting, Idle);
     ready.ready.insert(run(3, 3));
     ready.check(
-        "V8: it is reported when the gates have acknowledged",
+        "reported once the fence is acknowledged",
         &[Step::ReportPrepared(run(3, 3))],
     );
     let mut ready = Scene::new(Waiting, Idle).without_permit();
     ready.ready.insert(run(3, 3));
-    ready.check("V2: nor reported without a renewal", &[]);
+    ready.check("reporting a preparation needs a permit", &[]);
     Scene::new(Waiting, Idle)
         .with(run(2, 1), ending())
-        .check("not while an earlier run still ends here", &[]);
+        .check("not while an earlier run is stopping", &[]);
     Scene::new(Waiting, Started).with(run(3, 2), ended()).check(
-        "not before the log knows the end of the last attempt",
+        "not before the previous exit is applied",
         &[Step::ReportExited(run(3, 2), Recorded)],
     );
     Scene::new(Waiting, Idle)
         .with(run(3, 3), Actual::Ended(Exit::LaunchFailed("no driver".into())))
         .check(
-            "a preparation that failed uses up its attempt",
+            "a failed preparation consumes its attempt",
             &[Step::ReportExited(run(3, 3), Recorded)],
         );
     for standing in [Ending, Replaced] {
@@ -256,29 +253,28 @@ fn an_attempt_is_prepared_once_and_by_this_daemon_start() {
 }
 
 #[test]
-fn an_accepted_attempt_is_spawned_by_the_start_that_prepared_it_and_by_no_other() {
-    Scene::new(Current, Accepted(ME)).check("accepted, mine, absent: spawn", &[Step::Spawn(run(3, 2))]);
+fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
+    Scene::new(Current, Accepted(ME)).check("accepted for this incarnation", &[Step::Spawn(run(3, 2))]);
     Scene::new(Current, Accepted(ME))
         .without_permit()
-        .check("V2: no spawn without a renewal in force", &[]);
+        .check("spawning needs a permit", &[]);
     Scene::new(Current, Accepted(BEFORE)).check(
-        "V5: another start's is never spawned; that it will not start is said",
+        "another incarnation's attempt is reported as not started",
         &[Step::ReportExited(run(3, 2), NotStarted)],
     );
     Scene::new(Current, Accepted(BEFORE))
         .without_permit()
-        .check("V5: said with a fresh state only", &[]);
-    Scene::new(Current, Accepted(BEFORE)).with(run(3, 2), stray()).check(
-        "V5: another start's is adopted when it runs here",
-        &[Step::Adopt(run(3, 2))],
-    );
+        .check("that report needs a permit", &[]);
+    Scene::new(Current, Accepted(BEFORE))
+        .with(run(3, 2), stray())
+        .check("another incarnation's live run is adopted", &[Step::Adopt(run(3, 2))]);
     Scene::new(Current, Accepted(BEFORE))
         .with(run(3, 2), stray())
         .without_permit()
-        .check("V2: no adoption", &[]);
+        .check("adopting needs a permit", &[]);
     for standing in [Waiting, Ending, Replaced] {
         Scene::new(standing, Accepted(ME)).check(
-            "V5: accepted, never started, over: said",
+            "an attempt that is already over is reported as not started",
             &[Step::ReportExited(run(3, 2), NotStarted)],
         );
     }
@@ -288,40 +284,43 @@ fn an_accepted_attempt_is_spawned_by_the_start_that_prepared_it_and_by_no_other(
     );
     Scene::new(Current, Accepted(ME))
         .with(run(3, 2), Actual::Silent)
-        .check("nor while its supervisor is silent", &[]);
+        .check("no respawn while the supervisor is unresponsive", &[]);
 }
 
 #[test]
-fn facts_are_reported_until_the_log_has_them_renewal_or_not() {
+fn starts_and_exits_are_reported_until_applied_even_without_a_permit() {
     for permitted in [true, false] {
         let mut scene = Scene::new(Current, Accepted(ME)).with(run(3, 2), running());
         scene.permitted = permitted;
         scene.check("a start", &[Step::ReportStarted(run(3, 2))]);
         let mut scene = Scene::new(Current, Started).with(run(3, 2), ended());
         scene.permitted = permitted;
-        scene.check("an end", &[Step::ReportExited(run(3, 2), Recorded)]);
+        scene.check("an exit", &[Step::ReportExited(run(3, 2), Recorded)]);
         let mut scene = Scene::new(Replaced, Started).with(run(3, 2), ended());
         scene.permitted = permitted;
         scene.check(
-            "an end in a replaced placement",
+            "an exit in a replaced placement",
             &[Step::ReportExited(run(3, 2), Recorded)],
         );
         let mut scene = Scene::new(Current, Started).with(run(3, 2), running());
         scene.permitted = permitted;
-        scene.check("a start that the log has is not reported again", &[]);
+        scene.check("an applied start is not reported again", &[]);
         let mut scene = Scene::new(Current, Exited).with(run(3, 2), ended());
         scene.permitted = permitted;
-        scene.check("nor an end", &[]);
+        scene.check("an applied exit is not reported again", &[]);
     }
-    Scene::new(Current, Started).check("vanished work is reported", &[Step::ReportExited(run(3, 2), Vanished)]);
+    Scene::new(Current, Started).check("a vanished run is reported", &[Step::ReportExited(run(3, 2), Vanished)]);
     Scene::new(Current, Started)
         .without_permit()
-        .check("with a fresh state only", &[]);
-    Scene::new(Replaced, Started).check("also where it was replaced", &[Step::ReportExited(run(3, 2), Vanished)]);
+        .check("that report needs a permit", &[]);
+    Scene::new(Replaced, Started).check(
+        "also in a replaced placement",
+        &[Step::ReportExited(run(3, 2), Vanished)],
+    );
 }
 
 #[test]
-fn what_its_own_time_or_money_has_stopped_is_over_when_the_log_says_so() {
+fn stop_on_local_expiry_is_reported_after_the_log_ends_the_lease() {
     let exit = [Step::ReportExited(run(3, 2), Recorded)];
     let scene = |standing, how| {
         let mut scene = Scene::new(standing, Started).with(run(3, 2), Actual::Ended(how));
@@ -329,15 +328,15 @@ fn what_its_own_time_or_money_has_stopped_is_over_when_the_log_says_so() {
         scene
     };
     scene(Current, Exit::Stopped).check("an exit now would begin another attempt", &[]);
-    scene(Current, Exit::Code(3)).check("it had ended by itself", &exit);
-    scene(Ending, Exit::Stopped).check("the log has ended the lease and waits for proof", &exit);
+    scene(Current, Exit::Code(3)).check("the workload exited on its own", &exit);
+    scene(Ending, Exit::Stopped).check("the log has ended the lease and awaits the exit", &exit);
     let mut renewed = scene(Current, Exit::Stopped);
     renewed.spent.clear();
-    renewed.check("more time came too late for this attempt: the next one has it", &exit);
+    renewed.check("a late extension applies to the next attempt", &exit);
 }
 
 #[test]
-fn the_log_hears_of_a_start_before_it_hears_of_its_end() {
+fn start_is_reported_before_exit() {
     let last = run(3, 2);
     let start = [Step::ReportStarted(last)];
     let exit = [Step::ReportExited(last, Recorded)];
@@ -348,42 +347,42 @@ fn the_log_hears_of_a_start_before_it_hears_of_its_end() {
                 .ran(last)
         };
         scene(Accepted(ME)).check("first the start", &start);
-        scene(Accepted(BEFORE)).check("also one of the daemon start before", &start);
+        scene(Accepted(BEFORE)).check("also for a previous incarnation's run", &start);
         scene(Accepted(ME))
             .without_permit()
-            .check("facts need no renewal", &start);
-        scene(Started).check("then the end", &exit);
+            .check("a start report needs no permit", &start);
+        scene(Started).check("then the exit", &exit);
         let over = Scene::new(Ending, Accepted(ME))
             .with(last, Actual::Ended(how.clone()))
             .ran(last);
-        over.check("nothing is waited for once the lease must end", &exit);
+        over.check("an ending lease skips the start report", &exit);
         let unknown = Scene::new(Current, Accepted(ME)).with(last, Actual::Ended(how));
-        unknown.check("what never ran has not started", &exit);
+        unknown.check("a run that never executed has no start report", &exit);
     }
     for how in [Exit::LaunchFailed("no driver".into()), Exit::Vanished, Exit::Stopped] {
         let scene = Scene::new(Current, Accepted(ME))
             .with(last, Actual::Ended(how))
             .ran(last);
-        scene.check("an end that was forced on it is told at once", &exit);
+        scene.check("a forced exit is reported immediately", &exit);
     }
 }
 
 #[test]
-fn frozen_work_is_thawed_only_with_a_renewal_and_only_while_its_allocation_is_current() {
+fn thaw_needs_a_permit_and_a_current_placement() {
     Scene::new(Current, Started)
         .with(run(3, 2), frozen())
         .check("current: thaw", &[Step::Thaw(run(3, 2))]);
     Scene::new(Current, Started)
         .with(run(3, 2), frozen())
         .without_permit()
-        .check("V2: no renewal, no thaw", &[]);
+        .check("thawing needs a permit", &[]);
     Scene::new(Current, Started)
         .duty(|duty| duty.lost = true)
         .with(run(3, 2), frozen())
-        .check("V7: lost and not taken back yet: neither thawed nor ended", &[]);
+        .check("a lost rank is neither thawed nor stopped until reinstated", &[]);
     for (standing, grace) in [(Ending, GRACE), (Replaced, 0), (Waiting, OVER_GRACE_MS)] {
         Scene::new(standing, Started).with(run(3, 2), frozen()).check(
-            "not current: ended, and the supervisor kills what is frozen",
+            "not current: stopped, which kills a frozen run",
             &[Step::Stop(run(3, 2), grace)],
         );
     }
@@ -399,10 +398,10 @@ fn frozen_work_is_thawed_only_with_a_renewal_and_only_while_its_allocation_is_cu
 }
 
 #[test]
-fn a_member_is_ended_by_a_newer_epoch_or_attempt_or_by_its_end_in_the_log_and_by_nothing_else() {
+fn rank_is_stopped_only_when_superseded_or_ended_in_the_log() {
     Scene::new(Current, Started)
         .with(run(3, 2), running())
-        .check("V7: otherwise it is left alone", &[]);
+        .check("a current run is left alone", &[]);
     Scene::new(Ending, Started)
         .with(run(3, 2), running())
         .check("the lease ends", &[Step::Stop(run(3, 2), GRACE)]);
@@ -410,76 +409,76 @@ fn a_member_is_ended_by_a_newer_epoch_or_attempt_or_by_its_end_in_the_log_and_by
         .with(run(3, 2), running())
         .check("a newer epoch", &[Step::Stop(run(3, 2), 0)]);
     Scene::new(Waiting, Started).with(run(3, 2), running()).check(
-        "V4: the attempt is over for all when one member has ended",
+        "one rank's failure ends the attempt for all",
         &[Step::Stop(run(3, 2), OVER_GRACE_MS)],
     );
     Scene::new(Current, Accepted(ME)).with(run(3, 1), running()).check(
-        "V4: a newer attempt, which is started when the older one is gone",
+        "a newer attempt waits until the older one is gone",
         &[Step::Stop(run(3, 1), 0)],
     );
     Scene::new(Current, Accepted(ME))
         .with(run(3, 1), ended())
-        .check("now", &[Step::Spawn(run(3, 2))]);
+        .check("the older attempt is gone", &[Step::Spawn(run(3, 2))]);
     Scene::new(Ending, Started)
         .with(run(3, 2), ending())
-        .check("once told, it is waited for", &[]);
+        .check("the stop is sent once", &[]);
     Scene::new(Ending, Started)
         .with(run(3, 2), Actual::Silent)
-        .check("a silent supervisor is ended too", &[Step::Stop(run(3, 2), 0)]);
+        .check("an unresponsive supervisor is killed", &[Step::Stop(run(3, 2), 0)]);
     for standing in [Ending, Replaced, Waiting] {
         Scene::new(standing, Started)
             .with(run(3, 2), running())
             .without_permit()
-            .check("an old state must not end what is current: no renewal, no end", &[]);
+            .check("stopping needs a permit, as the state may be stale", &[]);
     }
     Scene::new(Current, Exited).with(run(3, 2), running()).check(
-        "what the log believes to have ended may not run",
+        "a run that has exited in the log is killed",
         &[Step::Stop(run(3, 2), 0)],
     );
 }
 
 #[test]
-fn work_of_which_the_log_knows_nothing_here_is_ended_and_its_folder_removed_when_nobody_reads_it_any_more() {
+fn unassigned_run_is_killed_and_collected_once_its_lease_is_forgotten() {
     Scene::empty()
         .with(run(3, 2), running())
-        .check("no duty: ended", &[Step::Stop(run(3, 2), 0)]);
+        .check("unassigned: killed", &[Step::Stop(run(3, 2), 0)]);
     Scene::empty()
         .with(run(3, 2), running())
         .without_permit()
-        .check("with a fresh state only", &[]);
+        .check("killing needs a permit", &[]);
     Scene::empty()
         .with(run(3, 2), ended())
         .check("forgotten: collected", &[Step::Collect(run(3, 2))]);
     Scene::empty()
         .with(run(3, 2), ended())
         .without_permit()
-        .check("with a fresh state only", &[]);
+        .check("collecting needs a permit", &[]);
     let mut scene = Scene::empty().with(run(3, 2), ended());
     scene.duties.remembered.insert(LEASE);
     scene.check("its output may still be read", &[]);
     let mut scene = Scene::new(Current, Started);
     scene.unknown.push("0-42-e3-a2".into());
     scene.check(
-        "a process without a record is ended before its lease learns that its work vanished",
+        "an orphan is killed before its run is reported as vanished",
         &[Step::EndUnknown("0-42-e3-a2".into())],
     );
     let mut scene = Scene::empty().without_permit();
     scene.unknown.push("x".into());
-    scene.check("with a fresh state only", &[]);
+    scene.check("killing an orphan needs a permit", &[]);
 }
 
 #[test]
-fn an_end_is_not_told_while_an_earlier_attempt_runs_here() {
-    // A peer failed to prepare attempt 2 while attempt 1 still ran here: to the log, what runs here is attempt 2.
+fn exit_is_not_reported_while_an_earlier_attempt_is_alive() {
+    // A peer failed to prepare attempt 2 while attempt 1 still ran here, so the log takes this run for attempt 2.
     for standing in [Waiting, Ending, Replaced] {
         let passed_over = || Scene::new(standing, Started);
         passed_over()
             .with(run(3, 1), running())
-            .check("it is ended first", &[Step::Stop(run(3, 1), 0)]);
+            .check("it is killed first", &[Step::Stop(run(3, 1), 0)]);
         passed_over().with(run(3, 1), ending()).check("and waited for", &[]);
         passed_over()
             .with(run(3, 1), ended())
-            .check("then told", &[Step::ReportExited(run(3, 2), Vanished)]);
+            .check("then reported", &[Step::ReportExited(run(3, 2), Vanished)]);
     }
 }
 
@@ -488,16 +487,19 @@ fn nothing_is_spawned_beside_an_older_run_of_its_lease() {
     let moved_back = || Scene::new(Current, Accepted(ME));
     moved_back()
         .with(run(2, 1), frozen())
-        .check("the older epoch is ended first", &[Step::Stop(run(2, 1), 0)]);
+        .check("the older epoch is killed first", &[Step::Stop(run(2, 1), 0)]);
     moved_back().with(run(2, 1), ending()).check("and waited for", &[]);
     moved_back()
         .with(run(2, 1), ended())
-        .check("then", &[Step::Spawn(run(3, 2))]);
+        .check("then the new run is spawned", &[Step::Spawn(run(3, 2))]);
     let mut scene = moved_back();
     scene.unknown.push("0-42-e2-a1".into());
-    scene.check("also when it has no record", &[Step::EndUnknown("0-42-e2-a1".into())]);
+    scene.check(
+        "an orphan is killed first too",
+        &[Step::EndUnknown("0-42-e2-a1".into())],
+    );
     let mut scene = moved_back();
     scene.unknown.push("0-41-e2-a1".into());
     let steps = [Step::EndUnknown("0-41-e2-a1".into()), Step::Spawn(run(3, 2))];
-    scene.check("another lease's does not stand in the way", &steps);
+    scene.check("another lease's orphan does not block the spawn", &steps);
 }

@@ -1,4 +1,4 @@
-//! The executor's journal: replay, torn tails, damage, compaction.
+//! Tests journal replay, torn writes, corruption and compaction.
 #![allow(clippy::unwrap_used)]
 
 use holdfast_proto::id::{Attempt, Epoch, LeaseId};
@@ -25,7 +25,7 @@ fn open(disk: &MemoryDisk) -> Result<Journal, JournalError> {
 }
 
 #[test]
-fn what_was_appended_is_read_back_and_replay_is_idempotent() {
+fn appends_are_read_back_and_replay_is_idempotent() {
     let disk = disk(1);
     let mut journal = open(&disk).unwrap();
     journal
@@ -81,13 +81,13 @@ fn an_acknowledged_append_survives_any_crash_and_a_torn_one_is_dropped() {
                 .runs()
                 .values()
                 .all(|run| *run == Remembered::Ended(Exit::Code(0))),
-            "seed {seed}: half an append"
+            "seed {seed}: partial append"
         );
     }
 }
 
 #[test]
-fn damage_in_the_middle_stops_the_executor() {
+fn corruption_before_the_last_record_is_an_error() {
     let disk = disk(1);
     let mut journal = open(&disk).unwrap();
     journal.append(&[Entry::Spawning(run(1))]).unwrap();
@@ -117,7 +117,7 @@ fn a_failed_write_is_final() {
 }
 
 #[test]
-fn the_file_stays_small_however_long_the_node_lives() {
+fn compaction_bounds_the_file_size() {
     let disk = disk(1);
     let mut journal = open(&disk).unwrap();
     journal.append(&[Entry::Spawning(run(0))]).unwrap();

@@ -1,7 +1,7 @@
-//! Whose fault it is that a program did not start: the tenant's, who named what cannot be run, or the node's.
+//! Attributes a failed launch to the tenant or to the node.
 //!
-//! The supervisor asks when `execve` or a step before it has failed. The rule: what another node would refuse too ends
-//! the lease as a shell would, with 126 or 127; only the rest counts against the node, and is tried elsewhere.
+//! A failure that would recur on any node ends the lease with exit code 126 or 127, as in a shell. Other failures count
+//! against the node, and the lease is retried elsewhere.
 
 use std::io;
 use std::path::Path;
@@ -9,26 +9,29 @@ use std::path::Path;
 use super::process;
 use super::spec::Spec;
 
-/// Exit code of work whose program does not exist, as POSIX shells give it.
+/// The POSIX shell's exit code for a missing program.
 const EXIT_NOT_FOUND: i32 = 127;
-/// Exit code of work whose program exists and cannot be executed, as POSIX shells give it.
+/// The POSIX shell's exit code for a program that cannot be executed.
 pub(super) const EXIT_NOT_EXECUTABLE: i32 = 126;
 
-/// Why a program did not start, for a person, and the exit code that it stands for when the tenant named what cannot
-/// be run. Otherwise a tenant with a wrong path would count as a broken node, and take one node after another out.
+/// Describes a failed launch, with an exit code if the tenant is at fault. Without this distinction, a mistyped path
+/// would take one node after another out of service.
 pub(super) fn launch_fault(spec: &Spec, folder: &Path, errno: i32) -> (String, Option<i32>) {
     let program = &spec.argv[0]; // A validated spec has one.
     let error = io::Error::from_raw_os_error(errno);
     if let Some(cwd) = spec.cwd.as_ref().filter(|cwd| !is_enterable(cwd)) {
         let text = format!(
-            "the working folder {} cannot be entered on this node; does it exist, and may the daemon's user?",
+            "the working directory {} cannot be entered on this node; check that it exists and that the daemon's user has access",
             cwd.display()
         );
         return (text, Some(EXIT_NOT_EXECUTABLE));
     }
     let cwd = process::work_dir(spec, folder);
     if !cwd.is_dir() {
-        return (format!("the working folder {} is gone", cwd.display()), None);
+        return (
+            format!("the working directory {} no longer exists", cwd.display()),
+            None,
+        );
     }
     match error.kind() {
         io::ErrorKind::NotFound if program.contains('/') && Path::new(program).exists() => (

@@ -1,4 +1,4 @@
-//! Shows the run's checkpoint directory at the path that `--checkpoint-dir` names.
+//! Exposes the run's checkpoint directory at the path that `--checkpoint-dir` names.
 //!
 //! The path itself is not watched: it may be shared with other runs, or hold an earlier attempt's torn files, which a restore
 //! would have to delete.
@@ -48,7 +48,7 @@ pub(super) fn attach(spec: &Spec, folder: &Path, mut output: impl Write) -> io::
     }
 }
 
-/// Shows a workspace at its fixed path, in the same way. Runs in the guard.
+/// Bind-mounts a workspace at its fixed path. Runs in the guard.
 pub(super) fn attach_workspace(spec: &Spec, folder: &Path) -> io::Result<()> {
     match spec.cwd.is_none() && process::work_dir(spec, folder) == Path::new(WORKSPACE_PATH) {
         true => bind(&folder.join(WORK_DIR), WORKSPACE_PATH.as_ref(), folder).map(drop),
@@ -56,7 +56,7 @@ pub(super) fn attach_workspace(spec: &Spec, folder: &Path) -> io::Result<()> {
     }
 }
 
-/// In place of an empty directory of the run's own a symlink does, and needs no privilege.
+/// Replaces an empty directory of the run with a symlink, which unlike a mount needs no privilege.
 fn link(checkpoints: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir_all(target)?;
     fs::remove_dir(target)?;

@@ -1,7 +1,7 @@
-//! The boot clock and a timer on it, for the supervisor's two processes.
+//! The boot clock, and a timer for absolute deadlines on it.
 //!
-//! CLOCK_BOOTTIME goes on through a suspend, and a timer on it fires on waking: a machine that slept past its deadline
-//! freezes before it does anything else. `poll` timeouts would not. The rule: deadlines are absolute.
+//! Unlike a `poll` timeout, `CLOCK_BOOTTIME` advances during suspend. A host that slept past its deadline therefore
+//! freezes its workloads as soon as it resumes.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use holdfast_base::env::{Clock, OsClock};
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-/// Milliseconds since boot, time asleep included.
+/// Milliseconds since boot, including time suspended.
 pub(crate) fn boot_ms() -> u64 {
     OsClock.boot_ms()
 }
@@ -30,7 +30,7 @@ impl Timer {
         TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map(Self)
     }
 
-    /// Arms it for an absolute time, replacing what was set. `u64::MAX` disarms it.
+    /// Arms the timer for an absolute time, replacing the previous one. `u64::MAX` disarms it.
     pub(super) fn set(&self, at_ms: u64) {
         if at_ms == u64::MAX {
             let _ = self.0.unset();
@@ -44,7 +44,7 @@ impl Timer {
     }
 }
 
-/// A thousand years: the kernel refuses seconds beyond its own range.
+/// A thousand years. The kernel rejects out-of-range times.
 const FURTHEST_MS: u64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 
 impl AsFd for Timer {

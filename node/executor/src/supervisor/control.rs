@@ -1,8 +1,7 @@
-//! The control socket of a supervisor: one JSON line in, one out.
+//! A supervisor's control socket, with one line of JSON per request and response.
 //!
-//! The daemon sends renewals and orders, the supervisor answers with where the run stands. The rule: every request
-//! shows the nonce of the identity record, so nothing that merely finds the socket can give orders, and a client
-//! never waits longer than its timeout for a supervisor that does not run.
+//! Each request must carry the nonce from the identity record, so access to the socket alone grants no control. Clients
+//! use a timeout, because a supervisor can stall.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -15,52 +14,52 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::{Order, OrderRefused, Phase};
 use super::record::SOCKET_FILE;
 
-/// Longest request line.
+/// Maximum request size in bytes.
 const REQUEST_MAX: usize = 4 << 10;
-/// Longest answer that a client reads.
+/// Maximum response size in bytes.
 const ANSWER_MAX: u64 = 64 << 10;
-/// Connections held at a time: the daemon needs one, a person with a tool another.
+/// Maximum open connections. The daemon needs one; the rest are for debugging tools.
 const CONNECTIONS_MAX: usize = 8;
 
-/// What a client sends.
+/// A request and the nonce that authenticates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
     /// From the identity record.
     pub nonce: String,
-    /// What to do; `None` only asks.
+    /// The request, or `None` to query the status.
     pub order: Option<Order>,
 }
 
-/// Where a run stands.
+/// A run's status, as reported by its supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// The run of the spec.
+    /// The run's name.
     pub run: String,
-    /// Launching, running, frozen, stopping, killing.
+    /// The lifecycle phase.
     #[serde(flatten)]
     pub phase: Phase,
-    /// The deadline in force, boot clock.
+    /// The current fencing deadline, on the boot clock.
     pub deadline_boot_ms: u64,
-    /// The end of the lease's own time, boot clock.
+    /// When the lease expires or runs out of money, on the boot clock.
     pub run_until_boot_ms: Option<u64>,
     /// Time spent frozen so far.
     pub frozen_ms: u64,
     /// Output bytes that could not be written.
     pub output_lost_bytes: u64,
-    /// What of the isolation or the limits could not be had, in words.
+    /// Isolation features and limits that are unavailable.
     pub missing: Vec<String>,
 }
 
-/// What a supervisor answers.
+/// A supervisor's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Answer {
-    /// Done (or only asked).
+    /// The request or status query succeeded.
     Ok(Status),
-    /// Not done, and why.
+    /// The request was rejected.
     Refused(OrderRefused, Status),
-    /// The request was not understood, or its nonce is wrong.
+    /// The request was malformed or had the wrong nonce.
     Invalid(String),
 }
 
@@ -81,7 +80,7 @@ struct Connection {
 }
 
 impl ControlServer {
-    /// Binds the socket in the folder. Through `/proc/self/fd`, because a socket path holds at most 107 bytes.
+    /// Binds the socket in a run's directory, through `/proc/self/fd` because a socket path is limited to 107 bytes.
     pub(super) fn bind(folder: &Path, nonce: String) -> io::Result<Self> {
         let dir = std::fs::File::open(folder)?;
         let listener = UnixListener::bind(short_path(&dir))?;
@@ -100,13 +99,13 @@ impl ControlServer {
         std::iter::once(self.listener.as_fd()).chain(streams)
     }
 
-    /// Takes what has arrived: whole requests, each with the connection to answer on. A request that is not
-    /// understood, or shows the wrong nonce, is answered and its connection closed.
+    /// Returns the complete requests received, each with its connection. A malformed or unauthenticated request gets an
+    /// error response, and its connection is closed.
     pub(super) fn requests(&mut self) -> Vec<(ConnectionId, Option<Order>)> {
         while let Ok((stream, _)) = self.listener.accept() {
             if stream.set_nonblocking(true).is_ok() {
                 if self.connections.len() == CONNECTIONS_MAX {
-                    self.connections.remove(0); // The oldest: a client that is alive connects again.
+                    self.connections.remove(0); // Evict the oldest. A live client reconnects.
                 }
                 self.next_id += 1;
                 self.connections.push(Connection {
@@ -123,19 +122,19 @@ impl ControlServer {
         found
     }
 
-    /// Answers; a client that does not read its answers loses its connection.
+    /// Sends a response. A client that does not read its responses is disconnected.
     pub(super) fn answer(&mut self, to: ConnectionId, answer: &Answer) {
         self.connections
             .retain_mut(|connection| connection.id != to || connection.send(answer));
     }
 }
 
-/// Names a connection for as long as it lasts.
+/// Identifies an open connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConnectionId(u64);
 
 impl Connection {
-    /// False when the connection is over.
+    /// Reads the available requests. Returns false if the connection should be closed.
     fn receive(&mut self, nonce: &str, found: &mut Vec<(ConnectionId, Option<Order>)>) -> bool {
         let mut buffer = [0; 1024];
         loop {
@@ -180,25 +179,25 @@ pub struct ControlClient {
     nonce: String,
 }
 
-/// Why an order was not carried out.
+/// Why a control request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// Nobody listens: the supervisor is gone.
+    /// The supervisor is not listening.
     #[error("could not connect to the supervisor")]
     Connect(#[source] io::Error),
-    /// It did not answer in time, or broke off.
-    #[error("the supervisor did not answer")]
+    /// The request timed out, or the connection broke.
+    #[error("the supervisor did not respond")]
     Exchange(#[source] io::Error),
-    /// It answered with a refusal.
-    #[error("the supervisor refused the order: {0}")]
+    /// The supervisor rejected the request.
+    #[error("the supervisor rejected the request: {0}")]
     Refused(OrderRefused),
-    /// It did not understand the request, or is not the one we know.
+    /// The request was malformed, or the nonce belongs to another supervisor.
     #[error("the supervisor did not accept the request: {0}")]
     Invalid(String),
 }
 
 impl ControlClient {
-    /// Connects to the socket in a folder.
+    /// Connects to the socket in a run's directory.
     pub fn connect(folder: &Path, nonce: &str, timeout: Duration) -> Result<Self, ControlError> {
         let open = || {
             let dir = std::fs::File::open(folder)?;
@@ -214,7 +213,7 @@ impl ControlClient {
         })
     }
 
-    /// Sends an order, or only asks, and returns where the run stands afterwards.
+    /// Sends a request, or a status query if given `None`, and returns the resulting status.
     pub fn send(&mut self, order: Option<Order>) -> Result<Status, ControlError> {
         match self.exchange(order).map_err(ControlError::Exchange)? {
             Answer::Ok(status) => Ok(status),

@@ -1,9 +1,8 @@
-//! The guard: parent of the work, init of its PID namespace, and second watchdog.
+//! The guard: the workload's parent process, the init of its PID namespace, and a backup watchdog.
 //!
-//! Forked by the supervisor, it starts the program, reaps orphans, reports the exit, and waits. A supervisor that was
-//! stopped by a signal or hangs on a disk cannot enforce a deadline, so the guard knows two times from it, `freeze_at`
-//! and `kill_at`, and acts on them alone. The rule: it does nothing that can block, and when the supervisor is gone
-//! (its pipe closes) it ends everything, because nobody would enforce the next deadline.
+//! It starts the program, reaps orphans and reports the exit. A supervisor that is under SIGSTOP or blocked on disk
+//! cannot enforce a deadline, so the guard enforces `freeze_at` and `kill_at` independently and must not block. If the
+//! supervisor dies, its pipe closes and the guard kills the workload.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -29,40 +28,40 @@ use super::spec::{DeadlinePolicy, Spec};
 use super::{checkpoint_path, clock, container, process, record};
 use crate::cgroup::Group;
 
-/// Never, as a time.
+/// A deadline that never passes.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// How long the guard waits beyond the supervisor's own times. Together with a freeze it stays within STOP_BOUND.
+/// How long the guard waits past the supervisor's deadlines. This plus a freeze stays within `STOP_BOUND_MS`.
 const GUARD_SLACK_MS: u64 = 100;
 /// A container that takes longer counts as started, because the daemon's executor waits for that report.
 const START_WAIT_MS: u64 = 1_000;
 /// How often the cgroup is checked after a container's main process has exited.
 const EMPTY_CHECK_MS: u64 = 50;
 
-/// Bytes of a message in either direction: kind and two numbers. Below PIPE_BUF, so a write is whole or not at all.
+/// Message size in either direction: a tag and two numbers. It is below `PIPE_BUF`, so writes are atomic.
 const MESSAGE_BYTES: usize = 24;
 
-/// What the supervisor tells the guard.
+/// A message from the supervisor to the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ToGuard {
-    /// When to act alone.
+    /// Set the guard's deadlines.
     Watch { freeze_at: u64, kill_at: u64 },
     /// Start the program.
     Go,
 }
 
-/// What the guard tells the supervisor.
+/// A message from the guard to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FromGuard {
-    /// The program executes.
+    /// The program has started.
     Started,
-    /// It does not, with the error number of the failed step.
+    /// The program failed to start.
     LaunchFailed { errno: i32 },
     /// The main process ended.
     Exited { code: Option<i32>, signal: Option<i32> },
-    /// The guard froze the group because nobody else had.
+    /// The guard froze the workload because the supervisor missed the deadline.
     Froze,
-    /// The guard is killing the group for the same reason.
+    /// The guard is killing the workload because the supervisor missed the deadline.
     Killed,
 }
 
@@ -133,7 +132,7 @@ fn decode(bytes: &[u8; MESSAGE_BYTES]) -> [u64; 3] {
     words
 }
 
-/// Reads all messages that have arrived on a non-blocking pipe. The flag says that the other end is closed.
+/// Reads all pending messages from a non-blocking pipe. Also returns whether the other end is closed.
 fn drain<T>(pipe: &mut File, decode: impl Fn(&[u8; MESSAGE_BYTES]) -> Option<T>) -> (Vec<T>, bool) {
     let mut messages = Vec::new();
     let mut bytes = [0; MESSAGE_BYTES];
@@ -141,7 +140,7 @@ fn drain<T>(pipe: &mut File, decode: impl Fn(&[u8; MESSAGE_BYTES]) -> Option<T>)
         match pipe.read(&mut bytes) {
             Ok(MESSAGE_BYTES) => messages.extend(decode(&bytes)),
             Ok(0) => return (messages, true),
-            // Whole messages only are written, so a short read cannot happen; treat it as a broken pipe.
+            // Writes are atomic, so a short read should be impossible. Treat it as a broken pipe.
             Ok(_) => return (messages, true),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return (messages, error.kind() != io::ErrorKind::WouldBlock),
@@ -149,12 +148,12 @@ fn drain<T>(pipe: &mut File, decode: impl Fn(&[u8; MESSAGE_BYTES]) -> Option<T>)
     }
 }
 
-/// The supervisor's reading side.
+/// Reads the guard's pending reports, in the supervisor.
 pub(super) fn drain_reports(pipe: &mut File) -> (Vec<FromGuard>, bool) {
     drain(pipe, FromGuard::decode)
 }
 
-/// The two times at which the guard acts alone.
+/// Computes the guard's freeze and kill deadlines.
 pub(super) fn watch(course: &Course, spec: &Spec) -> ToGuard {
     let bound = spec.policy != DeadlinePolicy::Keep;
     let deadline = if bound { course.deadline_ms() } else { NEVER };
@@ -176,7 +175,7 @@ pub(super) fn watch(course: &Course, spec: &Spec) -> ToGuard {
     }
 }
 
-/// Everything that the guard needs, made by the supervisor before the fork.
+/// The guard's inputs, which the supervisor sets up before the fork.
 pub(super) struct Guard<'a> {
     pub(super) spec: &'a Spec,
     pub(super) folder: &'a Path,
@@ -191,7 +190,7 @@ pub(super) struct Guard<'a> {
     pub(super) signals: SignalFd,
 }
 
-/// What the guard remembers.
+/// The guard's mutable state.
 struct Watch {
     freeze_at: u64,
     kill_at: u64,
@@ -222,13 +221,13 @@ impl Watch {
 }
 
 impl Guard<'_> {
-    /// Runs until the work has ended; the return value is the exit status of the guard process.
+    /// Runs until the workload has ended, and returns the guard's exit status.
     pub(super) fn run(mut self) -> i32 {
         let _ = nix::sys::prctl::set_name(c"holdfast-guard");
         crate::priority::lock_code();
         let own_mounts = self.is_init && own_proc();
         if !self.is_init {
-            // Orphans of the work come here and not to the machine's init.
+            // Adopt the workload's orphans, which would otherwise go to the host's init.
             let _ = nix::sys::prctl::set_child_subreaper(true);
         }
         let Ok(timer) = clock::Timer::new() else { return 1 };
@@ -259,7 +258,7 @@ impl Guard<'_> {
             {
                 return 2;
             }
-            // Until runc has named the workload, its exit could not be told from an orphan's.
+            // Until runc reports the workload's pid, its exit is indistinguishable from an orphan's.
             let childless = watch.launcher.is_none() && self.reap(&mut watch);
             // slirp4netns is a child too, but not in the cgroup.
             let lingers = watch.exited && watch.has_helpers;
@@ -299,7 +298,7 @@ impl Guard<'_> {
     fn start(&mut self, watch: &mut Watch, own_mounts: bool) -> io::Result<()> {
         // It waits for slirp4netns, so it comes before the deadline is checked. Nothing runs yet that the guard would have to stop.
         if let Some(network) = record::read(self.folder, PROCESS_NETWORK_FILE)? {
-            // Only the cgroup tells the workload from slirp4netns.
+            // Only the cgroup distinguishes the workload from slirp4netns.
             if !own_mounts || !self.group.can_freeze() {
                 return Err(nix::errno::Errno::ENOTSUP.into());
             }
@@ -391,7 +390,7 @@ impl Guard<'_> {
         Ok(Pid::from_raw(child.id().cast_signed()))
     }
 
-    /// Reaps whatever has ended and reports the exit of the main process. True when no child is left.
+    /// Reaps exited children and reports the exit of the main process. Returns whether no child is left.
     fn reap(&mut self, watch: &mut Watch) -> bool {
         loop {
             // rustix, because nix discards the status of a process that died of a real-time signal.
@@ -413,8 +412,7 @@ impl Guard<'_> {
         let frozen = if self.group.can_freeze() {
             self.group.freeze(self.spec.freeze_bound_ms).is_ok()
         } else if self.is_init {
-            // Inside the namespace this reaches everything but the caller, forks included, in one step; twice, so
-            // that a child born between a fork's check and its end is reached too.
+            // Pid -1 signals every other process in the namespace. Send it twice to catch a concurrent fork.
             let all = || kill(Pid::from_raw(-1), Signal::SIGSTOP);
             all().and_then(|()| all()).is_ok()
         } else {
@@ -443,7 +441,7 @@ impl Guard<'_> {
         }
     }
 
-    /// Ends everything and leaves no cgroup behind. Never returns before the work is dead: that is what it is for.
+    /// Kills the workload and removes its cgroup. Does not return until every process is dead.
     fn end(&mut self, watch: &mut Watch) -> i32 {
         loop {
             self.kill_round();
@@ -464,13 +462,13 @@ impl Guard<'_> {
     }
 }
 
-/// Shows the namespace its own processes under `/proc`. Not permitted everywhere; programs then see the host's,
-/// which they cannot signal. Returns whether later mounts stay in a namespace of its own.
+/// Mounts a `/proc` for the PID namespace. Where that is not permitted, the workload sees the host's processes but
+/// cannot signal them. Returns whether the guard now has its own mount namespace.
 fn own_proc() -> bool {
     if unshare(CloneFlags::CLONE_NEWNS).is_err() {
         return false;
     }
-    // Slave, so that an unmount on the host is not held up by us, and our mount does not reach the host.
+    // With slave propagation, the host's unmounts apply here, but mounts made here do not reach the host.
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
     let separate = mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).is_ok();
     if separate {
@@ -485,7 +483,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_survive_the_pipe() {
+    fn messages_round_trip() {
         for message in [
             ToGuard::Watch {
                 freeze_at: 7,

@@ -1,8 +1,8 @@
-//! The rules of one supervised run, without any process: inputs and `now` in, acts out.
+//! The lifecycle of one run, as a pure state machine: requests, process events and the time go in, and actions come
+//! out.
 //!
-//! The supervisor feeds it orders, the passing of time and what became of the work, and carries out the acts that it
-//! returns. All times are milliseconds on the boot clock. The rule: nothing but an order that carries a deadline in
-//! the future thaws work, and what is once to be killed is never anything else again.
+//! All times are milliseconds on the boot clock. Only a thaw request with a future deadline resumes a frozen workload,
+//! and a kill is irreversible.
 
 use holdfast_storage::planted::{self, Plant};
 use serde::{Deserialize, Serialize};
@@ -13,117 +13,117 @@ use super::spec::{DeadlinePolicy, Spec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EndCause {
-    /// The work's main process ended by itself.
+    /// The workload's main process exited on its own.
     Exited,
     /// The program could not be started.
     LaunchFailed,
-    /// The daemon ordered a stop.
+    /// The daemon requested a stop.
     Stopped,
-    /// The node lease ran out under the `stop` policy.
+    /// The node lease expired under the `stop` policy.
     Deadline,
-    /// The lease's own time (expiry or cap) was over.
+    /// The lease expired or ran out of money.
     RunUntil,
-    /// It stayed frozen longer than `freeze_max`.
+    /// The workload stayed frozen for longer than `freeze_max_ms`.
     FreezeMax,
-    /// A freeze did not take hold within its bound.
+    /// A freeze failed or timed out.
     FreezeFailed,
-    /// The daemon ordered a kill.
+    /// The daemon requested a kill.
     Killed,
-    /// The guard of the work ended unexpectedly, and the work with it.
+    /// The guard died unexpectedly, taking the workload with it.
     GuardLost,
-    /// The machine is shutting down (the supervisor received SIGTERM, or systemd is stopping its scope).
+    /// The host is shutting down (the supervisor received SIGTERM, or systemd is stopping its scope).
     Shutdown,
 }
 
-/// Where a run stands.
+/// A run's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "phase")]
 pub enum Phase {
     /// The program has not been executed yet.
     Launching,
-    /// It executes.
+    /// The workload is running.
     Running,
-    /// It exists and does not execute.
+    /// The workload is frozen.
     Frozen {
-        /// Since when, boot clock.
+        /// When the freeze began.
         since_boot_ms: u64,
     },
-    /// It was asked to leave by SIGTERM.
+    /// SIGTERM was sent, and the grace period is running.
     Stopping {
-        /// When the grace is over, boot clock.
+        /// When the grace period ends.
         kill_at_boot_ms: u64,
-        /// Why it must leave.
+        /// The reason for the stop.
         cause: EndCause,
     },
-    /// SIGKILL is out; not yet proven empty.
+    /// SIGKILL was sent, but processes may remain.
     Killing {
-        /// Why.
+        /// The reason for the kill.
         cause: EndCause,
     },
-    /// Proven empty.
+    /// All processes are confirmed gone.
     Ended {
-        /// Why.
+        /// The reason the run ended.
         cause: EndCause,
     },
 }
 
-/// What the supervisor must do now.
+/// An action for the supervisor to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
-    /// Freeze the whole group within the bound.
+    /// Freeze the workload within the freeze timeout.
     Freeze,
-    /// Let it run again.
+    /// Thaw the workload.
     Thaw,
-    /// SIGTERM to every process.
+    /// Send SIGTERM to every process.
     Terminate,
-    /// SIGKILL to the whole group first, then thaw it.
+    /// Send SIGKILL to every process, then thaw them.
     Kill,
 }
 
-/// What the daemon may order.
+/// A request from the daemon to a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "order", deny_unknown_fields)]
 pub enum Order {
-    /// A renewal: the new deadline, never moved backwards, and the lease's own end.
+    /// Extend the fencing deadline and update the lease's expiry. This never shortens the deadline.
     Deadline {
-        /// Deadline of the node lease, boot clock.
+        /// The fencing deadline from the node lease.
         until_boot_ms: u64,
-        /// Lesser of expiry and cap, boot clock; `None` leaves what was known.
+        /// When the lease expires or runs out of money. `None` keeps the previous value.
         run_until_boot_ms: Option<u64>,
     },
-    /// The deadline is no later than this: a daemon start takes back the silence that the one before it had announced.
+    /// Cap the fencing deadline, which revokes the extension granted for a planned restart.
     Bound {
-        /// The latest deadline, boot clock.
+        /// The latest allowed deadline.
         until_boot_ms: u64,
     },
     /// Freeze now.
     Freeze,
-    /// Run again, under this deadline.
+    /// Thaw the workload.
     Thaw {
-        /// Deadline of the renewal that permits it, boot clock.
+        /// The deadline of the renewal that permits the thaw.
         until_boot_ms: u64,
     },
-    /// SIGTERM, then after the grace the whole group.
+    /// Send SIGTERM, then SIGKILL after the grace period.
     Stop {
-        /// Milliseconds of grace.
+        /// The grace period.
         grace_ms: u64,
     },
-    /// The whole group, now.
+    /// Send SIGKILL immediately.
     Kill,
 }
 
-/// Why an order was not followed.
+/// Why a control request was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum OrderRefused {
-    /// A thaw whose renewal is no longer in force.
-    #[error("the renewal that should permit the thaw has run out")]
+    /// The thaw's deadline has already passed.
+    #[error("cannot thaw: the node lease renewal has expired")]
     Lapsed,
-    /// A thaw of work that is being ended.
-    #[error("the work is being ended")]
+    /// A workload that is stopping cannot be thawed.
+    #[error("the workload is stopping")]
     Ending,
-    /// Freeze under a policy that never freezes, before the program was started, or during a stop.
-    #[error("the work cannot be frozen now")]
+    /// A workload that has not started or is stopping cannot be frozen.
+    #[error("cannot freeze: the workload is not running")]
     NotRunning,
 }
 
@@ -136,12 +136,12 @@ pub struct Course {
     deadline_ms: u64,
     run_until_ms: Option<u64>,
     phase: Phase,
-    /// Milliseconds spent frozen in freezes that are over.
+    /// Total duration of past freezes, excluding the current one.
     frozen_ms: u64,
 }
 
 impl Course {
-    /// The course of a run that has not been launched yet.
+    /// Creates the lifecycle of a run that has not been launched yet.
     pub fn new(spec: &Spec) -> Self {
         Self {
             policy: spec.policy,
@@ -154,12 +154,12 @@ impl Course {
         }
     }
 
-    /// Where the run stands.
+    /// The current phase.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// The deadline that is in force.
+    /// The current fencing deadline.
     pub fn deadline_ms(&self) -> u64 {
         if planted::has(Plant::DeadlineIgnored) {
             return u64::MAX;
@@ -167,12 +167,12 @@ impl Course {
         self.deadline_ms
     }
 
-    /// The end of the lease's own time, when known.
+    /// When the lease expires or runs out of money, if known.
     pub fn run_until_ms(&self) -> Option<u64> {
         self.run_until_ms
     }
 
-    /// All time spent frozen, a freeze that still lasts included.
+    /// Total time spent frozen, including the current freeze.
     pub fn frozen_ms(&self, now: u64) -> u64 {
         match self.phase {
             Phase::Frozen { since_boot_ms } => self.frozen_ms + now.saturating_sub(since_boot_ms),
@@ -180,50 +180,50 @@ impl Course {
         }
     }
 
-    /// Whether the program may still be executed: a spec whose deadline has passed starts nothing.
+    /// Whether the program may still be started, which requires that no applicable deadline has passed.
     pub fn may_launch(&self, now: u64) -> bool {
         let lapsed = self.policy != DeadlinePolicy::Keep && now >= self.deadline_ms();
         let over = self.run_until_ms.is_some_and(|until| now >= until);
         self.phase == Phase::Launching && !lapsed && !over
     }
 
-    /// The program executes.
+    /// Records that the program has started.
     pub fn launched(&mut self) {
         if self.phase == Phase::Launching {
             self.phase = Phase::Running;
         }
     }
 
-    /// The main process ended, could not be started, or its guard is gone: what is left of the group must go.
+    /// Kills the remaining processes after the main process exited, failed to start or lost its guard.
     pub fn main_ended(&mut self, cause: EndCause, now: u64) -> Option<Act> {
         match self.phase {
             Phase::Killing { .. } | Phase::Ended { .. } => None,
-            // A stop that was obeyed within its grace is still a stop.
+            // An exit during the grace period keeps the stop's cause.
             Phase::Stopping { cause: stop, .. } => self.kill(stop, now),
             _ => self.kill(cause, now),
         }
     }
 
-    /// The guard froze the group on its own because the supervisor was late.
+    /// Records that the guard froze the workload because the supervisor was late.
     pub fn frozen_by_guard(&mut self, now: u64) {
         if self.phase == Phase::Running {
             self.phase = Phase::Frozen { since_boot_ms: now };
         }
     }
 
-    /// The freeze that was acted on did not take hold.
+    /// Escalates a failed freeze to a kill.
     pub fn freeze_failed(&mut self, now: u64) -> Option<Act> {
         self.kill(EndCause::FreezeFailed, now)
     }
 
-    /// The group is proven empty.
+    /// Records that all processes are gone.
     pub fn emptied(&mut self) {
         if let Phase::Killing { cause } = self.phase {
             self.phase = Phase::Ended { cause };
         }
     }
 
-    /// Follows an order of the daemon.
+    /// Handles a request from the daemon.
     pub fn order(&mut self, order: Order, now: u64) -> Result<Option<Act>, OrderRefused> {
         match order {
             Order::Deadline {
@@ -249,12 +249,12 @@ impl Course {
         }
     }
 
-    /// The machine goes down: leave with grace.
+    /// Stops the workload gracefully because the host is shutting down.
     pub fn shutdown(&mut self, now: u64) -> Option<Act> {
         self.stop(EndCause::Shutdown, self.grace_ms, now)
     }
 
-    /// What the passing of time demands.
+    /// Enforces the deadlines that have passed by `now`.
     pub fn tick(&mut self, now: u64) -> Option<Act> {
         match self.phase {
             Phase::Launching | Phase::Running if self.run_until_ms.is_some_and(|until| now >= until) => {
@@ -292,7 +292,8 @@ impl Course {
         }
     }
 
-    /// A stop in its grace is still execution: the deadline ends the grace.
+    /// Whether the fencing deadline applies and has passed. It also cuts a grace period short, because a stopping
+    /// workload still executes.
     fn deadline_binds(&self, now: u64) -> bool {
         self.policy != DeadlinePolicy::Keep && now >= self.deadline_ms()
     }
@@ -334,7 +335,7 @@ impl Course {
                 };
                 None
             }
-            // Frozen work cannot act on SIGTERM without running, which only a thaw may permit.
+            // A frozen workload would have to run to handle SIGTERM, and only a thaw may allow that.
             _ => self.kill(cause, now),
         }
     }

@@ -1,8 +1,7 @@
-//! The output of the work on disk: a byte stream cut into segments, the oldest dropped.
+//! Stores a workload's output as a byte stream in rotating segment files.
 //!
-//! The supervisor writes it, log followers read it by offset. A segment is named by the offset of its first byte, so
-//! an offset means the same byte for ever and a gap left by dropped segments is visible. The rule: the work is never
-//! blocked by its log; what cannot be written is counted as lost.
+//! Each segment is named after the offset of its first byte, so offsets are stable and readers can detect gaps. A write
+//! error never blocks the workload: the bytes are counted as lost.
 
 mod times;
 
@@ -32,7 +31,7 @@ pub struct OutputWriter {
 }
 
 impl OutputWriter {
-    /// A writer that begins at offset 0 of an empty folder.
+    /// Creates a writer that starts at offset 0 in an empty directory.
     pub fn new(folder: &Path, limits: OutputLimits) -> Self {
         Self {
             folder: folder.to_owned(),
@@ -52,7 +51,7 @@ impl OutputWriter {
         self
     }
 
-    /// Appends; never fails. Bytes that the disk refuses keep their offsets, so that readers see the gap.
+    /// Appends bytes and never fails. Bytes that cannot be written still advance the offset, so readers see the gap.
     pub fn append(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let room = self.limits.segment_bytes.max(1).saturating_sub(self.open_bytes);
@@ -89,7 +88,7 @@ impl OutputWriter {
     }
 
     fn next_segment(&mut self) -> io::Result<()> {
-        // Dropped before the new one is made: on a full disk this is what makes room.
+        // Delete old segments first, to make room on a full disk.
         let segments = segments(&self.folder)?;
         let keep = (self.limits.segments.max(1) - 1) as usize;
         for (start, path) in segments.iter().take(segments.len().saturating_sub(keep)) {
@@ -109,9 +108,9 @@ impl OutputWriter {
 /// A piece of the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputChunk {
-    /// Offset of the first byte; larger than asked when earlier bytes are gone.
+    /// Offset of the first byte. It exceeds the requested offset if earlier bytes are gone.
     pub offset: u64,
-    /// The bytes; empty at the end of what there is.
+    /// The data, empty at the end of the stream.
     pub bytes: Vec<u8>,
 }
 
@@ -138,7 +137,7 @@ pub fn read_output(folder: &Path, offset: u64, max: usize) -> io::Result<OutputC
     })
 }
 
-/// The offset after the last byte that there is.
+/// Returns the offset just past the last stored byte.
 pub fn output_end(folder: &Path) -> io::Result<u64> {
     match segments(folder)?.last() {
         Some((start, path)) => Ok(start + fs::metadata(path)?.len()),
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_stay_true_across_segments_and_dropped_ones_show_as_a_gap() {
+    fn offsets_are_stable_across_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let mut output = writer(folder.path(), 10, 3);
         for round in 0..10u8 {
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn one_large_write_is_cut_and_disk_use_stays_bounded() {
+    fn large_write_is_split_and_disk_use_stays_bounded() {
         let folder = tempfile::tempdir().unwrap();
         let mut output = writer(folder.path(), 100, 2);
         output.append(&vec![b'x'; 100_000]);
@@ -232,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_is_counted_and_the_stream_goes_on_at_the_right_offset() {
+    fn failed_write_is_counted_as_lost_and_advances_the_offset() {
         let folder = tempfile::tempdir().unwrap();
         let inner = folder.path().join("gone");
         let mut output = writer(&inner, 10, 2);

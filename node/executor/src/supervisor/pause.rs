@@ -90,7 +90,7 @@ impl PauseServer {
         self.held.as_ref().map(|(_, until_ms)| *until_ms)
     }
 
-    /// Tells the client that its pause is over. Call it before any thaw.
+    /// Notifies the client that its pause is over. Call it before any thaw.
     pub(super) fn cancel(&mut self) {
         self.held = None;
     }

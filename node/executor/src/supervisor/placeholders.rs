@@ -126,7 +126,7 @@ impl Gate {
         (!self.waiting.is_empty()).then(|| super::clock::boot_ms() + POLL_MS)
     }
 
-    /// Takes new opens and answers those that are decided. `report` gets the reason for each denial.
+    /// Reads new open events and allows or denies those that can be decided. `report` gets the reason for each denial.
     pub(super) fn serve(&mut self, mut report: impl FnMut(&str)) {
         let Some(group) = &self.group else { return };
         let is_filled = |paths: &Paths| matches!(paths.description.try_exists(), Ok(false));

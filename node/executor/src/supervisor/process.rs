@@ -1,8 +1,7 @@
-//! The system calls around a run: pipes, forks, namespaces, what the child does before exec.
+//! System calls for the supervisor and its guard: pipes, forks, namespaces and pre-exec setup.
 //!
-//! Used by the supervisor and its guard. All `unsafe` of the supervisor is here and in the guard's `pre_exec`. The
-//! rule: the supervisor has one thread, so a fork copies no held lock and PDEATHSIG, which follows the spawning
-//! thread, follows the process.
+//! The supervisor must stay single-threaded. A fork then copies no held lock, and `PDEATHSIG`, which tracks the
+//! spawning thread, tracks the whole process.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -31,9 +30,8 @@ pub(super) fn pipe(flags: OFlag) -> io::Result<(File, File)> {
 
 /// Which side of a fork this is.
 pub(super) enum Side {
-    /// The old process, with the pid of the new one.
+    /// The parent, with the child's pid.
     Parent(Pid),
-    /// The new process.
     Child,
 }
 
@@ -50,11 +48,11 @@ pub(super) fn split() -> nix::Result<Side> {
 /// Waits until one of the descriptors is readable, or the timeout.
 pub(super) fn wait_readable(fds: &[BorrowedFd<'_>], timeout: PollTimeout) {
     let mut polled: Vec<PollFd<'_>> = fds.iter().map(|fd| PollFd::new(*fd, PollFlags::POLLIN)).collect();
-    // Interrupted or not: every caller looks at all its sources again.
+    // `EINTR` is harmless, because every caller rechecks all of its sources.
     let _ = poll(&mut polled, timeout);
 }
 
-/// Turns signals into a descriptor. The mask is inherited by the guard and reset for the work.
+/// Blocks signals and returns a signalfd for them. The guard inherits the mask, and resets it for the workload.
 pub(super) fn signals(which: &[Signal]) -> nix::Result<SignalFd> {
     let mask: SigSet = which.iter().copied().collect();
     mask.thread_block()?;
@@ -79,7 +77,7 @@ pub(crate) fn enter_namespace(choice: NamespaceChoice) -> Namespace {
 fn enter_user_namespace() -> io::Result<()> {
     let (uid, gid) = (getuid(), getgid());
     unshare(CloneFlags::CLONE_NEWUSER)?;
-    // Same numbers inside as outside, so that files belong to whom they did.
+    // Map the ids to themselves, so that file ownership is unchanged.
     std::fs::write("/proc/self/setgroups", "deny")?;
     std::fs::write("/proc/self/uid_map", format!("{uid} {uid} 1"))?;
     std::fs::write("/proc/self/gid_map", format!("{gid} {gid} 1"))?;
@@ -99,7 +97,7 @@ pub(crate) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<
     }
 }
 
-/// Where the work starts.
+/// The workload's working directory.
 pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
     let workspace = spec.env.get(WORKSPACE_VARIABLE).filter(|path| *path == WORKSPACE_PATH);
     spec.cwd
@@ -108,7 +106,7 @@ pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
         .unwrap_or_else(|| folder.join(WORK_DIR))
 }
 
-/// What a lease's processes give up. Those of a lease without GPUs are killed first when the host runs out of memory.
+/// The priority demotion for a lease's processes. CPU-only leases are the OOM killer's first victims.
 pub(crate) fn demotion(spec: &Spec) -> Demotion {
     match spec.is_cpu_only() {
         true => Demotion::expendable(),
@@ -116,11 +114,11 @@ pub(crate) fn demotion(spec: &Spec) -> Demotion {
     }
 }
 
-/// Turns the forked child into the work: its own session, inside its cgroup, dying with its guard.
+/// Prepares a forked child to exec the workload: it starts a session, joins the cgroup and will die with its guard.
 ///
 /// A container's own configuration decides whether setuid programs work in it.
 pub(crate) fn become_work(entrances: &[File], guard: Pid, is_container: bool) -> io::Result<()> {
-    // `Command` leaves the mask as it is, and the guard blocks what it reads through a descriptor.
+    // `Command` keeps the signal mask, and the guard blocks the signals that it reads through its signalfd.
     SigSet::empty().thread_set_mask()?;
     // Ignored signals survive exec, and a daemon started with `nohup` or `&` ignores some.
     for each in Signal::iterator().filter(|each| !matches!(each, Signal::SIGKILL | Signal::SIGSTOP)) {
@@ -133,7 +131,7 @@ pub(crate) fn become_work(entrances: &[File], guard: Pid, is_container: bool) ->
     }
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     if getppid() != guard {
-        // The guard died before the line above; nobody would send the signal any more.
+        // The guard died before `PDEATHSIG` was set, so the signal would never arrive.
         return Err(io::Error::from_raw_os_error(nix::errno::Errno::ESRCH as i32));
     }
     if !is_container {

@@ -1,8 +1,7 @@
-//! Reaching every process of the work: by its cgroup, and by descent from the supervisor.
+//! Freezes, thaws and kills all processes of a workload.
 //!
-//! The supervisor uses it to freeze, thaw and kill, and to prove that nothing is left. The rule: never a signal to a
-//! process group, which misses every child that called `setsid` (measured); always the cgroup, the namespace, or
-//! scans until two of them agree.
+//! Signalling a process group would miss children that called `setsid`. So this uses the cgroup or the PID namespace,
+//! or scans for descendants until two scans agree.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -14,25 +13,23 @@ use crate::cgroup::{FreezeError, Group};
 use crate::procfs;
 use crate::procfs::ProcessStat;
 
-/// All processes of one run, seen from an ancestor of theirs.
+/// All processes of one run.
 #[derive(Debug)]
 pub(super) struct Reach {
-    /// Whether the end of the guard is the end of all of them: then no scan is needed to end them or to know that
-    /// they have ended.
+    /// Whether they are in the guard's PID namespace. They then die with the guard, and no scan is needed.
     pub(super) namespaced: bool,
     /// The cgroup; may be empty.
     pub(super) group: Group,
-    /// The ancestor whose descendants they are.
+    /// The pid of their common ancestor.
     pub(super) ancestor: i32,
-    /// A descendant that belongs to the supervision and not to the work.
+    /// A descendant that is not part of the workload: the guard.
     pub(super) spared: Option<i32>,
 }
 
-/// Pause between two scans.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 
 impl Reach {
-    /// The live processes of the work. An unreadable `/proc` counts as "something lives".
+    /// Scans for the workload's live processes. Returns `None` if `/proc` is unreadable, in which case some may exist.
     fn members(&self) -> Option<BTreeMap<i32, ProcessStat>> {
         let mut found = procfs::descendants(self.ancestor).ok()?;
         if let Some(spared) = self.spared {
@@ -52,7 +49,7 @@ impl Reach {
             .collect()
     }
 
-    /// Stops everything from executing and returns once that is so.
+    /// Freezes all processes and waits until they have stopped.
     pub(super) fn freeze(&self, bound_ms: u64) -> Result<(), FreezeError> {
         if self.group.can_freeze() {
             return self.group.freeze(bound_ms);
@@ -62,6 +59,7 @@ impl Reach {
             let members = self.members().unwrap_or_default();
             let pids: Vec<i32> = members.keys().copied().collect();
             let stopped = members.values().all(|stat| matches!(stat.state, 'T' | 't'));
+            // A process can fork before SIGSTOP arrives, so require two identical scans.
             if stopped && before.as_ref() == Some(&pids) {
                 return Ok(());
             }
@@ -74,7 +72,7 @@ impl Reach {
         Err(FreezeError::Timeout(bound_ms))
     }
 
-    /// Lets everything run again.
+    /// Resumes all processes.
     pub(super) fn thaw(&self) {
         if self.group.can_freeze() {
             let _ = self.group.thaw();
@@ -85,8 +83,8 @@ impl Reach {
         }
     }
 
-    /// One round of SIGKILL to everything, then a thaw so that it is delivered. What is in a namespace and in no
-    /// group dies with the guard, which the caller kills next.
+    /// Sends one round of SIGKILL, then thaws so that it is delivered. Processes in a namespace but no cgroup die with
+    /// the guard, which the caller kills next.
     pub(super) fn kill(&self) {
         if !self.namespaced {
             for (pid, stat) in self.members().unwrap_or_default() {
@@ -96,7 +94,7 @@ impl Reach {
         self.group.kill();
     }
 
-    /// Whether nothing of the work is left, once the guard is gone.
+    /// Whether all workload processes are gone. Only valid once the guard has exited.
     pub(super) fn is_empty(&self) -> bool {
         let scanned = || self.members().is_some_and(|members| members.is_empty());
         self.group.pids().is_empty() && (self.namespaced || scanned())

@@ -1,4 +1,4 @@
-//! A record of how long a workload has run. It settles the bill when the machine dies before an exit record is written.
+//! A record of how long a workload has run. It settles the bill when the host dies before an exit record is written.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

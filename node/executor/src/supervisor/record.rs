@@ -1,8 +1,7 @@
-//! The files by which a supervisor is known after its daemon, or it itself, has died.
+//! The files in a run's directory that outlive the daemon and the supervisor.
 //!
-//! `supervisor.json` says who supervises (enough to re-attach or to sweep), `exit.json` how the run ended. The rule:
-//! an exit record appears whole or not at all, is durable once it appears, and is written only after the group was
-//! proven empty.
+//! `supervisor.json` identifies the supervisor, for reattaching or cleanup. `exit.json` records how the run ended. It
+//! is written atomically and durably, and only after all of the workload's processes are gone.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,41 +21,41 @@ pub const IDENTITY_FILE: &str = "supervisor.json";
 pub const EXIT_FILE: &str = "exit.json";
 /// File name of the control socket.
 pub const SOCKET_FILE: &str = "control.sock";
-/// The last order that the daemon gave during the launch. The supervisor reads it before it starts the program.
+/// The daemon's last request during the launch. The supervisor reads it before it starts the program.
 pub(crate) const ORDER_FILE: &str = "order.json";
-/// Present once a supervisor has taken the folder: it is never taken twice.
+/// Created exclusively by the supervisor, so that a directory is claimed only once.
 pub const CLAIM_FILE: &str = "claimed";
-/// The working directory of work that names none.
+/// The default working directory of a workload.
 pub const WORK_DIR: &str = "work";
 
-/// How the work is kept together and told apart.
+/// The namespace that contains a workload's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Namespace {
-    /// Own PID namespace: the end of its init is the end of everything in it.
+    /// A PID namespace. All of its processes die with its init.
     Pid,
-    /// The same, inside a user namespace, without root.
+    /// A PID namespace inside a user namespace, which needs no root.
     UserPid,
-    /// None: a subreaper and scans of its descendants.
+    /// No namespace. A subreaper scans for its descendants.
     None,
 }
 
-/// Who supervises a run: written before the work is started.
+/// Identifies a run's supervisor and guard. Written before the workload starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The run of the spec.
+    /// The run's name.
     pub run: String,
-    /// The boot in which all of the following means anything.
+    /// The boot id. The pids and start times are valid only within this boot.
     pub boot_id: String,
     /// The supervisor's pid.
     pub pid: i32,
     /// Its start time in clock ticks since boot.
     pub start_ticks: u64,
-    /// The guard's pid, as the host numbers it.
+    /// The guard's pid in the host's namespace.
     pub guard_pid: i32,
     /// Its start time.
     pub guard_start_ticks: u64,
-    /// Shown by whoever sends orders: proof of having read this file.
+    /// Authenticates control requests, by proving that the client can read this file.
     pub nonce: String,
     /// The kind of isolation.
     pub namespace: Namespace,
@@ -67,7 +66,7 @@ pub struct Identity {
 /// How a run ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
-    /// The run of the spec.
+    /// The run's name.
     pub run: String,
     /// Why it ended.
     pub cause: EndCause,
@@ -75,23 +74,23 @@ pub struct ExitRecord {
     pub code: Option<i32>,
     /// Signal that ended the main process, if one did.
     pub signal: Option<i32>,
-    /// Kills for lack of memory that the kernel counted in the group.
+    /// The number of OOM kills in the cgroup.
     pub oom_kills: u64,
-    /// Why the program could not be started, in words.
+    /// The error message if the program failed to start.
     pub launch_error: Option<String>,
-    /// When the program was executed, boot clock; `None` when it never was.
+    /// When the program started, on the boot clock. `None` if it never did.
     pub started_boot_ms: Option<u64>,
-    /// When the group was proven empty, boot clock.
+    /// When all processes were confirmed gone, on the boot clock.
     pub ended_boot_ms: u64,
-    /// Milliseconds of that time spent frozen.
+    /// Total time spent frozen.
     pub frozen_ms: u64,
     /// Output bytes that could not be written, for example on a full disk.
     pub output_lost_bytes: u64,
-    /// The boot whose clock the times are on.
+    /// The boot to which the timestamps refer.
     pub boot_id: String,
 }
 
-/// Writes a record: temporary name, fsync, rename, fsync of the folder and its parent.
+/// Writes a record atomically, and fsyncs it, its directory and that directory's parent.
 pub fn write_durable<T: Serialize>(folder: &Path, name: &str, record: &T) -> io::Result<()> {
     write_visible(folder, name, record, true)?;
     File::open(folder)?.sync_all()?;
@@ -101,7 +100,7 @@ pub fn write_durable<T: Serialize>(folder: &Path, name: &str, record: &T) -> io:
     }
 }
 
-/// Writes a record so that it appears whole. It need not survive a power loss: after one, what it names is gone.
+/// Writes a record atomically but without fsync, for data that is meaningless after a power loss.
 pub fn write_atomic<T: Serialize>(folder: &Path, name: &str, record: &T) -> io::Result<()> {
     write_visible(folder, name, record, false)
 }
@@ -117,7 +116,7 @@ fn write_visible<T: Serialize>(folder: &Path, name: &str, record: &T, sync: bool
     fs::rename(&temporary, folder.join(name))
 }
 
-/// Reads a record; `None` when there is none. A record that cannot be understood is an error, never "none".
+/// Reads a record. A missing file yields `None`, but a malformed one is an error.
 pub fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> io::Result<Option<T>> {
     match fs::read(folder.join(name)) {
         Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other),

@@ -1,4 +1,4 @@
-//! What the daemon has prepared for a run beyond its [`Spec`]: a container, secrets and standard streams.
+//! A run's settings beyond its [`Spec`]: a container, secrets and standard streams.
 //!
 //! It is a file of its own, written before the launch. A run without one is a plain process.
 
@@ -28,7 +28,7 @@ pub const NOT_STARTED_FILE: &str = "not-started";
 /// Exists too if a hook failed.
 #[doc(hidden)]
 pub const HOOK_FAILED_FILE: &str = "hook-failed";
-/// A symlink to the pipe of standard input. Whoever opens it removes it, and closing it is then the end of input.
+/// A symlink to the standard input pipe. The client that opens it removes it, and ends the input by closing the pipe.
 pub const STDIN_LINK: &str = "stdin";
 /// Directories of the separately recorded streams.
 pub const STDOUT_DIR: &str = "stdout";

@@ -1,8 +1,7 @@
-//! What one supervisor is asked to run: the spec file of one attempt.
+//! The spec file, which describes one run to its supervisor.
 //!
-//! The daemon writes it into the attempt's folder before it launches the supervisor; nobody changes it afterwards.
-//! Deadlines move through the control socket. The rule: a spec names exactly one attempt, and a folder is claimed by
-//! one supervisor only, so the same attempt is never started twice here.
+//! The daemon writes it to the run's directory before the launch, and it never changes. Deadlines are updated through
+//! the control socket.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,19 +11,19 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::cgroup::spec::{GroupChoice, GroupLimits};
 
-/// What happens to the work when the node lease has run out (DESIGN section 5, isolation policies).
+/// How a workload is fenced when the node lease expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadlinePolicy {
-    /// Stop it from executing, keep its memory. The default for work with state.
+    /// Freeze it, preserving its memory. The default for stateful workloads.
     Freeze,
-    /// Kill it at the deadline, without grace: a grace would run past the moment another node may start it.
+    /// Kill it immediately. A grace period could overlap with its start on another node.
     Stop,
-    /// Let it run on. For stateless instances that may exist twice.
+    /// Keep it running. For stateless instances that may safely run twice.
     Keep,
 }
 
-/// Whether the work gets its own PID namespace.
+/// Whether the workload gets its own PID namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NamespaceChoice {
@@ -35,7 +34,7 @@ pub enum NamespaceChoice {
     Off,
 }
 
-/// How much of the work's output is kept. Disk use is bounded by `segment_bytes` × `segments`.
+/// Output retention. Disk use is bounded by `segment_bytes` × `segments`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputLimits {
     /// A segment file is closed when the next write would pass this size.
@@ -57,7 +56,7 @@ impl Default for OutputLimits {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Spec {
-    /// Version of this file's form.
+    /// The file format version.
     pub version: u32,
     /// Names the attempt, for example `1-42-e3-a1`. Also the name of its cgroup: letters, digits, `-`, `_` and `.`.
     pub run: String,
@@ -65,21 +64,21 @@ pub struct Spec {
     pub group_root: String,
     /// The program and its arguments; never empty.
     pub argv: Vec<String>,
-    /// The whole environment of the work. Nothing is inherited from the daemon.
+    /// The workload's complete environment. Nothing is inherited from the daemon.
     pub env: BTreeMap<String, String>,
-    /// Where the work starts. The attempt's own `work` folder when absent.
+    /// The working directory. Defaults to `work` in the run's directory.
     pub cwd: Option<PathBuf>,
-    /// What happens at the deadline.
+    /// How the workload is fenced at the deadline.
     pub policy: DeadlinePolicy,
     /// The node lease's deadline at the time of writing, on the boot clock.
     pub deadline_boot_ms: u64,
-    /// When the lease itself ends (the lesser of expiry and cap), on the boot clock. Binds under every policy.
+    /// When the lease expires or runs out of money, on the boot clock. Applies under every policy.
     pub run_until_boot_ms: Option<u64>,
-    /// A freeze that lasts longer ends in a kill.
+    /// A workload that stays frozen for longer is killed.
     pub freeze_max_ms: u64,
-    /// A freeze that has not taken hold after this time becomes a kill (STOP_BOUND).
+    /// The freeze timeout (`STOP_BOUND_MS`). A workload that is not frozen by then is killed.
     pub freeze_bound_ms: u64,
-    /// Time between SIGTERM and SIGKILL when the lease's time is over.
+    /// Time between SIGTERM and SIGKILL when the lease expires or the host shuts down.
     pub grace_ms: u64,
     /// How much output is kept.
     pub output: OutputLimits,
@@ -91,27 +90,27 @@ pub struct Spec {
     pub namespace: NamespaceChoice,
 }
 
-/// Why a spec is refused before anything is started.
+/// Why a spec is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// A supervisor of another version wrote or reads the file.
+    /// The format version is unsupported.
     #[error("spec has version {0}, this supervisor reads version {SPEC_VERSION}")]
     Version(u32),
-    /// The name would leave the cgroup root or the executor's folder.
-    #[error("name {0:?} is empty, too long or holds characters other than letters, digits, '-', '_' and '.'")]
+    /// The name could escape the cgroup root or the executor's directory.
+    #[error("name {0:?} is empty, too long or contains characters other than letters, digits, '-', '_' and '.'")]
     Name(String),
     /// There is nothing to run.
     #[error("the command is empty")]
     EmptyCommand,
-    /// The kernel would cut an argument at a NUL byte.
-    #[error("{0} holds a NUL byte")]
+    /// The kernel would truncate a value at a NUL byte.
+    #[error("{0} contains a NUL byte")]
     Nul(&'static str),
-    /// An environment variable's name is empty or holds `=`.
+    /// An environment variable's name is empty or contains `=` or NUL.
     #[error("environment variable name {0:?} is not valid")]
     EnvName(String),
 }
 
-/// The form of the spec that this build writes and reads.
+/// The spec format version that this build writes and reads.
 pub const SPEC_VERSION: u32 = 1;
 
 /// Longest run or root name, well below NAME_MAX and leaving room for suffixes.
@@ -123,7 +122,8 @@ impl Spec {
         self.env.get("HOLDFAST_LOCAL_DEVICES").is_some_and(|count| count == "0")
     }
 
-    /// A spec with this crate's defaults: freeze, 10 minutes of freeze, STOP_BOUND 250 ms, 30 s of grace.
+    /// Creates a spec with the defaults: the freeze policy, at most 10 minutes frozen, a 250 ms freeze timeout and a 30
+    /// s grace period.
     pub fn new(
         run: impl Into<String>,
         group_root: impl Into<String>,
@@ -150,7 +150,7 @@ impl Spec {
         }
     }
 
-    /// Refuses what could not be started, or would be started as something else.
+    /// Rejects a spec that could not be executed exactly as written.
     pub fn validate(&self) -> Result<(), SpecError> {
         if self.version != SPEC_VERSION {
             return Err(SpecError::Version(self.version));
@@ -178,7 +178,7 @@ impl Spec {
     }
 }
 
-/// Whether a name is one harmless path component.
+/// Whether a name is a single, safe path component.
 fn is_plain_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(plain) && !name.starts_with('.')
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_names_and_real_commands_pass() {
+    fn validation_rejects_bad_versions_names_commands_and_variables() {
         let good = Spec::new("1-42-e3-a1", "holdfast-7f", vec!["true".into()], 1);
         assert_eq!(good.validate(), Ok(()));
         let check = |change: fn(&mut Spec), expected: SpecError| {
@@ -215,13 +215,10 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_survives_its_file_form_and_refuses_unknown_keys() {
+    fn spec_round_trips_and_rejects_unknown_keys() {
         let spec = Spec::new("1-42-e3-a1", "holdfast-7f", vec!["true".into()], 1);
-        let text = serde_json::to_string(&spec).expect("a spec is plain data");
-        assert_eq!(
-            serde_json::from_str::<Spec>(&text).expect("own output is read back"),
-            spec
-        );
+        let text = serde_json::to_string(&spec).expect("spec serializes");
+        assert_eq!(serde_json::from_str::<Spec>(&text).expect("spec deserializes"), spec);
         assert!(serde_json::from_str::<Spec>(&text.replacen("version", "versiom", 1)).is_err());
     }
 }

@@ -12,7 +12,7 @@ use super::setup::{STDERR_DIR, STDIN_LINK, STDOUT_DIR, Setup, Stdin};
 use super::spec::OutputLimits;
 use super::{clock, process};
 
-/// Output copied in one turn of the loop: orders and deadlines wait no longer than this takes.
+/// Output copied per loop iteration, which bounds the delay to requests and deadlines.
 const COPY_BYTES: usize = 64 << 10;
 /// Segments kept of a separately recorded stream: 1 GiB, because it may be a result that a slow client is still reading.
 const SPLIT_SEGMENTS: u32 = 64;

@@ -1,6 +1,6 @@
 //! Delivers SIGTERM to every process of a workload, once each, parents first.
 //!
-//! A plain broadcast breaks the checkpoint that the signal asks for: torchrun's workers get it twice, a PyTorch trainer
+//! A plain broadcast breaks the checkpoint that the signal triggers: torchrun's workers get it twice, a PyTorch trainer
 //! raises an exception when its DataLoader workers die, and a dead `tee` turns the next print into SIGPIPE. So a process
 //! that handles SIGTERM gets half of the grace period to stop its own children; they are signalled sooner if it exits.
 

@@ -1,4 +1,4 @@
-//! The course of a run, rule by rule.
+//! Tests the lifecycle's transitions.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn cause(course: &Course) -> Option<EndCause> {
 }
 
 #[test]
-fn at_the_deadline_the_policy_decides() {
+fn policy_selects_the_action_at_the_deadline() {
     let check = |policy, expected| assert_eq!(course(policy).tick(1_000), expected, "{policy:?}");
     check(DeadlinePolicy::Freeze, Some(Act::Freeze));
     check(DeadlinePolicy::Stop, Some(Act::Kill));
@@ -29,7 +29,7 @@ fn at_the_deadline_the_policy_decides() {
 }
 
 #[test]
-fn a_renewal_moves_the_deadline_and_never_backwards() {
+fn renewal_only_extends_the_deadline() {
     let mut course = course(DeadlinePolicy::Freeze);
     let renew = |until_boot_ms| Order::Deadline {
         until_boot_ms,
@@ -42,7 +42,7 @@ fn a_renewal_moves_the_deadline_and_never_backwards() {
 }
 
 #[test]
-fn a_bound_brings_the_deadline_forward_and_never_puts_it_off() {
+fn bound_only_shortens_the_deadline() {
     let mut course = course(DeadlinePolicy::Freeze);
     for (until_boot_ms, wakes_ms) in [(1_500, 1_000), (700, 700)] {
         assert_eq!(course.order(Order::Bound { until_boot_ms }, 500), Ok(None));
@@ -51,7 +51,7 @@ fn a_bound_brings_the_deadline_forward_and_never_puts_it_off() {
 }
 
 #[test]
-fn a_renewal_alone_does_not_thaw_and_a_lapsed_one_is_refused() {
+fn renewal_does_not_thaw_and_expired_thaw_is_rejected() {
     let mut course = course(DeadlinePolicy::Freeze);
     course.tick(1_000);
     course
@@ -62,7 +62,7 @@ fn a_renewal_alone_does_not_thaw_and_a_lapsed_one_is_refused() {
             },
             1_100,
         )
-        .expect("a renewal is taken");
+        .expect("renewal is accepted");
     assert_eq!(course.phase(), Phase::Frozen { since_boot_ms: 1_000 });
     assert_eq!(
         course.order(Order::Thaw { until_boot_ms: 1_200 }, 1_200),
@@ -76,7 +76,7 @@ fn a_renewal_alone_does_not_thaw_and_a_lapsed_one_is_refused() {
 }
 
 #[test]
-fn a_freeze_ends_after_freeze_max_in_a_kill() {
+fn workload_is_killed_after_freeze_max() {
     let mut course = course(DeadlinePolicy::Freeze);
     course.tick(1_000);
     assert_eq!(course.next_wake(), Some(1_500));
@@ -88,7 +88,7 @@ fn a_freeze_ends_after_freeze_max_in_a_kill() {
 }
 
 #[test]
-fn a_stop_is_term_then_grace_then_kill_and_the_deadline_cuts_the_grace() {
+fn stop_escalates_to_kill_after_grace_or_at_the_deadline() {
     let mut in_time = course(DeadlinePolicy::Freeze);
     assert_eq!(
         in_time.order(Order::Stop { grace_ms: 200 }, 100),
@@ -106,17 +106,21 @@ fn a_stop_is_term_then_grace_then_kill_and_the_deadline_cuts_the_grace() {
 }
 
 #[test]
-fn a_second_stop_may_shorten_the_grace_only() {
+fn second_stop_only_shortens_the_grace_period() {
     let mut course = course(DeadlinePolicy::Freeze);
-    course.order(Order::Stop { grace_ms: 300 }, 0).expect("a stop is taken");
+    course
+        .order(Order::Stop { grace_ms: 300 }, 0)
+        .expect("stop is accepted");
     assert_eq!(course.order(Order::Stop { grace_ms: 900 }, 10), Ok(None));
     assert_eq!(course.next_wake(), Some(300));
-    course.order(Order::Stop { grace_ms: 50 }, 20).expect("a stop is taken");
+    course
+        .order(Order::Stop { grace_ms: 50 }, 20)
+        .expect("stop is accepted");
     assert_eq!(course.next_wake(), Some(70));
 }
 
 #[test]
-fn frozen_work_is_stopped_by_a_kill_because_a_stop_does_not_permit_it_to_run() {
+fn stopping_a_frozen_workload_kills_it() {
     let mut course = course(DeadlinePolicy::Freeze);
     course.tick(1_000);
     assert_eq!(
@@ -130,16 +134,16 @@ fn frozen_work_is_stopped_by_a_kill_because_a_stop_does_not_permit_it_to_run() {
     );
 }
 
-/// Seen in other systems: while the server was down, nobody ended what was over, and it was billed for hours.
+/// Otherwise an expired lease would keep running, and be billed, throughout a control plane outage.
 #[test]
-fn run_until_binds_under_every_policy() {
+fn expiry_applies_under_every_policy() {
     for policy in [DeadlinePolicy::Freeze, DeadlinePolicy::Stop, DeadlinePolicy::Keep] {
         let mut course = course(policy);
         let renewal = Order::Deadline {
             until_boot_ms: 9_000,
             run_until_boot_ms: Some(700),
         };
-        course.order(renewal, 100).expect("a renewal is taken");
+        course.order(renewal, 100).expect("renewal is accepted");
         assert_eq!(
             (course.tick(699), course.tick(700)),
             (None, Some(Act::Terminate)),
@@ -153,7 +157,7 @@ fn run_until_binds_under_every_policy() {
 }
 
 #[test]
-fn run_until_ends_frozen_work_at_once() {
+fn expiry_kills_a_frozen_workload_immediately() {
     let mut course = course(DeadlinePolicy::Freeze);
     course
         .order(
@@ -163,13 +167,13 @@ fn run_until_ends_frozen_work_at_once() {
             },
             0,
         )
-        .expect("a renewal is taken");
+        .expect("renewal is accepted");
     course.tick(1_000);
     assert_eq!((course.next_wake(), course.tick(1_200)), (Some(1_200), Some(Act::Kill)));
 }
 
 #[test]
-fn an_exit_sweeps_what_is_left_and_the_first_cause_stays() {
+fn exit_kills_remaining_processes_and_keeps_the_first_cause() {
     let mut exited = course(DeadlinePolicy::Freeze);
     assert_eq!(exited.main_ended(EndCause::Exited, 5), Some(Act::Kill));
     assert_eq!(exited.main_ended(EndCause::GuardLost, 6), None);
@@ -185,13 +189,13 @@ fn an_exit_sweeps_what_is_left_and_the_first_cause_stays() {
     let mut stopped = course(DeadlinePolicy::Freeze);
     stopped
         .order(Order::Stop { grace_ms: 300 }, 0)
-        .expect("a stop is taken");
+        .expect("stop is accepted");
     stopped.main_ended(EndCause::Exited, 10);
     assert_eq!(cause(&stopped), Some(EndCause::Stopped));
 }
 
 #[test]
-fn nothing_is_launched_under_a_deadline_that_has_passed() {
+fn launch_is_denied_after_the_deadline() {
     let mut spec = Spec::new("r", "root", vec!["true".into()], 1_000);
     assert!(Course::new(&spec).may_launch(999));
     assert!(!Course::new(&spec).may_launch(1_000));
@@ -202,7 +206,7 @@ fn nothing_is_launched_under_a_deadline_that_has_passed() {
 }
 
 #[test]
-fn a_freeze_that_does_not_take_hold_becomes_a_kill() {
+fn failed_freeze_escalates_to_kill() {
     let mut course = course(DeadlinePolicy::Freeze);
     course.tick(1_000);
     assert_eq!(course.freeze_failed(1_250), Some(Act::Kill));
