@@ -1,6 +1,6 @@
-//! Leases that the state has forgotten: it keeps the newest that have ended, the index and the event log keep the rest.
+//! Reads ended leases that were evicted from the state, from the index and the event log.
 //!
-//! The one rule: what was a lease's to see while it was in the state is its to see here, and to nobody else.
+//! An archived lease is visible to the same callers as it was while in the state.
 
 use std::sync::Arc;
 
@@ -23,17 +23,18 @@ use crate::backend::HistoryError;
 use crate::cluster::currency_of;
 use crate::problem::Failure;
 
-/// Events of one lease that are read at once.
+/// Page size for reading one lease's events.
 const PAGE_EVENTS: usize = 10_000;
 
-/// A lease that the state has forgotten.
+/// An ended lease that was evicted from the state.
 pub struct Archived {
     ended: EndedLease,
     requested: LeaseRequested,
     records: Vec<Arc<EventRecord>>,
 }
 
-/// Looks a lease up that the state does not have; `None` when there never was one, or when it is not the caller's to see.
+/// Looks up an archived lease. Returns `None` if it never existed, its events have expired, or the caller may not see
+/// it.
 pub async fn find(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<Archived>, Failure> {
     unless_expired(read(api, caller, lease).await)
 }
@@ -54,7 +55,7 @@ fn unless_expired(read: Result<Option<Archived>, HistoryError>) -> Result<Option
     }
 }
 
-/// Ended leases that the state has forgotten, newest end first, at most `limit`.
+/// Lists up to `limit` archived leases, most recently ended first.
 pub async fn list(
     api: &Api,
     caller: &Caller,
@@ -134,7 +135,7 @@ impl Archived {
         &self.records
     }
 
-    /// The lease as clients see it.
+    /// Returns the lease's API representation.
     pub fn view(&self, state: &Machine) -> LeaseView {
         let (ended, requested) = (&self.ended, &self.requested);
         let ownership = state.ownership(&Entity::Lease(ended.lease));
@@ -195,7 +196,7 @@ impl Archived {
         crate::array::view::with_totals(state, &fields, ended.ended_at, view)
     }
 
-    /// The version of the prices that it was requested under.
+    /// Returns the tariff version under which the lease was requested.
     pub fn tariff(&self) -> u32 {
         self.requested.tariff
     }
@@ -232,7 +233,7 @@ impl Archived {
     }
 }
 
-/// A line as clients see it.
+/// Converts a charge to its API representation.
 pub fn charged_line(line: &ChargeLine, charged_at: Option<Cursor>) -> BillLine {
     BillLine {
         meter: line.meter.clone(),

@@ -167,7 +167,8 @@ impl<'a> Search<'a> {
         Ok(LogPage { entries, next })
     }
 
-    /// The events after a position and up to the end of an entry, without routine ones that nobody asked for.
+    /// Reads the events from `after` through the log entry `through`. Omits routine events unless the filter names
+    /// them.
     async fn window(&self, mut after: Cursor, through: u64) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
         let mut records = Vec::new();
         while after.index <= through
@@ -179,7 +180,7 @@ impl<'a> Search<'a> {
         Ok(records)
     }
 
-    /// What is shown of the events of one log entry, oldest first.
+    /// Selects the events to show for one log entry, oldest first.
     async fn select(&mut self, events: &[Arc<EventRecord>]) -> Result<Vec<LogEntry>, HistoryError> {
         let (state, session) = (self.state, session(events));
         let actor = actor(state, events, session);

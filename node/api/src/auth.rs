@@ -1,7 +1,6 @@
-//! Who asks, and what that lets them ask.
+//! Authentication and authorization: the token middleware, and the scope of each caller's reads.
 //!
-//! Owns the layer in front of every endpoint that needs a token, and the scope that reads are cut down to. The one rule: a text is only
-//! told more than "not valid" when the secret that it shows is right, and no text repeats any part of a secret.
+//! An error explains why a token is invalid only if its secret is correct, and never echoes any part of a secret.
 
 pub(crate) mod cookie;
 #[doc(hidden)]
@@ -31,37 +30,37 @@ use crate::problem::Failure;
 use crate::unauthenticated::Stranger;
 use crate::{Api, worker};
 
-/// Whose token an endpoint takes.
+/// The tokens that an endpoint accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
-    /// No token: health, the document, and joining, which shows a token of its own.
+    /// No token: health probes, the OpenAPI document, and joins, which carry a join token in the body.
     Nothing,
     /// Any valid token but a metrics token.
     AnyToken,
-    /// A token that may read: all but a subscriber's.
+    /// Any token except subscriber and metrics tokens.
     Reads,
-    /// A tenant's or an operator's, or a member's where the route is open to members.
+    /// Tenant and operator tokens, and member tokens on routes that are open to members.
     Leases,
-    /// All but a reader's: it may change what the cluster remembers of who reads its events.
+    /// Tokens that may change subscriptions: all except read-only, member and metrics tokens.
     Subscribes,
-    /// An operator's.
+    /// Operator tokens only.
     Operator,
-    /// For `/metrics`: a metrics token, an operator's, or a reader's or subscriber's that is bound to no tenant.
+    /// For `/metrics`: metrics and operator tokens, and read-only or subscriber tokens that are not bound to a tenant.
     Everything,
-    /// The same, but no metrics token.
+    /// Like `Everything`, but without metrics tokens.
     Fleet,
 }
 
-/// The bearer of a valid token.
+/// An authenticated caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// The token's public part.
+    /// The token's public ID.
     pub token: TokenId,
-    /// What it allows.
+    /// The token's role.
     pub role: Role,
-    /// The tenant that it is bound to.
+    /// The tenant that the token is bound to.
     pub tenant: Option<TenantId>,
-    /// The project that its leases belong to.
+    /// The project for leases created with the token.
     pub project: Option<ProjectId>,
 }
 
@@ -75,7 +74,7 @@ impl Caller {
         }
     }
 
-    /// The bearer, as a command names it.
+    /// Returns the principal recorded in the caller's commands.
     pub fn principal(&self) -> Principal {
         Principal::Bearer {
             token: self.token,
@@ -84,19 +83,19 @@ impl Caller {
         }
     }
 
-    /// Whether the bearer sees every tenant.
+    /// Whether the caller may see every tenant.
     pub fn sees_all(&self) -> bool {
         self.role == Role::Operator || (self.tenant.is_none() && matches!(self.role, Role::Subscriber | Role::ReadOnly))
     }
 
-    /// Whether the bearer sees what belongs to `tenant`.
+    /// Whether the caller may see all of `tenant`'s resources.
     ///
     /// False for a member, who sees only a part of the tenant.
     pub fn sees(&self, tenant: &TenantId) -> bool {
         !self.is_member() && self.sees_common(tenant)
     }
 
-    /// The lease, unless it is not there or not the bearer's to see; the two look the same.
+    /// Looks up a lease. One that the caller may not see is indistinguishable from one that does not exist.
     pub fn lease<'a>(&self, state: &'a Machine, text: &str) -> Result<&'a Lease, Failure> {
         let lease = text.parse()?;
         state
@@ -146,14 +145,14 @@ impl FromRequestParts<Api> for Caller {
     }
 }
 
-/// Lets a request through when its token satisfies what the endpoint needs, and its tenant is within its limits.
+/// Middleware that enforces an endpoint's token policy and the tenant's request limits.
 pub async fn require(
     State((api, needs)): State<(Api, Needs)>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
     let mut party = match request.uri().path() {
-        // It returns at once, so no other client can use its allowance up.
+        // Liveness checks return immediately, so they can bypass the allowance that anonymous clients could exhaust.
         "/healthz" => Party::Operator,
         "/readyz" => Party::Probe,
         _ => Party::Anonymous,
@@ -179,7 +178,7 @@ pub async fn require(
     Ok(next.run(request).await)
 }
 
-/// The token that a request shows.
+/// Parses the bearer token in the `Authorization` header.
 pub fn shown(headers: &HeaderMap) -> Result<Bearer, Failure> {
     let value = headers.get(AUTHORIZATION).ok_or_else(missing)?;
     let text = value.to_str().ok().and_then(|text| {
@@ -206,24 +205,24 @@ pub(crate) fn token_time(api: &Api) -> Timestamp {
     time.filter(|time| wall.since(*time).0 > JUMP_MS_MAX).unwrap_or(wall)
 }
 
-/// Finds who the token speaks for.
+/// Authenticates a bearer token.
 pub(crate) async fn identify(api: &Api, bearer: &Bearer) -> Result<Caller, Failure> {
     let now = token_time(api);
     judge(&*state_with(api, bearer.id).await, bearer, now)
 }
 
-/// A token that this replica does not know yet is looked up again in fresh state, so that a token works on every node as soon as
-/// the answer that made it was given.
+/// Returns the state to verify a token against. An unknown token triggers a linearizable read, so that a new token
+/// works on every node as soon as its creation is acknowledged.
 async fn state_with(api: &Api, token: TokenId) -> Arc<Machine> {
     let parts = api.parts();
     if !parts.committed.state().access_tokens.contains_key(&token) {
-        // Without a leader, this replica's state is the best there is.
+        // Without a leader, fall back to the local state.
         let _ = tokio::time::timeout(parts.limits.propose_timeout, parts.linearize.linearize()).await;
     }
     parts.committed.state()
 }
 
-/// Judges a token against a state. An unknown token takes as long as a wrong secret and is told the same.
+/// Verifies a token. An unknown ID and a wrong secret take the same time and return the same error.
 pub fn judge(state: &Machine, bearer: &Bearer, now: Timestamp) -> Result<Caller, Failure> {
     let refuse = |code: &str, detail: String| Err(Failure::new(StatusCode::UNAUTHORIZED, code, detail));
     let access: Option<&Access> = state.access_tokens.get(&bearer.id).map(AsRef::as_ref);
@@ -253,7 +252,8 @@ pub fn judge(state: &Machine, bearer: &Bearer, now: Timestamp) -> Result<Caller,
     Ok(Caller::of(access))
 }
 
-/// How long a bearer's token still holds; `None` when it was revoked, has expired, or allows something else by now.
+/// Returns how long the caller's token remains valid, or `None` if it was revoked, has expired, or has a different role
+/// or tenant now.
 pub fn holds_for(state: &Machine, caller: &Caller, now: Timestamp) -> Option<Duration> {
     let access = state.access_tokens.get(&caller.token)?;
     if access.revoked || access.token.role != caller.role || access.token.tenant != caller.tenant {

@@ -1,7 +1,7 @@
-//! What the HTTP interface needs from the rest of the node.
+//! The traits through which the HTTP API uses the rest of the node: committed state and events, leadership, workload
+//! logs, node admission and metrics.
 //!
-//! Owns the traits that `boot.rs` connects: committed state and events, leadership, logs of work, admission of nodes, and further
-//! metrics. The one rule: whatever is asked here answers from this node alone; going to another node is the interface's own business.
+//! State, events and logs are read locally. Forwarding a request to another node is up to the API.
 
 use std::io;
 use std::ops::Range;
@@ -32,25 +32,25 @@ pub use holdfast_client::job_backend::{Archive, FromNodes, JobError, JobFuture, 
 
 /// Committed state and history of this replica.
 pub trait Committed: Send + Sync + 'static {
-    /// The newest applied state; cheap.
+    /// Returns the latest applied state. Cheap to call.
     fn state(&self) -> Arc<State>;
 
     /// Waits until an entry after `index` has been applied here.
     fn advanced(&self, index: u64) -> BoxFuture<'_, ()>;
 
-    /// Events strictly after a position, in log order, at most `limit`. An empty answer says that there are none yet.
+    /// Returns up to `limit` events strictly after a position, in log order. Empty if there are none yet.
     fn events(&self, after: Cursor, limit: usize) -> BoxFuture<'_, Result<Vec<Arc<EventRecord>>, HistoryError>>;
 
-    /// Events strictly after a position as they lie on disk, about `bytes` of them, for whoever is far behind. `None` where they are in
-    /// memory or the log ends; the default knows them in no such form.
+    /// Returns about `bytes` of undecoded events strictly after a position, for readers that are catching up. Returns
+    /// `None` if the events are in memory, at the end of the log, and by default.
     fn raw_events(&self, _after: Cursor, _bytes: usize) -> BoxFuture<'_, Result<Option<Vec<RawEvent>>, HistoryError>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// The last position whose events are gone from here.
+    /// Returns the position through which this replica has deleted its events.
     fn floor(&self) -> Cursor;
 
-    /// The position up to which telemetry may be missing among the other events. Ask after reading them.
+    /// Returns the position through which telemetry events may have expired. Call it after reading the events.
     fn telemetry_floor(&self) -> Cursor {
         Cursor::default()
     }
@@ -58,7 +58,7 @@ pub trait Committed: Send + Sync + 'static {
     /// Waits until there may be an event after the position.
     fn grown(&self, after: Cursor) -> BoxFuture<'_, ()>;
 
-    /// Events of one lease strictly after a position; the default reads through all events of its time.
+    /// Returns one lease's events strictly after a position. The default scans all events since the lease's creation.
     fn lease_events(
         &self,
         lease: LeaseId,
@@ -85,7 +85,7 @@ pub trait Committed: Send + Sync + 'static {
         })
     }
 
-    /// Leases that have ended and that the state may have forgotten, newest end first. The default remembers none.
+    /// Lists ended leases, including archived ones, most recently ended first. Empty by default.
     fn ended(
         &self,
         _tenant: Option<TenantId>,
@@ -95,59 +95,61 @@ pub trait Committed: Send + Sync + 'static {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// A lease that has ended and that the state may have forgotten. The default remembers none.
+    /// Looks up an ended lease, which may be archived. `None` by default.
     fn ended_lease(&self, _lease: LeaseId) -> BoxFuture<'_, Result<Option<EndedLease>, HistoryError>> {
         Box::pin(async { Ok(None) })
     }
 }
 
-/// Events read at once when a history is searched.
+/// Batch size for scanning the event log.
 const SCAN_EVENTS: usize = 1_024;
 
 /// Why events cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// They are older than what is kept here.
-    #[error("events up to {through} are no longer kept; read on after it")]
+    /// Retention has deleted the events.
+    #[error("events up to {through} have been compacted; resume after that position")]
     Compacted {
-        /// The last position that is gone: the first one left is strictly after it.
+        /// The last deleted position.
         through: Cursor,
     },
-    /// A snapshot took this replica over them.
-    #[error("this node was behind and stepped over the events up to {through}; ask another node, or read on after it")]
+    /// This replica skipped the events by installing a snapshot.
+    #[error(
+        "this node skipped events up to {through} by installing a snapshot; try another node, or resume after that position"
+    )]
     Reset {
-        /// The last position that was stepped over.
+        /// The last skipped position.
         through: Cursor,
     },
     /// The event log could not be read.
     #[error("cannot read the event log: {reason}")]
     Failed {
-        /// What the log said.
+        /// The underlying error.
         reason: String,
     },
 }
 
-/// What this replica knows of the leadership.
+/// This replica's view of the Raft leadership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// Who leads.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// In which term.
+    /// The current term.
     pub term: u64,
-    /// Milliseconds since this node last heard the leader, or on the leader itself since a quorum last answered it; absent
-    /// when neither has happened since the start.
+    /// Milliseconds since the last contact with the leader or, on the leader, with a quorum. `None` if there has been
+    /// none since startup.
     pub heard_ms_ago: Option<u64>,
 }
 
-/// Tells who leads, and what time it is in the cluster.
+/// Reports the Raft leadership and cluster time.
 pub trait Standing: Send + Sync + 'static {
-    /// The leadership now.
+    /// Returns the current leadership.
     fn leadership(&self) -> Leadership;
 
-    /// The cluster's time, as this replica believes it: between two entries it goes on.
+    /// Returns this replica's estimate of cluster time, which also advances between log entries.
     fn time(&self) -> Timestamp;
 
-    /// The same, once a leader has set it since the daemon started.
+    /// Like `time`, but `None` until a leader has set the time since the daemon started.
     fn live_time(&self) -> Option<Timestamp> {
         Some(self.time())
     }
@@ -181,36 +183,36 @@ impl Standing for Replica<TokioRuntime, Adapter<TokioRuntime>> {
     }
 }
 
-/// Which part of a log is asked for.
+/// A read of a workload's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogRequest {
     /// The lease.
     pub lease: LeaseId,
-    /// The placement; its attempts write one log.
+    /// The placement's epoch. All of its attempts share one log.
     pub epoch: Epoch,
-    /// Bytes of the log that are known already.
+    /// Byte offset to read from.
     pub after: u64,
-    /// Most bytes to give.
+    /// Maximum number of bytes to return.
     pub bytes_max: usize,
-    /// Wait a moment for more when there is nothing yet and the work runs.
+    /// Whether to wait briefly for new output if the workload is running.
     pub wait: bool,
 }
 
 /// A part of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogChunk {
-    /// Position of the first byte; beyond what was asked for when older bytes were rotated away.
+    /// Offset of the first byte. Greater than requested if log rotation has deleted older output.
     pub from: u64,
-    /// What the work wrote, both streams in the order that they arrived.
+    /// Standard output and standard error, interleaved in arrival order.
     pub bytes: Bytes,
-    /// The work does not run, and nothing is behind these bytes.
+    /// Whether the workload has stopped and no output follows.
     pub ended: bool,
 }
 
 /// Why a log cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The lease has not written on this node.
+    /// The lease has no log on this node.
     #[error("no logs for {lease} on this node")]
     Absent {
         /// The lease.
@@ -221,13 +223,13 @@ pub enum LogError {
     Read {
         /// The lease.
         lease: LeaseId,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// What the work of leases wrote on this node.
+/// The workload logs stored on this node.
 pub trait Logs: Send + Sync + 'static {
     /// Reads a part of a log.
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>>;
@@ -238,59 +240,59 @@ pub trait Logs: Send + Sync + 'static {
         Err(LogError::Read { lease, source })
     }
 
-    /// The same for this node's copies of a drained node's logs. By default there are none.
+    /// Returns this node's copies of a drained node's logs. `None` by default.
     #[doc(hidden)]
     fn copied_from(&self, _origin: NodeId) -> Option<Arc<dyn Logs>> {
         None
     }
 
-    /// The same for one stream of the workloads that record them separately. By default there is none.
+    /// Returns the logs of one output stream, for workloads that record them separately. `None` by default.
     #[doc(hidden)]
     fn of_stream(&self, _stream: Stream) -> Option<Arc<dyn Logs>> {
         None
     }
 }
 
-/// Why a machine was not admitted.
+/// Why a join request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmitError {
-    /// The request is not one.
+    /// The request is malformed.
     #[error("{reason}")]
     Malformed {
-        /// What is wrong with it.
+        /// The validation error.
         reason: String,
     },
-    /// The log refused it.
+    /// The state machine rejected the request.
     #[error("{rejection}")]
     Refused {
-        /// Why.
+        /// The reason.
         rejection: Rejection,
-        /// Log index of the refusal.
+        /// Log index of the rejected command.
         index: u64,
     },
-    /// This node does not hold the authority's key.
+    /// This node does not have the CA key.
     #[error("this node cannot sign certificates; join through a voter")]
     NotHere,
-    /// It may or may not have been admitted.
+    /// The node may or may not have been admitted.
     #[error("{reason}")]
     Unknown {
-        /// What stood in the way.
+        /// Why the outcome is unknown.
         reason: String,
     },
 }
 
-/// Admits machines that show a join token.
+/// Admits nodes that present a join token.
 pub trait Admit: Send + Sync + 'static {
     /// Proposes the admission and signs the certificate.
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>>;
 }
 
-/// Derives what webhooks are signed with from the key of the cluster's authority.
+/// Derives webhook signing secrets from the cluster CA's key.
 pub trait Signing: Send + Sync + 'static {
-    /// The secret of the webhook with this salt; `None` where the key is not held.
+    /// Derives the secret for a webhook's salt. `None` if this node does not have the CA key.
     fn secret(&self, salt: &Digest) -> Option<SigningSecret>;
 
-    /// Signs a statement with the cluster CA's key; `None` where that is not held.
+    /// Signs a statement with the CA key. `None` if this node does not have it.
     #[doc(hidden)]
     fn sign(&self, _statement: &str) -> Option<Vec<u8>> {
         None
@@ -299,13 +301,13 @@ pub trait Signing: Send + Sync + 'static {
 
 /// Adds series to `/metrics`.
 pub trait MetricSource: Send + Sync + 'static {
-    /// Writes whole families in the OpenMetrics text form, without the end mark.
+    /// Writes complete metric families in OpenMetrics text format, without `# EOF`.
     fn write(&self, out: &mut String);
 }
 
-/// What this node's memory of the cluster takes on its disk. May block; called off the async threads.
+/// Measures the disk usage of this node's cluster data. May block, so it is called on a blocking thread.
 pub trait Footprint: Send + Sync + 'static {
-    /// Bytes by part, and what is left on the disk.
+    /// Returns the bytes used by each component, and the free space.
     fn measure(&self) -> Disk;
 }
 

@@ -1,7 +1,7 @@
-//! `/v1/cluster/backup`: the whole state of one entry, as it is written into a backup.
+//! `/v1/cluster/backup`: a backup of the state at one log index.
 //!
-//! The state is captured when the read is confirmed and sent piece by piece, so a large one takes no second copy. The
-//! one rule: a transfer that breaks off lacks the seal at the end, so nobody can take it for a whole backup.
+//! The state is captured once the read is confirmed, and streamed in chunks to avoid a second copy. An interrupted
+//! download lacks the trailer, so it cannot be mistaken for a complete backup.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -19,10 +19,10 @@ use crate::backend::MetricSource;
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Pieces that wait for a slow client.
+/// Chunks buffered for a slow client.
 const QUEUE: usize = 16;
 
-/// Why a backup was not sent to its end.
+/// Why a backup download was aborted.
 #[derive(Debug, thiserror::Error)]
 enum SendError {
     #[error(transparent)]
@@ -80,7 +80,7 @@ pub async fn backup(reading: Reading) -> Result<Response, Failure> {
             sender.blocking_send(Ok(piece)).map_err(|_| SendError::Gone)
         });
         if let Err(SendError::Backup(error)) = sent {
-            // The client may be gone too; then nobody is told.
+            // Fails only if the client has disconnected.
             let _ = sender.blocking_send(Err(io::Error::other(error)));
         }
     });

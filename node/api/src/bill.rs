@@ -1,6 +1,7 @@
-//! `/v1/leases/{lease}/bill`: what a lease has cost, line by line.
+//! `/v1/leases/{lease}/bill`: a lease's itemized bill.
 //!
-//! Its lines come from the state while that has the lease, and then from the ledger. Events serve until the ledger is complete.
+//! Lines come from the state, or from the ledger once the lease is archived. Until the ledger is complete, archived
+//! bills are rebuilt from events.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ use crate::read::{Reading, off_runtime};
 use crate::report::{sum, unreadable};
 use crate::{Api, archive, array};
 
-/// How much of the bill to tell.
+/// Query parameters for a bill.
 #[derive(Debug, Default, Deserialize)]
 pub struct BillQuery {
     #[serde(default)]
@@ -201,14 +202,14 @@ fn late_lines(lease: LeaseId, epoch: Epoch, records: &[Record]) -> Vec<ChargeLin
     lines.collect()
 }
 
-/// Tells the lines of one lease apart.
+/// Identifies a line within a lease's bill.
 type Key = (Cursor, Timestamp);
 
 fn key(line: &ChargeLine) -> Key {
     (line.opened_at, line.until)
 }
 
-/// Gives the lines that lack one the position of the event that charged them.
+/// Fills in each line's missing `charged_at`.
 fn locate(bill: &mut Bill, charged: &BTreeMap<Key, Cursor>) {
     for line in bill.lines.iter_mut().filter(|line| line.charged_at.is_none()) {
         line.charged_at = charged.get(&(line.opened_at, Timestamp(line.until_ms))).copied();
@@ -225,7 +226,7 @@ async fn charges(api: &Api, lease: LeaseId) -> Result<BTreeMap<Key, Cursor>, His
     Ok(charged.collect())
 }
 
-/// A running stretch, and what the machine would charge for it now.
+/// Describes the open billing interval and its cost so far.
 fn running(stretch: &Stretch, so_far_micros: u64) -> OpenStretch {
     OpenStretch {
         from_ms: stretch.from.0,

@@ -1,6 +1,6 @@
-//! Reading what a request carries: a JSON body, and the request id.
+//! Extractors for JSON request bodies and the request ID.
 //!
-//! The one rule: a text that cannot be read is answered with what is wrong where, and never with a repetition of the text.
+//! Parse errors give the location and cause but never echo values, which may be secrets.
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
@@ -19,7 +19,7 @@ use crate::problem::Failure;
 
 /// Largest invalid body that is examined as a tree, which takes many times its size.
 const TREE_BYTES_MAX: usize = 1 << 20;
-/// Most members that are tried for the one at fault; each try parses the body.
+/// Maximum number of object members to search for the invalid one. Each attempt parses the body again.
 const MEMBERS_MAX: usize = 16;
 
 /// A JSON body. An empty one counts as `{}`.
@@ -132,7 +132,7 @@ fn unreadable(api: &Api, rejection: &BytesRejection) -> Failure {
     Failure::bad_request("request body is truncated")
 }
 
-/// What serde says, without the values that it met: those may be secrets.
+/// Returns serde's message without input values, which may be secrets.
 fn plain(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let text = text.split(" at line ").next().unwrap_or_default();
@@ -146,7 +146,7 @@ fn plain(error: &serde_json::Error) -> String {
     }
 }
 
-/// The id of the request: the client's, or one that is drawn here and returned.
+/// The request ID: the client's, or a generated one that is returned in the response.
 pub struct Named(pub RequestId);
 
 impl FromRequestParts<Api> for Named {

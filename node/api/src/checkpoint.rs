@@ -59,7 +59,7 @@ fn view(state: &Machine, checkpoint: &ShardedCheckpoint) -> CheckpointView {
     }
 }
 
-/// When the running workload started. A new spot price begins another metered interval, but saves no work.
+/// When the running workload started. A spot price change opens a new billing interval but takes no checkpoint.
 fn running_since(lease: &Lease) -> Option<Timestamp> {
     let open = lease.meter.open?;
     let lines = lease.meter.lines.iter().filter(|line| line.epoch == open.epoch);
@@ -72,7 +72,7 @@ fn running_since(lease: &Lease) -> Option<Timestamp> {
 /// Whether the restart that may last until `quiet_until` has held up checkpoints for too long.
 fn is_stalled(quiet_until: Timestamp, saved: Option<Timestamp>, now: Timestamp) -> bool {
     let announced = Timestamp(quiet_until.0.saturating_sub(NODE_QUIET_MS_MAX));
-    // A node that stays up during a voter's restart also takes a quiet time, and may still commit.
+    // A node that stays up during a voter's restart also gets a restart grace period, and may still commit.
     saved <= Some(announced) && now.0 >= announced.0 + RESTART_WARNING_MS
 }
 
@@ -251,7 +251,7 @@ pub(crate) async fn delete(
     )
 }
 
-/// Lists running and recent checkpoint transfers, from the memory of the nodes that answer.
+/// Lists running and recent checkpoint transfers, from the memory of reachable nodes.
 #[utoipa::path(get, path = "/v1/transfers", tag = "leases", operation_id = "list_transfers",
     responses((status = 200, description = "Transfers", body = TransferList)))]
 pub(crate) async fn transfers(State(api): State<Api>, caller: Caller) -> Json<TransferList> {

@@ -114,7 +114,7 @@ fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
     Some(ClusterWarning {
         code: "launches-failing".to_owned(),
         message: format!(
-            "launches keep failing on {nodes}; run `holdfast doctor` there, and `holdfast uncordon` after the repair"
+            "launches keep failing on {nodes}; run `holdfast doctor` there, and `holdfast node uncordon` after the repair"
         ),
     })
 }
@@ -199,7 +199,7 @@ fn running_voters(state: &Machine) -> Vec<&str> {
     running.map(|node| node.spec.label.as_str()).collect()
 }
 
-/// The cluster as clients see it. Who leads and what the disk holds is of now: the log does not say.
+/// Returns the cluster's API representation. Leadership and disk usage are not in the log, so they are always current.
 pub async fn view(api: &Api, state: &Machine) -> ClusterView {
     let leadership = api.parts().standing.leadership();
     let footprint = api.parts().footprint.clone();

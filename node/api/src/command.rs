@@ -1,7 +1,7 @@
-//! From a request to the log: builds the envelope, proposes it, and tells the outcome.
+//! Proposes API requests as Raft commands and maps their outcomes to responses.
 //!
-//! The one rule: only a rejection is told as a refusal. A proposal that takes too long is `outcome-unknown`, with the request id that
-//! makes a retry safe.
+//! A proposal that times out may still commit, so it is never reported as rejected. It returns `outcome-unknown`, with
+//! the request ID that makes a retry safe.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -29,11 +29,11 @@ use crate::problem::Failure;
 /// A command that took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Done {
-    /// The request.
+    /// The request ID.
     pub request: RequestId,
     /// Log index of its entry.
     pub index: u64,
-    /// What it was decided into.
+    /// The events that the command produced.
     pub events: Vec<Event>,
 }
 
@@ -47,7 +47,7 @@ pub async fn issue(api: &Api, caller: &Caller, request: RequestId, command: Comm
     propose(api, request, envelope).await
 }
 
-/// Refuses what the log would refuse now. Nothing is proposed.
+/// Validates a command against `state` without proposing it.
 pub fn rehearse(api: &Api, caller: &Caller, state: &State, command: Command) -> Result<(), Failure> {
     simulate(api, caller, state, command).map(drop)
 }
@@ -69,15 +69,15 @@ async fn propose(api: &Api, request: RequestId, envelope: Envelope) -> Result<Do
     }
 }
 
-/// Proposes a command of which a second copy changes nothing, without its request id: one that is said all day would push the ids of
-/// others out of the cluster's memory.
+/// Proposes an idempotent command without its request ID. Frequent commands would otherwise evict other IDs from the
+/// deduplication table.
 pub async fn issue_again(api: &Api, caller: &Caller, request: RequestId, command: Command) -> Result<Done, Failure> {
     let envelope = envelope(api, caller, None, command)?;
     propose(api, request, envelope).await
 }
 
-/// Proposes several that are ready together; the ends are in the same order. `bytes` is about what they take, `events` says whether
-/// anybody asks what was decided.
+/// Proposes a batch of commands and returns their results in order. `bytes` is the batch's approximate size, and
+/// `events` is whether the caller needs the resulting events.
 pub async fn issue_many(
     api: &Api,
     caller: &Caller,
@@ -106,7 +106,7 @@ pub async fn issue_many(
             )));
             continue;
         }
-        // A tenant that chose its token's id could pass for a node, or for a forgotten token, in the audit log.
+        // A tenant that chose its token's ID could impersonate a node or a deleted token in the audit log.
         if matches!(command.split().0, Command::Set { setting } if creates_token(setting)) {
             ends.push(Err(Failure::bad_request("a tenant's token must be created over HTTP")));
             continue;
@@ -151,7 +151,7 @@ fn without_colleagues(api: &Api, caller: &Caller, mut done: Done) -> Done {
 /// Why an outcome is unknown when the propose timeout has passed.
 const LATE: &str = "timed out waiting for it to be applied";
 
-/// What is proposed, when the caller may issue it.
+/// Builds a command's envelope after checking permissions, queue limits and the cluster version.
 fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Command) -> Result<Envelope, Failure> {
     let envelope = Envelope {
         stamp: Timestamp(0),
@@ -168,7 +168,7 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
         let principal = caller.token.0;
         api.admit_lease(&caller.party(), &RequestName { id, principal }, &envelope.command)?;
     }
-    // A replica of a build that does not know the command would have to stop at it.
+    // An older replica would halt at a command that it does not know.
     let (needed, present) = (envelope.command.level(), api.parts().committed.state().cluster.level);
     if needed > present {
         let detail =
@@ -187,12 +187,12 @@ fn ended(request: RequestId, outcome: Outcome) -> Result<Done, Failure> {
 }
 
 impl Done {
-    /// Answers with the index alone.
+    /// Builds a response that contains only the log index.
     pub fn applied(&self) -> Response {
         self.answer(StatusCode::OK, &Applied { index: self.index })
     }
 
-    /// Answers with `body`.
+    /// Builds a response with `body`, and the log index and request ID as headers.
     pub fn answer(&self, status: StatusCode, body: &impl Serialize) -> Response {
         let headers = [(INDEX, self.index.to_string()), (REQUEST_ID, self.request.to_string())];
         (status, headers, Json(body)).into_response()

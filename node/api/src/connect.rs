@@ -127,7 +127,8 @@ pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::
     }
     tokio::spawn(async move {
         if let (Ok(client), Ok(mut peer)) = tokio::join!(client, peer.upgrade()) {
-            // The workload's node gets time to tell the client why, but may be cut off and not know of the revocation.
+            // Give the workload's node time to send the reason. It may be partitioned and miss the revocation, so close
+            // anyway.
             let revoked = async {
                 revocation::ended(&api, &caller, &subject).await;
                 tokio::time::sleep(2 * revocation::CHECK_EVERY).await;

@@ -1,14 +1,14 @@
-//! Webhooks: the cluster posts events to receivers that keep no position of their own.
+//! Webhook delivery.
 //!
-//! A webhook is a durable subscription with a URL. The node that leads delivers ([`crate::dispatcher`]), one event after the other in the order of
-//! the log; [`lifecycle`] decides what is next, without IO; [`outlet`] posts, within what [`egress`] allows; [`sign`] proves to the receiver who
-//! posts. Another leader goes on where the log says that delivery is, so a receiver is told every event at least once, under an id that never
-//! changes. The one rule: what a receiver does, or leaves undone, costs one connection and holds up nobody else's events.
+//! A webhook is a durable subscription with a URL. The leader's [`crate::dispatcher`] posts events one at a time, in
+//! log order. [`lifecycle`] chooses the next step without IO, [`outlet`] posts subject to the [`egress`] policy, and
+//! [`sign`] signs each request. A new leader resumes from the committed position, so delivery is at least once, with
+//! stable event IDs. A slow or failing receiver ties up one connection and delays no other webhook.
 //!
 //! # Secrets
-//! The signing secret is derived from the key of the cluster's authority, which voters hold, and a salt that the log holds. It is shown
-//! once, when the webhook is made; the log has its digest. After a restore under a new authority the digest does not match any more:
-//! nothing is posted, and the webhook says so.
+//! The signing secret is derived from the CA key, which voters hold, and a salt in the log. It is shown once, at
+//! creation, and the log stores only its digest. After a restore with a new CA the digest no longer matches: delivery
+//! stops, and the webhook's status reports why.
 
 pub(crate) mod advice;
 pub(crate) mod fragment;

@@ -1,8 +1,8 @@
-//! Delivers webhooks while this node leads: a task for each, which carries out what its [`Course`] says.
+//! Delivers webhooks while this node is the leader, with one task and one [`Course`] per webhook.
 //!
-//! The leader delivers, because exactly one node believes to lead for long; where two do for a moment, a receiver is told some events twice
-//! under the same ids. One that cannot reach the log any more posts for a second at most, because it waits for the log to take how far it is.
-//! The one rule: whose token made a webhook, and whose it is, is judged again for every event, as for a stream that is open.
+//! If two nodes briefly both act as leader, a receiver gets duplicates with the same IDs. A partitioned leader stops
+//! within a second, because it blocks on committing its position. As on a stream, the creating token and the owner's
+//! permissions are rechecked for every event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,23 +30,23 @@ use crate::event::filter::Filter;
 use crate::source::before;
 use crate::{Api, Parts};
 
-/// Events looked at together.
+/// Events scanned per batch.
 const PAGE: usize = 128;
-/// Wait after the log has grown, so that what comes together is looked at together.
+/// Delay after the log grows, to batch events that arrive close together.
 const GATHER: Duration = Duration::from_millis(100);
-/// Wait before something that failed here is tried again.
+/// Delay before retrying after a local failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Why nothing of a webhook is posted, whatever its receiver does.
+/// Why a webhook's delivery is blocked, regardless of its receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hindrance {
-    /// The token that made it was revoked or has expired.
+    /// The token that created it was revoked or has expired.
     TokenEnded,
-    /// Its secret was derived from the key of another authority, before a restore.
+    /// Its secret was derived from a CA key that a restore has replaced.
     SecretLost,
 }
 
-/// Finds what hinders a webhook.
+/// Returns why a webhook is blocked, if it is.
 pub fn hindrance(parts: &Parts, state: &State, hook: &Hooked) -> Option<Hindrance> {
     if !token_holds(state, hook, parts.standing.time()) {
         return Some(Hindrance::TokenEnded);
@@ -62,7 +62,7 @@ fn token_holds(state: &State, hook: &Hooked, now: Timestamp) -> bool {
     access.is_some_and(|access| !access.revoked && access.token.expires.is_none_or(|expires| expires > now))
 }
 
-/// Delivers from now on, whenever the interface's node leads.
+/// Starts the dispatcher, which is active whenever this node is the leader.
 pub fn start(api: &Api) {
     tokio::spawn(keep_delivering(api.clone()));
 }
@@ -84,7 +84,7 @@ async fn keep_delivering(api: Api) {
             at_work.entry(key.clone()).or_insert_with(begin);
         }
         let applied = state.applied.index;
-        // Who leads may change without an entry, which matters only if there are webhooks.
+        // Leadership can change without a log entry, so poll for it if there are webhooks.
         let pause = if state.webhooks.is_empty() {
             Duration::MAX
         } else {
@@ -100,13 +100,13 @@ fn leads(parts: &Parts) -> bool {
     parts.standing.leadership().leader == Some(parts.node)
 }
 
-/// Delivers one webhook until it is removed, or this node leads no more.
+/// Delivers one webhook until it is deleted or this node loses leadership.
 async fn deliver(api: Api, key: SubscriptionKey, salt: Digest) {
     let parts = api.parts();
     let secret = loop {
         match parts.signing.secret(&salt) {
             Some(secret) => break secret,
-            // A new voter is given the authority's key in a moment.
+            // A new voter receives the CA key shortly.
             None => sleep(PAUSE).await,
         }
     };
@@ -125,7 +125,7 @@ async fn deliver(api: Api, key: SubscriptionKey, salt: Digest) {
         };
         let sound = round.secret.digest() == hook.secret && token_holds(&state, &hook, parts.standing.time());
         let applied = state.applied.index;
-        // What a post takes is not to keep an old state in memory.
+        // Do not pin an old state in memory during a slow request.
         drop(state);
         match sound {
             true => round.step(&logged, &hook, applied).await,
@@ -134,11 +134,11 @@ async fn deliver(api: Api, key: SubscriptionKey, salt: Digest) {
     }
 }
 
-/// One webhook in delivery.
+/// The delivery task for one webhook.
 struct Round<'a> {
     parts: &'a Parts,
     key: SubscriptionKey,
-    /// Made with the first event: it remembers leases that it has seen.
+    /// Created at the first event and reused, because it tracks the tenant's leases.
     filter: Option<Filter>,
     secret: SigningSecret,
     course: Course,
@@ -173,14 +173,14 @@ impl Round<'_> {
         }
     }
 
-    /// Looks at the next events for one that is for the receiver.
+    /// Scans the next batch for a matching event.
     async fn find(&mut self, after: Cursor, logged: &Subscribed, hook: &Hooked, now: Timestamp) {
         let records = match self.parts.committed.events(after, PAGE).await {
             Ok(records) => records,
             Err(error @ HistoryError::Compacted { through }) => {
                 return self.course.lost(through, error.to_string());
             }
-            // This node fetches them from others.
+            // This node is backfilling the events from its peers.
             Err(HistoryError::Reset { .. }) => return sleep(PAUSE).await,
             Err(error) => {
                 tracing::warn!(%error, "webhook delivery stalled; retrying");
@@ -201,14 +201,14 @@ impl Round<'_> {
             Some(record) => self.course.found(record.cursor),
             None => {
                 self.course.passed(last, logged, now);
-                // A long way is gone in pieces.
+                // Yield between batches of a long scan.
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Whether an event is for the receiver: one that its owner sees and it has asked for. Of what happens to itself it is told nothing but
-    /// a test, or each failure would make another event to fail with.
+    /// Whether an event is visible to the owner and matches the filter. Of a webhook's own events only tests are
+    /// delivered, or each failure would produce another event to deliver.
     fn wants(&mut self, state: &State, record: &EventRecord, logged: &Subscribed, hook: &Hooked) -> bool {
         if record.event.subscription() == Some(&self.key) {
             return matches!(record.event, Event::WebhookTested { .. });
@@ -220,7 +220,7 @@ impl Round<'_> {
         self.filter.get_or_insert_with(|| {
             let caller = Caller {
                 token: hook.token,
-                // The owner's rights, also where an operator has made it.
+                // Use the owner's permissions, even if an operator created the webhook.
                 role: Role::Subscriber,
                 tenant: self.key.tenant.clone(),
                 project: None,
@@ -247,7 +247,7 @@ impl Round<'_> {
         let record: &Arc<EventRecord> = found
             .first()
             .filter(|record| record.cursor == event)
-            .ok_or("the event is gone")?;
+            .ok_or("the event is no longer in the log")?;
         let cluster = self.parts.committed.state().cluster.id;
         let redacted = crate::event::redact::redacted(record, None);
         let record = redacted.as_ref().unwrap_or(record);

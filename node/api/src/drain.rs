@@ -1,6 +1,6 @@
-//! `/v1/nodes/{node}/drain`: empties a node, and tells how far that is.
+//! `/v1/nodes/{node}/drain`: starts a drain and reports its progress.
 //!
-//! The one rule: a node is called drained when the log has every lease's proof of its end there, and not before.
+//! A node counts as drained only once the log confirms that every lease has stopped on it.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;

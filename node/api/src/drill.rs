@@ -1,7 +1,6 @@
-//! `/v1/drills`: faults on purpose, where a node's operator allows them.
+//! `/v1/drills`: fault injection, on nodes where the operator has enabled it.
 //!
-//! Called by `holdfast chaos live`. The one rule: a drill names the leadership that it is meant for, so that one that comes late, or
-//! twice, hits nobody else.
+//! A drill names the Raft term that it targets, so a delayed or duplicate request cannot kill a later leader.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::auth::Caller;
 use crate::body::Posted;
 use crate::problem::Failure;
 
-/// Time for the answer to leave, in milliseconds.
+/// Time to send the response before the daemon is killed.
 const ANSWER_MS: u64 = 100;
 
 /// Kills this daemon if it is the leader in the given term. Its service manager must restart it.

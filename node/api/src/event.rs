@@ -1,8 +1,7 @@
-//! `/v1/events`: everything that happened, in log order, from any node.
+//! `/v1/events`: the event log as server-sent events, NDJSON or pages, served by any node without a leader.
 //!
-//! Owns the three forms (server-sent events, NDJSON, pages), who sees what, and the filters. A stream begins strictly after a position
-//! and goes on for ever; it needs no leader. The one rule: a subscriber misses nothing without being told, and sees nothing of another
-//! tenant; what cannot be tied to the caller's tenant is not shown.
+//! A stream starts strictly after a position and follows the log indefinitely. Gaps are always reported. A tenant never
+//! sees another tenant's events, or events whose owner cannot be determined.
 
 pub mod beat;
 pub mod channel;
@@ -36,12 +35,12 @@ use crate::event::durable::Owner;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh, read, stale};
 
-/// Most events of one page.
+/// Maximum events per page.
 const PAGE_MAX: usize = 1_000;
-/// Most events looked at for one page, so that a filter that lets nothing through still ends.
+/// Maximum events scanned per page, so that a request ends even if its filter matches nothing.
 const PAGE_SCAN_MAX: usize = 20_000;
 
-/// An [`EventPage`] in either form.
+/// A borrowed [`EventPage`], in the default or the strict CloudEvents format.
 #[derive(Serialize)]
 struct Page<'a> {
     events: Vec<CloudEventRef<'a>>,
@@ -51,7 +50,7 @@ struct Page<'a> {
     telemetry_expired: Option<Cursor>,
 }
 
-/// Where to begin, and in which form.
+/// Query parameters for the start position and output format.
 #[derive(Debug, Default, Deserialize)]
 pub struct EventQuery {
     after: Option<String>,
@@ -116,7 +115,7 @@ pub async fn events(
     stream::open(&api, filter, form, after)
 }
 
-/// What a reader is to be given, and from where on, whichever way it has come.
+/// Resolves a request to its filter and start position, for both HTTP and QUIC readers.
 pub async fn asked(
     api: &Api,
     caller: Caller,
@@ -149,7 +148,7 @@ pub async fn asked(
     ))
 }
 
-/// The subscription that is read, whose filter is its own.
+/// Loads the named subscription. It has its own filter, so filter parameters are rejected.
 async fn subscribed(
     api: &Api,
     caller: &Caller,
@@ -168,21 +167,21 @@ async fn subscribed(
     durable::opened(api, &owner.key(caller, name)?).await
 }
 
-/// Where a reader begins.
+/// A reader's start position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Beginning {
-    /// It does not say: a page begins at the first event, a stream now.
+    /// Unspecified: a page starts at the first event, and a stream after the latest.
     Unsaid,
-    /// At the first event that is kept.
+    /// At the oldest retained event.
     Start,
-    /// Behind the newest event.
+    /// After the latest event.
     Now,
     /// Strictly after a position.
     After(Cursor),
 }
 
 impl Beginning {
-    /// What a broken stream says goes before what its address says.
+    /// `Last-Event-ID` takes precedence over the query, because a reconnecting client reuses its URL.
     fn new(resumed: Option<&str>, query: &EventQuery) -> Result<Self, Failure> {
         if query.after.is_some() && query.from.is_some() {
             return Err(Failure::bad_request("specify `after` or `from`, not both"));
@@ -195,7 +194,7 @@ impl Beginning {
         }
     }
 
-    /// Reads `now`, `start`, or a position.
+    /// Parses `now`, `start`, or a position.
     pub fn from_word(word: &str) -> Result<Self, Failure> {
         match word {
             "start" => Ok(Self::Start),
@@ -204,7 +203,7 @@ impl Beginning {
         }
     }
 
-    /// The position that it stands for on this node.
+    /// Resolves to a position on this node.
     pub fn resolve(self, api: &Api, page: bool) -> Cursor {
         let committed = &api.parts().committed;
         match self {
@@ -216,7 +215,7 @@ impl Beginning {
     }
 }
 
-/// Refuses a position of another cluster: the same numbers name other events there.
+/// Rejects a position from another cluster, where the same numbers identify different events.
 fn check_cluster(api: &Api, cluster: Option<&str>) -> Result<(), Failure> {
     let here = api.parts().committed.state().cluster.id.map(|id| id.to_string());
     match (cluster, here) {
@@ -228,8 +227,8 @@ fn check_cluster(api: &Api, cluster: Option<&str>) -> Result<(), Failure> {
     }
 }
 
-/// Refuses a position that was never given out. A replica that is behind asks how far the log is; when nobody can tell, the stream
-/// waits for the position instead, which misses nothing.
+/// Rejects a position beyond the end of the log. This replica may be lagging, so it confirms with a linearizable read.
+/// If that fails, the stream waits for the position, which skips nothing.
 async fn check_past(api: &Api, after: Cursor) -> Result<(), Failure> {
     let ahead = |state: &Machine| after.index > state.applied.index;
     if !ahead(&api.parts().committed.state()) {
@@ -245,7 +244,8 @@ async fn check_past(api: &Api, after: Cursor) -> Result<(), Failure> {
     }
 }
 
-/// What a page is read from. Events are what an outage is looked into with, so unlike other reads they are answered without a leader.
+/// Returns the state for a page. Unlike other reads, it falls back to stale state by default, because events are needed
+/// to investigate an outage.
 async fn page_reading(api: &Api, consistency: Option<&str>) -> Result<Reading, Failure> {
     match consistency {
         None => Ok(fresh(api).await.unwrap_or_else(|_| stale(api))),
@@ -300,7 +300,7 @@ async fn page(
     Ok(reading.answer(&page))
 }
 
-/// An event in the public form.
+/// Converts an event to a CloudEvent.
 pub fn present(state: &Machine, record: &EventRecord) -> CloudEvent {
     CloudEvent::of(state.cluster.id, record)
 }

@@ -1,7 +1,7 @@
-//! Asks another node for what only it has.
+//! Forwards requests that only another node can serve.
 //!
-//! The request travels over TLS that is checked against the cluster's CA, with a grant in place of the caller's token. The other node
-//! judges the caller's rights by itself. A request is forwarded at most once.
+//! Connections use TLS verified against the cluster CA, and a grant replaces the caller's token. The other node checks
+//! the caller's permissions itself. A request is forwarded at most once.
 
 use std::time::Duration;
 
@@ -24,18 +24,18 @@ use crate::problem::Failure;
 
 /// Time to connect to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for a voter to admit a machine: a log entry and a signature.
+/// Timeout for a voter to commit a join and sign the certificate.
 const ADMITTED_WITHIN: Duration = Duration::from_secs(8);
-/// Silence after which a connection is probed.
+/// Idle time before, and between, TCP keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Probes of a silent connection, after which it counts as broken.
+/// Failed keepalive probes after which a connection is dropped.
 const PROBES_MAX: u32 = 3;
 
-/// The client that reaches other nodes of the cluster.
+/// Builds the HTTP client for other nodes of the cluster.
 ///
 /// # Errors
-/// When the TLS configuration is not one that the HTTP client can use.
+/// Fails if the client cannot use the TLS configuration.
 pub fn peers(tls: ClientConfig) -> Result<reqwest::Client, reqwest::Error> {
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
@@ -49,7 +49,7 @@ pub fn peers(tls: ClientConfig) -> Result<reqwest::Client, reqwest::Error> {
         .build()
 }
 
-/// Asks a voter to admit a machine. No longer than a machine waits for the answer.
+/// Builds a join request to a voter. Its timeout does not exceed the joining node's.
 pub fn admission(peers: &reqwest::Client, address: &str, order: &JoinRequest) -> RequestBuilder {
     let url = format!("https://{address}/v1/join");
     peers
@@ -59,7 +59,7 @@ pub fn admission(peers: &reqwest::Client, address: &str, order: &JoinRequest) ->
         .json(order)
 }
 
-/// Asks a member's node for the output that was written there.
+/// Builds a request for a rank's log on the node that wrote it.
 pub fn member_log(
     peers: &reqwest::Client,
     address: &str,
@@ -79,7 +79,7 @@ pub fn member_log(
         .header(ACCEPT, "application/x-ndjson")
 }
 
-/// Time for a member's node to send the head of its response.
+/// Timeout for the other node's response headers.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(8);
 
 /// The node that runs or last ran a rank of a lease.
@@ -102,7 +102,7 @@ pub(crate) fn node_of(lease: &Lease, rank: u32) -> Result<NodeId, Failure> {
     member.map(|member| member.allocation.node).ok_or_else(absent)
 }
 
-/// Repeats a GET request, which may be a WebSocket handshake, at another node. Its problem document becomes ours.
+/// Forwards a GET request or WebSocket handshake to another node, and propagates its error response.
 pub(crate) async fn relay(
     api: &Api,
     node: NodeId,
@@ -114,7 +114,7 @@ pub(crate) async fn relay(
     get(api, node, lease, path, headers, None).await
 }
 
-/// As [`relay`] for any path of the lease, with the rights of the request that has these headers.
+/// Like [`relay`], for any path of the lease. `headers` authenticates the caller.
 pub(crate) async fn get(
     api: &Api,
     node: NodeId,
@@ -127,7 +127,7 @@ pub(crate) async fn get(
     get_with(api, node, grant, path, headers, body).await
 }
 
-/// As [`get`], with the rights of a grant.
+/// Like [`get`], authenticated by a grant.
 pub(crate) async fn get_with(
     api: &Api,
     node: NodeId,

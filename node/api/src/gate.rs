@@ -58,7 +58,7 @@ fn parse(options: &LeaseOptions) -> Result<Fields, Failure> {
         };
         fields.array = Some(Box::new(spec.map_err(invalid)?));
     }
-    // What asks for nothing needs no new cluster version.
+    // Drop empty options, so that they do not require a newer cluster version.
     fields.after.take_if(|ids| ids.is_empty());
     fields.after_any.take_if(|ids| ids.is_empty());
     fields.lease_inputs.take_if(|inputs| inputs.is_empty());
@@ -66,7 +66,7 @@ fn parse(options: &LeaseOptions) -> Result<Fields, Failure> {
     Ok(fields)
 }
 
-/// Checks that the caller may see each dependency, and settles those that only the archive knows.
+/// Checks that the caller may see each dependency, and resolves the archived ones.
 pub(crate) async fn resolve(
     api: &Api,
     caller: &Caller,

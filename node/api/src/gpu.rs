@@ -1,4 +1,4 @@
-//! `/v1/gpus`: every device, how far it is trusted, and who holds it.
+//! `/v1/gpus`: devices, their health grades and their leases.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -48,7 +48,7 @@ pub async fn grade(
         Failure::new(
             StatusCode::NOT_FOUND,
             "device-unknown",
-            format!("device {device} not found; list devices with `holdfast gpus`"),
+            format!("device {device} not found; list devices with `holdfast gpu list`"),
         )
     })?;
     let edge = HealthEdge {
@@ -96,7 +96,7 @@ pub(crate) async fn check(
     Ok(reading.answer(&view))
 }
 
-/// A device as `caller` sees it.
+/// Returns a device's API representation, without the leases that `caller` may not see.
 pub fn view(state: &Machine, slot: &Slot, caller: &Caller) -> GpuView {
     let node = state.nodes.get(&slot.node);
     let sees = |lease: &LeaseId| {

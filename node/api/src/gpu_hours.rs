@@ -1,4 +1,4 @@
-//! `/v1/utilization`: what became of the GPU hours. A node reads its event log once, at the first request, and then only what is new.
+//! `/v1/utilization`: GPU hours by use. A node scans its event log at the first request, and incrementally afterwards.
 
 mod tally;
 

@@ -1,8 +1,7 @@
-//! Compression of answers, for clients that take gzip.
+//! Gzip compression of responses.
 //!
-//! Each write of a body is compressed by itself and flushed: it refers to nothing before it, so a stream keeps no compressor between its
-//! writes, and thousands of streams share a few. The one rule: what an endpoint has written goes out at once; nothing waits in a
-//! compressor for more.
+//! Each write is compressed independently and flushed, so no output waits in a compressor. A stream holds no compressor
+//! between writes, which lets thousands of streams share a small pool.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -15,26 +14,26 @@ use axum::response::Response;
 use flate2::{Compress, Compression, Crc, FlushCompress};
 use futures_util::{StreamExt, stream};
 
-/// Answers below this are sent as they are: they fit in a packet, and one that has a secret never shows how it compresses.
+/// Smaller responses are not compressed: they fit in a packet, and their compressed size could leak a secret.
 const WORTH_BYTES: u64 = 1_024;
-/// Writes above this are compressed off the runtime's workers.
+/// Larger writes are compressed on a blocking thread.
 const LONG_BYTES: usize = 128 * 1_024;
-/// Compressors kept for the next write; each has about 300 KiB.
+/// Maximum idle compressors. Each takes about 300 KiB.
 const KEPT_MAX: usize = 4;
-/// Fastest: twice the time of this level saves a tenth of the bytes of JSON.
+/// The fastest level. Twice the CPU time would make JSON only 10 % smaller.
 const LEVEL: u32 = 1;
 
-/// What every gzip stream begins with: no name, no time, any system.
+/// The gzip header: no file name, no timestamp, unknown OS.
 const HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
-/// A last block without content.
+/// An empty final deflate block.
 const LAST_BLOCK: [u8; 2] = [3, 0];
 
-/// Compressors between two writes.
+/// A pool of idle compressors.
 #[derive(Default)]
 pub struct Compressors(Mutex<Vec<Compress>>);
 
 impl Compressors {
-    /// Compresses one write up to a byte's end, as blocks that others may follow.
+    /// Compresses one write into byte-aligned, non-final deflate blocks.
     fn compress(&self, bytes: &[u8]) -> Vec<u8> {
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut compressor = kept.unwrap_or_else(|| Compress::new(Compression::new(LEVEL), false));
@@ -45,7 +44,7 @@ impl Compressors {
             let rest = bytes.get(taken..).unwrap_or_default();
             let done = compressor.compress_vec(rest, &mut out, FlushCompress::Full);
             let all = usize::try_from(compressor.total_in()).is_ok_and(|taken| taken == bytes.len());
-            // Room is left only when the flush is complete.
+            // Spare output capacity means that the flush is complete.
             if done.is_err() || (all && out.len() < out.capacity()) {
                 break;
             }
@@ -59,7 +58,7 @@ impl Compressors {
     }
 }
 
-/// Compresses answers for clients that take it, where it is worth it.
+/// Middleware that compresses text responses, except small ones, if the client accepts gzip.
 pub async fn squeeze(State(compressors): State<Arc<Compressors>>, request: Request, next: Next) -> Response {
     let takes = takes_gzip(request.headers());
     let mut response = next.run(request).await;
@@ -89,11 +88,11 @@ pub async fn squeeze(State(compressors): State<Arc<Compressors>>, request: Reque
     Response::from_parts(parts, Body::from_stream(stream::unfold(Some(squeezed), next_piece)))
 }
 
-/// A body on its way through.
+/// A response body that is being compressed.
 struct Squeezed {
     compressors: Arc<Compressors>,
     body: BodyDataStream,
-    /// Of all that came through; the end of the stream shows it.
+    /// Checksum of the uncompressed bytes, for the gzip trailer.
     crc: Crc,
     begun: bool,
 }
@@ -129,7 +128,7 @@ async fn compressed(compressors: &Arc<Compressors>, bytes: Bytes) -> Vec<u8> {
     work.await.unwrap_or_default()
 }
 
-/// Whether the client names gzip, or anything, and does not rule it out.
+/// Whether `Accept-Encoding` allows gzip, by name or through `*`.
 #[doc(hidden)]
 pub fn takes_gzip(headers: &HeaderMap) -> bool {
     let said = headers.get_all(ACCEPT_ENCODING).iter();
@@ -151,7 +150,7 @@ pub fn takes_gzip(headers: &HeaderMap) -> bool {
     any
 }
 
-/// Only text is compressed: what else the interface serves is compressed or sealed already.
+/// Only text is compressed. The API's other responses are already compressed or sealed.
 fn is_text(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let kind = kind.and_then(|kind| kind.split(';').next()).unwrap_or_default();
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_is_taken_when_it_is_named_and_not_ruled_out() {
+    fn negotiates_gzip_from_accept_encoding() {
         for yes in ["gzip", "br, gzip;q=0.5", "*", "x-gzip", "deflate, gzip ; q=1"] {
             assert!(accepts(yes), "{yes}");
         }
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_of_any_size_follow_one_another_to_one_gzip_stream() {
+    fn writes_of_any_size_form_one_gzip_stream() {
         let compressors = Compressors::default();
         let (mut whole, mut crc, mut stream) = (Vec::new(), Crc::new(), HEAD.to_vec());
         for size in [0, 1, 63, 64, 65, 1_000, 40_000, 300_000] {
@@ -198,7 +197,7 @@ mod tests {
             crc.update(&write);
             stream.extend(compressors.compress(&write));
             whole.extend(write);
-            // What was written so far is there, though more follows.
+            // Everything written so far must decode before the stream ends.
             let mut so_far = vec![0; whole.len()];
             flate2::read::GzDecoder::new(&stream[..])
                 .read_exact(&mut so_far)

@@ -1,4 +1,4 @@
-//! Whether this process lives, and whether it serves.
+//! Liveness and readiness probes.
 
 use axum::Json;
 use axum::extract::State;

@@ -66,8 +66,8 @@ fn mismatch(code: &str, detail: String) -> Failure {
     Failure::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
 }
 
-/// Chooses and pins an order's image, and rejects an image or a volume that no node could serve. Returns what the image asks of
-/// the lease's placement, and the lease's mounts. The registry is asked with the login of `user`.
+/// Chooses and pins a request's image, and rejects an image or volume that no node could serve. Returns the image's
+/// placement constraints and the lease's mounts. Uses the registry credentials of `user`.
 pub(crate) async fn admit(
     api: &Api,
     tenant: &TenantId,

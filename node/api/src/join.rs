@@ -1,8 +1,8 @@
-//! `/v1/join`: a machine with a join token becomes a node.
+//! `/v1/join`: adds a node to the cluster.
 //!
-//! The endpoint takes no access token: the join token in the body is checked by the log, which also uses it up. Everything that makes
-//! the machine a node is behind [`crate::backend::Admit`]. A node without the authority's key passes the request on to a voter, over TLS
-//! that is checked against the cluster's authority; the one rule: a request that was passed on once is not passed on again.
+//! The endpoint needs no access token: the state machine validates and consumes the join token in the body, through
+//! [`crate::backend::Admit`]. A node without the CA key forwards the request to a voter, over TLS verified against the
+//! cluster CA. A request is forwarded at most once.
 
 mod probe;
 
@@ -50,7 +50,7 @@ pub async fn join(
     }
 }
 
-/// Has a voter admit the machine: its answer, or why none could be asked.
+/// Forwards a join to each voter in turn, and returns the response of the first that can sign certificates.
 async fn passed_on(api: &Api, order: &JoinRequest) -> Result<Response, Failure> {
     let state = api.parts().committed.state();
     let others = state.cluster.voters.iter().filter(|voter| **voter != api.parts().node);

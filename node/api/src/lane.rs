@@ -1,9 +1,7 @@
-//! The client lane: the same commands as over HTTP, as rkyv frames over QUIC, many in flight on one channel.
+//! The server side of the client lane ([`holdfast_client::wire::lane`]): pipelined commands as rkyv frames over QUIC.
 //!
-//! Owns the answering side of [`holdfast_client::wire::lane`]; the transport hands it the channels that clients open. Who asks is judged by
-//! [`crate::auth`], what they may by [`crate::command`], how much at once by the limits of [`Api`]: nothing is decided here that is not
-//! decided for HTTP too. The one rule: an outcome is told for every command that was read, and the token is judged again for every frame,
-//! so that a revoked one ends with the next.
+//! It shares [`crate::auth`], [`crate::command`] and the limits of [`Api`] with HTTP. Every command that is read gets
+//! an outcome. The token is verified again for each frame, so a revocation takes effect at the next one.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,26 +26,26 @@ use crate::middleware::{busy, voters};
 use crate::problem::Failure;
 use crate::{Api, event, revocation};
 
-/// A client that has opened a channel must have said who it is by then.
+/// Time for a client to send its token after opening a channel.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
-/// Frames of one channel whose commands are in flight; the next one waits, unread.
+/// Maximum frames in flight per channel. Further frames stay unread, which applies backpressure.
 const GROUPS_MAX: usize = 256;
-/// A frame of fewer commands is answered on the thread that read it: to wake another one costs as much as they do, twice, while their
-/// client waits.
+/// Frames with fewer commands are handled on the thread that read them. Offloading adds two thread wakeups to the
+/// latency, each about as costly as the commands.
 const HANDED_OVER_MIN: usize = 32;
-/// The name under which answers are counted.
+/// The path label of these commands in request metrics.
 const PATH: &str = "client-lane";
 
-/// Serves the channels of clients.
+/// Serves client channels.
 #[derive(Clone)]
 pub struct LaneService {
     api: Api,
-    /// Takes what would keep the thread of consensus busy.
+    /// Runs tasks that would otherwise occupy the consensus thread.
     runtime: Handle,
 }
 
 impl LaneService {
-    /// Serves `api` on the lane. Subscriptions and large frames go to the runtime of the caller.
+    /// Creates the service. Subscriptions and large frames are offloaded to the current Tokio runtime.
     pub fn new(api: &Api) -> Self {
         Self {
             api: api.clone(),
@@ -61,7 +59,7 @@ impl LaneService {
             Ok(Some(Err(failure))) => return turn_away(&mut channel, &failure).await,
             Ok(None) | Err(_) => return,
         };
-        // Who has shown no valid token takes no place from those who have.
+        // Authenticate first, so that clients without a valid token cannot use up stream slots.
         let caller = identify(&self.api, &greeting.bearer).await;
         let caller = match caller.and_then(|caller| caller.check(Needs::AnyToken).map(|()| caller)) {
             Err(failure) => return turn_away(&mut channel, &failure).await,
@@ -70,7 +68,7 @@ impl LaneService {
         match greeting.events {
             Some(query) => {
                 send_away();
-                // It has ended, or the runtime has: either way the channel is gone.
+                // However the task ends, the channel is closed.
                 drop(self.runtime.clone().spawn(self.subscribe(caller, query, channel)).await);
             }
             None => {
@@ -79,7 +77,8 @@ impl LaneService {
                     Err(failure) => return turn_away(&mut channel, &failure).await,
                 };
                 if channel.sink.send(self.welcome()).await.is_ok() {
-                    // Until then its commands are rejected with the reason; a closed channel leaves their outcome unknown.
+                    // Keep the channel open for a while to reject commands with the reason. Closing it leaves their
+                    // outcome unknown.
                     let revoked = async {
                         revocation::ended(&self.api, &caller, &revocation::Subject::default()).await;
                         tokio::time::sleep(self.api.limits().slow_after).await;
@@ -114,7 +113,7 @@ impl LaneService {
         frame::encode(kind::ANSWERED, &welcome)
     }
 
-    /// Where the leader is reached, when that is another node.
+    /// Returns the leader's address, unless this node is the leader.
     fn leader_elsewhere(&self) -> Option<String> {
         let parts = self.api.parts();
         let leader = parts
@@ -126,7 +125,7 @@ impl LaneService {
         state.nodes.get(&leader).map(|node| node.spec.address.to_string())
     }
 
-    /// Reads commands and tells outcomes until either side ends.
+    /// Reads commands and writes their outcomes until either side closes.
     async fn converse(self, bearer: Bearer, channel: Channel) {
         let Channel { sink, source } = channel;
         let (tell, told) = mpsc::channel(GROUPS_MAX);
@@ -135,9 +134,9 @@ impl LaneService {
         let writing = self.write(sink, told);
         tokio::pin!(writing);
         tokio::select! {
-            // What is in flight is still told.
+            // Still report the outcomes of commands in flight.
             () = &mut reading => writing.await,
-            // Nobody listens any more; what was proposed goes on.
+            // The client disconnected. Proposed commands may still commit.
             () = &mut writing => {}
         }
     }
@@ -161,7 +160,7 @@ impl LaneService {
             let answered = self.clone().answer(caller, asked.asks, bytes.len());
             let tell = tell.clone();
             runtime.spawn(async move {
-                // The writer is gone when the client is.
+                // Fails only if the client has disconnected.
                 let _ = tell.send(answered.await).await;
                 drop(place);
             });
@@ -213,7 +212,7 @@ impl LaneService {
         }
     }
 
-    /// Whatever is ready goes into one frame.
+    /// Writes outcomes, coalescing all that are ready into one frame.
     async fn write(&self, mut sink: Box<dyn FrameSink>, mut told: mpsc::Receiver<Vec<End>>) {
         while let Some(mut ends) = told.recv().await {
             while let Ok(more) = told.try_recv() {
@@ -238,14 +237,14 @@ impl Door for LaneService {
     }
 }
 
-/// What a channel begins with.
+/// The content of a channel's first frame.
 struct Greeting {
     bearer: Bearer,
-    /// The channel is a subscription to these events.
+    /// The event query, if the channel is a subscription.
     events: Option<String>,
 }
 
-/// Who a client says it is, and what it wants; `None` when it says nothing that can be answered.
+/// Reads the handshake. Returns `None` if the channel closes or the frame cannot be decoded.
 async fn greeted(source: &mut dyn FrameSource) -> Option<Result<Greeting, Failure>> {
     let bytes = source.next().await.ok()??;
     let (token, events) = match frame::open(&bytes).ok()? {
@@ -264,7 +263,7 @@ async fn greeted(source: &mut dyn FrameSource) -> Option<Result<Greeting, Failur
 
 async fn turn_away(channel: &mut Channel, failure: &Failure) {
     let refused = Answered::Refused(Refused::from(failure.problem()));
-    // Whether it is read is the client's concern.
+    // Best effort: the client may have disconnected.
     if channel.sink.send(frame::encode(kind::ANSWERED, &refused)).await.is_ok() {
         let _ = channel.sink.finish().await;
     }

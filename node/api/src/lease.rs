@@ -1,4 +1,4 @@
-//! `/v1/leases`: order, read, extend and give back.
+//! `/v1/leases`: create, read, renew, resize, migrate and release leases.
 
 mod charge;
 pub(crate) mod list;
@@ -52,7 +52,7 @@ use crate::quote::{limited, powered};
 use crate::read::{Reading, fresh};
 use crate::{Api, archive, array, gate, volume};
 
-/// Most events of one history.
+/// Maximum events per history response.
 const HISTORY_MAX: usize = 10_000;
 
 /// Creates a lease, which is queued until GPUs are available. `GET` returns its status.
@@ -82,8 +82,8 @@ pub(crate) async fn create_with_options(
     crate::upload::measure(&api, &tenant, &mut order.job).await?;
     // From version 19, the state machine chooses the reservation.
     if order.plan == Plan::Reserved && (BILLING..ACCOUNTING).contains(&api.parts().committed.state().cluster.level) {
-        // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but the log
-        // answers it by its request ID.
+        // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but it is
+        // deduplicated by its request ID.
         let reading = fresh(&api).await?;
         claim(&reading.state, &tenant, &mut order, reading.now);
     }
@@ -217,7 +217,7 @@ pub(crate) async fn migrate(
         .applied())
 }
 
-/// Where to begin in a lease's history.
+/// The start position in a lease's history.
 #[derive(Debug, Default, Deserialize)]
 pub struct HistoryQuery {
     after: Option<String>,
@@ -268,7 +268,7 @@ pub async fn history(
         })
         .collect();
     let cause = |record: &EventRecord| match (&record.event, &progress, warnings.get(&record.cursor.index)) {
-        // So is the warning in the entry that stops an idle or stalled lease.
+        // Likewise for the warning in the entry that stops an idle or stalled lease.
         (Event::LeaseEnding { .. } | Event::AttemptEnded { .. }, _, Some(text)) => format!("; {text}"),
         (Event::LeaseEnded { .. }, Some(text), _) => format!("; last report: {text}"),
         _ => String::new(),
@@ -307,7 +307,7 @@ pub async fn history(
     Ok(reading.answer(&history).into_response())
 }
 
-/// Words the end of a gated lease, which its reason alone would misstate.
+/// Describes the end of a gated lease, for which the end reason alone would be misleading.
 fn gate_sentence(event: &Event, fields: &Fields) -> Option<String> {
     match (event, &fields.gate_failure) {
         (Event::LeaseEnding { .. }, Some(failure)) => Some(format!("ending: {failure}")),
@@ -331,7 +331,7 @@ fn array_note(event: &Event, fields: &Fields) -> String {
     }
 }
 
-/// A lease as clients see it.
+/// Returns a lease's API representation.
 pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let requested = &lease.requested;
     let placement = lease.placement.as_ref();
@@ -378,7 +378,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         micros_per_hour: placement.map(|placement| placement.micros_per_hour),
         charged_micros: lease.meter.charged_micros,
         so_far_micros: state.bill(lease, now).total_micros,
-        // What has ended costs what it cost then.
+        // An ended lease's cost is final.
         as_of_ms: if lease.status.is_ended() { lease.since.0 } else { now.0 },
         command: requested.workload.command.clone(),
         epoch: lease.epoch.0,

@@ -136,33 +136,32 @@ use crate::delivery::Outlet;
 /// Downloads served at once, and as many uploads; each buffers several MiB.
 const DOWNLOADS_MAX: usize = 16;
 
-/// How much the interface takes on at once.
+/// The API's concurrency limits, size limits and timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Requests served at once; more are told to come back.
+    /// Maximum concurrent requests. Further ones are rejected as `busy`.
     pub in_flight_max: usize,
-    /// Event and log streams open at once.
+    /// Maximum open event and log streams.
     pub streams_max: usize,
-    /// Connections open at once that have shown no valid token.
+    /// Maximum open unauthenticated connections.
     pub strangers_max: usize,
-    /// Largest body, in bytes.
+    /// Maximum request body size.
     pub body_bytes_max: usize,
-    /// Time for a client to send its request's head.
+    /// Timeout for receiving request headers.
     pub header_timeout: Duration,
-    /// Time for a request to be answered, streams apart.
+    /// Timeout for handling a request, excluding streams.
     pub request_timeout: Duration,
-    /// Time for a command to be applied before its outcome is called unknown.
+    /// Timeout for applying a command, after which its outcome is reported as unknown.
     pub propose_timeout: Duration,
-    /// Time for a read to be confirmed before it is refused: as long as an election may take, and no person waits longer.
+    /// Timeout for confirming a linearizable read: long enough for an election, short enough for interactive use.
     pub read_timeout: Duration,
-    /// Time without an event after which a stream says where it is.
+    /// Idle time after which a stream sends a bookmark with its position.
     pub bookmark_every: Duration,
-    /// Time that a subscriber may leave its queue full.
+    /// How long a subscriber's queue may stay full before its stream ends with `too-slow`.
     pub slow_after: Duration,
-    /// Event batches that wait for one subscriber; each has some tens of kilobytes.
+    /// Event batches queued per subscriber, of some tens of kilobytes each.
     pub queue_batches: usize,
-    /// Beat at which subscribers of a busy stream are written to: events that come closely are written together, and all subscribers
-    /// are woken at once.
+    /// Batching interval for event streams under load. All subscribers wake on the same tick.
     pub gather: Duration,
 }
 
@@ -185,48 +184,48 @@ impl Default for Limits {
     }
 }
 
-/// Ends this process as `kill -9` does: nothing is written, said or closed first.
+/// Kills this process like `kill -9`, without flushing or closing anything.
 pub type Kill = Arc<dyn Fn() + Send + Sync>;
 
-/// What the interface is built over.
+/// The API's dependencies.
 pub struct Parts {
     /// This node.
     pub node: NodeId,
-    /// Fingerprint of the cluster's authority, which join tokens carry.
+    /// The cluster CA's fingerprint, which join tokens carry.
     pub authority: [u8; 32],
-    /// Puts commands into the log.
+    /// Proposes commands to Raft.
     pub propose: Arc<dyn Propose>,
-    /// Makes reads fresh.
+    /// Confirms linearizable reads.
     pub linearize: Arc<dyn Linearize>,
     /// State and events of this replica.
     pub committed: Arc<dyn Committed>,
-    /// Who leads.
+    /// Raft leadership and cluster time.
     pub standing: Arc<dyn Standing>,
-    /// What this node's memory takes on its disk.
+    /// Disk usage of this node's cluster data.
     pub footprint: Arc<dyn Footprint>,
-    /// Output of work on this node.
+    /// Workload logs on this node.
     pub logs: Arc<dyn Logs>,
-    /// Admits machines.
+    /// Admits joining nodes.
     pub admit: Arc<dyn Admit>,
-    /// Derives what webhooks are signed with.
+    /// Derives webhook signing secrets.
     pub signing: Arc<dyn Signing>,
-    /// Posts to the receivers of webhooks.
+    /// Sends webhook requests.
     pub outlet: Arc<dyn Outlet>,
-    /// Series beyond the interface's own.
+    /// Additional sources for `/metrics`.
     pub metrics: Vec<Arc<dyn MetricSource>>,
-    /// Kills this process at once; absent where its operator allows no drills.
+    /// Kills this process for a drill. `None` if drills are disabled.
     pub kill: Option<Kill>,
-    /// Reaches other nodes of the cluster, for output of work that runs there.
+    /// The HTTP client for forwarding requests to other nodes.
     pub peers: reqwest::Client,
-    /// Tells the time.
+    /// The local clock.
     pub clock: Arc<dyn Clock>,
-    /// Draws tokens and request ids.
+    /// Randomness for tokens and request IDs.
     pub entropy: Arc<dyn Entropy>,
-    /// How much is taken on.
+    /// Limits and timeouts.
     pub limits: Limits,
 }
 
-/// The interface of one node; cheap to clone.
+/// One node's HTTP API. Cheap to clone.
 #[derive(Clone)]
 pub struct Api {
     parts: Arc<Parts>,
@@ -234,7 +233,7 @@ pub struct Api {
     streams: Arc<Semaphore>,
     strangers: Arc<Places>,
     accounts: Arc<Accounts>,
-    /// Places of large pieces of events, for readers that are far behind.
+    /// Limits the large chunks queued for event readers that are catching up.
     pieces: Arc<Semaphore>,
     ring: Arc<Ring>,
     beat: Arc<Beat>,
@@ -266,7 +265,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Builds the interface.
+    /// Creates the API.
     pub fn new(parts: Parts) -> Self {
         Self {
             in_flight: Arc::new(Semaphore::new(parts.limits.in_flight_max)),
@@ -353,7 +352,7 @@ impl Api {
         self
     }
 
-    /// Gives links addresses, if the gateway has a domain for them.
+    /// Enables link URLs, if the gateway has a domain for them.
     #[doc(hidden)]
     #[must_use]
     pub fn with_links(self, config: &holdfast_gateway::Config) -> Self {

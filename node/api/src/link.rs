@@ -23,7 +23,7 @@ use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 use crate::{Api, middleware, template, worker};
 
-/// The ports that options ask for, without those of unknown templates.
+/// Returns the requested ports, skipping unknown templates.
 fn ports(state: &Machine, options: &LeaseOptions) -> Vec<Port> {
     let mut ports: Vec<Port> = Vec::new();
     let templates = options.templates.iter().flatten().filter_map(|name| {

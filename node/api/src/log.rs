@@ -1,8 +1,8 @@
-//! `/v1/leases/{lease}/logs`: what the work writes, from any node.
+//! `/v1/leases/{lease}/logs`: workload output, served by any node.
 //!
-//! The node that is asked gathers the output of every member: its own from [`crate::backend::Logs`], others' over HTTPS. It follows a lease
-//! from one place to the next and ends when the lease has ended and all was read. The one rule: a line is given with the placement and
-//! the position that it came from, so that a client whose connection broke goes on without gap or repeat.
+//! The serving node merges the output of all ranks: local ones from [`crate::backend::Logs`], others over HTTPS. It
+//! follows a lease across placements until the lease has ended and all output is read. Each line carries its epoch and
+//! offset, so a client can reconnect without gaps or duplicates.
 
 pub mod follow;
 pub mod lines;
@@ -38,14 +38,14 @@ use crate::problem::Failure;
 use crate::read::{Reading, read, stale};
 use crate::{Api, archive, array};
 
-/// Lines that wait for the client before the reading stands still.
+/// Lines buffered for the client before backpressure pauses reading.
 const LINES_QUEUED: usize = 256;
 /// The same for raw chunks, which hold up to 64 KiB each.
 const CHUNKS_QUEUED: usize = 8;
 /// The first events of a lease, which include its request and its job.
 const REQUEST_EVENTS: usize = 32;
 
-/// Which part of the output.
+/// Query parameters that select the output.
 #[derive(Debug, Default, Deserialize)]
 pub struct LogQuery {
     #[serde(default)]
@@ -107,7 +107,7 @@ pub async fn logs(
     let places = query.after.as_deref().map(places).transpose()?.unwrap_or_default();
     let permit = api.admit_stream(&caller.party())?;
     let forwarded = headers.contains_key(FORWARDED);
-    // The node that passes the request on has looked the lease up already; this replica may know a little less.
+    // The forwarding node has already looked up the lease, so a stale read is enough.
     let reading = if forwarded {
         stale(&api)
     } else {
@@ -137,7 +137,7 @@ pub async fn logs(
     }
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let structured = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
-    // Plain text need not wait for the end of a line unless another member could write into it.
+    // Plain text needs line buffering only if several ranks could interleave.
     let members = lease.and_then(|lease| Some(lease.placement.as_ref()?.members.len()));
     options.raw |= !structured && (query.rank.is_some() || members == Some(1) || devices_max <= 1);
     let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
@@ -169,7 +169,8 @@ pub async fn logs(
     Ok(answer(&reading, structured, query.raw, lines, every))
 }
 
-/// Returns the most GPUs of a lease that the caller may see, and whether it keeps its two streams apart. It may be forgotten.
+/// Returns a visible lease's maximum GPU count, and whether it records stdout and stderr separately. The lease may be
+/// archived.
 async fn find(api: &Api, reading: &Reading, caller: &Caller, id: LeaseId) -> Result<(u32, bool), Failure> {
     let state = &reading.state;
     array::require_workload(state, caller, id)?;
@@ -224,8 +225,8 @@ fn check_placed(lease: &Lease, query: &LogQuery) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The lines, and an empty one wherever nothing was written for a while: so a client knows a node that is quiet from one
-/// that hangs, whose kernel still answers for it.
+/// Inserts an empty line after each idle interval. This lets a client distinguish a quiet workload from a hung daemon
+/// whose kernel keeps the connection alive.
 fn alive(lines: impl Stream<Item = Bytes> + Send + 'static, every: Duration) -> impl Stream<Item = Bytes> + Send {
     let lines = Box::pin(lines);
     futures_util::stream::unfold(lines, move |mut lines| async move {
@@ -254,7 +255,7 @@ fn answer(
         (false, true) => Bytes::from(line.bytes().into_owned()),
         (false, false) => Bytes::from(line.text),
     });
-    // A reader of plain text takes what it gets; one of lines is told that the node lives, by a line without anything.
+    // Only NDJSON gets heartbeats, which would corrupt plain output.
     let body = match structured {
         true => Body::from_stream(alive(lines, life_every).map(Ok::<_, Infallible>)),
         false => Body::from_stream(lines.map(Ok::<_, Infallible>)),
@@ -264,7 +265,7 @@ fn answer(
     response
 }
 
-/// Reads `rank:epoch:position,…`.
+/// Parses `rank:epoch:position,…`.
 fn places(text: &str) -> Result<BTreeMap<u32, Place>, Failure> {
     let wrong = || Failure::bad_request("invalid `after`; expected comma-separated `rank:epoch:position`");
     text.split(',')

@@ -78,7 +78,7 @@ pub(crate) async fn quote(
     let mut run = Run::new(&api, caller, state, array, &changes).await?;
     require_billed(run.fields.unbilled)?;
     if let Some(job) = &mut run.fields.job {
-        // A client asks for the price before it uploads.
+        // Clients request a quote before they upload.
         job.upload = None;
         let mut image = job.image.iter_mut().flat_map(|image| &mut image.archive);
         image.try_for_each(|shard| locate(state, array, shard))?;
@@ -87,7 +87,7 @@ pub(crate) async fn quote(
     Ok(reading.answer(&price_tasks(state, run.order(), run.tasks)?))
 }
 
-/// Gives an upload its current holders.
+/// Fills in the nodes that currently store an upload.
 fn locate(state: &Machine, array: &Array, shard: &mut Shard) -> Result<(), Failure> {
     let mut kept = state.uploads_of(array.id).1.iter();
     let Some(kept) = kept.find(|kept| kept.root == shard.root && state.is_stored(kept)) else {
@@ -243,7 +243,7 @@ fn check_dependencies(state: &Machine, fields: &Fields) -> Result<(), Failure> {
             && (is_in(&fields.after) || !is_in(&fields.after_any))
         {
             let advice = match state.array(lease).is_some_and(|array| !array.is_purged) {
-                true => format!("run `holdfast rerun {lease}` first"),
+                true => format!("run `holdfast lease rerun {lease}` first"),
                 false => "submit both again".to_owned(),
             };
             let label = label.cloned();

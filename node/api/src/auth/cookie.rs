@@ -25,7 +25,7 @@ pub(crate) enum Cookie {
 }
 
 impl Cookie {
-    /// Cookies ignore ports, so the name tells apart clusters that share a host.
+    /// Cookies ignore ports, so the name includes a prefix of the CA fingerprint to distinguish clusters on one host.
     fn name(self, api: &Api) -> String {
         let [a, b, c, d, ..] = api.parts().authority;
         let kind = match self {

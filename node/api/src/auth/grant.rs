@@ -1,7 +1,8 @@
-//! Grants: what a node gets in place of the caller's token when a request for a lease's logs, files or terminal is passed to it.
+//! Grants replace the caller's token when a request for a lease's logs, files or terminal is forwarded to another node.
 //!
-//! A node that may vote sends the grant to the lease's node over their mutually authenticated connection. The HTTP request then
-//! shows its secret, which works once, on that node, for that lease. A worker that a client has called asks a voter to do this.
+//! A node that may vote sends the grant to the lease's node over their mutually authenticated connection. The HTTP
+//! request then presents the grant's secret, which is valid once, on that node, for that lease. Workers obtain grants
+//! through a voter.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -154,7 +155,7 @@ pub(crate) async fn respond(api: &Api, from: NodeId, message: Message) -> Option
     }
 }
 
-/// The lease whose logs, files or terminal a request asks another node for, or the ID of the volume that it uploads to.
+/// Returns the lease of a forwarded request for logs, files or a terminal, or the volume ID of a forwarded import.
 fn lease_of(request: &Request) -> Option<LeaseId> {
     let (collection, rest) = request.uri().path().strip_prefix("/v1/")?.split_once('/')?;
     let (lease, part) = rest.split_once('/')?;
@@ -186,7 +187,7 @@ pub(super) fn take(api: &Api, request: &Request) -> Option<Result<TokenId, Failu
     Some(grant.map(|grant| grant.token).ok_or_else(invalid))
 }
 
-/// Returns the bearer of a grant's token, while that is valid.
+/// Returns the caller behind a grant, if their token is still valid.
 pub(super) async fn caller(api: &Api, token: TokenId) -> Result<Caller, Failure> {
     let state = state_with(api, token).await;
     let caller = state.access_tokens.get(&token).map(|access| Caller::of(access));

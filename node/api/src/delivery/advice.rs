@@ -1,6 +1,4 @@
-//! What a receiver's error response says about the next attempt: 410 Gone, or `Retry-After`.
-//!
-//! The advice is part of the failure's reason, which the log stores. So it outlives a leader, at every cluster version.
+//! Retry hints in a receiver's error response: 410 Gone and `Retry-After`.
 
 use holdfast_proto::time::Span;
 use jiff::fmt::rfc2822::DateTimeParser;
@@ -34,7 +32,7 @@ pub(crate) fn is_gone(reason: &str) -> bool {
     reason.strip_prefix(STATUS) == Some(StatusCode::GONE.as_str())
 }
 
-/// How long the receiver asked us to wait.
+/// Parses the `Retry-After` delay from a stored reason.
 pub(super) fn retry_after(reason: &str) -> Option<Span> {
     let (_, seconds) = reason.strip_prefix(STATUS)?.split_once(RETRY_AFTER)?;
     seconds.parse().ok().map(Span::seconds)
@@ -45,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_survives_as_a_reason() {
+    fn retry_hints_round_trip_through_the_reason() {
         // Fri, 25 Dec 2026 12:00:00 GMT
         let now_s = 1_798_200_000;
         for (header, seconds) in [

@@ -1,8 +1,8 @@
-//! What to do next about one webhook: a machine without IO.
+//! The delivery state machine for one webhook. It performs no IO.
 //!
-//! [`crate::dispatcher`] carries out each [`Step`] and says what came of it. What has to outlive a node is in the log: how far the receiver is,
-//! how often the next event was tried, what was given up. The one rule: an event is passed only when the receiver has taken it, the log has it
-//! as a dead letter, or it is not for the receiver.
+//! [`crate::dispatcher`] executes each [`Step`] and reports the result. The acknowledged position, attempt counts and
+//! dead letters are committed to the log, so they survive failover. The position advances past an event only once it is
+//! delivered, dead-lettered or filtered out.
 
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::{Span, Timestamp};
@@ -11,40 +11,41 @@ use holdfast_storage::machine::state::{Hooked, Refused, Subscribed};
 
 use super::advice;
 
-/// Tries of one event, a day's worth: 1 s after the first, twice as long after each further one, at most an hour.
+/// Attempts per event, which span about a day: the backoff starts at 1 s and doubles up to an hour.
 pub const ATTEMPTS_MAX: u32 = 36;
 const BACKOFF_MAX: Span = Span::seconds(3_600);
 
-/// Time between two notes in the log of how far the receiver is. A node that is lost leaves so much to be told again.
+/// Interval between commits of the delivery position. A failover redelivers the events since the last one.
 const TELL_EVERY: Span = Span::seconds(1);
-/// Entries without an event for the receiver that are worth a note: far fewer than are ever compacted at once.
+/// Log entries without a matching event after which the position is committed anyway. Far fewer than a compaction
+/// removes.
 const PASSED_ENTRIES: u64 = 4_096;
 
-/// Longest reason that goes into the log.
+/// Maximum length of a stored failure reason.
 const REASON_CHARS: usize = 300;
 
-/// What to do.
+/// The dispatcher's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Look for the next event strictly after a position.
     Find(Cursor),
     /// Post an event.
     Post(Cursor),
-    /// Put this into the log.
+    /// Commit this delivery report to the log.
     Tell(Delivery),
-    /// Nothing, until the log has grown or it is this time.
+    /// Wait until the log grows or this time is reached.
     Wait(Option<Timestamp>),
 }
 
-/// How one webhook's delivery goes on, on the node that delivers.
+/// The leader's in-memory delivery state for one webhook.
 #[derive(Debug, Default)]
 pub struct Course {
-    /// The receiver is done with everything up to here; the log may be told of it a little later.
+    /// All events through this position are handled. The committed position may lag behind it.
     done: Cursor,
     next: Next,
-    /// When the log is told how far it is.
+    /// When to commit the position.
     tell_at: Option<Timestamp>,
-    /// What the log has to be told first.
+    /// A report that must be committed before any other step.
     untold: Option<Delivery>,
 }
 
@@ -57,7 +58,7 @@ enum Next {
 }
 
 impl Course {
-    /// What to do now, as the log has the webhook.
+    /// Returns the next step, given the webhook's committed state.
     pub fn step(&mut self, logged: &Subscribed, hook: &Hooked, now: Timestamp) -> Step {
         if logged.acknowledged > self.done {
             (self.done, self.next) = (logged.acknowledged, Next::Unknown);
@@ -65,7 +66,7 @@ impl Course {
         if let Some(untold) = &self.untold {
             return Step::Tell(untold.clone());
         }
-        // It is further ahead only after a rewind of cluster time.
+        // The deadline is this far ahead only after a rewind of cluster time.
         if self
             .tell_at
             .is_some_and(|at| at <= now || at.since(now).0 > 2 * TELL_EVERY.0)
@@ -92,12 +93,12 @@ impl Course {
         }
     }
 
-    /// The next event for the receiver was found.
+    /// Records the next matching event.
     pub fn found(&mut self, event: Cursor) {
         self.next = Next::Event(event);
     }
 
-    /// Nothing up to a position is for the receiver.
+    /// Records that no event through this position matches.
     pub fn passed(&mut self, through: Cursor, logged: &Subscribed, now: Timestamp) {
         self.done = self.done.max(through);
         if self.done.index.saturating_sub(logged.acknowledged.index) >= PASSED_ENTRIES {
@@ -105,19 +106,19 @@ impl Course {
         }
     }
 
-    /// The log ends before an event for the receiver.
+    /// Records that the search reached the end of the log without a match.
     pub fn ended(&mut self) {
         self.next = Next::None;
     }
 
-    /// There may be more in the log.
+    /// Records that the log may have new events.
     pub fn grown(&mut self) {
         if self.next == Next::None {
             self.next = Next::Unknown;
         }
     }
 
-    /// Events up to a position are gone from this node before the receiver was told of them: that is a dead letter, and never silence.
+    /// Records undelivered events that were compacted as a dead letter, so that the loss is visible.
     pub fn lost(&mut self, through: Cursor, reason: String) {
         self.untold = Some(Delivery::GivenUp(Box::new(Undelivered {
             event: through,
@@ -126,7 +127,7 @@ impl Course {
         })));
     }
 
-    /// What a post came to.
+    /// Records the result of a delivery attempt.
     pub fn posted(&mut self, event: Cursor, result: Result<(), String>, hook: &Hooked, now: Timestamp) {
         let is_letter = hook.letters.iter().any(|letter| letter.event == event);
         match result {
@@ -144,7 +145,7 @@ impl Course {
                     attempts,
                     reason: shortened(&reason),
                 });
-                // Without a place for another dead letter the event goes on being tried.
+                // If the dead-letter queue is full, keep retrying.
                 let exhausted = attempts >= ATTEMPTS_MAX && !advice::is_gone(&reason);
                 let gives_up = is_letter || (exhausted && hook.letters.len() < LETTERS_MAX);
                 self.untold = Some(match gives_up {
@@ -155,7 +156,7 @@ impl Course {
         }
     }
 
-    /// The log has taken what it was told, or will not.
+    /// Records that the last report was applied or rejected.
     pub fn told(&mut self) {
         if self.untold.take().is_none() {
             self.tell_at = None;
@@ -163,18 +164,18 @@ impl Course {
     }
 }
 
-/// What the log says of an event that was tried in vain.
+/// Returns the committed record of an event's failed attempts.
 fn tried(hook: &Hooked, event: Cursor) -> Option<&Refused> {
     let mut all = hook.failing.iter().chain(&hook.letters);
     all.find(|refused| refused.event == event)
 }
 
-/// Whether the receiver answered 410 Gone, and nobody has asked for another attempt since.
+/// Whether the receiver returned 410 Gone and no retry has been requested since.
 pub(crate) fn is_paused(refused: &Refused) -> bool {
     advice::is_gone(&refused.reason) && !refused.due
 }
 
-/// When an event that was not taken is tried again; `None` for now.
+/// Returns when to retry a failed event, or `None` to retry immediately.
 pub fn next_try(refused: &Refused) -> Option<Timestamp> {
     let doubled = 1_u64
         .checked_shl(refused.attempts.saturating_sub(1))
@@ -184,7 +185,7 @@ pub fn next_try(refused: &Refused) -> Option<Timestamp> {
     (!refused.due).then(|| refused.at.plus(backoff))
 }
 
-/// A reason as the log takes it: of one line, and bounded.
+/// Reduces a reason to one line of bounded length, as the state machine requires.
 fn shortened(reason: &str) -> String {
     let plain = |c: char| if c.is_control() { ' ' } else { c };
     reason.chars().take(REASON_CHARS).map(plain).collect()
@@ -202,7 +203,7 @@ mod tests {
         Cursor { index, sub: 0 }
     }
 
-    /// The log's side: takes what it is told as the machine would.
+    /// A fake log that applies delivery reports as the state machine does.
     struct Log {
         logged: Subscribed,
         hook: Hooked,
@@ -250,7 +251,8 @@ mod tests {
             }
         }
 
-        /// Lets the course go on over these events until it waits; gives what was posted. Waits are not waited for when `patient` is not set.
+        /// Runs delivery over `events` until it waits, and returns the posted ones. Can advance the clock through timed
+        /// waits.
         fn run(&mut self, course: &mut Course, events: &[u64], patient: bool, takes: impl Fn(u64) -> bool) -> Vec<u64> {
             let mut posted = Vec::new();
             loop {
@@ -280,19 +282,19 @@ mod tests {
     }
 
     #[test]
-    fn events_are_posted_in_order_and_the_log_is_told_once_for_many() {
+    fn posts_in_order_and_batches_position_commits() {
         let mut log = Log::new();
         let mut course = Course::default();
         assert_eq!(log.run(&mut course, &[5, 11, 12, 14], false, |_| true), [11, 12, 14]);
         assert_eq!(log.logged.acknowledged, at(10), "a second has not passed");
         assert_eq!(log.run(&mut course, &[11, 12, 14], true, |_| true), [0; 0]);
         assert_eq!(log.logged.acknowledged, at(14));
-        // Another node knows what the log knows.
+        // A new leader resumes from the committed position.
         assert_eq!(log.run(&mut Course::default(), &[11, 12, 14, 15], true, |_| true), [15]);
     }
 
     #[test]
-    fn an_event_that_is_not_taken_is_tried_for_a_day_and_then_a_dead_letter() {
+    fn failed_event_is_retried_for_a_day_then_dead_lettered() {
         let mut log = Log::new();
         let began = log.now;
         let posted = log.run(&mut Course::default(), &[11, 12], true, |event| event != 11);
@@ -304,7 +306,7 @@ mod tests {
         let hours = log.now.since(began).0 / 3_600_000;
         assert!((24..27).contains(&hours), "{hours} hours");
         assert_eq!(log.hook.letters[0].reason, "no room");
-        // Somebody asks for another try: it fails, then succeeds.
+        // Manual retries: the first fails, the second succeeds.
         for (takes, left) in [(false, 1), (true, 0)] {
             log.hook.letters[0].due = true;
             assert_eq!(log.run(&mut Course::default(), &[11, 12], true, |_| takes), [11]);
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_goes_on_with_the_tries_of_the_one_before() {
+    fn new_leader_keeps_attempt_count_and_backoff() {
         let mut log = Log::new();
         for attempts in 1..6 {
             assert_eq!(log.run(&mut Course::default(), &[11], false, |_| false), [11]);
@@ -331,7 +333,7 @@ mod tests {
         assert_eq!(
             log.run(&mut Course::default(), &[11], false, |_| true),
             [11],
-            "tried when it was asked for"
+            "a manual retry skips the backoff"
         );
     }
 
@@ -360,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn with_no_place_for_a_dead_letter_nothing_is_given_up() {
+    fn full_dead_letter_queue_drops_no_event() {
         let mut log = Log::new();
         for index in 0..LETTERS_MAX as u64 {
             let event = Cursor {
@@ -387,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn long_stretches_without_an_event_are_noted_and_lost_ones_are_told() {
+    fn commits_long_skips_and_dead_letters_compacted_events() {
         let mut log = Log::new();
         let mut course = Course::default();
         course.passed(at(11), &log.logged, log.now);

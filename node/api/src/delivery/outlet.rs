@@ -1,7 +1,7 @@
-//! Posts one event to one receiver.
+//! Sends webhook requests over HTTP.
 //!
-//! Owns the seam [`Outlet`] and its real form over HTTP. Called by [`crate::dispatcher`]. The one rule: nothing that a receiver says is
-//! followed, kept or shown but its status and `Retry-After`: it may be a service inside that a tenant wants to read through us.
+//! To limit SSRF, redirects are not followed, and only a response's status and `Retry-After` are stored or shown. The
+//! receiver could be an internal service that a tenant is trying to read.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,46 +17,46 @@ use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 
 use super::advice;
 
-/// Time for a receiver to take an event, all in all: whoever needs longer takes it first and works on it later.
+/// Timeout for a whole request. Slower receivers should acknowledge first and process the event later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// An answer that is longer is not read to its end; the connection is given up instead.
+/// Maximum response size to drain. A longer response closes the connection instead.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
 
-/// An event on its way, signed.
+/// A signed webhook request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    /// Names the event; the same at every try.
+    /// The event's ID, stable across retries.
     pub id: String,
-    /// When it was signed, in seconds since 1970.
+    /// Signing time, in Unix seconds.
     pub at_s: u64,
     /// The signature.
     pub signature: String,
-    /// The event, as CloudEvents have it.
+    /// The event as CloudEvents JSON.
     pub body: Bytes,
 }
 
-/// The way out.
+/// Sends webhook requests.
 pub trait Outlet: Send + Sync + 'static {
-    /// Says why no webhook may lead to a URL, as far as that shows before a connection is made.
+    /// Checks a URL against the egress policy, as far as possible without connecting.
     ///
     /// # Errors
-    /// A text for a person.
+    /// Returns a human-readable reason if the URL is not allowed.
     fn check(&self, url: &str) -> Result<(), String>;
 
-    /// Posts once. The error is a text for a person.
+    /// Makes one delivery attempt. The error is human-readable.
     fn post(&self, url: String, message: Message) -> BoxFuture<'_, Result<(), String>>;
 }
 
 /// Posts over HTTP.
 pub struct HttpOutlet {
     reach: Arc<Reach>,
-    /// Made when they are needed: the roots of trust take memory, and most nodes never deliver.
+    /// Built lazily: root certificates take memory, and most nodes never deliver webhooks.
     encrypted: OnceLock<Result<Client, String>>,
     clear: OnceLock<Result<Client, String>>,
 }
 
 impl HttpOutlet {
-    /// Posts to what `reach` allows.
+    /// Creates a sender that enforces an egress policy.
     pub fn new(reach: Reach) -> Self {
         Self {
             reach: Arc::new(reach),
@@ -97,7 +97,7 @@ impl Outlet for HttpOutlet {
             let mut answer = request.send().await.map_err(told)?;
             let status = answer.status();
             let mut left = ANSWER_BYTES_MAX;
-            // Read to its end, an answer leaves a connection for the next event.
+            // Drain the body so that the connection can be reused.
             while let Ok(Some(piece)) = answer.chunk().await {
                 let Some(rest) = left.checked_sub(piece.len()) else {
                     break;
@@ -113,10 +113,9 @@ impl Outlet for HttpOutlet {
     }
 }
 
-/// Why nothing came of a request.
 fn told(error: reqwest::Error) -> String {
     match error.is_timeout() {
-        true => format!("it did not take the event within {} s", ANSWER_TIMEOUT.as_secs()),
+        true => format!("request timed out after {} s", ANSWER_TIMEOUT.as_secs()),
         false => chain(&error.without_url()),
     }
 }

@@ -1,7 +1,4 @@
-//! How a receiver knows who posts: the signature and its headers, as the Standard Webhooks specification has them.
-//!
-//! Whatever verifies those (there are libraries for most languages) verifies ours. The one rule: a secret leaves its type only for the one
-//! answer that shows it.
+//! Webhook signatures, following the Standard Webhooks specification so that its libraries can verify them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,25 +6,25 @@ use holdfast_base::identity::secret::Secret;
 use holdfast_proto::id::{ClusterId, Cursor, Digest};
 use ring::hmac;
 
-/// What the text form of a secret begins with.
+/// Prefix of an encoded secret.
 const PREFIX: &str = "whsec_";
 
-/// What a webhook's events are signed with.
+/// A webhook's HMAC key.
 #[derive(Debug, Clone)]
 pub struct SigningSecret(Secret<[u8; 32]>);
 
 impl SigningSecret {
-    /// Takes over a secret.
+    /// Wraps a key.
     pub fn new(secret: Secret<[u8; 32]>) -> Self {
         Self(secret)
     }
 
-    /// The text that the receiver is given, once.
+    /// Encodes the secret for the receiver. Use it only for the one response that returns a new secret.
     pub fn reveal(&self) -> Secret<String> {
         Secret::new(format!("{PREFIX}{}", STANDARD.encode(self.0.expose())))
     }
 
-    /// All that the log holds of it.
+    /// Returns the digest that the log stores in place of the secret.
     pub fn digest(&self) -> Digest {
         Digest(*blake3::hash(self.0.expose()).as_bytes())
     }
@@ -45,8 +42,8 @@ fn signature(key: &[u8], id: &str, at_s: u64, body: &[u8]) -> String {
     format!("v1,{}", STANDARD.encode(context.sign()))
 }
 
-/// The value of the `webhook-id` header: the same whenever and from wherever the event is posted. It has no full stop, which the signed
-/// text puts between its parts.
+/// Returns the `webhook-id` header, which is stable across retries and leaders. It contains no `.`, the separator in
+/// the signed payload.
 pub fn message_id(cluster: Option<ClusterId>, event: Cursor) -> String {
     let cluster = cluster.map(|id| id.to_string()).unwrap_or_default();
     format!("evt_{cluster}_{}_{}", event.index, event.sub)
@@ -58,8 +55,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signatures_are_those_of_the_specification() {
-        // The example that the specification's own libraries are tested with.
+    fn signature_matches_the_specification() {
+        // The test vector of the specification's reference libraries.
         let key = STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
         let body = br#"{"test": 2432232314}"#;
         assert_eq!(
@@ -69,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_shown_by_reveal_alone() {
+    fn only_reveal_exposes_the_secret() {
         let secret = SigningSecret::new(Secret::new([0x5a; 32]));
         let text = secret.reveal().expose().clone();
         assert!(text.starts_with(PREFIX) && STANDARD.decode(&text[PREFIX.len()..]).unwrap() == [0x5a; 32]);

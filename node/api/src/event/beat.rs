@@ -1,16 +1,16 @@
-//! When a subscriber that was just written to reads on.
+//! Paces writes to event subscribers.
 //!
-//! While a node writes little, at once: each event arrives as it happens. When it writes much, at the next beat: events that come closely
-//! are written together, and one timer wakes all subscribers (with timers of their own, 200 of them would wake the process four times a
-//! millisecond). All streams of the node share the one count, because it is the node's CPU that is spared.
+//! Under light load, events are sent immediately. Under heavy load, subscribers wait for the next tick, which batches
+//! their events and wakes them together: 200 independent timers would wake the process four times per millisecond. All
+//! streams share one counter, because the aim is to save the node's CPU.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Pieces written without waiting, within one beat. A lease makes about eight events until its work runs.
+/// Immediate writes per tick. A lease produces about eight events before its workload runs.
 const PROMPT_MAX: u32 = 8;
 
-/// What was written without waiting, within the present beat.
+/// Counts the immediate writes in the current tick.
 #[derive(Debug, Default)]
 pub struct Beat(Mutex<Prompt>);
 
@@ -21,7 +21,7 @@ struct Prompt {
 }
 
 impl Beat {
-    /// How long a subscriber rests after a piece, where beats follow each other so closely.
+    /// Records a write and returns how long the subscriber should pause. `every` is the tick interval.
     pub fn rest(&self, now_ms: u64, every: Duration) -> Duration {
         let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX).max(1);
         let beat = now_ms / every_ms;
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_pieces_of_a_beat_go_out_at_once_and_further_ones_together() {
+    fn writes_beyond_the_burst_wait_for_the_next_tick() {
         let beat = Beat::default();
         let rest = |now_ms| beat.rest(now_ms, Duration::from_millis(50));
         for piece in 0..u64::from(PROMPT_MAX) {
@@ -50,6 +50,6 @@ mod tests {
         }
         assert_eq!(rest(120), Duration::from_millis(30));
         assert_eq!(rest(149), Duration::from_millis(1));
-        assert_eq!(rest(150), Duration::ZERO, "a new beat");
+        assert_eq!(rest(150), Duration::ZERO, "a new tick");
     }
 }

@@ -1,8 +1,8 @@
-//! A subscription on a channel of the client lane: the same stream as over HTTPS, as rkyv frames.
+//! Event streams over the QUIC client lane, as rkyv frames.
 //!
-//! [`crate::lane`] hands a channel over once its token was shown to be valid. What is asked for is read by the code that reads the
-//! address of `GET /v1/events`, and what is told comes from the same feed: filters, rights, interruptions and bounds have no second
-//! form here. The one rule: what QUIC's flow control holds back stays in the log, so a subscriber that is behind costs a queue and no more.
+//! [`crate::lane`] hands over authenticated channels. Query parsing, filters, permissions and limits are shared with
+//! `GET /v1/events`. QUIC flow control provides backpressure: unsent events stay in the log, so a slow subscriber costs
+//! only its queue.
 
 use axum::extract::Query;
 use axum::http::{Method, StatusCode, Uri};
@@ -17,10 +17,10 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::problem::Failure;
 
-/// The name under which subscriptions are counted.
+/// The path label of these streams in request metrics.
 const PATH: &str = "client-lane-events";
 
-/// Begins a subscription; the pieces are whole frames.
+/// Opens a stream. Each chunk is a complete frame.
 pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Piece>, Failure> {
     let opened = begin(api, caller, query).await;
     let status = match &opened {
@@ -40,7 +40,7 @@ async fn begin(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Piece>
     feed(api, filter, Form::Frames, after)
 }
 
-/// Reads a query as the HTTP interface does.
+/// Parses a query string as the HTTP API does.
 fn parsed<T: DeserializeOwned>(query: &str) -> Result<T, Failure> {
     let malformed = |error: String| Failure::bad_request(format!("invalid query: {error}"));
     let uri = Uri::builder().path_and_query(format!("/v1/events?{query}")).build();
@@ -49,7 +49,7 @@ fn parsed<T: DeserializeOwned>(query: &str) -> Result<T, Failure> {
     Ok(read.0)
 }
 
-/// Writes the pieces until the stream ends or the subscriber has gone.
+/// Writes chunks to the channel until the stream ends or the subscriber disconnects.
 pub async fn carry(channel: Channel, mut pieces: Receiver<Piece>) {
     let Channel { mut sink, mut source } = channel;
     let writing = async {
@@ -58,7 +58,7 @@ pub async fn carry(channel: Channel, mut pieces: Receiver<Piece>) {
                 return;
             }
         }
-        // Whether the last word is read is the subscriber's concern.
+        // The subscriber may have disconnected already.
         let _ = sink.finish().await;
     };
     tokio::select! {
@@ -67,7 +67,7 @@ pub async fn carry(channel: Channel, mut pieces: Receiver<Piece>) {
     }
 }
 
-/// Waits until the subscriber ends the channel, or says what it may not: it has nothing to say any more.
+/// Waits until the subscriber closes the channel or sends another frame, which violates the protocol.
 async fn gone(source: &mut dyn FrameSource) {
     let _ = source.next().await;
 }

@@ -11,15 +11,15 @@ use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::{fresh, stale};
 
-/// Whose subscription is meant.
+/// The query parameter that selects a subscription's owner.
 #[derive(Debug, Default, Deserialize)]
 pub struct Owner {
-    /// The tenant; that of the caller when absent.
+    /// The tenant. Defaults to the caller's.
     pub owner: Option<String>,
 }
 
 impl Owner {
-    /// The full name of a subscription of this owner, as `caller` may say it.
+    /// Returns the key of this owner's subscription, if `caller` may access it.
     pub fn key(&self, caller: &Caller, name: &str) -> Result<SubscriptionKey, Failure> {
         let own = caller.tenant.clone().filter(|_| !caller.sees_all());
         let tenant = match &self.owner {
@@ -38,8 +38,8 @@ impl Owner {
     }
 }
 
-/// The subscription that a reader opens: as fresh as can be had, or else as it is known here. An older position is told more than it
-/// needs, which its reader has to bear anyway.
+/// Loads a subscription with a linearizable read, falling back to local state. A stale position only causes redelivery,
+/// which readers must tolerate anyway.
 pub async fn opened(api: &Api, key: &SubscriptionKey) -> Result<Subscribed, Failure> {
     match fresh(api).await {
         Ok(reading) => found(&reading.state, key).cloned(),

@@ -1,7 +1,7 @@
-//! Events for a reader that is far behind and whose filter asks for nothing but types and topics: passed on as they lie on disk.
+//! Fast path for a frame reader that is catching up and filters only by type or topic.
 //!
-//! Called by [`super::stream`] where a reader takes frames. Decoding an event and writing it again costs more than everything else of
-//! reading it. The one rule is the stream's: in log order, nothing that does not pass, nothing behind the token's own revocation.
+//! Stored frames are forwarded as they are, because decoding and re-encoding would dominate the cost. The guarantees of
+//! [`super::stream`] still hold: log order, only matching events, and none after the reader's token is revoked.
 
 use std::collections::BTreeSet;
 
@@ -29,17 +29,17 @@ const REJECTED: u16 = 42;
 /// The tag of optional fields, which may be newer than the reader too.
 const FIELDS_SET: u16 = 90;
 
-/// What became of some events.
+/// The result of filtering a batch of stored events.
 pub(super) struct Taken {
-    /// Those that pass, as one frame; none when none does.
+    /// The matching events as one frame, if there are any.
     pub(super) piece: Option<Bytes>,
-    /// The last one that was looked at.
+    /// The position of the last scanned event.
     pub(super) last: Option<Cursor>,
-    /// The next one revokes the token.
+    /// Whether the next event revokes the reader's token.
     pub(super) token_ended: bool,
 }
 
-/// Takes what passes of events that follow one another. A frame that is no event is an error.
+/// Filters and redacts consecutive stored events. Fails on a frame that is not an event.
 pub(super) fn take(
     events: &[RawEvent],
     wanted: &BTreeSet<u16>,
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_told_as_it_lies_up_to_the_revocation_of_the_own_token() {
+    fn forwards_matching_frames_until_the_token_is_revoked() {
         let level = || Event::MachineLevelRaised { level: 3 };
         let revoked = |token| Event::TokenRevoked { token: TokenId(token) };
         assert_eq!(revoked(1).tag(), REVOKED);

@@ -1,6 +1,6 @@
-//! Which events a subscriber sees: its rights first, then what it asked for.
+//! Filters events by a subscriber's permissions, then by its query.
 //!
-//! The one rule: a right is judged event by event; no filter, wildcard or position widens it.
+//! Permissions are checked for each event. No filter, wildcard or position can widen them.
 
 use std::collections::BTreeSet;
 
@@ -15,13 +15,13 @@ use serde::Deserialize;
 use crate::auth::Caller;
 use crate::problem::Failure;
 
-/// Leases remembered as the caller's after the state has forgotten them; the oldest go first.
+/// Maximum lease IDs tracked to attribute the events of archived leases. The oldest are evicted first.
 const OWN_LEASES_MAX: usize = 65_536;
 
-/// Tags of acknowledgements and of deliveries that are tried again: what comes of telling events makes no reader's day longer.
+/// Tags of acknowledgements and failed delivery attempts, which event delivery itself produces.
 const BOOKKEEPING: [u16; 2] = [56, 59];
 
-/// Tags of the events that a cluster writes all day: rollups and state hashes.
+/// Tags of periodic events: rollups, service metering and state hashes.
 const ROLLUP: u16 = 36;
 const SERVICE_METERED: u16 = 109;
 const STATE_HASH: u16 = 37;
@@ -29,12 +29,12 @@ const STATE_HASH: u16 = 37;
 /// A tag that no event has.
 const NO_TAG: u16 = u16::MAX;
 
-/// What a subscriber asks for; all of it has to be met.
+/// Filter parameters. An event must match all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Wishes {
-    /// Topics, with commas.
+    /// Comma-separated topics.
     pub topic: Option<String>,
-    /// Types, with commas.
+    /// Comma-separated event types.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// A lease.
@@ -45,7 +45,7 @@ pub struct Wishes {
     pub node: Option<String>,
 }
 
-/// The rights and wishes of one subscriber.
+/// One subscriber's permissions and filters.
 #[derive(Debug, Clone)]
 pub struct Filter {
     caller: Caller,
@@ -55,17 +55,18 @@ pub struct Filter {
     lease: Option<LeaseId>,
     tenant: Option<TenantId>,
     node: Option<NodeId>,
-    /// Bookkeeping is left out when it is not asked for by its type: it is made by being told of others.
+    /// Omit bookkeeping unless it is named by type. Otherwise each acknowledgement would be another event to
+    /// acknowledge.
     no_bookkeeping: bool,
-    /// Leases of the tenant that is looked for, learnt from their requests as the stream passed them.
+    /// The selected tenant's leases, learned from their request events.
     passed: BTreeSet<LeaseId>,
-    /// The tags that pass, where nothing but the tag decides; no event has to be looked into.
+    /// The matching tags, if the tag alone decides and events need not be decoded.
     tags: Option<BTreeSet<u16>>,
     /// Newer events are omitted unless named by type: the reader could not decode them.
     reader_version: u32,
     /// The reader wants JSON that conforms strictly to CloudEvents.
     pub(super) strict: bool,
-    /// The reader asked for whatever is retained, so it expects no telemetry up to here.
+    /// A reader that starts at the oldest retained event expects no telemetry up to this position.
     pub(super) telemetry_from: Cursor,
 }
 
@@ -78,13 +79,13 @@ fn volume_owner(event: &Event) -> Option<&TenantId> {
 }
 
 impl Filter {
-    /// Reads the wishes from the query's texts.
+    /// Builds a filter from query parameters.
     pub fn new(caller: Caller, wishes: &Wishes) -> Result<Self, Failure> {
         let wanted = filter(&caller, wishes)?;
         Ok(Self::of(caller, &wanted))
     }
 
-    /// The filter of a subscription, with the rights of the one that reads it.
+    /// Builds a subscription's filter, with the reader's permissions.
     pub fn of_subscription(caller: Caller, wanted: &EventFilter) -> Self {
         let mut filter = Self::of(caller, wanted);
         filter.no_bookkeeping = true;
@@ -92,7 +93,7 @@ impl Filter {
     }
 
     fn of(caller: Caller, wanted: &EventFilter) -> Self {
-        // A type that only a later version knows passes nothing.
+        // A type from a later release matches nothing.
         let tag = |name: &Name| kind(name.as_str()).map_or(NO_TAG, |(tag, _)| tag);
         let filter = Self {
             topics: wanted.topics.iter().copied().collect(),
@@ -111,7 +112,7 @@ impl Filter {
         filter.with_tags()
     }
 
-    /// The same for a reader that decodes events up to a cluster version.
+    /// Sets the newest cluster version whose events the reader can decode.
     pub(crate) fn for_reader(mut self, version: Option<u32>) -> Self {
         self.reader_version = self.reader_version.max(version.unwrap_or(0));
         self.with_tags()
@@ -133,12 +134,12 @@ impl Filter {
         self
     }
 
-    /// Whether an event with this tag passes, where nothing but the tag decides.
+    /// Returns the matching tags, if the tag alone decides whether an event matches.
     pub fn judges_by_tag(&self) -> Option<&BTreeSet<u16>> {
         self.tags.as_ref()
     }
 
-    /// Whose rights it keeps to.
+    /// Returns the caller whose permissions apply.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
@@ -229,7 +230,7 @@ impl Filter {
         }
     }
 
-    /// Whether this is the tag of telemetry or bookkeeping that was not asked for.
+    /// Whether this is a telemetry or bookkeeping tag that the filter does not name.
     pub(crate) fn omits_as_routine(&self, tag: u16) -> bool {
         let is_routine = match tag {
             ROLLUP | SERVICE_METERED => !self.topics.contains(&Topic::Telemetry),
@@ -265,7 +266,7 @@ impl Filter {
         }
     }
 
-    /// Notes the tenant of a lease, which the state may have forgotten.
+    /// Records the tenant of a lease, which may be archived.
     pub(crate) fn learn(&mut self, lease: LeaseId, tenant: &TenantId) {
         if self.looked_for() == Some(tenant) {
             self.passed.insert(lease);
@@ -282,7 +283,7 @@ fn words(text: &Option<String>) -> impl Iterator<Item = &str> {
         .filter(|word| !word.is_empty())
 }
 
-/// Reads what is asked for from the query's texts; refuses a tenant that the caller does not see.
+/// Parses filter parameters. Rejects a tenant that the caller may not see.
 pub fn filter(caller: &Caller, wishes: &Wishes) -> Result<EventFilter, Failure> {
     let topics: BTreeSet<Topic> = words(&wishes.topic).map(topic).collect::<Result<_, _>>()?;
     let types: BTreeSet<&str> = words(&wishes.kind)
@@ -303,7 +304,7 @@ pub fn filter(caller: &Caller, wishes: &Wishes) -> Result<EventFilter, Failure> 
     })
 }
 
-/// The tag and name of a type, by its name or as CloudEvents' `type` has it.
+/// Looks up an event type's tag and name. The CloudEvents prefix `holdfast.` is optional.
 fn kind(text: &str) -> Result<(u16, &'static str), Failure> {
     let name = text.strip_prefix("holdfast.").unwrap_or(text);
     let found = Event::TABLE.iter().find(|(_, known, _)| *known == name);

@@ -1,8 +1,7 @@
-//! The newest events as they are sent, written once for all subscribers of this node.
+//! A ring buffer of recent events, serialized once for all of this node's subscribers.
 //!
-//! The subscriber that first needs an event writes it; all others share the bytes. Older events are read from disk for the one that is
-//! behind, until it has caught up with the ring. The one rule: the ring's events follow one another in the log, so that whoever reads
-//! to its beginning from disk joins it without a gap.
+//! A lagging subscriber reads from disk until it reaches the ring. The ring always holds a contiguous range of the log,
+//! so the switch leaves no gap.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -15,18 +14,18 @@ use holdfast_proto::id::Cursor;
 use crate::auth::Caller;
 use crate::backend::{Committed, HistoryError};
 
-/// About how many bytes the ring keeps.
+/// Approximate capacity of the ring.
 const RING_BYTES: usize = 24 << 20;
-/// An event's forms take about this many times the bytes of its frame: JSON is twice as long.
+/// Approximate size of an event's encodings relative to its frame: the frame, plus JSON of twice its length.
 const FORMS: usize = 3;
 
-/// An event, and the forms in which it is sent, each written by the first that needs it.
+/// An event with its lazily computed encodings.
 #[derive(Debug)]
 pub struct Line {
     /// The event.
     pub record: Arc<EventRecord>,
     source: Arc<str>,
-    /// The default form, and the strict one.
+    /// The default and the strict CloudEvents encoding.
     json: [OnceLock<Bytes>; 2],
     frame: OnceLock<Bytes>,
 }
@@ -41,13 +40,13 @@ impl Line {
         }
     }
 
-    /// The line itself, or a redacted copy.
+    /// Returns the event itself, or a copy redacted for `reader`.
     pub(super) fn shown_to(self: &Arc<Self>, reader: &Caller) -> Arc<Self> {
         let copy = |record| Arc::new(Self::new(Arc::new(record), self.source.clone()));
         super::redact::redacted(&self.record, Some(reader)).map_or_else(|| self.clone(), copy)
     }
 
-    /// Its JSON, as CloudEvents have it.
+    /// Returns the event as CloudEvents JSON.
     pub fn json(&self) -> &Bytes {
         self.json_as(false)
     }
@@ -59,39 +58,39 @@ impl Line {
         })
     }
 
-    /// Its frame, as it lies in the log.
+    /// Returns the event's frame, as stored in the log.
     pub fn frame(&self) -> &Bytes {
         self.frame.get_or_init(|| self.record.encode())
     }
 
-    /// About how many bytes it takes once all forms are written.
+    /// Estimates the size of all encodings, in bytes.
     fn weight(&self) -> usize {
         self.frame().len() * FORMS
     }
 }
 
-/// The newest events of a node.
+/// A node's cache of recent events.
 #[derive(Debug, Default)]
 pub struct Ring {
     kept: Mutex<Kept>,
-    /// Held by the one that reads on at the ring's end.
+    /// Held while extending the ring, so that only one subscriber reads new events from the log.
     reading: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Kept {
     lines: VecDeque<Arc<Line>>,
-    /// Everything after this, up to the last line, is here.
+    /// The buffer holds every event in `(after, last]`.
     after: Cursor,
     last: Cursor,
     bytes: usize,
 }
 
 impl Ring {
-    /// The next `limit` events strictly after a position; none when there are none yet.
+    /// Returns up to `limit` events strictly after a position. Empty if there are none yet.
     ///
     /// # Errors
-    /// When events after the position are gone, or the log cannot be read.
+    /// Fails if events after the position are no longer available, or the log cannot be read.
     pub async fn read(
         &self,
         committed: &dyn Committed,
@@ -105,6 +104,7 @@ impl Ring {
             return read_lines(committed, after, limit).await;
         }
         let _reading = self.reading.lock().await;
+        // Another subscriber may have extended the ring while we waited.
         if let Some(lines) = self.held().after(after, limit) {
             return Ok(lines);
         }
@@ -126,7 +126,7 @@ async fn read_lines(committed: &dyn Committed, after: Cursor, limit: usize) -> R
 }
 
 impl Kept {
-    /// What is here after a position; `None` when that has to be read from the log.
+    /// Returns the buffered events after a position, or `None` on a cache miss.
     fn after(&self, after: Cursor, limit: usize) -> Option<Vec<Arc<Line>>> {
         if after < self.after || after >= self.last {
             return None;
@@ -135,7 +135,8 @@ impl Kept {
         Some(self.lines.range(start..).take(limit).cloned().collect())
     }
 
-    /// Takes lines that follow `after`. The ring begins anew with lines that do not follow its own, if they reach the end of the log.
+    /// Appends the events that follow `after`. Non-contiguous events replace the buffer if they reach the end of the
+    /// log, and are ignored otherwise.
     fn extend(&mut self, after: Cursor, lines: &[Arc<Line>], at_end: bool) {
         let Some(last) = lines.last() else { return };
         if after != self.last {
@@ -188,17 +189,17 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_gives_only_what_follows_without_a_gap() {
+    fn serves_only_contiguous_ranges() {
         let mut kept = Kept::default();
         kept.extend(at(7), &[line(8, 1), line(9, 1)], true);
         assert_eq!(indexes(kept.after(at(6), 9)), None, "event 7 may be missing");
         assert_eq!(indexes(kept.after(at(7), 9)), Some(vec![8, 9]));
         assert_eq!(indexes(kept.after(at(8), 9)), Some(vec![9]));
-        assert_eq!(indexes(kept.after(at(9), 9)), None, "what follows is not known here");
+        assert_eq!(indexes(kept.after(at(9), 9)), None, "later events are not buffered");
     }
 
     #[test]
-    fn lines_that_leave_a_gap_replace_the_ring_only_at_the_end_of_the_log() {
+    fn gap_resets_the_ring_only_at_the_end_of_the_log() {
         let mut kept = Kept::default();
         kept.extend(at(0), &[line(1, 1)], true);
         kept.extend(at(50), &[line(51, 1)], false);
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_keeps_to_its_bytes_and_then_sends_readers_to_the_log() {
+    fn evicts_oldest_events_beyond_capacity() {
         let mut kept = Kept::default();
         let half = RING_BYTES / FORMS / 2;
         kept.extend(at(0), &[line(1, half), line(2, half)], true);

@@ -1,9 +1,11 @@
-//! A stream of events to one subscriber.
+//! Streams events to one subscriber.
 //!
-//! A task reads the ring, or the event log behind it, at the subscriber's pace and fills a short queue; the answer's body drains it. The
-//! log is the buffer, so a subscriber that is behind costs a queue and no more. Events go out at once while there are few; of many, those
-//! that follow closely are sent together ([`super::beat`]). The one rule: a stream ends with `compacted`, `reset`, `too-slow` or `token-ended` and the position
-//! to go on from, or because a side closed it; it never skips.
+//! A task reads the ring buffer or the event log into a short queue, which the response body drains. Backpressure
+//! leaves unsent events in the log, so a slow subscriber costs only its queue. Under load, [`super::beat`] batches the
+//! writes.
+//!
+//! A stream never skips events. Unless a side closes it or the log is unreadable, it ends with a resume position and a
+//! note: `compacted`, `reset`, `too-slow` or `token-ended`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,39 +36,39 @@ use crate::backend::HistoryError;
 use crate::problem::Failure;
 use crate::read::stale;
 
-/// Events read and written at once: one write of 16 events costs a tenth of 16 writes.
+/// Events per batch. One write of 16 events costs 10 % of 16 separate writes.
 const BATCH_EVENTS: usize = 128;
 
-/// Large pieces that wait for readers of this node, all together: each has some hundreds of kilobytes.
+/// Maximum catch-up chunks queued across this node's readers. Each is a few hundred kilobytes.
 pub const PIECES_MAX: usize = 64;
-/// Events of a large piece.
+/// Events per catch-up chunk.
 const PIECE_EVENTS: usize = 1_024;
-/// Bytes of one that is passed on as it lies on disk.
+/// Size of a catch-up chunk of undecoded events.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// What stands around an event, at most.
+/// Maximum framing overhead per event.
 const FRAME_BYTES: usize = 48;
 
-/// How a stream is written.
+/// A stream's wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     /// `text/event-stream`.
     ServerSent,
-    /// One JSON object a line.
+    /// NDJSON.
     Lines,
-    /// Frames of [`holdfast_client::wire::deliver`], each piece one.
+    /// One [`holdfast_client::wire::deliver`] frame per chunk.
     Frames,
 }
 
-/// What is written at once.
+/// One write to a subscriber.
 pub struct Piece {
-    /// The bytes.
+    /// The encoded events or note.
     pub bytes: Bytes,
-    /// A large one takes a place until it is on its way.
+    /// A catch-up chunk holds a permit until it is sent.
     _place: Option<OwnedSemaphorePermit>,
 }
 
-/// Opens a stream strictly after a position, as the body of an answer.
+/// Opens a stream strictly after a position, as an HTTP response.
 pub fn open(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Response, Failure> {
     let pieces = feed(api, filter, form, after)?;
     let kind = match form {
@@ -79,10 +81,10 @@ pub fn open(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Resp
     Ok(response)
 }
 
-/// Begins to read strictly after a position, for one subscriber; the pieces come in the order in which they are to be written.
+/// Spawns a task that reads events strictly after a position, and returns its chunks in order.
 pub fn feed(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Receiver<Piece>, Failure> {
     let permit = api.admit_stream(&filter.caller().party())?;
-    // One place more than the queue is kept free for the last word.
+    // The extra slot is reserved for the final note.
     let (sender, receiver) = channel(api.limits().queue_batches.saturating_add(1));
     let feed = Feed {
         api: api.clone(),
@@ -107,7 +109,7 @@ struct Feed {
     filter: Filter,
     form: Form,
     after: Cursor,
-    /// The last reading did not reach the end of the log.
+    /// Whether the last read stopped short of the end of the log.
     far: bool,
     sender: Sender<Piece>,
     _permit: crate::admission::Slot,
@@ -115,13 +117,13 @@ struct Feed {
 
 /// Why a feed stops.
 enum Stop {
-    /// The subscriber has gone.
+    /// The subscriber disconnected.
     Closed,
     /// The subscriber left its queue full.
     TooSlow,
     /// Events were dropped from the log before they were read.
     Compacted(Cursor),
-    /// A snapshot took this replica over events before they were read.
+    /// This replica skipped unread events by installing a snapshot.
     Reset(Cursor),
     /// The token that opened the stream was revoked, or has expired.
     TokenEnded,
@@ -139,13 +141,13 @@ impl Stop {
     }
 }
 
-/// How long nothing was sent.
+/// Returns the time since the last write.
 fn quiet(clock: &dyn Clock, told_ms: u64) -> Duration {
     Duration::from_millis(clock.boot_ms().saturating_sub(told_ms))
 }
 
 impl Form {
-    /// Writes events that belong together; none when there is none.
+    /// Encodes a batch of events. Returns `None` if it is empty.
     fn write<'a>(self, lines: impl Iterator<Item = &'a Line> + Clone, strict: bool) -> Option<Bytes> {
         let bytes = lines
             .clone()
@@ -194,7 +196,7 @@ impl Feed {
         let Ok(last_word) = self.sender.clone().try_reserve_owned() else {
             return;
         };
-        // Bytes at once, so that a client and every proxy between know that the stream has begun.
+        // Send a bookmark immediately, so that the client and any proxies see that the stream has started.
         let stop = match self.send(self.note(Note::Bookmark, self.after)).await {
             Ok(()) => self.feed().await,
             Err(stop) => stop,
@@ -216,7 +218,7 @@ impl Feed {
         }
     }
 
-    /// Feeds until something stops it. `after` moves only past what is in the queue.
+    /// Sends events until the stream stops. `after` never advances past a matching event that is not yet queued.
     async fn feed(&mut self) -> Stop {
         let clock = self.api.parts().clock.clone();
         let bookmark_every = self.api.limits().bookmark_every;
@@ -240,10 +242,10 @@ impl Feed {
         }
     }
 
-    /// Reads once and sends what passes, or waits for events, at most so long; tells whether anything was sent.
+    /// Reads and sends one batch, or waits up to `left` for new events. Returns whether anything was sent.
     async fn step(&mut self, clock: &dyn Clock, left: Duration) -> Result<bool, Stop> {
         let pieces = self.api.pieces.clone();
-        // Who finds all places taken reads in small pieces, and comes on too.
+        // Without a permit, the reader still makes progress in small batches.
         let place = self.far.then(|| pieces.try_acquire_owned().ok()).flatten();
         if place.is_some() && self.form == Form::Frames && self.filter.judges_by_tag().is_some() {
             let read = self.api.parts().committed.raw_events(self.after, PIECE_BYTES).await;
@@ -278,13 +280,13 @@ impl Feed {
         self.filter.lost_telemetry(floor, self.after, last)
     }
 
-    /// How long the token that opened the stream still holds; `None` when it does not.
+    /// Returns how long the stream's token remains valid, or `None` if it no longer is.
     fn token_left(&self) -> Option<Duration> {
         let state = self.api.parts().committed.state();
         holds_for(&state, self.filter.caller(), token_time(&self.api))
     }
 
-    /// Sends what passes the filter; tells whether that was anything.
+    /// Sends the matching events. Returns whether there were any.
     async fn pass_on(
         &mut self,
         clock: &dyn Clock,
@@ -293,7 +295,7 @@ impl Feed {
     ) -> Result<bool, Stop> {
         let last = lines.last().map(|line| line.record.cursor);
         let state = member::state_at(&self.api, self.filter.caller(), last).await;
-        // By the log's order, however late this subscriber reads: nothing behind its own revocation.
+        // Enforce revocation in log order, so that even a lagging subscriber sees nothing after it.
         let token = self.filter.caller().token;
         let revoked = |line: &Arc<Line>| line.record.event == Event::TokenRevoked { token };
         let end = lines.iter().position(revoked).unwrap_or(lines.len());
@@ -321,7 +323,7 @@ impl Feed {
         Ok(any)
     }
 
-    /// The same with events as they lie on disk.
+    /// Like `pass_on`, for undecoded events.
     async fn pass_raw(&mut self, events: &[RawEvent], place: Option<OwnedSemaphorePermit>) -> Result<bool, Stop> {
         let Some(wanted) = self.filter.judges_by_tag() else {
             return Err(Stop::Broken);

@@ -20,7 +20,7 @@ use crate::goodput::timeline::{Phase, Timeline, summarize};
 pub(super) const HOUR_MS: u64 = 3_600_000;
 /// Hours that are kept: 90 days.
 const HOURS_MAX: u64 = 90 * 24;
-/// Time is booked at most this often, which bounds both the work and the error of one change.
+/// Minimum interval between accounting updates. It bounds both the CPU cost and the error per change.
 const GRAIN_MS: u64 = 100;
 const MILLIJOULES_PER_KWH: f64 = 3.6e9;
 
@@ -313,7 +313,7 @@ impl Tally {
         });
     }
 
-    /// Changes a lease, and counts its nodes and what it waits for anew.
+    /// Updates a lease, then recounts its nodes and its queued demand.
     fn change(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         let nodes_of = |lease: &Lease| {
@@ -358,7 +358,7 @@ impl Tally {
         leases.filter(move |lease| lease.holds.iter().any(|(_, part)| part.devices.contains(&gpu)))
     }
 
-    /// Changes a node, and counts its GPUs anew.
+    /// Updates a node, then recounts its GPUs.
     fn on_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
         let mut node = self.nodes.remove(&id).unwrap_or_default();
         change(&mut node);

@@ -218,7 +218,7 @@ struct Scan {
     stopped: Option<Cursor>,
     /// The matches that can fill the page: those before the boundary.
     archived: usize,
-    /// The tasks that were passed over.
+    /// The number of tasks skipped.
     skipped: usize,
     classifier: Classifier,
 }
@@ -255,7 +255,7 @@ impl Scan {
                 last.end.index > deleted && filter.query.since_ms.is_none_or(|since| last.ended_at.0 >= since)
             };
             scan.stopped = batch.get(SCAN_BATCH - 1).filter(is_in_range).map(|last| last.end);
-            // Only the first page counts.
+            // Only the first page computes the total.
             let is_done = match scan.archived > limit {
                 true => position.counted.is_some() || examined >= SCAN_MAX,
                 false => examined - scan.skipped >= SCAN_MAX,

@@ -33,7 +33,7 @@ enum Part {
 /// The sort key, and how many earlier items have the same one.
 type Key = (Vec<Part>, usize);
 
-/// The page that a request asks for.
+/// The requested page.
 struct Selection {
     list: &'static List,
     /// Each with its values in canonical form, comma-separated.

@@ -1,4 +1,4 @@
-//! Tells arrays and their tasks from other leases, so that a list has either an array or its tasks.
+//! Classifies leases as arrays, tasks or neither, so that a list has either an array or its tasks.
 
 use std::collections::BTreeMap;
 
