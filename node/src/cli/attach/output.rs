@@ -16,7 +16,7 @@ use crate::cli::log::Printer;
 struct Source<'a> {
     log: Log<'a>,
     printer: Printer,
-    silent: bool,
+    exhausted: bool,
 }
 
 /// An event from one of the log sources.
@@ -41,7 +41,7 @@ impl<'a> Output<'a> {
                 ..LogOptions::default()
             }),
             printer,
-            silent: false,
+            exhausted: false,
         };
         let first = source(split.then_some(Stream::Stdout), Printer::new(lease));
         let errors = split.then(|| source(Some(Stream::Stderr), Printer::of_errors(lease)));
@@ -52,7 +52,7 @@ impl<'a> Output<'a> {
     }
 
     pub(super) fn is_silent(&self) -> bool {
-        self.sources.iter().all(|source| source.silent)
+        self.sources.iter().all(|source| source.exhausted)
     }
 
     /// Whether part of a separately recorded stream was discarded before it could be read.
@@ -62,15 +62,19 @@ impl<'a> Output<'a> {
 
     /// Reads what was written after the output seemed to end.
     pub(super) fn reopen(&mut self) {
-        for source in self.sources.iter_mut().filter(|source| source.silent) {
+        for source in self.sources.iter_mut().filter(|source| source.exhausted) {
             source.log.reopen();
-            source.silent = false;
+            source.exhausted = false;
         }
     }
 
     /// Cancel-safe. At least one source must still be open.
     pub(super) async fn next(&mut self) -> Result<(usize, Next), ClientError> {
-        let open = self.sources.iter_mut().enumerate().filter(|(_, source)| !source.silent);
+        let open = self
+            .sources
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, source)| !source.exhausted);
         let waits = open.map(|(at, Source { log, printer, .. })| {
             let next = async move {
                 tokio::select! {
@@ -102,7 +106,7 @@ impl<'a> Output<'a> {
                 }
             }
             Next::End => {
-                source.silent = true;
+                source.exhausted = true;
                 source.printer.flush(console)
             }
             Next::Overdue => source.printer.flush(console),
