@@ -77,12 +77,12 @@ pub struct VolumePath {
     pub hard_links: bool,
 }
 
-/// What a bucket says about one copy in a mirror.
+/// The metadata of one copy in a mirror bucket.
 #[derive(Debug)]
 pub struct MirrorCopy {
     /// Names this copy alone.
     pub url: String,
-    /// What it is a copy of.
+    /// The type of the original.
     pub kind: VolumeKind,
     /// The image below its files.
     pub image: Option<Image>,
@@ -92,7 +92,7 @@ pub struct MirrorCopy {
     pub saved: Timestamp,
 }
 
-/// What jobs need beyond the log. The caller's permissions have been checked.
+/// Job operations outside the Raft log. The caller's permissions have been checked.
 pub trait Jobs: Send + Sync + 'static {
     /// Encrypts a secret.
     fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed>;

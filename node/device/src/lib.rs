@@ -31,35 +31,35 @@ use holdfast_proto::device::Device;
 use holdfast_proto::id::DeviceId;
 use serde::{Deserialize, Serialize};
 
-/// One reading of one field: its value, or why there is none.
+/// The result of reading one field.
 pub type Reading<T> = Result<T, Unread>;
 
 /// Why a field could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Unread {
-    /// This card does not have it; it is null for ever, not an alarm.
-    #[error("the card does not report this")]
+    /// The GPU does not support this field. This is permanent and not a fault.
+    #[error("not supported by this GPU")]
     NotSupported,
-    /// It could not be read this time.
-    #[error("the reading failed: {0}")]
+    /// This read failed; the next may succeed.
+    #[error("read failed: {0}")]
     Failed(String),
 }
 
-/// Why a whole card gave no sample. Each is a signal of its own for its health.
+/// A failure to sample a GPU at all, which counts against its health.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DeviceFault {
-    /// The driver says that the card is gone.
-    #[error("the card is not on the bus any more")]
+    /// The driver reports the GPU as lost.
+    #[error("GPU has fallen off the bus")]
     Lost,
-    /// The driver did not answer in time; the probe goes on with the other cards.
-    #[error("the driver did not answer in time")]
+    /// The driver call timed out. Other GPUs are still sampled.
+    #[error("driver call timed out")]
     TimedOut,
-    /// Any other error of the driver.
-    #[error("the driver failed: {0}")]
+    /// Any other driver error.
+    #[error("driver error: {0}")]
     Driver(String),
 }
 
-/// What one card reads at one moment. Counters are totals since the driver was loaded.
+/// One GPU's readings at one instant. Counters are totals since the driver was loaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     /// Core temperature, °C.
@@ -78,11 +78,11 @@ pub struct Sample {
     pub memory_used_mib: Reading<u32>,
     /// Memory not in use, MiB.
     pub memory_free_mib: Reading<u32>,
-    /// Clock of the multiprocessors, MHz.
+    /// SM clock, MHz.
     pub sm_clock_mhz: Reading<u32>,
-    /// Clock of the memory, MHz.
+    /// Memory clock, MHz.
     pub memory_clock_mhz: Reading<u32>,
-    /// Why clocks are held down; NVML's bit mask.
+    /// NVML's bit mask of clock throttle reasons.
     pub throttle_reasons: Reading<u64>,
     /// Single-bit errors that ECC corrected; a counter.
     pub ecc_single_bit: Reading<u64>,
@@ -92,7 +92,7 @@ pub struct Sample {
     pub remapped_correctable: Reading<u32>,
     /// Memory rows remapped after uncorrectable errors; a counter.
     pub remapped_uncorrectable: Reading<u32>,
-    /// A remap waits for a reset.
+    /// A row remap is pending until the next reset.
     pub remap_pending: Reading<bool>,
     /// A remap failed.
     pub remap_failed: Reading<bool>,
@@ -106,34 +106,34 @@ pub struct Sample {
     pub optical_rx_centidbm: Reading<i32>,
 }
 
-/// One card's sample, or why there is none.
+/// The result of sampling one GPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceSample {
-    /// The card.
+    /// The GPU.
     pub device: DeviceId,
-    /// What it reads.
+    /// Its readings.
     pub sample: Result<Sample, DeviceFault>,
 }
 
-/// Something that a card announced by itself.
+/// An Xid error reported by the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceEvent {
-    /// The card.
+    /// The GPU.
     pub device: DeviceId,
-    /// The driver's fault code (Xid).
+    /// The Xid code.
     pub xid: u32,
 }
 
-/// A node's cards. Calls return what is known at `now_ms`, the node's boot clock in milliseconds.
+/// A source of a node's device inventory and telemetry. `now_ms` is the node's boot clock.
 ///
-/// A call may take as long as a driver hangs, so its caller is a thread of its own, never an async task.
+/// Calls block while the driver hangs, so make them from a dedicated thread, never an async task.
 pub trait DeviceProbe: Send + 'static {
-    /// The cards that are here now, ordered by id.
+    /// Returns the devices currently present, ordered by id.
     fn inventory(&mut self, now_ms: u64) -> Vec<Device>;
 
-    /// A sample of each card that was ever in the inventory.
+    /// Samples every GPU that has ever been in the inventory.
     fn sample(&mut self, now_ms: u64) -> Vec<DeviceSample>;
 
-    /// What the cards announced since the last call, oldest first.
+    /// Returns the Xid errors since the last call, oldest first.
     fn events(&mut self, now_ms: u64) -> Vec<DeviceEvent>;
 }

@@ -69,7 +69,7 @@ pub struct Gpus {
 impl Gpus {
     /// Starts the thread, which waits for the first [`Self::refresh`].
     pub fn start(wiring: Wiring) -> io::Result<Self> {
-        // What was reported before the restart stands until the driver answers.
+        // Keep the report from before the restart until the driver responds.
         if let Some(stored) = (wiring.state)().host_of(wiring.node) {
             wiring.host.send_modify(|report| {
                 let limits = std::mem::replace(report, stored.clone()).unenforced_limits;

@@ -197,7 +197,7 @@ fn judge(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64)) -> 
         true if level >= 1.0 => (100.0, format!("past the limit of {limit}")),
         true => (
             100.0 - (100.0 - WARNING_SCORE) * hours / full_horizon,
-            format!("on course for the limit of {limit} in {} h", hours.ceil()),
+            format!("projected to reach the limit of {limit} in {} h", hours.ceil()),
         ),
         false if level >= NOTABLE && scale >= SLOW_SCALE => {
             (level * EVIDENCE_SCORE_MAX, format!("against a limit of {limit}"))
@@ -249,7 +249,7 @@ mod tests {
         // The rate grows by 10 an hour, and so reaches 1,000 in hour 100.
         let (hour, text) = first_warning(Signal::Ecc, 100, |hour| Some(5.0 * hour * hour)).unwrap_or_default();
         assert!(
-            (52..=54).contains(&hour) && text.contains("on course for the limit of 1000 in 4"),
+            (52..=54).contains(&hour) && text.contains("projected to reach the limit of 1000 in 4"),
             "{hour}: {text}"
         );
         let fading = first_warning(Signal::Optical, 100, |hour| Some(-2.0 - 0.08 * hour));

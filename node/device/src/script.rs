@@ -1,8 +1,7 @@
-//! What is to happen to simulated cards, and when: the text form that people, tests and the fault runner write.
+//! Fault injection scripts for simulated GPUs.
 //!
-//! One action a line: `TIME gpuSLOT ACTION [VALUE]`, for example `10s gpu3 xid 79`. `#` starts a comment. Times count
-//! from the simulator's start. The rule kept here: a script is checked whole before any of it happens, and an error
-//! names the line.
+//! Each line is `TIME gpuSLOT ACTION [VALUE]`, for example `10s gpu3 xid 79`, and `#` starts a comment. Times are
+//! relative to the simulator's start. The whole script is validated before any of it runs.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,36 +13,36 @@ use holdfast_base::text::decode;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What happens to one card.
+/// A fault or repair applied to one GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// `temperature C`: the core is held at this temperature.
     Temperature(i32),
     /// `cool`: the temperature follows the load again.
     Cool,
-    /// `ecc-single N`: so many corrected errors more.
+    /// `ecc-single N`: adds N corrected ECC errors.
     EccSingle(u32),
-    /// `ecc-double N`: so many uncorrected errors more.
+    /// `ecc-double N`: adds N uncorrected ECC errors.
     EccDouble(u32),
-    /// `xid CODE`: the driver announces a fault.
+    /// `xid CODE`: the driver reports an Xid error.
     Xid(u32),
-    /// `remap-pending`: a row remap waits for a reset.
+    /// `remap-pending`: a row remap is pending until a reset.
     RemapPending,
     /// `remap-failed`: a row remap failed.
     RemapFailed,
-    /// `pcie-replays N`: so many replays more.
+    /// `pcie-replays N`: adds N PCIe replays.
     PcieReplays(u32),
-    /// `nvlink-errors N`: so many CRC errors more.
+    /// `nvlink-errors N`: adds N NVLink CRC errors.
     NvlinkErrors(u32),
-    /// `throttle MASK`: clocks are held down for these reasons; 0 ends it.
+    /// `throttle MASK`: sets the clock throttle reasons; 0 clears them.
     Throttle(u64),
-    /// `leak MIB`: memory stays in use after the work has ended; 0 ends it.
+    /// `leak MIB`: memory stays in use after the workload exits; 0 frees it.
     Leak(u32),
-    /// `lose`: it falls off the bus (with Xid 79).
+    /// `lose`: the GPU falls off the bus with Xid 79.
     Lose,
-    /// `hang`: calls for this card do not come back.
+    /// `hang`: driver calls for this GPU time out.
     Hang,
-    /// `mend`: it answers again, and everything that was done to it is undone.
+    /// `mend`: clears all injected faults. Error counters keep their values.
     Mend,
     /// `idle`: it runs no kernel, even while it is leased.
     Idle,
@@ -54,31 +53,31 @@ impl Action {
     pub(crate) const STALL: Self = Self::Throttle(1 << 63);
 }
 
-/// One action at one moment.
+/// One line of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cue {
-    /// When, in milliseconds after the simulator's start.
+    /// Milliseconds after the simulator's start.
     pub at_ms: u64,
-    /// Which card, counted from 0 in the order of the specification.
+    /// The GPU's zero-based index in the specification.
     pub slot: u32,
-    /// What.
+    /// The action to apply.
     pub action: Action,
 }
 
 /// A whole script, ordered by time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Script {
-    /// The cues; of two at one time the one that was written first comes first.
+    /// The steps. Those with equal times keep their order in the file.
     pub cues: Vec<Cue>,
 }
 
-/// A line that is not a cue.
+/// An invalid script line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}; example: `10s gpu3 xid 79`")]
 pub struct ScriptError {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What is wrong.
+    /// A description of the error.
     pub problem: String,
 }
 
@@ -194,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_reads_as_cues_in_order_of_time() {
+    fn steps_are_sorted_by_time() {
         let script: Script = "# two faults\n2m gpu1 lose\n\n10s gpu3 xid 79  # off the bus\n10s gpu0 ecc-double 1\n"
             .parse()
             .unwrap();
@@ -235,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_named_with_what_is_wrong() {
+    fn errors_name_the_line_and_the_problem() {
         for (line, problem) in [
             ("10s gpu0", "expected a time"),
             ("10s gpu0 xid 7 9", "expected a time"),

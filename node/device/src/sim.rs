@@ -1,8 +1,7 @@
-//! The simulator that ships: cards that behave, age and fail as told, for demos, tests and clusters without GPUs.
+//! Simulated GPUs for demos, tests and clusters without hardware, as in `--simulate 8xa100,2xrtx4090`.
 //!
-//! `--simulate 8xa100,2xrtx4090` makes one; the executor tells it which cards are at work, a [`Script`] tells it what
-//! goes wrong. The rule kept here: what it says is a function of its node, its specification, what was done to it and
-//! the time it is asked at, so the same run says the same twice.
+//! The executor supplies the load and a [`Script`] injects faults. Readings are deterministic: they depend only on the
+//! node id, the specification, those inputs and the times of the calls.
 
 mod gpu;
 
@@ -19,7 +18,7 @@ use crate::catalog::{Fabric, GpuModel, UnknownModel};
 use crate::script::{Action, Script};
 use crate::{DeviceEvent, DeviceProbe, DeviceSample, catalog};
 
-/// Which cards to simulate: `8xa100`, `A100:8`, or `8xh100,2xrtx4090`. A model alone is one card.
+/// The GPUs to simulate: `8xa100`, `A100:8`, or `8xh100,2xrtx4090`. The count defaults to 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimSpec {
     /// Counts and models, in the order of the slots.
@@ -32,10 +31,10 @@ pub enum SimSpecError {
     /// The model is unknown.
     #[error(transparent)]
     Model(#[from] UnknownModel),
-    /// The count is zero, or no number.
+    /// The count is zero or not a number.
     #[error("{0:?} is not a count and a model such as 8xa100")]
     Count(String),
-    /// More cards than a node may report.
+    /// The total exceeds the per-node device limit.
     #[error("too many GPUs ({0}); a node has at most {NODE_DEVICES_MAX}")]
     TooMany(u64),
 }
@@ -60,7 +59,7 @@ impl FromStr for SimSpec {
     }
 }
 
-/// A model alone counts once.
+/// Splits a group into its count, which defaults to 1, and its model.
 fn split_count(part: &str) -> Option<(u32, &str)> {
     match gpus::split_count(part) {
         (Some(count), name) => Some((count.parse().ok().filter(|count| *count > 0)?, name)),
@@ -75,30 +74,29 @@ fn shown(text: &str) -> String {
         .collect()
 }
 
-/// A node's simulated cards. Clones are the same cards: telemetry probes one, the executor loads another.
+/// A node's simulated GPUs. Clones share state, so telemetry sees the load that the executor sets.
 #[derive(Clone)]
 pub struct SimDevices {
     state: Arc<Mutex<SimState>>,
 }
 
-/// Says whether work runs on a card now.
+/// Returns whether a workload is running on a GPU.
 type Load = Box<dyn Fn(DeviceId) -> bool + Send>;
 
 struct SimState {
     cards: Vec<Card>,
-    /// Asked at each sample, when somebody has set it.
+    /// Polled at each sample, if set.
     load: Option<Load>,
-    /// When the script's time began; the first call of any kind sets it.
+    /// The script's time origin, set by the first call that passes a time.
     started_ms: Option<u64>,
     script: Script,
-    /// Cues that have happened.
+    /// Number of script steps already applied.
     done: usize,
     announced: Vec<DeviceEvent>,
 }
 
 impl SimDevices {
-    /// Makes the cards of a node. The same node and specification give the same UUIDs, so a restart finds its cards
-    /// again.
+    /// Creates a node's GPUs. UUIDs derive from the node id and slot, so they are stable across restarts.
     pub fn new(node: NodeId, spec: &SimSpec, script: Script) -> Self {
         let models = spec
             .groups
@@ -122,12 +120,12 @@ impl SimDevices {
         }
     }
 
-    /// From now on the cards' load follows this at each sample.
+    /// Sets a callback that determines at each sample whether a GPU is busy.
     pub fn follow(&self, load: impl Fn(DeviceId) -> bool + Send + 'static) {
         self.locked().load = Some(Box::new(load));
     }
 
-    /// Tells that work runs on a card, or that it has ended: memory, load, heat and power follow.
+    /// Marks a GPU as busy or idle, which drives its memory use, utilization, temperature and power.
     pub fn set_busy(&self, now_ms: u64, device: DeviceId, busy: bool) {
         let mut state = self.at(now_ms);
         if let Some(card) = state.cards.iter_mut().find(|card| card.identity.id == device) {
@@ -135,7 +133,7 @@ impl SimDevices {
         }
     }
 
-    /// Does something to a card now, as a cue would. A slot that does not exist is passed over.
+    /// Applies an action immediately. An unknown slot is ignored.
     pub fn act(&self, now_ms: u64, slot: u32, action: Action) {
         self.at(now_ms).act(now_ms, slot, action);
     }
@@ -150,7 +148,7 @@ impl SimDevices {
             .collect()
     }
 
-    /// The state with everything done that was due by now.
+    /// Locks the state and applies the script steps that are due.
     fn at(&self, now_ms: u64) -> MutexGuard<'_, SimState> {
         let mut state = self.locked();
         state.run_script(now_ms);
@@ -158,7 +156,7 @@ impl SimDevices {
     }
 
     fn locked(&self) -> MutexGuard<'_, SimState> {
-        // No call leaves a card half changed, so what a panicking holder left is whole.
+        // Poisoning is harmless: no call leaves a GPU partially updated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -216,7 +214,7 @@ impl DeviceProbe for SimDevices {
     }
 }
 
-/// The first slot of the same model: where its island begins.
+/// Returns the first slot with the same model, which numbers the NVLink island.
 fn first_of(models: &[&'static GpuModel], slot: usize) -> usize {
     models.iter().position(|model| *model == models[slot]).unwrap_or(slot)
 }
@@ -239,7 +237,7 @@ fn describe(node: NodeId, slot: usize, model: &GpuModel, slots: usize, first: us
         memory_mib: model.memory_mib,
         compute_capability: model.compute_capability,
         island: u16::try_from(island).unwrap_or(u16::MAX),
-        // Two sockets, the cards shared out between them, as eight-card machines are built.
+        // Split the GPUs across two sockets, as in a typical 8-GPU server.
         numa: Some(u16::from(slot * 2 >= slots && slots > 1)),
     }
 }

@@ -1,10 +1,10 @@
-//! Telemetry: what a node knows of its cards, and the little of it that goes into the log.
+//! A node's GPU telemetry.
 //!
-//! Samples come in once a second and stay here, in a ring; digests of a minute and changes of health go out as
-//! commands; `/metrics` shows the newest sample. The rule kept here: nothing is made up. A card that does not answer
-//! has a rollup with no samples, and a field that it does not have is absent, never zero.
+//! Samples arrive once a second and stay in a local ring buffer; `/metrics` exports the newest. Only one-minute rollups
+//! and health transitions ([`HealthEdge`]) are proposed to the log. Missing data is never filled in: an unresponsive
+//! GPU has a rollup with no samples, and an unsupported field is absent, not zero.
 //!
-//! Sans-io: [`Telemetry`] takes samples and the time and returns what is due; [`task`] moves them.
+//! [`Telemetry`] is sans-IO: it takes samples and the time, and returns the reports that are due. [`task`] feeds it.
 
 pub mod dcgm;
 pub mod health;
@@ -32,25 +32,24 @@ use crate::{DeviceEvent, DeviceFault, DeviceSample, Sample};
 pub const SAMPLE_PERIOD_MS: u64 = crate::nvml::protocol::REQUEST_PERIOD_MS;
 /// Time that one rollup covers.
 pub const ROLLUP_PERIOD_MS: u64 = 60_000;
-/// A round of samples that is this late did not come. Longer than a period, because a busy machine is not a fault.
+/// A sampling round this late counts as missed. The slack avoids mistaking a busy host for a fault.
 const SILENCE_MS: u64 = 3 * SAMPLE_PERIOD_MS;
-/// An edge that the log does not show is proposed again after this time.
+/// Delay before an unapplied health transition is proposed again.
 const EDGE_RETRY_MS: u64 = 5000;
-/// Edges a node may propose at once, and how often one more is allowed after that: a card that flaps, or a machine
-/// that loses all its cards, must not fill the log.
+/// Burst size and refill interval of the rate limit on health transitions. A flapping GPU, or a node that loses all its
+/// GPUs, must not flood the log.
 const EDGE_BURST: u64 = 50;
 const EDGE_EVERY_MS: u64 = 100;
 
-/// Everything known of one card.
 #[derive(Debug)]
 struct Track {
     identity: Device,
-    /// What NVML says about it; `None` if it is simulated or declared.
+    /// Details from NVML; `None` for a simulated or declared device.
     discovered: Option<Discovered>,
     ring: Ring,
     digest: Digest,
     watch: Watch,
-    /// Faults announced, by code; codes beyond the known ones count as one.
+    /// Error counts by Xid. Unknown codes share the key `None`.
     xids: BTreeMap<Option<u32>, u64>,
     last_xid: u32,
     proposed: Option<(Grade, u64)>,
@@ -61,9 +60,9 @@ struct Track {
 pub struct Telemetry {
     tracks: BTreeMap<DeviceId, Track>,
     rolled_ms: Option<u64>,
-    /// When the last round of samples came in, or was counted as silent.
+    /// When the last sampling round arrived or was counted as missed.
     observed_ms: Option<u64>,
-    /// When the allowance for edges is whole again.
+    /// When the rate limiter's bucket will be full again.
     edges_full_ms: u64,
     /// The machine's own sensors.
     #[doc(hidden)]
@@ -71,7 +70,7 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Takes in the cards that are here. A card that is gone is kept: its silence is a fact about it.
+    /// Adds or updates devices. Those that have disappeared are kept, so that their health is still reported.
     pub fn set_inventory(&mut self, devices: &[Device]) {
         for device in devices {
             let track = self
@@ -82,7 +81,7 @@ impl Telemetry {
         }
     }
 
-    /// Takes in a GPU that NVML found. The driver's temperature limit replaces the catalog's.
+    /// Records a GPU that NVML found. The driver's temperature limit replaces the catalog's.
     pub(crate) fn describe(&mut self, found: &Discovered) {
         let track = self
             .tracks
@@ -104,7 +103,7 @@ impl Telemetry {
         }
     }
 
-    /// Takes in an Xid. The driver's recovery action, if given, overrides the Xid table.
+    /// Records an Xid. The driver's recovery action, if given, overrides the Xid table.
     pub(crate) fn announce(&mut self, event: DeviceEvent, recovery: Option<u32>) {
         let Some(track) = self.tracks.get_mut(&event.device) else {
             return;
@@ -118,7 +117,7 @@ impl Telemetry {
         }
     }
 
-    /// Takes in one round of samples, and the faults announced since the last one.
+    /// Records one round of samples and the Xids since the previous round.
     pub fn observe(&mut self, now_ms: u64, samples: Vec<DeviceSample>, events: &[DeviceEvent]) {
         self.rolled_ms.get_or_insert(now_ms);
         self.observed_ms = Some(now_ms);
@@ -144,19 +143,21 @@ impl Telemetry {
         }
     }
 
-    /// Counts a period without a round of samples as silence of every card: the probe itself hangs in a driver call.
+    /// Records a timeout for every GPU if a sampling round is overdue, which means that the probe is stuck in the
+    /// driver.
     pub fn note_silence(&mut self, now_ms: u64) {
         let newest_ms = self.observed_ms.get_or_insert(now_ms);
         if now_ms.saturating_sub(*newest_ms) < SILENCE_MS {
             return;
         }
+        // After the first timeout, count another one every sample period.
         *newest_ms = now_ms - SILENCE_MS + SAMPLE_PERIOD_MS;
         for track in self.tracks.values_mut() {
             track.watch.observe(now_ms, &Err(DeviceFault::TimedOut));
         }
     }
 
-    /// The digests of the span that has ended, once it has; a card that did not answer has one too.
+    /// Returns a rollup for every GPU, including unresponsive ones, once the rollup period has elapsed.
     pub fn due_rollups(&mut self, now_ms: u64) -> Option<Vec<Rollup>> {
         let began_ms = self.rolled_ms?;
         let elapsed_ms = now_ms.saturating_sub(began_ms);
@@ -172,8 +173,8 @@ impl Telemetry {
         )
     }
 
-    /// The changes of health that the log does not show yet. `applied` is the grade of a card in the applied state;
-    /// a card that is not there yet is passed over.
+    /// Returns the health transitions to propose. `applied` looks up a GPU's grade in the applied state; GPUs that are
+    /// not registered yet are skipped.
     pub fn due_edges(&mut self, now_ms: u64, applied: impl Fn(DeviceId) -> Option<Grade>) -> Vec<HealthEdge> {
         let mut edges = Vec::new();
         for (id, track) in &mut self.tracks {
@@ -192,17 +193,17 @@ impl Telemetry {
         edges
     }
 
-    /// The samples of a card that are still kept, oldest first, each with its time on the boot clock.
+    /// Returns a GPU's buffered samples with their boot-clock times, oldest first.
     pub fn recent(&self, device: DeviceId) -> impl Iterator<Item = (u64, &Sample)> {
         self.tracks.get(&device).into_iter().flat_map(|track| track.ring.iter())
     }
 
-    /// The newest sample of a card, if it ever answered.
+    /// Returns a GPU's newest sample, if any.
     pub fn newest(&self, device: DeviceId) -> Option<(u64, &Sample)> {
         self.tracks.get(&device)?.ring.newest()
     }
 
-    /// How far this node itself trusts a card now, with the reason; the log may not show it yet.
+    /// Returns a GPU's locally computed grade and the reason. The log may not reflect it yet.
     pub fn grade(&self, device: DeviceId) -> Option<(Grade, String)> {
         self.tracks.get(&device).map(|track| track.watch.verdict())
     }
@@ -224,7 +225,7 @@ impl Track {
     }
 }
 
-/// Takes one from the allowance, if there is one. The allowance is kept as the time at which it is whole again.
+/// Takes a token from the bucket, if one is available. The only state is the time at which it is full again (GCRA).
 fn allow(full_ms: &mut u64, now_ms: u64) -> bool {
     let from_ms = (*full_ms).max(now_ms);
     if from_ms - now_ms > (EDGE_BURST - 1) * EDGE_EVERY_MS {

@@ -43,7 +43,7 @@ pub struct AccountView {
     pub as_of_ms: u64,
 }
 
-/// What a spending limit is.
+/// The type of a spending limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SpendLimitKind {
@@ -56,13 +56,13 @@ pub enum SpendLimitKind {
 /// A credit limit or budget, and what is left of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SpendLimitView {
-    /// What it is.
+    /// Its type.
     pub kind: SpendLimitKind,
     /// The project of a budget; null for the whole tenant.
     pub project: Option<Name>,
     /// The credit limit, which is 0 for prepaid, or the budget.
     pub limit_micros: u64,
-    /// What is left after the billed grace periods of running workloads; negative when overdrawn.
+    /// The amount left after the billed grace periods of running workloads; negative when overdrawn.
     pub left_micros: i64,
     /// The rate at which that falls.
     pub micros_per_hour: u64,
@@ -119,7 +119,7 @@ pub struct AddressOrder {
     pub address: String,
 }
 
-/// What an operator records.
+/// The type of a transaction that an operator records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TransactionKind {
@@ -137,7 +137,7 @@ pub enum TransactionKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionOrder {
-    /// What it is.
+    /// Its type.
     pub kind: TransactionKind,
     /// The amount.
     pub amount_micros: u64,

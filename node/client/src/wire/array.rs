@@ -8,7 +8,7 @@ use holdfast_proto::lease::EndReason;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What the lease of an array adds to its view.
+/// The array-specific part of a lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ArrayView {
@@ -23,7 +23,7 @@ pub struct ArrayView {
     pub progress: ArrayProgress,
 }
 
-/// Where a task is.
+/// The status of a task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -47,7 +47,7 @@ pub enum TaskStatus {
 pub struct TaskView {
     /// Its `HOLDFAST_ARRAY_INDEX`.
     pub index: u32,
-    /// Where it is.
+    /// Its status.
     pub status: TaskStatus,
     /// Its lease, once it has one.
     pub lease: Option<LeaseId>,

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::event::CloudEvent;
 
-/// Who made a request. Only `token` remains once the cluster has forgotten the token.
+/// The caller of a request. Only `token` remains once the cluster has forgotten the token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Actor {
     /// The token's ID.

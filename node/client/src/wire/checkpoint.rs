@@ -28,7 +28,7 @@ pub struct CheckpointView {
     pub zones: usize,
 }
 
-/// What a failure would cost a lease now.
+/// The impact on a lease of a failure at this moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FailoverView {
     /// The name of the checkpoint that it would resume from; null if it would start from scratch.
@@ -37,7 +37,7 @@ pub struct FailoverView {
     pub would_lose_ms: Option<u64>,
     /// Zones in which all of that checkpoint's shards are reachable, at least.
     pub zones: usize,
-    /// What is in the checkpoint directory but not protected.
+    /// A warning about unprotected files in the checkpoint directory.
     pub warning: Option<String>,
     /// Restarts allowed after the workload's own failures.
     pub retries: u32,

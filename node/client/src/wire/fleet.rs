@@ -17,7 +17,7 @@ pub struct GpuHealth {
     pub model: Name,
     /// Its node's name.
     pub node: Name,
-    /// How far it is trusted now.
+    /// Its current health grade.
     pub grade: Grade,
     /// From 0 to 100. It ranks GPUs, and is no probability.
     pub score: u8,
@@ -34,7 +34,7 @@ pub struct FleetHealth {
     pub gpus: Vec<GpuHealth>,
     /// Leases that have been warned that they are idle.
     pub idle_leases: Vec<LeaseId>,
-    /// What the cluster does about both.
+    /// The cluster's health policy.
     pub policy: HealthPolicy,
 }
 
@@ -88,7 +88,7 @@ pub struct UtilizationRow {
     pub total_hours: f64,
     /// Those that leases held.
     pub allocated_hours: f64,
-    /// The same by use.
+    /// GPU hours by use.
     pub hours: GpuHours,
     /// Energy that the GPUs measured.
     pub energy_kwh: f64,
@@ -149,7 +149,7 @@ pub struct MaintenanceNode {
     pub node: NodeId,
     /// Its name.
     pub label: String,
-    /// Where it is.
+    /// Its status.
     pub phase: StepPhase,
     /// What the run waits for on this node.
     pub waits_for: Option<String>,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What became of the GPU time that leases held. Times are in GPU milliseconds, and the last five add up to the first.
+/// A breakdown of leased GPU time. Times are in GPU milliseconds, and the last five add up to the first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Goodput {
@@ -11,7 +11,7 @@ pub struct Goodput {
     pub share_ppm: u32,
     /// From each placement until its GPUs were released.
     pub held_gpu_ms: u64,
-    /// What none of the following took.
+    /// Time not lost to any of the following.
     pub productive_gpu_ms: u64,
     /// Before the first start.
     pub startup_gpu_ms: u64,

@@ -25,7 +25,7 @@ pub struct UploadOrder {
     pub entries: Vec<FileEntry>,
 }
 
-/// How far an upload is. With neither field set it is being replicated: repeat the request.
+/// The progress of an upload. With neither field set it is being replicated: repeat the request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UploadStatus {
     /// Chunks to send to the same node before the request is repeated.
@@ -61,7 +61,7 @@ pub struct SecretView {
     pub name: String,
     /// It is a member's, and stands beside others of its name.
     pub personal: bool,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// All members of its tenant may use it.
@@ -81,7 +81,7 @@ pub struct ImageOrder {
 /// A catalog image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageView {
-    /// What `--image` takes.
+    /// The value for `--image`.
     pub name: Name,
     /// Best first.
     pub variants: Vec<Variant>,

@@ -1,4 +1,4 @@
-//! What can be leased now, and at what price.
+//! Current availability and prices.
 
 use holdfast_proto::id::Name;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub struct GpuOffer {
     pub total: u32,
     /// Whole GPUs that are healthy, unleased and unreserved, on nodes that are ready and not cordoned.
     pub free: u32,
-    /// The same by zone, ordered by name.
+    /// Availability by zone, ordered by name.
     pub zones: Vec<ZoneOffer>,
     /// On-demand price.
     pub on_demand_micros: Option<u64>,

@@ -125,7 +125,7 @@ options! {
     pub struct ServiceRequestOptions {
         /// The origins whose pages may call it, such as `https://app.example.com`. By default `*`, which stands for any.
         origins: Vec<String>;
-        /// What the autoscaler goes by. By default, and after a change of `target_concurrency`, it is `concurrency`.
+        /// The autoscaling signal. By default, and after a change of `target_concurrency`, it is `concurrency`.
         scale_on: holdfast_proto::service::ScalingSignal;
         /// The time to the first byte that scaling on latency aims for.
         latency_goal_ms: u64;
@@ -149,7 +149,7 @@ pub type ComparisonRequest = WithOptions<ComparisonOrder, ComparisonOptions>;
 /// The body of `POST /v1/leases`, `/v1/quotes` and `/v1/previews`.
 pub type LeaseRequest = WithOptions<LeaseOrder, LeaseOptions>;
 
-/// What the API needs of a type of options.
+/// The interface that the API requires of an options type.
 #[doc(hidden)]
 pub trait Options: Default {
     /// Returns the optional fields that the command carries.

@@ -41,7 +41,7 @@ pub struct RecipeOptions {
 pub struct Recipe {
     /// Its name.
     pub name: String,
-    /// What it does, in one line.
+    /// A one-line description.
     pub summary: String,
     /// The job file's content.
     pub options: RecipeOptions,

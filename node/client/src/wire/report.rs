@@ -70,7 +70,7 @@ impl fmt::Display for Period {
 pub struct Invoice {
     /// Unique in the cluster, such as `2027-01-blue-USD`, or a consecutive number once the month is closed.
     pub number: String,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: TenantId,
     /// The billing period.
     pub month: Month,
@@ -94,7 +94,7 @@ pub struct Invoice {
     pub total_micros: i64,
     /// The sum of the rounded lines.
     pub subtotal_micros: i64,
-    /// What the tax is called.
+    /// The name of the tax.
     pub tax_name: String,
     /// Its rate, in parts per million; see `taxes` if there are several.
     pub tax_ppm: u32,
@@ -123,7 +123,7 @@ pub struct Invoice {
     /// The total is negative, and the tariff issues credit notes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_credit_note: bool,
-    /// What was left to pay when it was issued, if the tariff has a payment term.
+    /// The amount due when it was issued, if the tariff has a payment term.
     #[serde(default, skip_serializing_if = "is_default")]
     pub due: Option<InvoiceDue>,
 }
@@ -141,7 +141,7 @@ pub struct InvoiceTax {
     pub tax_micros: i64,
 }
 
-/// What is left to pay of an invoice. Payments settle the oldest invoice first.
+/// The amount due on an invoice. Payments settle the oldest invoice first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InvoiceDue {
     /// The last day for payment in the billing time zone, such as `2027-03-03`.
@@ -162,7 +162,7 @@ pub struct InvoiceGpuHours {
 /// One line of an invoice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InvoiceLine {
-    /// What it is for.
+    /// Its purpose.
     pub kind: Kind,
     /// The lease, if it is about one.
     pub lease: Option<LeaseId>,
@@ -225,7 +225,7 @@ pub struct InvoiceLine {
 pub struct InvoicePayment {
     /// When it was recorded.
     pub at_ms: u64,
-    /// What it added to the balance; negative for a payout.
+    /// The amount added to the balance; negative for a payout.
     pub amount_micros: i64,
     /// The operator's reference.
     pub reference: String,
@@ -247,7 +247,7 @@ pub struct InvoiceList {
 pub struct InvoiceTotals {
     /// The billing period.
     pub month: Month,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: TenantId,
     /// ISO 4217 code.
     pub currency: String,
@@ -269,7 +269,7 @@ pub struct InvoiceTotals {
     /// Its consecutive number.
     #[serde(default, skip_serializing_if = "is_default")]
     pub number: Option<String>,
-    /// What is left to pay now, if it was issued with a payment term.
+    /// The amount due now, if it was issued with a payment term.
     #[serde(default, skip_serializing_if = "is_default")]
     pub due: Option<InvoiceDue>,
     /// Its due date has passed, and it is not paid.
@@ -303,7 +303,7 @@ pub struct UsageRow {
     pub reserved_gpu_ms: u64,
     /// The exact cost before tax, net of credits and refunds.
     pub amount_micros: i64,
-    /// The same as invoices round it.
+    /// The amount as rounded on invoices.
     pub rounded_micros: i64,
 }
 

@@ -56,7 +56,7 @@ pub struct RollbackOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeyOrder {
-    /// What it is for.
+    /// Its purpose.
     #[serde(default)]
     pub note: String,
 }
@@ -89,7 +89,7 @@ pub struct ServiceView {
     /// `starting`, `ready`, `updating`, `idle` (no instances), `halted` (an update failed and the revision before serves),
     /// `failed`, `stopped` (at its cap or end time) or `deleting`.
     pub status: String,
-    /// What holds it back.
+    /// The problem that blocks it, if any.
     pub problem: Option<String>,
     /// Its base URL; absent while no node has a gateway.
     pub url: Option<String>,
@@ -140,11 +140,11 @@ pub struct ServiceView {
     pub minutes: Vec<MinuteView>,
     /// The currency of its cost.
     pub currency: String,
-    /// What its GPU time has cost so far, before tax.
+    /// The cost of its GPU time so far, before tax.
     pub cost_micros: u64,
-    /// What it costs per hour now.
+    /// Its current hourly rate.
     pub micros_per_hour: u64,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// All members of its tenant may use it.
@@ -188,13 +188,13 @@ pub struct DecisionView {
 pub struct KeyView {
     /// Its public part.
     pub id: TokenId,
-    /// What it is for.
+    /// Its purpose.
     pub note: String,
     /// When it was created.
     pub created_ms: u64,
     /// Its requests.
     pub usage: RequestCounts,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }

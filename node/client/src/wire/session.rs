@@ -4,7 +4,7 @@ use holdfast_proto::id::{Name, TokenId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Who a request's token or session cookie belongs to.
+/// The identity behind a request's token or session cookie.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Session {
     /// Token ID (its public part).

@@ -42,7 +42,7 @@ pub struct SshKeyView {
     pub created_ms: u64,
     /// It can log in, because that token, or another of that person, is valid.
     pub active: bool,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 pub struct StorageView {
     /// Its quota; `null` if it has none.
     pub quota_bytes: Option<u64>,
-    /// What counts towards the quota: uploads, outputs, checkpoints and volumes, plus the files of the node that has the most.
+    /// Usage counted against the quota: uploads, outputs, checkpoints and volumes, plus the files of the node that has the most.
     pub used_bytes: u64,
     /// Its leases' code and image archives.
     pub upload_bytes: u64,

@@ -152,7 +152,7 @@ pub struct MirrorOrder {
     pub url: Option<String>,
 }
 
-/// What a workspace or a volume is doing.
+/// The state of a workspace or volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -186,9 +186,9 @@ pub struct VolumeView {
     pub name: Name,
     /// Its owner.
     pub tenant: Name,
-    /// What it is.
+    /// Its type.
     pub kind: VolumeKind,
-    /// What it is doing.
+    /// Its state.
     pub state: VolumeState,
     /// When it was created.
     pub created_ms: u64,
@@ -232,13 +232,13 @@ pub struct VolumeView {
     pub deleted_at_ms: Option<u64>,
     /// The `s3://` prefix that gets a copy.
     pub mirror: Option<String>,
-    /// How far that copy is.
+    /// The mirror's progress.
     pub mirrored: Option<MirrorStatus>,
-    /// Everything above that needs attention, in words.
+    /// Human-readable warnings about the fields above.
     pub warnings: Vec<String>,
     /// The cluster's time of this view.
     pub as_of_ms: u64,
-    /// The user whose it is.
+    /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// All members of its tenant may use it.
@@ -305,10 +305,10 @@ pub struct SnapshotList {
     pub snapshots: Vec<SnapshotView>,
 }
 
-/// What a workspace, volume or saved image stores.
+/// The storage usage of a workspace, volume or saved image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeStorage {
-    /// What it is.
+    /// Its type.
     pub kind: VolumeKind,
     /// Its name.
     pub name: Name,

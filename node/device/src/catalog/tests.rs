@@ -61,7 +61,7 @@ fn the_drivers_products_share_a_model_only_if_they_are_the_same_gpu() {
 }
 
 #[test]
-fn work_prefers_the_cheapest_models_that_suit_it() {
+fn workload_classes_prefer_the_cheapest_suitable_models() {
     let preferred = |class: WorkClass| class.preferred().pop().unwrap().0;
     let best = [WorkClass::Training, WorkClass::Inference, WorkClass::Graphics].map(preferred);
     assert_eq!(best.map(|name| name.to_string()), ["a100-40gb", "t4", "rtx3090"]);

@@ -31,7 +31,7 @@ const UNKNOWN_XID: u32 = 999;
 static REQUEST: Mutex<Option<u64>> = Mutex::new(Some(0));
 static REQUESTED: Condvar = Condvar::new();
 
-/// Answers requests on stdin until it is closed.
+/// Serves requests from stdin until it is closed.
 pub fn main() -> ExitCode {
     // Otherwise `ps` shows "exe".
     let _ = rustix::thread::set_name(c"holdfast-nvml");

@@ -62,7 +62,7 @@ fn answer(tracker: &mut Tracker, now_ms: u64, index: u32, foreign: Option<&str>)
 }
 
 #[test]
-fn discovery_waits_for_a_silent_gpu_only_until_the_deadline() {
+fn discovery_waits_for_a_hung_gpu_only_until_the_deadline() {
     let mut tracker = opened(2);
     answer(&mut tracker, 2000, 0, None);
     assert!(tracker.view(2999).is_none());

@@ -16,7 +16,7 @@ use crate::{DeviceFault, catalog};
 const FOREIGN_DEBOUNCE_MS: u64 = 1500;
 
 pub(crate) struct Tracker {
-    /// A GPU that is silent for this long is hung.
+    /// A GPU that does not respond for this long is hung.
     deadline_ms: u64,
     heard_ms: u64,
     driver: Option<Result<Driver, String>>,
@@ -30,7 +30,7 @@ struct Entry {
     /// The model of each unit.
     models: Vec<Name>,
     heard_ms: u64,
-    /// The last request that it answered.
+    /// The time of the last request that it completed.
     answered_ms: Option<u64>,
     fault: Option<DeviceFault>,
     power_limit_mw: Option<u32>,
@@ -108,7 +108,7 @@ impl Tracker {
         now_ms.saturating_sub(self.heard_ms)
     }
 
-    /// Returns `None` until every GPU has answered or missed the deadline, so that no partial inventory is reported.
+    /// Returns `None` until every GPU has responded or missed the deadline, so that no partial inventory is reported.
     pub(crate) fn view(&self, now_ms: u64) -> Option<View> {
         let failed = |problem: &str| View {
             problem: Some(problem.to_owned()),

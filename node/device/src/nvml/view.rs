@@ -20,7 +20,7 @@ pub struct View {
     pub devices: BTreeMap<DeviceId, Discovered>,
     /// Every GPU is accounted for, so a device that is not listed is gone.
     pub complete: bool,
-    /// Every responsive GPU has answered the request made at this time.
+    /// Every responsive GPU has completed the request made at this time.
     pub(crate) as_of_ms: u64,
 }
 

@@ -1,7 +1,6 @@
-//! One simulated card: a small thermal model, counters that only rise, and the ways it can fail.
+//! A simulated GPU: a simple thermal model, monotonic counters and injected faults.
 //!
-//! The simulator asks it to advance, to act and to be sampled. The rule kept here: a field that the real model does
-//! not have is `NotSupported` here too, so code that forgets this fails in a demo and not on a customer's machine.
+//! Fields that the real model lacks return `NotSupported`, so code that assumes them fails in simulation too.
 
 use holdfast_proto::device::Device;
 
@@ -16,14 +15,13 @@ const IDLE_RISE_C: i64 = 6;
 const LOAD_RISE_C: i64 = 41;
 /// Time constant of heating and cooling.
 const THERMAL_MS: i64 = 20_000;
-/// Share of the memory that simulated work holds, percent.
+/// Percentage of memory that a simulated workload uses.
 const WORK_MEMORY_PERCENT: u32 = 60;
 /// NVML's "hardware thermal slowdown".
 const THROTTLE_THERMAL: u64 = 0x40;
 /// The driver's code for "fallen off the bus".
 const XID_LOST: u32 = 79;
 
-/// What was done to the card beyond its load.
 #[derive(Debug, Default)]
 struct Trouble {
     held_c: Option<i32>,
@@ -42,7 +40,7 @@ pub(super) struct Card {
     pub(super) identity: Device,
     model: &'static GpuModel,
     busy: bool,
-    /// The last time the model was advanced to, if it was asked before.
+    /// The time of the last update.
     at_ms: Option<u64>,
     /// Core temperature, thousandths of °C.
     millidegrees: i64,
@@ -80,7 +78,7 @@ impl Card {
         self.busy = busy;
     }
 
-    /// Does it; returns the fault code that the driver announces for it.
+    /// Applies an action and returns the Xid that it raises, if any.
     pub(super) fn act(&mut self, now_ms: u64, action: Action) -> Option<u32> {
         self.advance(now_ms);
         match action {
@@ -148,12 +146,13 @@ impl Card {
         })
     }
 
-    /// Moves heat and energy on to this time. The step is first order and exact enough: the demo shows a curve, and
-    /// nobody's money depends on it.
+    /// Advances temperature and energy to `now_ms`. One Euler step is accurate enough, because billing does not use
+    /// them.
     fn advance(&mut self, now_ms: u64) {
         let before_ms = self.at_ms.replace(now_ms).unwrap_or(now_ms);
         let elapsed_ms = now_ms.saturating_sub(before_ms);
         self.energy_uj += u64::from(self.power_mw()) * elapsed_ms;
+        // A step longer than the time constant would overshoot the target.
         let elapsed_ms = i64::try_from(elapsed_ms).unwrap_or(i64::MAX).min(THERMAL_MS);
         let rise_c = if self.is_busy() { LOAD_RISE_C } else { IDLE_RISE_C };
         let target = (AMBIENT_C + rise_c) * 1000;
@@ -199,7 +198,7 @@ impl Card {
         }
     }
 
-    /// Row remapping came with compute capability 8.0 on cards with ECC.
+    /// Row remapping requires ECC and compute capability 8.0.
     fn remaps_rows(&self) -> bool {
         self.model.ecc && self.model.compute_capability >= 80
     }
@@ -208,7 +207,7 @@ impl Card {
         self.busy && !self.trouble.idle
     }
 
-    /// A number below `bound` that changes each second and differs between cards.
+    /// Returns deterministic noise below `bound` that varies by second and by GPU.
     fn wobble(&self, now_ms: u64, bound: u32) -> u32 {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.identity.id.0);

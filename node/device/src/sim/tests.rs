@@ -28,7 +28,7 @@ fn specifications_read_as_counts_and_models() {
 }
 
 #[test]
-fn specifications_that_make_no_sense_are_refused() {
+fn invalid_specifications_are_rejected() {
     let error = |text: &str| text.parse::<SimSpec>().unwrap_err();
     assert!(matches!(error("8xwarp9"), SimSpecError::Model(_)));
     assert!(matches!(error("0xa100"), SimSpecError::Count(_)));
@@ -41,7 +41,7 @@ fn specifications_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn a_restart_finds_the_same_cards_and_another_node_has_others() {
+fn ids_are_stable_across_restarts_and_unique_across_nodes() {
     let ids = |node| -> Vec<DeviceId> {
         let mut devices = SimDevices::new(NodeId(node), &"8xa100".parse().unwrap(), Script::default());
         devices.inventory(0).iter().map(|device| device.id).collect()
@@ -53,7 +53,7 @@ fn a_restart_finds_the_same_cards_and_another_node_has_others() {
 }
 
 #[test]
-fn cards_with_nvlink_share_an_island_and_others_are_alone() {
+fn only_nvlink_gpus_share_an_island() {
     let mut devices = devices("2xh100,2xrtx4090", "");
     let mut islands: Vec<(String, u16)> = devices
         .inventory(0)
@@ -66,7 +66,7 @@ fn cards_with_nvlink_share_an_island_and_others_are_alone() {
 }
 
 #[test]
-fn work_heats_a_card_and_fills_its_memory_and_its_end_empties_it() {
+fn readings_follow_the_workload() {
     let mut devices = devices("1xa100", "");
     let id = devices.inventory(0)[0].id;
     let idle = sample_of(&mut devices, 1000, 0).unwrap();
@@ -90,7 +90,7 @@ fn work_heats_a_card_and_fills_its_memory_and_its_end_empties_it() {
 }
 
 #[test]
-fn a_consumer_card_does_not_report_what_it_does_not_have() {
+fn a_consumer_gpu_reports_missing_fields_as_unsupported() {
     let mut devices = devices("1xrtx4090", "");
     let sample = sample_of(&mut devices, 0, 0).unwrap();
     assert_eq!(sample.ecc_double_bit, Err(Unread::NotSupported));
@@ -101,7 +101,7 @@ fn a_consumer_card_does_not_report_what_it_does_not_have() {
 }
 
 #[test]
-fn a_script_plays_in_order_and_one_bad_card_hides_no_other() {
+fn scripted_faults_apply_in_order_and_affect_one_gpu_each() {
     let script = "1s gpu0 temperature 96\n2s gpu1 xid 48\n2s gpu1 ecc-double 2\n3s gpu2 hang\n4s gpu3 lose";
     let mut devices = devices("4xa100", script);
     let ids: Vec<DeviceId> = devices.sample(10_000).iter().map(|sample| sample.device).collect();
@@ -144,13 +144,13 @@ fn a_script_plays_in_order_and_one_bad_card_hides_no_other() {
 }
 
 #[test]
-fn leaked_memory_stays_after_the_work_has_ended() {
+fn an_idle_gpu_keeps_leaked_memory() {
     let mut devices = devices("1xt4", "0s gpu0 leak 512");
     assert_eq!(sample_of(&mut devices, 0, 0).unwrap().memory_used_mib, Ok(512));
 }
 
 #[test]
-fn the_load_follows_what_is_said_at_each_sample() {
+fn the_load_callback_is_polled_at_each_sample() {
     let mut devices = devices("2xa100", "");
     let busy: Vec<DeviceId> = vec![devices.sample(0)[1].device];
     devices.follow(move |device| busy.contains(&device));

@@ -1,7 +1,7 @@
-//! The cards' series under the names of NVIDIA's DCGM exporter, so that existing dashboards and alerts work.
+//! GPU metrics under the names of NVIDIA's DCGM exporter, so that existing dashboards and alerts work.
 //!
-//! `/metrics` calls [`Telemetry::write_metrics`]. Units are DCGM's: watts, millijoules, MiB, percent, MHz. The rule
-//! kept here: a field that a card did not report has no sample; labels name cards of this node and nothing else.
+//! Units are DCGM's: watts, millijoules, MiB, percent and MHz. Unreported fields are omitted. Labels identify only this
+//! node's GPUs, which bounds cardinality.
 
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_proto::device::Grade;
@@ -10,7 +10,7 @@ use super::{SAMPLE_PERIOD_MS, Telemetry, Track};
 use crate::nvml::view::Discovered;
 use crate::{Reading, Sample, catalog};
 
-/// A sample older than this is not shown: a card that hangs must not look alive on a dashboard.
+/// Older samples are omitted, so that a hung GPU does not look alive on a dashboard.
 const STALE_MS: u64 = 5 * SAMPLE_PERIOD_MS;
 
 type Read = fn(&Sample) -> Option<f64>;
@@ -145,7 +145,7 @@ const SERIES: &[Series] = &[
     ),
 ];
 
-/// A card's labels, as the DCGM exporter writes them.
+/// A GPU's labels, as the DCGM exporter writes them.
 struct Labels {
     gpu: String,
     uuid: String,
@@ -155,7 +155,7 @@ struct Labels {
 }
 
 impl Telemetry {
-    /// Writes all series of the node's cards.
+    /// Writes the metrics of all the node's GPUs and sensors.
     pub fn write_metrics(&self, now_ms: u64, hostname: &str, out: &mut Exposition) {
         let cards: Vec<(Labels, &Track)> = self
             .tracks

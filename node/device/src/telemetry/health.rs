@@ -1,9 +1,10 @@
-//! How far a card can be trusted, judged from its samples and the faults it announces.
+//! Derives a GPU's health grade from its samples and Xid errors.
 //!
-//! `Telemetry` keeps one [`Watch`] for each card. Passing troubles (heat, silence, a pending remap) lift by
-//! themselves, after a while of good readings; grave ones stay until an operator clears the card in the log. The
-//! rule kept here: the log is reconciled with, not fired at. An edge is wanted as long as the applied state differs,
-//! and what others decided about a card (an operator, the check after a lease) is never lifted from here.
+//! Transient faults (overheating, timeouts, a pending remap) clear after a period of good readings. Latched faults
+//! remain until an operator clears the GPU.
+//!
+//! Reporting is level-triggered: [`Watch`] requests a transition for as long as the applied grade differs from its own.
+//! It never clears a grade set by an operator or by the check after a lease.
 
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::id::DeviceId;
@@ -14,22 +15,22 @@ use super::xid::{self, XidClass};
 use crate::condition::Condition;
 use crate::{DeviceFault, Sample, catalog};
 
-/// Periods without an answer after which a card takes no new work.
+/// Consecutive failed samples after which a GPU is suspect and gets no new leases.
 const SILENT_SAMPLES: u32 = 3;
-/// Samples in a row at the slowdown temperature after which a card takes no new work.
+/// Samples at the slowdown temperature, without cooling down in between, after which a GPU is suspect.
 const HOT_SAMPLES: u32 = 10;
-/// Good readings for this long lift a passing trouble.
+/// A transient fault clears after this long with good readings.
 const RECOVERY_MS: u64 = 60_000;
 /// Samples before and after an uncorrectable ECC error in which the driver may report it as contained.
 const CONTAINMENT_SAMPLES: u32 = 10;
 /// A day of samples. Each error costs a job its progress, so a second one that soon stays quarantined.
 const PROBATION_SAMPLES: u32 = 86_400;
-/// A card counts as cool this far below its slowdown temperature.
+/// Hysteresis: a GPU counts as cool this far below its slowdown temperature.
 const COOL_MARGIN_C: i32 = 5;
-/// Slowdown temperature of a model that the catalogue does not have, °C.
+/// Slowdown temperature for models not in the catalog, °C.
 const SLOWDOWN_C_DEFAULT: i32 = 90;
 
-/// A trouble, with what a person is told about it.
+/// A detected fault and the grade that it implies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Trouble {
     grade: Grade,
@@ -40,27 +41,27 @@ struct Trouble {
 /// An uncorrectable ECC error quarantines at once: even a contained one kills a process, whose lease must move instead of failing.
 #[derive(Debug, Default)]
 struct Containment {
-    /// The error, and the samples left until it is judged.
+    /// The error, and the samples left until containment is decided.
     pending: Option<(Trouble, u32)>,
     /// Samples for which the last Xid 94 still counts.
     reported: u32,
     /// The last error was contained, so its quarantine may end.
     confirmed: bool,
-    /// Samples until another error is forgiven.
+    /// Samples until another contained error is tolerated.
     probation: u32,
 }
 
-/// What is known about one card's health.
+/// Tracks one GPU's health.
 #[derive(Debug)]
 pub struct Watch {
     pub(super) slowdown_c: i32,
     /// The current [`Condition`].
     condition: Option<Trouble>,
-    /// The gravest fault seen; it stays until an operator clears the card.
+    /// The most severe fault that only an operator can clear.
     grave: Option<Trouble>,
-    /// The trouble of the newest readings; it lifts by itself.
+    /// A fault in recent readings, which clears by itself.
     passing: Option<Trouble>,
-    /// When the passing trouble was last seen, or the watch began.
+    /// The time of the last transient fault, or else of the first sample.
     troubled_ms: Option<u64>,
     silent: u32,
     hot: u32,
@@ -68,14 +69,14 @@ pub struct Watch {
     containment: Containment,
     /// The grade last seen in the log.
     applied: Grade,
-    /// The grade that this watch and the log last agreed on.
+    /// The grade that this tracker and the log last agreed on.
     agreed: Option<Grade>,
-    /// The grade of the last edge, until it is seen applied.
+    /// The last proposed grade, until it is applied.
     proposed: Option<Grade>,
 }
 
 impl Watch {
-    /// A watch that has seen nothing yet.
+    /// Creates a tracker for a GPU that is assumed healthy.
     pub fn new(device: &Device) -> Self {
         let known = catalog::find(device.model.as_str());
         Self {
@@ -94,17 +95,17 @@ impl Watch {
         }
     }
 
-    /// Takes in a fault that the card announced.
+    /// Records an Xid, with the severity from the Xid table.
     pub fn announce(&mut self, xid: u32) {
         if xid == XID_CONTAINED {
             self.containment.reported = CONTAINMENT_SAMPLES;
         }
         let (grade, what) = match xid::class_of(xid) {
             XidClass::Application | XidClass::Informational => return,
-            XidClass::Link => (Grade::Suspect, "its links failed"),
-            XidClass::Unknown => (Grade::Suspect, "an unknown fault"),
-            XidClass::Reset => (Grade::Quarantined, "it needs a reset"),
-            XidClass::Lost => (Grade::Missing, "it has fallen off the bus"),
+            XidClass::Link => (Grade::Suspect, "NVLink error"),
+            XidClass::Unknown => (Grade::Suspect, "unknown error"),
+            XidClass::Reset => (Grade::Quarantined, "GPU reset required"),
+            XidClass::Lost => (Grade::Missing, "GPU has fallen off the bus"),
         };
         self.worsen(Trouble {
             grade,
@@ -113,7 +114,7 @@ impl Watch {
         });
     }
 
-    /// Takes in an Xid whose severity the driver's recovery action decides.
+    /// Records an Xid, with the severity from the driver's recovery action.
     pub(super) fn announce_recovery(&mut self, xid: u32, action: u32) {
         if let Some(reset @ Condition::Reset(_)) = Condition::of_recovery(action) {
             self.worsen(Trouble {
@@ -131,7 +132,7 @@ impl Watch {
         }
     }
 
-    /// Takes over a stored grade that this node gave, possibly before a restart.
+    /// Adopts a stored grade that this node set, possibly before a restart.
     pub(super) fn inherit(&mut self, slot: &Slot) {
         if slot.grade == Grade::Quarantined && slot.xid != Some(XID_UNCORRECTABLE) && self.containment.confirmed {
             // An operator has quarantined it since.
@@ -150,7 +151,7 @@ impl Watch {
         }
     }
 
-    /// Takes in a sample, or why there is none.
+    /// Records a sample or a failure to take one.
     pub fn observe(&mut self, now_ms: u64, sample: &Result<Sample, DeviceFault>) {
         let trouble = match sample {
             Ok(sample) => {
@@ -159,7 +160,7 @@ impl Watch {
                 self.judge(sample)
             }
             Err(DeviceFault::Lost) => {
-                self.worsen(plain(Grade::Missing, "it has fallen off the bus".to_owned()));
+                self.worsen(plain(Grade::Missing, "GPU has fallen off the bus".to_owned()));
                 None
             }
             Err(fault) => {
@@ -172,7 +173,7 @@ impl Watch {
             self.troubled_ms = Some(now_ms);
         }
         match (trouble, &self.passing) {
-            // The first reason stays: a text that changes every second would be an edge every second.
+            // Keep the first reason, so that the reported text does not change with every sample.
             (Some(trouble), Some(before)) if before.grade == trouble.grade => {}
             (Some(trouble), _) => self.passing = Some(trouble),
             (None, _) if self.is_steady(now_ms) => self.passing = None,
@@ -180,9 +181,10 @@ impl Watch {
         }
     }
 
-    /// Judges a good sample: grave findings are kept, the passing one is returned.
+    /// Latches any permanent faults in a sample, and returns the transient one.
     fn judge(&mut self, sample: &Sample) -> Option<Trouble> {
         if let Ok(total) = sample.ecc_double_bit {
+            // The first reading is the baseline, so a restarted daemon does not count old errors again.
             let before = *self.ecc_double.get_or_insert(total);
             self.ecc_double = Some(total);
             if total > before {
@@ -196,14 +198,14 @@ impl Watch {
         if sample.remap_failed == Ok(true) {
             self.worsen(plain(
                 Grade::Quarantined,
-                "a memory row could not be remapped; replace the card".to_owned(),
+                "memory row remapping failed; replace the GPU".to_owned(),
             ));
         }
         self.judge_containment();
         if sample.remap_pending == Ok(true) {
             return Some(plain(
                 Grade::Suspect,
-                "a memory row waits for a reset to be remapped".to_owned(),
+                "memory row remapping is pending; reset the GPU".to_owned(),
             ));
         }
         self.judge_heat(sample)
@@ -238,7 +240,7 @@ impl Watch {
         } else if celsius <= self.slowdown_c - COOL_MARGIN_C {
             self.hot = 0;
         }
-        let reason = || format!("{celsius} °C; it slows down at {} °C", self.slowdown_c);
+        let reason = || format!("{celsius} °C; thermal slowdown starts at {} °C", self.slowdown_c);
         (self.hot >= HOT_SAMPLES).then(|| plain(Grade::Suspect, reason()))
     }
 
@@ -258,11 +260,11 @@ impl Watch {
         }
     }
 
-    /// A missing card that answers again is there, but nobody knows what happened to it.
+    /// Quarantines a missing GPU that responds again, because its state is unknown.
     fn settle_missing(&mut self) {
         if let Some(grave) = self.grave.as_mut().filter(|grave| grave.grade == Grade::Missing) {
             grave.grade = Grade::Quarantined;
-            grave.reason = format!("it answers again after: {}", grave.reason);
+            grave.reason = format!("responding again after: {}", grave.reason);
         }
     }
 
@@ -280,7 +282,7 @@ impl Watch {
             .max_by_key(|trouble| trouble.grade)
     }
 
-    /// The grade that this watch would give, and why.
+    /// Returns the locally computed grade and the reason.
     pub fn verdict(&self) -> (Grade, String) {
         match self.worst() {
             Some(trouble) => (trouble.grade, trouble.reason.clone()),
@@ -288,17 +290,18 @@ impl Watch {
         }
     }
 
-    /// The change that the log should take in, if the applied grade differs from the verdict.
+    /// Returns the transition to propose, if the applied grade differs and this tracker may change it.
     pub fn wanted_edge(&mut self, now_ms: u64, device: DeviceId, applied: Grade) -> Option<HealthEdge> {
         self.applied = applied;
-        // The verdict may have changed while the last edge was being applied, but that grade is still this watch's own.
+        // The local grade may have changed while the proposal was in flight, but this tracker still owns the applied
+        // one.
         if self.proposed.take_if(|proposed| *proposed == applied).is_some() {
             self.agreed = Some(applied);
         }
         let (wanted, _) = self.verdict();
         if applied < wanted && self.agreed == Some(wanted) {
-            // The log knew and was changed by someone else: an operator cleared the card. What is over is forgiven;
-            // what still reads wrong is found again by the next sample.
+            // The log had our grade and now has a better one, so an operator cleared the GPU. Forget past faults; the
+            // next sample detects any that persist.
             self.forgive();
         }
         let (wanted, reason) = self.verdict();
@@ -307,7 +310,7 @@ impl Watch {
             return None;
         }
         let is_worse = wanted > applied;
-        // Suspect is given by watches only, so a watch of a later daemon may lift it, once it has seen enough.
+        // Suspect is assumed to come from a tracker, so a restarted daemon may clear it after enough good readings.
         let is_ours = self.agreed == Some(applied) || (applied == Grade::Suspect && self.is_steady(now_ms));
         let (xid, reason) = match applied == Grade::Quarantined && !is_worse && self.containment.confirmed {
             true if wanted == Grade::Healthy => {

@@ -1,13 +1,10 @@
-//! The newest samples of one card: a bounded queue.
-//!
-//! `Telemetry` owns one for each card. The rule kept here: it never holds more than [`SAMPLES_MAX`], so a node with
-//! eight cards keeps 15 minutes at one a second in about 2 MB.
+//! A ring buffer of one GPU's recent samples.
 
 use std::collections::VecDeque;
 
 use crate::Sample;
 
-/// Most samples kept of one card.
+/// 15 minutes at one sample per second, which is about 2 MB for eight GPUs.
 pub(super) const SAMPLES_MAX: usize = 900;
 
 #[derive(Debug, Default)]

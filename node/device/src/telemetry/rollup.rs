@@ -1,8 +1,7 @@
-//! The digest of one card over one minute.
+//! Aggregates one GPU's samples into one-minute rollups.
 //!
-//! `Telemetry` adds each sample and closes the digest when the minute is over. The rule kept here: counters become
-//! what happened in the span, measured from the end of the span before, so nothing between two spans is lost; a
-//! counter that went back (the driver was reloaded) counts from zero.
+//! Counters become deltas from the last reading of the previous period, so no increase is lost between periods. A
+//! counter that decreases was reset by a driver reload and counts from zero.
 
 use holdfast_proto::id::DeviceId;
 use holdfast_proto::telemetry::{Range, Rollup};
@@ -10,7 +9,7 @@ use holdfast_proto::time::Span;
 
 use crate::{Reading, Sample};
 
-/// Lowest, highest and sum of a gauge.
+/// Running statistics of a gauge.
 #[derive(Debug, Clone, Copy)]
 struct Gauge {
     min: i32,
@@ -46,11 +45,11 @@ impl Gauge {
     }
 }
 
-/// What a counter rose by, across spans.
+/// Tracks a counter's increase in the current period.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counter {
     last: Option<u64>,
-    /// `None` until the first reading after a reading: a single one says nothing about a rise.
+    /// `None` until this period has a reading with an earlier one to compare to.
     rise: Option<u64>,
 }
 
@@ -72,7 +71,7 @@ impl Counter {
     }
 }
 
-/// The digest that is being made.
+/// Accumulates the current period's rollup.
 #[derive(Debug, Default)]
 pub(super) struct Digest {
     samples: u32,
@@ -86,7 +85,7 @@ pub(super) struct Digest {
     ecc_double: Counter,
     pcie_replays: Counter,
     nvlink_errors: Counter,
-    /// The newest values of what is a state rather than a rate.
+    /// This and the following fields keep only their latest value.
     memory_used_mib: Option<u32>,
     remapped_rows: Option<u32>,
     remap_pending: Option<bool>,
@@ -122,7 +121,7 @@ impl Digest {
         self.optical_rx_centidbm = newest(self.optical_rx_centidbm, &sample.optical_rx_centidbm);
     }
 
-    /// Returns the digest and begins the next one. Only counters reach over: the next rise is measured from here.
+    /// Returns the rollup and starts the next period. Only the counters' baselines carry over.
     pub(super) fn close(&mut self, device: DeviceId, elapsed_ms: u64) -> Rollup {
         let rollup = Rollup {
             device,
@@ -167,7 +166,7 @@ fn newest<T: Copy>(before: Option<T>, reading: &Reading<T>) -> Option<T> {
     reading.as_ref().ok().copied().or(before)
 }
 
-/// Mean of percents as thousandths, rounded down.
+/// Converts the mean percentage to thousandths, rounded down.
 fn permille(gauge: Gauge) -> u16 {
     u16::try_from(gauge.sum * 10 / gauge.count).unwrap_or(1000).min(1000)
 }

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use super::{SAMPLE_PERIOD_MS, Telemetry};
 use crate::DeviceProbe;
 
-/// Samples between two looks at the inventory.
+/// Sampling rounds between inventory refreshes.
 const INVENTORY_EVERY: u32 = 60;
 
 /// A node's telemetry, shared by the sampling thread, the reporting task and the API.
@@ -27,7 +27,7 @@ pub struct SharedTelemetry {
 }
 
 impl SharedTelemetry {
-    /// Telemetry that knows no cards yet.
+    /// Creates telemetry with no GPUs.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             telemetry: Arc::default(),
@@ -36,9 +36,9 @@ impl SharedTelemetry {
         }
     }
 
-    /// The telemetry, for as long as the guard lives; keep it short.
+    /// Locks the telemetry. Hold the guard only briefly.
     pub fn lock(&self) -> MutexGuard<'_, Telemetry> {
-        // Telemetry is readings; a panicking holder leaves at worst a round half taken in.
+        // Poisoning is harmless: at worst one round of samples is partially recorded.
         self.telemetry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -57,25 +57,26 @@ impl SharedTelemetry {
         self.changed.notify_one();
     }
 
-    /// Writes the cards' series for `/metrics`.
+    /// Writes the GPU series for `/metrics`.
     pub fn write_metrics(&self, hostname: &str, out: &mut Exposition) {
         let now_ms = self.clock.boot_ms();
         self.lock().write_metrics(now_ms, hostname, out);
     }
 }
 
-/// The running sampling thread. It ends when this is dropped, after the driver call that it is in.
+/// A handle to the sampling thread. Dropping it stops the thread after its current round.
 pub struct Sampler {
-    /// The cards that are here, as the last look found them; the executor reports changes.
+    /// The latest device inventory.
     pub inventory: watch::Receiver<Vec<Device>>,
     _stop: mpsc::Sender<()>,
 }
 
 impl Sampler {
-    /// Starts the thread. The first inventory is taken before it returns, so a node never reports none by mistake.
+    /// Starts the thread. Takes the first inventory synchronously, so that a node never reports an empty one by
+    /// mistake.
     ///
     /// # Errors
-    /// When no thread can be made.
+    /// If the thread cannot be spawned.
     pub fn start(mut probe: Box<dyn DeviceProbe>, shared: SharedTelemetry) -> io::Result<Self> {
         let first = probe.inventory(shared.clock.boot_ms());
         shared.lock().set_inventory(&first);
@@ -105,12 +106,12 @@ fn sample_until(
     }
 }
 
-/// Takes one round of samples, the one of this number; `found` hears of it when other cards are here than before.
+/// Runs one sampling round and publishes any change to the inventory.
 pub fn look(probe: &mut dyn DeviceProbe, shared: &SharedTelemetry, found: &watch::Sender<Vec<Device>>, round: u32) {
     let now_ms = shared.clock.boot_ms();
     let samples = probe.sample(now_ms);
     let events = probe.events(now_ms);
-    // A fault may have taken a card away, so a look follows it at once.
+    // An Xid may mean that a GPU is gone, so refresh the inventory immediately.
     if round.is_multiple_of(INVENTORY_EVERY) || !events.is_empty() {
         let here = probe.inventory(now_ms);
         shared.lock().set_inventory(&here);

@@ -41,7 +41,7 @@ impl Node {
 }
 
 #[test]
-fn a_minute_becomes_one_rollup_for_each_card() {
+fn each_gpu_gets_one_rollup_per_minute() {
     let mut node = Node::new("2xa100");
     node.devices.set_busy(0, node.ids[0], true);
     for second in 0..60 {
@@ -70,7 +70,7 @@ fn a_minute_becomes_one_rollup_for_each_card() {
 }
 
 #[test]
-fn what_a_counter_rises_by_between_two_rollups_is_not_lost() {
+fn counter_increases_between_rollups_are_not_lost() {
     let mut node = Node::new("1xa100");
     node.tick(0);
     node.tick(60_000);
@@ -84,7 +84,7 @@ fn what_a_counter_rises_by_between_two_rollups_is_not_lost() {
 }
 
 #[test]
-fn a_card_that_does_not_answer_has_a_rollup_without_samples() {
+fn a_hung_gpu_has_a_rollup_without_samples() {
     let mut node = Node::new("2xa100");
     node.tick(0);
     node.telemetry.due_rollups(60_000).unwrap();
@@ -111,13 +111,13 @@ fn samples_are_kept_in_a_bounded_ring() {
 }
 
 #[test]
-fn an_edge_is_proposed_again_until_the_log_shows_it() {
+fn a_health_transition_is_retried_until_applied() {
     let mut node = Node::new("1xa100");
     node.tick(0);
     node.devices.act(500, 0, Action::Lose);
     node.tick(1000);
     let due = |node: &mut Node, now_ms, grade| node.telemetry.due_edges(now_ms, |_| grade).len();
-    assert_eq!(due(&mut node, 1000, None), 0, "the card is not in the state yet");
+    assert_eq!(due(&mut node, 1000, None), 0, "the GPU is not registered yet");
     assert_eq!(due(&mut node, 1000, Some(Grade::Healthy)), 1);
     assert_eq!(due(&mut node, 2000, Some(Grade::Healthy)), 0);
     assert_eq!(due(&mut node, 6000, Some(Grade::Healthy)), 1);
@@ -126,7 +126,7 @@ fn an_edge_is_proposed_again_until_the_log_shows_it() {
 }
 
 #[test]
-fn a_storm_of_edges_is_held_back_and_not_lost() {
+fn health_transitions_are_rate_limited_but_not_lost() {
     let mut node = Node::new("100xt4");
     node.tick(0);
     for slot in 0..100 {
@@ -151,7 +151,7 @@ fn a_storm_of_edges_is_held_back_and_not_lost() {
 }
 
 #[test]
-fn metrics_carry_the_names_that_dashboards_know() {
+fn metrics_use_dcgm_names() {
     let mut node = Node::new("1xa100,1xrtx4090");
     node.devices.act(0, 1, Action::Xid(31));
     node.tick(0);
@@ -172,7 +172,7 @@ fn metrics_carry_the_names_that_dashboards_know() {
         .lines()
         .filter(|line| line.starts_with("DCGM_FI_DEV_ECC_DBE"))
         .collect();
-    assert_eq!(ecc.len(), 1, "the consumer card has no ECC counter");
+    assert_eq!(ecc.len(), 1, "the consumer GPU has no ECC counter");
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn codes_from_outside_the_table_share_one_label() {
 }
 
 #[test]
-fn a_probe_that_hangs_as_a_whole_makes_its_cards_suspect() {
+fn a_hung_probe_makes_all_gpus_suspect() {
     let mut node = Node::new("2xa100");
     for second in 0..10 {
         node.tick(second * 1000);

@@ -1,22 +1,22 @@
-//! What the driver's fault codes (Xids) mean for a card.
+//! Classifies Xids, the NVIDIA driver's error codes.
 //!
-//! `health` asks for each announced fault. The table follows NVIDIA's Xid catalogue (its recommended immediate
-//! action). The rule kept here: a fault of the application is not held against the card.
+//! The classes follow the immediate action that NVIDIA's Xid catalog recommends. Application errors do not affect a
+//! GPU's health.
 
-/// What to do about a fault.
+/// The severity of an Xid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XidClass {
-    /// The application's own fault, or contained in it: the card stays in use.
+    /// Caused by or contained to the application. The GPU stays in service.
     Application,
-    /// For information.
+    /// No action is needed.
     Informational,
-    /// The links between cards failed: no new work until someone has looked.
+    /// An NVLink error. The GPU gets no new leases until an operator clears it.
     Link,
-    /// The card must be reset before it can be trusted.
+    /// The GPU requires a reset.
     Reset,
-    /// The card has fallen off the bus.
+    /// The GPU has fallen off the bus.
     Lost,
-    /// Not in the catalogue: no new work until someone has looked.
+    /// Not in the table. The GPU gets no new leases until an operator clears it.
     Unknown,
 }
 
@@ -36,7 +36,7 @@ const RESET: &[u32] = &[
 ];
 const LOST: u32 = 79;
 
-/// The class of a code.
+/// Classifies an Xid.
 pub fn class_of(xid: u32) -> XidClass {
     match xid {
         LOST => XidClass::Lost,
@@ -48,7 +48,7 @@ pub fn class_of(xid: u32) -> XidClass {
     }
 }
 
-/// Whether the code is in the table; others share one label in metrics, because labels come from closed sets.
+/// Whether the code is in the table. Other codes share one metric label, to bound cardinality.
 pub fn is_known(xid: u32) -> bool {
     class_of(xid) != XidClass::Unknown
 }
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_application_fault_is_not_held_against_the_card() {
+    fn application_errors_are_distinguished_from_gpu_faults() {
         assert_eq!(class_of(13), XidClass::Application);
         assert_eq!(class_of(48), XidClass::Reset);
         assert_eq!(class_of(79), XidClass::Lost);

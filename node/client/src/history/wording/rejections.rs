@@ -99,7 +99,7 @@ pub(super) const MESSAGES: Table = &[
     ),
     (
         "there are {most} subscriptions, and no more are kept; remove one with `holdfast unsubscribe`",
-        "the limit of {most} subscriptions is reached; remove one with `holdfast unsubscribe`",
+        "the limit of {most} subscriptions is reached; remove one with `holdfast subscription delete`",
     ),
     (
         "{lease} can last until {time*} at most: then its devices are reserved",

@@ -7,7 +7,7 @@ use crate::DeviceProbe;
 use crate::script::Action;
 use crate::sim::SimDevices;
 
-/// One simulated card under watch, sampled each second, and the grade that the log shows.
+/// A simulated GPU sampled once a second, its health tracker, and its grade in the log.
 struct Ward {
     devices: SimDevices,
     watch: Watch,
@@ -33,7 +33,7 @@ impl Ward {
         self.devices.act(self.now_ms, 0, action);
     }
 
-    /// Lets seconds pass; each wanted edge is applied at once. Returns them.
+    /// Advances time, applying each proposed transition immediately. Returns the transitions.
     fn pass(&mut self, seconds: u64) -> Vec<HealthEdge> {
         let mut edges = Vec::new();
         for _ in 0..seconds {
@@ -57,12 +57,12 @@ fn grades(edges: &[HealthEdge]) -> Vec<Grade> {
 }
 
 #[test]
-fn a_good_card_gives_no_edges() {
+fn a_healthy_gpu_has_no_transitions() {
     assert!(Ward::new().pass(300).is_empty());
 }
 
 #[test]
-fn a_hot_card_is_suspect_until_it_has_been_cool_for_a_while() {
+fn a_hot_gpu_is_suspect_until_it_stays_cool() {
     let mut ward = Ward::new();
     ward.pass(5);
     ward.act(Action::Temperature(95));
@@ -78,7 +78,7 @@ fn a_hot_card_is_suspect_until_it_has_been_cool_for_a_while() {
 }
 
 #[test]
-fn a_card_that_does_not_answer_is_suspect_after_three_periods() {
+fn a_hung_gpu_is_suspect_after_three_periods() {
     let mut ward = Ward::new();
     ward.pass(5);
     ward.act(Action::Hang);
@@ -89,7 +89,7 @@ fn a_card_that_does_not_answer_is_suspect_after_three_periods() {
 }
 
 #[test]
-fn an_application_fault_changes_nothing_and_a_grave_one_stays() {
+fn application_xids_are_ignored_and_fatal_xids_latch() {
     let mut ward = Ward::new();
     ward.act(Action::Xid(13));
     assert!(ward.pass(5).is_empty());
@@ -100,7 +100,7 @@ fn an_application_fault_changes_nothing_and_a_grave_one_stays() {
 }
 
 #[test]
-fn a_lost_card_is_missing_and_quarantined_when_it_is_back() {
+fn a_lost_gpu_is_missing_then_quarantined_on_return() {
     let mut ward = Ward::new();
     ward.pass(5);
     ward.act(Action::Lose);
@@ -122,7 +122,7 @@ fn a_gpu_that_returns_before_its_loss_is_seen_applied_is_quarantined() {
 }
 
 #[test]
-fn an_operator_clears_a_card_for_good_unless_the_fault_is_still_there() {
+fn an_operator_can_clear_a_gpu_unless_the_fault_persists() {
     let mut ward = Ward::new();
     ward.act(Action::Xid(119));
     ward.pass(5);
@@ -136,7 +136,7 @@ fn an_operator_clears_a_card_for_good_unless_the_fault_is_still_there() {
 }
 
 #[test]
-fn what_others_decided_is_not_lifted() {
+fn grades_set_by_others_are_not_cleared() {
     let mut ward = Ward::new();
     ward.pass(5);
     for grade in [Grade::Dirty, Grade::Quarantined] {
@@ -144,11 +144,15 @@ fn what_others_decided_is_not_lifted() {
         assert!(ward.pass(200).is_empty(), "{grade:?}");
     }
     ward.act(Action::Lose);
-    assert_eq!(grades(&ward.pass(5)), [Grade::Missing], "worse news still goes out");
+    assert_eq!(
+        grades(&ward.pass(5)),
+        [Grade::Missing],
+        "a worse grade is still reported"
+    );
 }
 
 #[test]
-fn a_later_daemon_lifts_suspicion_only_after_good_readings_of_its_own() {
+fn a_restarted_daemon_clears_suspect_only_after_good_readings() {
     let mut ward = Ward::new();
     ward.applied = Grade::Suspect;
     assert!(ward.pass(59).is_empty());
