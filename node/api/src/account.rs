@@ -91,7 +91,7 @@ pub(crate) async fn remove_limit(target: Target) -> Result<Response, Failure> {
     target.change(AccountChange::CreditLimit(None)).await
 }
 
-/// Whose budget. A misspelled parameter must not select the whole tenant's.
+/// Selects the budget. A misspelled parameter must not select the whole tenant's.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BudgetQuery {

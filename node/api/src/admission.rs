@@ -1,7 +1,7 @@
 //! Admission control: how much of a node's API each tenant may use.
 //!
-//! Limits are per node and apply to tokens that are bound to a tenant. Requests without a token share one such allowance. An
-//! eighth of the node's capacity is kept for operators and health probes.
+//! Limits are per node and apply to tokens that are bound to a tenant. Requests without a token share one such
+//! allowance. 12.5 % of the node's capacity is reserved for operators and health probes.
 
 mod queued;
 
@@ -25,14 +25,14 @@ use crate::middleware::busy;
 use crate::problem::Failure;
 use crate::read::fresh;
 
-/// One part in this many of the node's requests and streams is kept from tenants.
+/// Divisor for the share of the node's requests and streams that tenants cannot use.
 const RESERVED_PART: usize = 8;
 /// Uploads, and downloads, that one tenant may run at once: half of what a node runs.
 const TRANSFERS_MAX: usize = crate::DOWNLOADS_MAX / 2;
 /// A tenant may send this many seconds' worth of requests at once.
 const BURST_SECONDS: u64 = 10;
 
-/// What one tenant may use of one node.
+/// One tenant's limits on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -61,7 +61,7 @@ impl Default for TenantLimits {
     }
 }
 
-/// Whose allowance a request uses.
+/// The party whose allowance a request uses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
     /// An operator, or a token that an operator issued for all tenants. Only the node's capacity limits it.

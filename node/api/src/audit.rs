@@ -1,7 +1,7 @@
 //! `/v1/events/recent` and `/v1/audit`: the event log, newest first, with the token behind each event.
 //!
-//! The log reads only forwards, so a page is collected from ever earlier windows of entries. A request ends after a fixed amount
-//! of work, and its cursor says how far it came.
+//! The log can only be read forwards, so a page is collected from successively earlier windows of entries. Each request
+//! scans a bounded number of entries and returns a cursor to continue from.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::problem::Failure;
 use crate::read::Reading;
 use crate::token::access_role_word;
 
-/// Log entries in the first window; each further one is twice as long, up to the second number.
+/// Initial and maximum window size, in log entries. The size doubles with each window.
 const WINDOW_ENTRIES: [u64; 2] = [256, 4_096];
 /// Log entries that one request reads at most.
 const WORK_MAX: u64 = 50_000;
@@ -95,20 +95,20 @@ pub(crate) async fn audit(
     Ok(reading.answer(&search.page("audit", &query).await?))
 }
 
-/// What the audit log selects by, beyond the event filter.
+/// The audit log's criteria in addition to the event filter.
 struct Audit<'a> {
     actor: Option<&'a str>,
     /// Replaces the filter for requests by the wanted tenant, whose rejections name no tenant.
     of_any_tenant: Filter,
 }
 
-/// One request's way back through the log.
+/// One request's backward scan of the log.
 struct Search<'a> {
     log: &'a dyn Committed,
     state: &'a Machine,
     filter: Filter,
     audit: Option<Audit<'a>>,
-    /// Leases that the state has forgotten and whose tenant was looked up.
+    /// Archived leases whose tenant has been looked up.
     looked_up: BTreeSet<LeaseId>,
     work: u64,
 }

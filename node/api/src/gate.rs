@@ -122,7 +122,7 @@ pub(crate) async fn resolve(
         {
             ids.retain(|id| *id != lease);
         }
-        // As it would have with the dependency.
+        // Still wait for quota, as the dropped dependency implied.
         fields.wait_for_quota = Some(true);
     }
     Ok(())

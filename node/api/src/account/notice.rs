@@ -57,7 +57,7 @@ pub(crate) fn end_cause(history: &[Arc<EventRecord>]) -> Option<Cause> {
     None
 }
 
-/// Words the events that end a lease for `cause`.
+/// Describes the events that end a lease for `cause`.
 pub(crate) fn end_sentence(event: &Event, cause: Option<Cause>) -> Option<String> {
     match event {
         Event::LeaseEnding { .. } => Some(format!("stopping the workload: {}", cause?)),

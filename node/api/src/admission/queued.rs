@@ -7,11 +7,11 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::workload::Workload;
 use holdfast_storage::machine::State;
 
-/// What a string takes beside its text.
+/// Memory overhead per string.
 const STRING_BYTES: usize = size_of::<String>();
-/// The queue is counted again once this part of the limit has been admitted, which bounds what other nodes add unseen.
+/// Recount the queue after admitting `limit / PARTS` bytes, which bounds the overshoot from other nodes' admissions.
 const PARTS: u64 = 64;
-/// A full queue is counted this often at most.
+/// Minimum interval between recounts of a full queue.
 const FULL_COUNT_MS: u64 = 500;
 
 fn of_lease(workload: &Workload, conditions: &[Condition], fields: &Fields) -> u64 {
@@ -43,7 +43,7 @@ pub(super) fn of_tenant(state: &State, tenant: &TenantId) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct QueuedBytes {
     counted: u64,
-    /// When that was; never, at first.
+    /// The time of the last count, if any.
     counted_ms: Option<u64>,
     admitted_since: u64,
 }

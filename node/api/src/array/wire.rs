@@ -16,7 +16,7 @@ pub struct TaskList {
     pub next: Option<u32>,
 }
 
-/// What a rerun changes. What is left out stays as in the latest run.
+/// Overrides for a rerun. Omitted fields keep their values from the latest run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rerun {

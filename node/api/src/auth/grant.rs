@@ -28,7 +28,7 @@ use crate::problem::Failure;
 pub const KIND: u16 = frame::kind::NODE + 0xb1;
 
 const SCHEME: &str = "Grant ";
-/// Time to use a grant. What it opens lasts until the caller's token ends.
+/// Lifetime of an unused grant. A stream opened with it lasts as long as the caller's token.
 const LIFE_MS: u64 = 30_000;
 /// Time for one node to respond.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -138,7 +138,7 @@ fn store(api: &Api, token: TokenId, lease: LeaseId) -> String {
     secret
 }
 
-/// Responds to another node. A worker's word counts for nothing: it must show a token.
+/// Handles another node's message. Workers are not trusted, so they must present the caller's token.
 pub(crate) async fn respond(api: &Api, from: NodeId, message: Message) -> Option<String> {
     match message {
         Message::Issue { token, lease } => api
@@ -174,7 +174,7 @@ pub(crate) fn is_shown(headers: &HeaderMap) -> bool {
         .is_some_and(|value| value.as_bytes().starts_with(SCHEME.as_bytes()))
 }
 
-/// Uses up the grant that a request shows, if it shows one. Returns the token that it stands for.
+/// Consumes the request's grant, if any, and returns the token that it represents.
 pub(super) fn take(api: &Api, request: &Request) -> Option<Result<TokenId, Failure>> {
     let secret = request
         .headers()

@@ -13,7 +13,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::source::before;
 
-/// Returns a state by which the events up to `last` can be judged. An older one may not know their owners.
+/// Returns a state recent enough to authorize the events up to `last`. An older one may lack their owners.
 pub(super) async fn state_at(api: &Api, caller: &Caller, last: Option<Cursor>) -> Arc<State> {
     let committed = &api.parts().committed;
     if let Some(last) = last.filter(|_| caller.is_member()) {

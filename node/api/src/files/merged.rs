@@ -29,14 +29,14 @@ enum Source {
     Outputs(Outputs),
 }
 
-/// What one rank can supply.
+/// The files that one rank can supply.
 struct Offer {
     rank: u32,
     /// `None` if it has nothing at the path.
     listing: Option<(Source, Archive)>,
     /// Any newer version wins over those of the listing.
     age: Age,
-    /// Why it may have more.
+    /// Why the listing may be incomplete.
     failure: Option<Failure>,
 }
 
@@ -193,7 +193,7 @@ async fn send(download: Arc<Download>, offers: Vec<Offer>, warnings: Vec<String>
         report
             .missing
             .push(format!("files of rank {rank} may be missing: {}", problem.detail));
-        // Scratch space expires. The rest is then all that can be had, unless nothing is left of rank 0.
+        // Scratch space expires. Serve the remaining files then, unless nothing is left of rank 0.
         let has_expired = problem.status == 404 && sources.iter().any(|(rank, ..)| *rank == 0);
         report.incomplete |= !has_expired && decided_by.is_none_or(|winner| rank < winner);
     }

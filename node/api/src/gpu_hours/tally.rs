@@ -47,7 +47,7 @@ type Key = (Name, Option<Name>, Use);
 
 struct Lease {
     tenant: Name,
-    /// What it waits for, if it does; empty for any model.
+    /// The GPU models that it is queued for, if it is queued. Empty means any model.
     waits: Option<Vec<Name>>,
     models: Vec<Name>,
     share: f64,
@@ -64,7 +64,7 @@ struct Node {
     is_down: bool,
     is_cordoned: bool,
     leases: Vec<LeaseId>,
-    /// What it adds to `Tally::now`.
+    /// Its contribution to `Tally::now`.
     counted: Vec<(Key, f64)>,
 }
 
@@ -78,9 +78,9 @@ pub(super) struct Tally {
     now: BTreeMap<Key, f64>,
     booked_ms: Option<u64>,
     hours: BTreeMap<u64, BTreeMap<Key, f64>>,
-    /// Of live leases, whose past may still be relabelled. Each is booked when its lease ends.
+    /// Timelines of live leases, which may still be relabelled. Each is added to the totals when its lease ends.
     timelines: BTreeMap<LeaseId, Timeline>,
-    /// Also of GPUs whose node has been removed since.
+    /// Includes GPUs whose node has since been removed.
     models: BTreeMap<DeviceId, Name>,
     /// The time of the first event.
     first_ms: Option<u64>,
@@ -391,7 +391,7 @@ impl Tally {
         self.nodes.insert(id, Node { counted, ..node });
     }
 
-    /// Credits a reading to the leases that were running at its end. What they do not cover of its energy is nobody's.
+    /// Attributes a reading to the leases that were running at its end. The remaining energy belongs to no tenant.
     fn measure(&mut self, node: NodeId, rollup: &Rollup, at_ms: u64) {
         let Some((node, (model, _))) = self
             .nodes

@@ -37,7 +37,7 @@ const WITH_VERBS: [Row; 8] = [
     ("vllm", "vllm/vllm-openai:v0.8.5", 70, 90, 124),
 ];
 
-/// Judges by reference, because `image add` copies the built-in variants into the operator's entry.
+/// Compares references, because `image add` copies the built-in variants into the operator's entry.
 fn is_slim(variant: &Variant) -> bool {
     SLIM.iter().any(|(_, reference, ..)| *reference == variant.reference)
 }
@@ -61,7 +61,7 @@ pub(super) fn of(state: &State) -> BTreeMap<Name, Vec<Variant>> {
     catalog
 }
 
-/// A lease request, to be judged against an idle cluster.
+/// A lease request, evaluated against an idle cluster.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub(super) state: &'a State,
@@ -110,7 +110,8 @@ impl Request<'_> {
         nodes.map(|node| (node, self.state.unfit(node, needs))).collect()
     }
 
-    /// Whether it fits without the nodes that `excludes` names, or fits nowhere anyway, which is the state machine's to say.
+    /// Whether it fits without the nodes that `excludes` names, or fits nowhere, which is left to the state machine to
+    /// reject.
     fn fits(&self, job: &Job, excludes: fn(&Unfit) -> bool) -> bool {
         let candidates = self.candidates(job);
         let all: Vec<_> = candidates.iter().map(|(node, _)| *node).collect();

@@ -4,7 +4,7 @@ use holdfast_client::history;
 use holdfast_proto::billing::money::{round, signed};
 use holdfast_proto::event::Event;
 
-/// Words a charge by how much it adds to the rounded total, and adds it to `total_micros`.
+/// Describes a charge by how much it adds to the rounded total, and adds it to `total_micros`.
 pub(super) fn sentence(event: &Event, total_micros: &mut i64, currency: &str) -> Option<String> {
     let mut line = match event {
         Event::LeaseCharged(line) if !currency.is_empty() => line.clone(),

@@ -1,4 +1,4 @@
-//! A lease's outages, and what an unreachable node does to its workload, in words.
+//! Describes a lease's outages, and how an unreachable node affects its workload.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub(super) fn view(outage: &Outage, records: &[Arc<EventRecord>], label: NodeLab
     }
 }
 
-/// Returns a lease's isolation policy, also once the state has forgotten the lease.
+/// Returns a lease's isolation policy, even if the lease is archived.
 pub(super) fn isolation(state: &State, lease: LeaseId, records: &[Arc<EventRecord>]) -> Option<Isolation> {
     match &records.first()?.event {
         Event::LeaseRequested(requested) => Some(requested.terms.isolation),
@@ -51,7 +51,7 @@ pub(super) fn isolation(state: &State, lease: LeaseId, records: &[Arc<EventRecor
     }
 }
 
-/// Words a freeze or a thaw by the lease's isolation policy, which the event lacks.
+/// Describes a freeze or thaw according to the lease's isolation policy, which the event lacks.
 pub(super) fn isolation_sentence(event: &Event, isolation: Isolation, label: NodeLabel<'_>) -> Option<String> {
     let (node, text) = match (event, isolation) {
         (Event::LeaseFrozen { node, .. }, Isolation::Freeze) => {

@@ -11,7 +11,7 @@ use holdfast_storage::machine::State;
 use crate::event::scan::end_of;
 use crate::{Api, archive};
 
-/// More than the events of a request up to its fields.
+/// Enough of a lease's first events to include its fields.
 const REQUEST_EVENTS: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
