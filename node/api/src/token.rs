@@ -1,6 +1,6 @@
-//! `/v1/tokens`: makes, lists and revokes tokens.
+//! `/v1/tokens`: creates, lists and revokes tokens.
 //!
-//! The one rule: a secret exists in the answer that makes its token and nowhere else; the log holds its digest.
+//! A token's secret appears only in the response that creates it. The Raft log stores its digest.
 
 pub(crate) mod own;
 
@@ -111,7 +111,10 @@ pub(crate) fn reveal(api: &Api, done: &Done, token: &Bearer) -> Result<Response,
     Ok(done.answer(StatusCode::CREATED, &answer))
 }
 
-/// When the token that was drawn here expires; fails when an earlier copy of the request made another one, whose secret is lost.
+/// Returns the expiry of the token that this request created.
+///
+/// Fails if the request was deduplicated: an earlier attempt created a different token, whose secret cannot be
+/// recovered.
 fn made(done: &Done, token: TokenId) -> Result<Option<u64>, Failure> {
     let expires = done.events.iter().find_map(|event| match event {
         Event::JoinTokenCreated(join) if join.token == token => Some(Some(join.expires.0)),
@@ -128,7 +131,7 @@ fn made(done: &Done, token: TokenId) -> Result<Option<u64>, Failure> {
     })
 }
 
-/// What to type on the machine that joins.
+/// Returns the `holdfast join` command to run on a new node.
 pub fn join_line(state: &Machine, node: holdfast_proto::id::NodeId, token: &JoinToken) -> String {
     let address = state
         .nodes
@@ -138,7 +141,7 @@ pub fn join_line(state: &Machine, node: holdfast_proto::id::NodeId, token: &Join
     format!("holdfast join {address} --token {}", token.reveal())
 }
 
-/// Lists tokens, without their secrets. A tenant sees those that its token or its person created.
+/// Lists tokens, without their secrets. A tenant sees those that its token or its user created.
 #[utoipa::path(get, path = "/v1/tokens", tag = "tokens",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Tokens", body = TokenList)))]
@@ -195,7 +198,7 @@ pub async fn revoke(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// The public word of a role.
+/// Returns a role's name in the API.
 pub fn access_role_word(role: Role) -> &'static str {
     match role {
         Role::Operator => "operator",

@@ -1,14 +1,15 @@
-//! Connections that have shown no valid token yet.
+//! Limits connections that have not presented a valid token yet.
 //!
-//! Sits in front of TLS, and learns from [`crate::auth`] who has shown one. The one rule: a connection without a token takes no place from those
-//! that have one, however many there are; the timers for handshakes and heads end it soon.
+//! A connection takes a permit before the TLS handshake and releases it once [`crate::auth`] accepts its token, so
+//! unauthenticated connections cannot crowd out authenticated ones. The handshake and header timeouts soon close idle
+//! ones.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_net::connection_limit::{Place, Places};
 
-/// The place that a connection holds until it shows a valid token, or ends.
+/// A connection's authentication state. Holds a permit until the connection authenticates or closes.
 #[derive(Debug, Clone)]
 pub(crate) struct Stranger {
     place: Arc<Mutex<Option<Place>>>,
@@ -17,7 +18,7 @@ pub(crate) struct Stranger {
 }
 
 impl Stranger {
-    /// Admits a connection, if there is a place for it.
+    /// Admits a connection, unless the limit is reached.
     pub(crate) fn admit(places: &Arc<Places>, from: IpAddr) -> Option<Self> {
         Some(Self {
             place: Arc::new(Mutex::new(Some(places.take(from)?))),
@@ -26,7 +27,7 @@ impl Stranger {
         })
     }
 
-    /// It has shown one.
+    /// Releases the permit, after a valid token.
     pub(crate) fn is_known(&self) {
         drop(self.place.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
@@ -35,7 +36,7 @@ impl Stranger {
         self.place.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    /// Takes a place for a further concurrent request on this connection.
+    /// Takes a permit for an additional concurrent request on this connection.
     pub(crate) fn another_place(&self) -> Option<Place> {
         self.places.take(self.from)
     }

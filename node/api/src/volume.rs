@@ -1,4 +1,4 @@
-//! What all requests about workspaces, volumes and saved images share: names, mounts and fresh snapshots.
+//! Helpers for requests about workspaces, volumes and saved images: names, mounts and fresh snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -236,7 +236,7 @@ pub(crate) async fn sync_mounts(
         .map(drop)
 }
 
-/// The root that `from_workspace` asks for.
+/// Returns the root mount for `from_workspace`.
 pub(crate) fn copied_root(options: &LeaseOptions) -> Option<Mount> {
     Some(Mount::new(
         VolumeKind::Workspace,

@@ -1,7 +1,7 @@
 //! `/v1/webhooks`: subscriptions whose events the cluster posts to a URL.
 //!
-//! Whose they are follows the rules of [`crate::subscription`]; [`crate::delivery`] delivers. The one rule: the signing secret stands in the
-//! answer that makes a webhook, in copies of that answer, and nowhere else.
+//! Ownership works as in [`crate::subscription`], and [`crate::delivery`] sends the events. A signing secret appears
+//! only in the response to the request that creates or rotates it, and to retries of that request.
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -68,7 +68,8 @@ pub async fn create(
     Ok(done.answer(StatusCode::CREATED, &made(&done, name, &secret)))
 }
 
-/// A new secret, and what it is derived with. Made of the request, so that a copy of it is answered with the same secret.
+/// Derives a salt and a signing secret. The salt depends only on the token and request IDs, so a retry gets the same
+/// secret.
 fn drawn(api: &Api, caller: &Caller, request: RequestId) -> Result<(Digest, SigningSecret), Failure> {
     let salt = blake3::hash(format!("{} {request}", caller.token).as_bytes());
     let salt = Digest(*salt.as_bytes());
@@ -130,7 +131,7 @@ pub async fn remove(order: Order) -> Result<Response, Failure> {
     Ok(done.applied())
 }
 
-/// How long a replaced secret keeps signing unless the request says otherwise.
+/// How long a replaced secret keeps signing by default.
 const OVERLAP_DEFAULT: Span = Span::seconds(86_400);
 
 /// The query of a rotation.

@@ -1,7 +1,7 @@
-//! Writes that reach a worker node.
+//! Forwards writes that reach a worker node.
 //!
-//! The leader accepts no client command on a worker's word, or whoever took over a worker could act as an operator. So the worker
-//! passes the HTTP request on, and the leader checks the token itself.
+//! The leader does not trust a worker to authenticate clients, or a compromised worker could act as an operator. So the
+//! worker forwards the HTTP request, and the leader checks the token itself.
 
 use axum::body::Body;
 use axum::extract::Request;

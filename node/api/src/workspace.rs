@@ -169,7 +169,7 @@ async fn copy(
     if author != state.user_of(caller.token) && author.is_some_and(|user| state.is_restricted(&source.tenant, user)) {
         defaults.start.0.remove("job");
     }
-    // Nobody has asked to publish the copy.
+    // A copy does not inherit public access: its ports become private.
     if let Some(serde_json::Value::Array(mut ports)) = defaults.start.0.remove("public_ports") {
         let private = defaults.start.0.get("ports").and_then(|ports| ports.as_array());
         ports.extend(private.into_iter().flatten().cloned());

@@ -1,7 +1,7 @@
 //! Uploads and outputs: directory trees with modes and symlinks, kept in the same stores as checkpoints.
 //!
 //! A bundle is a shard of two files: `entries`, a JSON list of [`FileEntry`], and `data`, whose chunks are those of all entries.
-//! So replication, repair and collection need not tell it from a checkpoint. This is a stored format.
+//! So replication, repair and collection treat it like a checkpoint. This is a stored format.
 
 mod cache;
 

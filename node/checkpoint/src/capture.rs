@@ -48,7 +48,7 @@ type Copied = Vec<(usize, Chunk)>;
 /// Captured files with their stamps, by path.
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
 
-/// What a capture takes at once, before the job can replace it.
+/// The files and metadata that a capture opens up front, before the job can replace them.
 pub(crate) struct Opened(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
 
 impl Opened {

@@ -1,4 +1,4 @@
-//! What the parts of the engine share on one node, and how they reach other nodes and the log.
+//! The engine's shared state on one node, and its access to other nodes and the Raft log.
 
 mod fills;
 
@@ -38,7 +38,7 @@ use crate::wire::{Reply, Request};
 
 /// How often a waiting task looks at the replicated state.
 pub(crate) const CHECK_MS: u64 = 200;
-/// Timeout of a control request. Longer work answers `Pending` before it.
+/// Timeout of a control request. A longer operation responds with `Pending` first.
 pub(crate) const CALL_MS: u64 = 4_000;
 /// Tries of one request on a connection that breaks.
 const TRIES: u32 = 3;
@@ -49,7 +49,7 @@ const HEADROOM_PERCENT: u64 = 20;
 const CAPTURE_HEADROOM_PERCENT: u64 = 5;
 const CAPTURE_HEADROOM_BYTES_MAX: u64 = 4 << 30;
 
-/// What an engine runs on.
+/// An engine's dependencies.
 pub struct Setup {
     /// This node.
     pub node: NodeId,

@@ -38,7 +38,7 @@ use crate::stage::Arrivals;
 use crate::wire::{Reply, Request};
 use crate::{exit, lock, restore};
 
-/// Nodes asked for their transfers at once, and how long each may take.
+/// Concurrency and per-node timeout for listing transfers.
 const LISTED_AT_ONCE: usize = 64;
 const LIST_MS: u64 = 1_500;
 
@@ -281,7 +281,7 @@ impl Engine {
             .collect()
     }
 
-    /// Lists the running and recent transfers of every node that answers.
+    /// Lists the running and recent transfers of every node that responds.
     pub fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>> {
         let context = &self.context;
         let list = move |node: NodeId| async move {

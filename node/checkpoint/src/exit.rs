@@ -1,4 +1,4 @@
-//! What must happen between a workload's end and its report, after which the log may place or end the lease.
+//! Delays a workload's exit report until it is safe to reschedule or end the lease.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::wire::{MemberRequest, Reply};
 
 /// Longest wait for the last checkpoint, beyond the other ranks' grace period. The lease keeps its GPUs meanwhile.
 const FLUSH_MS: u64 = 15 * 60_000;
-/// How long another rank's daemon may fail to answer while the log still calls its node ready. It covers a leader election.
+/// How long another rank's daemon may be unreachable while its node is still marked ready. Covers a leader election.
 const SILENCE_MS: u64 = 10_000;
 
 /// Elections and failure detection take longer in proportion to the node lease.
@@ -115,7 +115,7 @@ async fn flush(member: &Arc<Member>) {
 }
 
 /// A rank fails within milliseconds when a peer's node dies, long before the log knows. So a failure is the job's own only once
-/// every peer has answered, and none of them vanished or failed first.
+/// every peer has responded, and none of them vanished or failed first.
 async fn await_peers(member: &Arc<Member>) {
     let context = &member.context;
     let mut deadline_ms = context.clock.boot_ms() + silence_ms(context.state().lease_timing());

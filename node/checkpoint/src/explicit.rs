@@ -18,7 +18,7 @@ pub struct Declared {
 }
 
 impl Declared {
-    /// Declares `directory` complete. If it lies outside the checkpoint directory `root`, it is first copied there under its own name.
+    /// Declares `directory` complete. If it is outside the checkpoint directory `root`, it is first copied there under its own name.
     ///
     /// # Errors
     /// When it is not a directory, is empty, or holds what cannot be replicated.

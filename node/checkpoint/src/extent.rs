@@ -1,8 +1,8 @@
-//! Chunks with their place in a file.
+//! Chunks with their file offsets.
 
 use holdfast_proto::checkpoint::Chunk;
 
-/// A chunk, and where it lies in its file.
+/// A chunk and its file offset.
 #[derive(Debug, Clone, Copy, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Extent {
     pub(crate) offset: u64,

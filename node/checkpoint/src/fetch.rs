@@ -40,7 +40,7 @@ pub(crate) struct Fetcher {
     started_ms: u64,
     progress: Arc<Mutex<Transfer>>,
     window: Mutex<Window>,
-    /// Holders that have failed, and are now asked last.
+    /// Holders that have failed, and are now tried last.
     failed: Mutex<BTreeSet<NodeId>>,
     /// Idle RDMA links; `None` once RDMA has failed.
     links: Mutex<Option<Vec<Link>>>,

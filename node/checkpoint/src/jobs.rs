@@ -1,4 +1,4 @@
-//! Long requests as polled jobs, so that no timeout limits the size of a checkpoint and a broken connection loses no work.
+//! Long requests as polled jobs, so that no timeout limits the size of a checkpoint and a broken connection loses no progress.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -66,7 +66,7 @@ impl Scrubber {
         if self.roots.is_empty() && self.chunks.is_none() {
             self.rest = self.rest.saturating_sub(1);
             if self.rest == 0 {
-                // A damaged replica that cannot be repaired is given up, with its intact files. So a last one is left alone.
+                // A damaged replica that cannot be repaired is dropped, with its intact files. So a last one is left alone.
                 let is_source = |node: &NodeId| *node != context.node && is_ready(state, *node);
                 let shards = held(state, context.node).filter(|(.., shard)| shard.holders.iter().any(is_source));
                 self.roots = shards.map(|(_, tenant, shard)| (tenant.clone(), shard.root)).collect();

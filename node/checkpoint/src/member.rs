@@ -120,7 +120,7 @@ impl Member {
         }
     }
 
-    /// Whether all ranks have been told to stop.
+    /// Whether the lease is ending or its placement has been abandoned, so that all ranks must stop.
     pub(crate) fn is_stopping(&self, state: &State) -> bool {
         let lease = state.leases.get(&self.lease);
         lease.is_none_or(|lease| {

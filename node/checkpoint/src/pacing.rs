@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use crate::lock;
 use crate::runtime::Runtime;
 
-/// The control frame that [`Echo`] answers.
+/// The frame kind of a ping to [`Echo`].
 pub const PING: u16 = frame::kind::NODE + 0x64;
 /// Faster than any link.
 const UNLIMITED: u64 = 1 << 40;
@@ -31,7 +31,7 @@ const BASELINE_MS_MAX: u64 = 150;
 /// After this long without data, pings stop and the limit is lifted.
 const IDLE_MS: u64 = 5_000;
 
-/// Answers pings.
+/// Responds to pings.
 pub struct Echo;
 
 impl Service for Echo {
@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// A voter whose pings get no answer while the link is congested.
+    /// A voter whose pings get no response while the link is congested.
     struct Voter(AtomicBool);
 
     impl Transport for Voter {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_give_way_only_if_they_matter() {
+    fn replicas_are_evicted_only_if_that_helps() {
         // In GiB.
         for (capacity, room, stored, expected) in [
             (1_000, 200, 700, Pressure::None),

@@ -1,4 +1,4 @@
-//! The RDMA data path. The receiver asks for chunks over QUIC, and the holder writes them into the receiver's registered buffer.
+//! The RDMA data path. The receiver requests chunks over QUIC, and the holder writes them into the receiver's registered buffer.
 //!
 //! Each link is a reliable queue pair with one buffer, and carries one read at a time.
 

@@ -65,7 +65,7 @@ pub(crate) fn targets(state: &State, lease: LeaseId, rank: u32, holders: &[NodeI
     others.into_iter().map(|spec| spec.node).collect()
 }
 
-/// Whether all targets are unreachable, and may stay so while the cluster goes on without them.
+/// Whether all targets are unreachable, and the cluster has a quorum without them, so that they may stay down.
 pub(crate) fn are_down(state: &State, targets: &[NodeId]) -> bool {
     let voters = &state.cluster.voters;
     let among = targets.iter().filter(|node| voters.contains(node)).count();

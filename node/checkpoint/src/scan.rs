@@ -269,7 +269,7 @@ pub(crate) struct Scanner {
     pub(crate) record: Record,
     /// Every node can store symlinks and deletions.
     pub(crate) whole_tree: bool,
-    /// The workload has been told to stop.
+    /// The workload has been signalled to stop.
     pub(crate) stopping: bool,
     steps: cadence::Steps,
     view: view::View,

@@ -1,7 +1,7 @@
 //! The snapshots of volumes: complete directory trees, kept in the same stores as checkpoints. This is a stored format.
 //!
 //! A snapshot is a shard whose files `rows/N` are segments of the list of [`Row`]s, in rkyv, and whose file `data` has each
-//! distinct chunk of those rows. So replication, repair and collection need not tell it from a checkpoint.
+//! distinct chunk of those rows. So replication, repair and collection treat it like a checkpoint.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -28,7 +28,7 @@ use crate::snapshot::{Snapshot, Written};
 pub const VOLUMES_DIR: &str = "volumes";
 /// Longest wait for a final snapshot, during which the lease keeps its GPUs. The save continues afterwards.
 const EXIT_WAIT_MS: u64 = 30 * 60_000;
-/// The same for a lease that was told to stop, whose GPUs another may be waiting for. It covers a host's shutdown.
+/// The same for a lease that is being stopped, whose GPUs another may be waiting for. It covers a host's shutdown.
 const STOP_WAIT_MS: u64 = 90_000;
 /// Captures and restores that run at once, on the node and for one tenant. Each holds its list in memory.
 const TURNS: usize = 24;
@@ -298,7 +298,7 @@ impl Volumes {
             .then_some(exclusive)
     }
 
-    /// Locks a directory for deletion, unless it is unsaved or a lease on this node writes it. Also tells whether it is current.
+    /// Locks a directory for deletion, unless it is unsaved or a lease on this node writes it. Also returns whether it is current.
     pub fn lock_unused(&self, id: LeaseId) -> Option<(OwnedMutexGuard<()>, bool)> {
         let exclusive = self.local(id).exclusive.clone().try_lock_owned().ok()?;
         let (state, node) = (self.engine.context.caught_up()?, self.engine.context.node);

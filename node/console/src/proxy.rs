@@ -90,7 +90,8 @@ async fn respond(State(shared): State<Arc<Shared>>, mut request: Request) -> Res
     let path = head.uri.path().to_owned();
     if head.method == Method::GET {
         if let Some(link) = path.strip_prefix("/link/") {
-            // A used link leads to the console too: a browser that has the cookie goes on, any other is told what to do.
+            // A used link also redirects to the console, which shows sign-in instructions to a browser without the
+            // cookie.
             let cookie = shared.sessions.redeem(link).map(|cookie| [(SET_COOKIE, cookie)]);
             return Ok((StatusCode::SEE_OTHER, cookie, [(LOCATION, "/")], ()).into_response());
         }

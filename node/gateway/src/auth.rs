@@ -1,4 +1,4 @@
-//! Who calls: the holder of a service's API key, or of a tenant's or an operator's access token.
+//! Authenticates callers by a service's API key, or by a tenant's or an operator's access token.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

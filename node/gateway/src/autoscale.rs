@@ -110,7 +110,7 @@ impl Autoscaler {
     ) -> Option<(u32, String)> {
         if self.seen.is_none_or(|(desired, _)| desired != fleet.desired) {
             self.seen = Some((fleet.desired, now_ms));
-            // Whoever else chose this size had a reason that is not in the samples.
+            // The size was set externally, for a reason that the samples do not show.
             if self.decided.take() != Some(fleet.desired) {
                 self.hold(now_ms, fleet.desired);
             }

@@ -1,4 +1,4 @@
-//! What the parts of a gateway share.
+//! State shared by a gateway's tasks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -138,7 +138,7 @@ impl Live {
 
 pub(crate) struct Endpoint {
     pub(crate) name: ServiceName,
-    /// Tells it from an earlier service of the same name.
+    /// Distinguishes it from an earlier service of the same name.
     pub(crate) created: Timestamp,
     /// The first label of its host name.
     pub(crate) label: String,
@@ -229,14 +229,14 @@ impl Endpoint {
     }
 }
 
-/// What the first byte of a response says about queueing.
+/// How a response's time to first byte relates to queueing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// It may follow all of the work.
+    /// The first byte may come only after all processing.
     Whole,
-    /// It marks the start of the work.
+    /// The first byte marks the start of processing.
     Stream,
-    /// Nothing: work can queue behind an open WebSocket or response to `GET`.
+    /// Unrelated: requests can queue behind an open WebSocket or response to `GET`.
     Untimed,
 }
 
@@ -249,7 +249,7 @@ pub(crate) struct Ticket {
     /// The prompt's estimated tokens.
     pub(crate) prompt: u64,
     began_us: u64,
-    /// Its instance, and the work that it counts for there.
+    /// Its instance, and the load that it adds there.
     assigned: Option<(LeaseId, u64)>,
     /// Until its first byte: when it was assigned, and whether the instance was idle.
     pending: Option<(u64, bool)>,
@@ -364,7 +364,7 @@ impl Ticket {
         Ok(())
     }
 
-    /// The gateway answers the request itself.
+    /// Records an error response from the gateway itself.
     pub(crate) fn fail(&mut self, error: &Error) {
         self.counts.errors = u64::from(error.kind().0.is_server_error() || *error == Error::Overloaded);
         lock(&self.endpoint.live).rejected += u32::from(matches!(error, Error::Overloaded | Error::QueueFull));

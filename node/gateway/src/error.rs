@@ -1,4 +1,4 @@
-//! Why the gateway answers a request itself, in the form that OpenAI clients show.
+//! The gateway's own error responses, in the format that OpenAI clients expect.
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};

@@ -1,4 +1,4 @@
-//! What the gateway changes in the heads that it passes on.
+//! Rewrites the headers of proxied requests and responses.
 
 use std::net::IpAddr;
 
@@ -50,7 +50,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// The address of a client, as an instance is told it.
+/// Formats a client's address for a forwarding header.
 pub(crate) fn client_address(ip: IpAddr) -> Option<HeaderValue> {
     HeaderValue::try_from(ip.to_canonical().to_string()).ok()
 }
@@ -119,7 +119,7 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap) {
     }
 }
 
-/// Mends a redirect that an app has built from the name in `Host` and its own scheme and port, as nginx does.
+/// Rewrites a redirect that an app has built from the name in `Host` and its own scheme and port, as nginx does.
 pub(crate) fn restore_origin(response: &mut HeaderMap, scheme: &str, host: &str, is_own: impl Fn(u16) -> bool) {
     let mended = |location: &HeaderValue| {
         let url = str::from_utf8(location.as_bytes()).ok()?.strip_prefix("http://")?;

@@ -18,7 +18,7 @@ use crate::upstream::Local;
 const QUICK: Duration = Duration::from_millis(250);
 /// Time between two checks of a healthy instance.
 const STEADY_MS: u64 = 2_000;
-/// A saturated engine answers slowly, and replacing it would make the overload worse.
+/// A saturated engine responds slowly, and replacing it would make the overload worse.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Failed checks in a row that make a healthy instance unhealthy.
 const FAILURES_MAX: u32 = 3;
@@ -30,7 +30,7 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
     while let Some((phase, path, reported)) = look(&context, &local) {
         local.sweep();
         let finding = if phase == Phase::Draining {
-            // A gateway that still chooses this instance is refused, and tries another.
+            // A gateway that still chooses this instance is rejected, and tries another.
             local.close().then_some(Finding::Drained)
         } else if OsClock.boot_ms() >= check_ms {
             let problem = tokio::time::timeout(CHECK_TIMEOUT, check(&local, path.as_deref())).await;

@@ -66,7 +66,7 @@ impl Gateway {
         self.0.authority.get_or_init(|| authority);
     }
 
-    /// Returns what serves other nodes' gateways, for [`holdfast_net::Class::Gateway`].
+    /// Returns the handler for other gateways' requests, for [`holdfast_net::Class::Gateway`].
     #[must_use]
     pub fn service(&self) -> Arc<dyn holdfast_net::Service> {
         Arc::new(relay::Responder(self.0.clone()))

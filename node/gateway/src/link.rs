@@ -48,7 +48,7 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often an open connection checks its token and its lease.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Who asks for which link. It is also the first frame to the lease's node.
+/// A link and its caller's credentials. Also the first frame sent to the lease's node.
 #[derive(Clone, Serialize, Deserialize)]
 struct Visit {
     /// The first label of the host name.
@@ -58,7 +58,7 @@ struct Visit {
     cookie: Option<String>,
 }
 
-/// Where a link leads at the moment.
+/// A link's current destination.
 #[derive(PartialEq, Eq)]
 struct Target {
     tenant: TenantId,

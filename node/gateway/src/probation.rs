@@ -10,10 +10,10 @@ const WINDOW_MS_MIN: u64 = 5_000;
 const WINDOW_REQUESTS_MIN: u32 = 5;
 /// Overload looks the same as a hang or a constant 503, unless nothing succeeds for this long.
 const STUCK_MS_MIN: u64 = 30_000;
-/// A client that leaves sooner has changed its mind.
+/// A client that disconnects sooner has cancelled, not timed out.
 const ABANDONED_MS_MIN: u64 = 2_000;
 
-/// A request on its way. If it is dropped, its client has given up.
+/// A request in flight. Dropping it means that its client has disconnected.
 pub(crate) struct Pending<'a> {
     outcomes: &'a Mutex<Outcomes>,
     began_ms: u64,

@@ -263,7 +263,7 @@ async fn dispatch(
                     }
                 }
             }
-            // Whoever has waited for a cold start keeps waiting for a turn.
+            // A request that has waited for a cold start stays queued.
             Pick::Busy if !has_waited => return Err(Error::Overloaded),
             Pick::Busy | Pick::Nobody => {
                 ticket.wait()?;

@@ -1,4 +1,4 @@
-//! A response on its way from an instance. It holds the request's place there, and meters it, until it ends or is dropped.
+//! A response streamed from an instance. It holds the request's slot there, and meters it, until it ends or is dropped.
 
 use std::io;
 use std::pin::Pin;
@@ -27,7 +27,7 @@ pub(crate) fn pass_on(
 ) -> Response<Body> {
     let (status, mut held) = (response.status(), None);
     headers::prepare_response(response.headers_mut());
-    // An HTTP/1.0 server's version would end the client's keep-alive, and with it the means to tell a cut-off response.
+    // Passing HTTP/1.0 on would disable keep-alive, and the client could no longer detect a truncated response.
     *response.version_mut() = Version::HTTP_11;
     match upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) {
         Some(client) => drop(tokio::spawn(splice(

@@ -56,7 +56,7 @@ pub struct Bucket {
 }
 
 fn text(error: Error) -> io::Error {
-    // Its text repeats most of its causes, but not the resolver's refusal at the end.
+    // The message repeats most of its causes, but not the innermost: the resolver's rejection.
     let cause = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source()).last();
     match (error.to_string(), cause.map(ToString::to_string)) {
         (text, Some(cause)) if !text.contains(&cause) => io::Error::other(format!("{text:.1000}: {cause}")),
@@ -123,7 +123,7 @@ impl Bucket {
         Self::open_with(parts.runtime.clone(), parts.egress.clone(), url, variables)
     }
 
-    /// Opens a bucket in the region and with the addressing style that its server asks for.
+    /// Opens a bucket in the region and with the addressing style that its server requires.
     ///
     /// # Errors
     /// When a setting is invalid, or the endpoint is forbidden or unreachable.

@@ -1,4 +1,4 @@
-//! The configuration, and what all parts of this crate share on one node.
+//! The configuration, and the per-node state shared across this crate.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -209,7 +209,7 @@ impl Parts {
         }
     }
 
-    /// Tells the tenant through the log. Blocks.
+    /// Reports progress to the tenant through the Raft log. Blocks.
     pub(crate) fn report(&self, run: RunKey, text: &str) {
         let text = printable(text);
         self.set(Setting::Progress {

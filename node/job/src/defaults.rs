@@ -80,7 +80,7 @@ fn interface(state: &State, own: NodeId, members: &[NodeId]) -> Option<String> {
         .find_map(interface_with)
 }
 
-/// Asks the routing table; connecting a UDP socket sends nothing.
+/// Looks up the source address in the routing table. Connecting a UDP socket sends nothing.
 fn source_for(peer: SocketAddr) -> Option<IpAddr> {
     let any = if peer.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)

@@ -33,9 +33,9 @@ const SLOWEST_BYTES_PER_MS: u64 = 1_000;
 const PATIENCE_MS: u64 = 20_000;
 /// After so many downloaders have ended without a copy, a node stops waiting for others.
 const FAILURES_MAX: u32 = 2;
-/// Holders that are asked and read from, nearest first.
+/// Maximum number of holders to query and read from, nearest first.
 const HOLDERS_MAX: usize = 8;
-/// How often a downloader looks whether another node has finished.
+/// How often a downloader checks whether another node has finished.
 const LOOK_EVERY_MS: u64 = 3_000;
 
 /// Takes the bytes that have come from the origin so far, and fails once the download must stop.
@@ -95,7 +95,8 @@ pub(crate) fn obtain<S: Source>(
     let Some(version) = version.filter(|_| (parts.state)().cluster.level >= version::ACCOUNTING) else {
         return source.download(&|_| Ok(())).map(drop);
     };
-    // A copy is used without asking its origin for access. For an image, the API has asked with the owner's login.
+    // A cached copy bypasses the origin's access check. For an image, the API has already checked with the owner's
+    // login.
     let scoped = match S::IS_IMAGE || preparation.scope.is_empty() {
         true => name.to_owned(),
         false => format!("{}\0{name}", preparation.scope),
@@ -185,7 +186,7 @@ impl<S: Source> Download<'_, S> {
         )
     }
 
-    /// `None` as soon as the log says that the node is lost.
+    /// Sends a request. Returns `None` if it fails, or as soon as the node is marked lost.
     async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Option<T> {
         let mut call = std::pin::pin!(voter::call(self.parts, node, 0, &request));
         while self.is_alive(node) {
@@ -243,7 +244,7 @@ impl<S: Source> Download<'_, S> {
         })
     }
 
-    /// Asks the first voter that responds. `None` if this node is to download.
+    /// Has the first voter that responds elect a downloader. `None` if this node is to download.
     fn elect(&self, failed: &[NodeId]) -> Option<NodeId> {
         let (voters, own) = ((self.parts.state)().cluster.voters.clone(), self.parts.node);
         let elected = voters.into_iter().find_map(|voter| match voter == own {

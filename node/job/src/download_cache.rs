@@ -1,4 +1,4 @@
-//! This node's copies of downloads, and what it tells other nodes about them.
+//! This node's download cache, and the status that it reports to other nodes.
 //!
 //! Each copy is a directory with a chunk store and a [`Record`]. It may be deleted at any moment; its readers then go elsewhere.
 

@@ -224,7 +224,7 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
     view.locate(run, &view.absolute(path))
 }
 
-/// Returns a function that locates a path of an ended run if nothing is there, and it lies in scratch space that a restart empties.
+/// Returns a function that locates a path of an ended run if nothing is there, and it is in scratch space that a restart empties.
 pub(crate) fn vacancies(parts: &Parts, run: RunKey) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
     let (mut view, directory) = (view(parts, run, Layers::Written)?, parts.directory(run));
     for (_, place) in &mut view.roots {

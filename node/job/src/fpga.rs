@@ -52,7 +52,7 @@ impl Board {
         tool::run(&mut command, in_time).map(drop)
     }
 
-    /// `None` if the device is clean. An unreadable marker names no run, but still asks for a reset.
+    /// `None` if the device is clean. An unreadable marker names no run, but still requires a reset.
     fn last_run(&self, parts: &Parts) -> Option<Option<RunKey>> {
         match fs::read_to_string(self.file(parts, "used")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -122,7 +122,7 @@ pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &s
             return Err(io::Error::other("it is larger than 1 GiB"));
         }
         parts.check_room(bytes)?;
-        // The command runs as root, so it gets a copy, and no name that the tenant chose. Tools tell formats by the extension.
+        // The command runs as root, so it gets a copy, and no name that the tenant chose. Tools detect formats by the extension.
         let extension = Path::new(path).extension().and_then(|extension| extension.to_str());
         let plain = extension
             .filter(|extension| extension.len() <= 8 && extension.bytes().all(|byte| byte.is_ascii_alphanumeric()));

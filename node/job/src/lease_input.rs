@@ -37,7 +37,7 @@ const PATIENCE_MS: u64 = 10 * 60_000;
 /// Time between two retries, and between two checks that the run is still wanted.
 const TICK_MS: u64 = 1_000;
 
-/// What one source supplies.
+/// The selected outputs of one source lease.
 struct Opened {
     selected: Selected,
     ranks: Vec<upload::Contents>,

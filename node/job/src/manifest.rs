@@ -37,7 +37,8 @@ pub(crate) fn decode(text: &[u8]) -> io::Result<Vec<Entry>> {
     }
 }
 
-/// If the input at `path` is a mirrored checkpoint, replaces its manifest by what that describes. `admit` is asked for disk space.
+/// If the input at `path` is a mirrored checkpoint, replaces its manifest with the entries that it lists. `admit`
+/// checks for disk space.
 pub(crate) fn apply(work: &Dir, path: &str, run: &Path, admit: &dyn Fn(u64) -> io::Result<()>) -> io::Result<()> {
     let Ok(file) = work.read(&Path::new(path).join(NAME)) else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Keeps a copy of each mirrored volume's current snapshot in its bucket. One ready holder of that snapshot does the work.
+//! Keeps a copy of each mirrored volume's current snapshot in its bucket. One ready holder of that snapshot uploads it.
 
 mod format;
 mod plan;
@@ -87,7 +87,7 @@ pub(crate) async fn run(parts: Weak<Parts>) {
         due.sort_by_key(|volume| idle.get(&volume.id()).map(|history| history.ended_ms));
         for volume in due {
             let (id, tenant) = (volume.id(), &volume.name.tenant);
-            // Setting the URL clears the status, and asks for a fresh start.
+            // Setting the URL clears the status, which resets the backoff.
             if volume.status.mirrored.is_none() {
                 idle.remove(&id);
             }

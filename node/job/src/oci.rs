@@ -334,7 +334,7 @@ impl Plan {
                 .lines()
                 .filter(|line| line.starts_with("search") || line.starts_with("options"))
                 .collect();
-            // Frameworks tell their peers the address that their own host name leads to.
+            // Frameworks advertise the address that their own host name resolves to.
             let line = |rank| format!("{} {}\n", network::address_of(rank), self.hostname_of(rank));
             let own = match self.network.gang() {
                 Some((ranks, _)) => (0..ranks).map(line).collect(),

@@ -145,7 +145,7 @@ impl Member {
         state.output_fence(self.run.lease, self.parts.node) == Some(self.fence)
     }
 
-    /// Shows a container the record, which lies outside its mounts.
+    /// Copies the checkpoint record, which is outside a container's mounts, to where the container can read it.
     async fn publish_record(member: Weak<Self>, directory: PathBuf) {
         let (record, public, mut published) = (directory.join(CHECKPOINT_RECORD), directory.join(PUBLIC_DIR), None);
         while member.strong_count() > 0 && public.exists() {
@@ -171,7 +171,7 @@ impl Member {
         }
     }
 
-    /// Uploads, and tells the tenant when that begins or ceases to fail. Returns whether it is failing.
+    /// Uploads, and notifies the tenant when uploads start or stop failing. Returns whether they are failing.
     fn round(&self, was_failing: bool) -> bool {
         let error = self.upload().err().filter(|_| self.permit().is_ok());
         match (&error, was_failing) {
@@ -197,7 +197,7 @@ impl Member {
         }
     }
 
-    /// Saves everything, once. False if that failed, which the tenant has been told.
+    /// Saves everything, once. On failure, notifies the tenant and returns false.
     pub(crate) async fn finish(self: Arc<Self>) -> bool {
         let member = self.clone();
         *self

@@ -1,4 +1,4 @@
-//! A preparation in progress: when it must stop, and what the tenant hears of it.
+//! A preparation in progress: its cancellation, deadline and progress reports.
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -40,7 +40,7 @@ const FIRST_TRIES: u32 = 3;
 /// How long a restart keeps trying, so that a registry's outage does not end a long job.
 const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
 
-/// What the log says of a run, read once.
+/// A run's requirements, read once from the replicated state.
 pub(crate) struct Wanted {
     order: PrepareOrder,
     job: Job,

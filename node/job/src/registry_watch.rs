@@ -14,7 +14,7 @@ use holdfast_storage::machine::State;
 use crate::context::Parts;
 use crate::voter::{self, Request};
 
-/// A failing registry is asked less often than this; see `registry::resolve`.
+/// A failing registry is queried less often than this; see `registry::resolve`.
 const TICK: Duration = Duration::from_secs(5);
 
 /// A tenant, the user whose login is used, a pinned reference, and whether that is from the catalog.

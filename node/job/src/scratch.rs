@@ -231,7 +231,7 @@ pub(crate) fn open(parts: &Parts) -> io::Result<()> {
     Ok(())
 }
 
-/// Splits the runs on disk into live and ended ones. `None` while the state may be too old to tell.
+/// Splits the runs on disk into live and ended ones. `None` while the state may be stale.
 fn runs(parts: &Parts) -> Option<(Vec<RunKey>, Vec<RunKey>)> {
     // The directories first: the state then knows every run among them.
     let (all, state) = (parts.runs_on_disk(), (parts.state)());
@@ -398,7 +398,7 @@ fn evict(parts: &Parts, bytes: u64) {
     logs::evict_recent(parts, ended, is_short);
 }
 
-/// The images, caches and volumes of live runs, each with the run. `None` while the state may be too old to tell.
+/// The images, caches and volumes of live runs, each with the run. `None` while the state may be stale.
 pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
     let links = runs(parts)?.0.into_iter().flat_map(|run| {
         let directory = parts.directory(run);

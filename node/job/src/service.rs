@@ -53,7 +53,8 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Starts the background work. `server` answers other nodes from now on, and `host` gets the node's support for containers.
+    /// Starts the background tasks. `server` begins to serve other nodes, and `host` receives the node's container
+    /// support.
     pub fn start(parts: Parts, server: &Server, host: watch::Sender<HostReport>) -> io::Result<Arc<Self>> {
         if !(100..=86_400_000).contains(&parts.config.snapshot_interval_ms) {
             return Err(io::Error::other(

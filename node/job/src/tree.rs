@@ -1,6 +1,6 @@
 //! Reads and writes directory trees that someone else controls, and may be changing.
 //!
-//! Every step is relative to an open directory and refuses symlinks, so no path leads out of the tree. Symlinks are copied as such.
+//! Every step is relative to an open directory and rejects symlinks, so no path leads out of the tree. Symlinks are copied as such.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -349,7 +349,7 @@ impl Dir {
         archive.into_inner()?.flush()
     }
 
-    /// Unpacks a tar archive, with its top-level entry renamed to `top` if given. `admit` may refuse each entry.
+    /// Unpacks a tar archive, with its top-level entry renamed to `top` if given. `admit` may reject each entry.
     pub fn unpack(
         &self,
         archive: impl Read,

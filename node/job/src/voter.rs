@@ -1,5 +1,5 @@
-//! Requests to other nodes. One that needs the key for secrets a node answers itself if it can, and otherwise asks the voters.
-//! One about a node's own files goes to every node.
+//! Requests to other nodes. Those that need the key for secrets are handled locally if possible, and otherwise by a
+//! voter. Those about a node's own files go to every node.
 
 pub(crate) mod logs;
 
@@ -30,11 +30,11 @@ use crate::secret::{self, Keys, Owner, REGISTRY_AUTH, Values};
 
 /// The frame kind of these requests, in the control class.
 pub const KIND: u16 = frame::kind::NODE + 0xa0;
-/// Time for one voter, which may be asking a registry.
+/// Timeout of one call, which may include a registry lookup.
 const ANSWER_WITHIN: Duration = Duration::from_secs(14);
-/// How long a voter waits to apply what the asking node has.
+/// How long a voter waits to reach the caller's applied index.
 const CATCH_UP_MS: u64 = 1_000;
-/// Nodes that are asked at once.
+/// Maximum number of concurrent calls in a broadcast.
 const CALLS_MAX: usize = 128;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -86,7 +86,7 @@ enum Response {
     Busy(String),
 }
 
-/// Answers other nodes, once the node has started.
+/// Serves other nodes' requests, once the node has started.
 #[derive(Default)]
 pub struct Server(pub(crate) OnceLock<Arc<Parts>>);
 
@@ -222,7 +222,7 @@ fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[String]) -> Re
         .collect()
 }
 
-/// Blocks.
+/// Handles a request locally, falling back to each ready voter if this node cannot. Blocks.
 pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Result<T, JobError> {
     let state = (parts.state)();
     let (index, mut voters) = (state.applied.index, state.cluster.voters.clone());
@@ -257,7 +257,7 @@ pub(crate) async fn call(parts: &Parts, node: NodeId, index: u64, request: &Requ
     }
 }
 
-/// Returns every node's response. One that is not ready is not asked.
+/// Returns every node's response, or `None` for a node that fails or is not ready.
 pub(crate) async fn ask_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Request) -> Vec<(NodeId, Option<T>)> {
     let state = (parts.state)();
     let (parts, request, index) = (&parts, &request, state.applied.index);

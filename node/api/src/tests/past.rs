@@ -1,4 +1,4 @@
-//! The cluster as it was.
+//! Historical reads: the cluster state at an earlier log index.
 
 #![allow(clippy::unwrap_used)]
 
@@ -27,7 +27,7 @@ async fn ordered(world: &World, client: &Client) -> LeaseAccepted {
 }
 
 #[tokio::test]
-async fn a_lease_is_shown_as_it_was_after_each_entry() {
+async fn historical_read_shows_a_lease_at_each_index() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let lease = ordered(&world, &client).await;
@@ -53,7 +53,7 @@ async fn a_lease_is_shown_as_it_was_after_each_entry() {
 }
 
 #[tokio::test]
-async fn a_fold_of_the_stream_has_the_state_hash_of_the_replica_in_any_order_of_asking() {
+async fn replayed_state_matches_the_replica_hash_in_any_read_order() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let mut hashes = Vec::new();
@@ -62,7 +62,7 @@ async fn a_fold_of_the_stream_has_the_state_hash_of_the_replica_in_any_order_of_
         let state = world.state();
         hashes.push((state.applied.index, state.hash()));
     }
-    // One more, so that the last is of the past too.
+    // Advance the log, so that the last recorded index needs a replay too.
     ordered(&world, &client).await;
     for at in [1, 2, 0, 2] {
         let (index, hash) = hashes[at];
@@ -75,7 +75,7 @@ async fn a_fold_of_the_stream_has_the_state_hash_of_the_replica_in_any_order_of_
 }
 
 #[tokio::test]
-async fn everything_at_one_position_is_cut_to_what_the_token_sees() {
+async fn state_view_is_filtered_by_token() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     ordered(&world, &client).await;
@@ -92,7 +92,7 @@ async fn everything_at_one_position_is_cut_to_what_the_token_sees() {
 }
 
 #[tokio::test]
-async fn a_state_that_is_not_there_is_refused_with_the_reason() {
+async fn unavailable_index_is_rejected_with_the_reason() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     ordered(&world, &client).await;
@@ -115,7 +115,7 @@ async fn a_state_that_is_not_there_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn whoever_comes_too_late_begins_anew_with_the_state_and_misses_nothing_after_it() {
+async fn compacted_subscriber_resumes_from_the_state_without_a_gap() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     ordered(&world, &client).await;
@@ -128,7 +128,7 @@ async fn whoever_comes_too_late_begins_anew_with_the_state_and_misses_nothing_af
             other @ Item::Event(_) => panic!("{other:?}"),
         }
     };
-    // More happens between the note and the question.
+    // A write lands between the compaction notice and the state read.
     let before = ordered(&world, &client).await;
     let view: StateView = client.get("/v1/state").await.unwrap().body;
     assert!(view.cursor > gone && view.leases.iter().any(|lease| lease.id == before.lease));

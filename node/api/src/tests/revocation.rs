@@ -1,4 +1,4 @@
-//! Streams end with their token, and no response can act as a page.
+//! Streams end when their token does, and browsers cannot render an API response as a page.
 
 use std::time::Duration;
 

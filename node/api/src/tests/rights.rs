@@ -1,6 +1,6 @@
-//! Who may do what: every endpoint against every kind of token.
+//! Authentication and authorization: every endpoint against every kind of token.
 
-// Tables of cases are long; cutting them would hide what they cover.
+// The tables of cases are easier to check in one piece.
 #![allow(clippy::unwrap_used, clippy::too_many_lines)]
 
 use std::time::Duration;
@@ -59,7 +59,7 @@ fn status_of(error: &ClientError) -> u16 {
 }
 
 #[tokio::test]
-async fn no_endpoint_answers_without_a_valid_token_unless_it_says_so() {
+async fn only_public_endpoints_work_without_a_valid_token() {
     let world = World::start().await;
     let expired = world.token(Role::Operator, None, Some(Timestamp(world.wall_ms() + 60_000)));
     let revoked = world.token(Role::Operator, None, None);
@@ -113,7 +113,7 @@ async fn no_endpoint_answers_without_a_valid_token_unless_it_says_so() {
 }
 
 #[tokio::test]
-async fn a_role_reaches_the_endpoints_of_its_role_and_no_others() {
+async fn each_role_may_call_only_its_endpoints() {
     let world = World::start().await;
     let tokens = [
         (Role::Tenant, world.token(Role::Tenant, Some("default"), None)),
@@ -122,7 +122,7 @@ async fn a_role_reaches_the_endpoints_of_its_role_and_no_others() {
     ];
     let http = world.http();
     for route in table() {
-        // Streams and logs would stay open; their rights are those of other routes of their kind.
+        // The event stream would stay open. Other routes cover the same permission.
         if route.path == "/v1/events" {
             continue;
         }
@@ -145,7 +145,7 @@ async fn a_role_reaches_the_endpoints_of_its_role_and_no_others() {
 }
 
 #[tokio::test]
-async fn a_tenant_sees_and_touches_only_what_is_its_own() {
+async fn tenant_accesses_only_its_own_resources() {
     let world = World::start().await;
     for tenant in ["red", "blue"] {
         world.operate(Command::SetTenant {
@@ -223,9 +223,9 @@ async fn a_tenant_sees_and_touches_only_what_is_its_own() {
     );
 }
 
-/// Seen in other systems: a subscription to everything showed the events of all tenants.
+/// An unfiltered stream must still be scoped to the token's tenant.
 #[tokio::test]
-async fn the_event_stream_shows_a_tenant_nothing_of_another() {
+async fn event_stream_hides_other_tenants() {
     let world = World::start().await;
     for tenant in ["red", "blue"] {
         world.operate(Command::SetTenant {
@@ -274,7 +274,7 @@ async fn the_event_stream_shows_a_tenant_nothing_of_another() {
 }
 
 #[tokio::test]
-async fn no_text_of_the_interface_shows_a_secret() {
+async fn no_response_leaks_a_secret() {
     let world = World::start().await;
     let marker = shown(&world.operator).rsplit('.').next().unwrap().to_owned();
     let http = world.http();
@@ -301,7 +301,7 @@ async fn no_text_of_the_interface_shows_a_secret() {
         texts.push_str(&format!("{headers:?}"));
         texts.push_str(&response.text().await.unwrap());
     }
-    // A body that is not one, with the secret in every wrong place.
+    // Parse errors must not echo a secret from a malformed body.
     for path in ["/v1/join", "/v1/leases", "/v1/tokens"] {
         for body in [
             format!("{{\"secret\": {{\"a\": \"{marker}\"}}}}"),
@@ -323,14 +323,14 @@ async fn no_text_of_the_interface_shows_a_secret() {
         .body;
     texts.push_str(&serde_json::to_string(&page).unwrap());
     texts.push_str(&format!("{:?} {:?}", world.operator, world.state()));
-    assert!(!texts.contains(&marker), "a text shows the operator's secret");
-    // Nor do the bytes that snapshots are made of.
+    assert!(!texts.contains(&marker), "the operator's secret leaked");
+    // Snapshots must not contain it either.
     let written = hex::encode(world.state().encode());
     assert!(!written.contains(&marker) && !written.contains(&hex::encode(&marker)));
 }
 
 #[tokio::test]
-async fn an_unknown_token_and_a_wrong_secret_are_told_the_same() {
+async fn unknown_token_and_wrong_secret_get_the_same_error() {
     let world = World::start().await;
     let now = Timestamp(world.wall_ms());
     let stranger = Bearer::draw(&OsEntropy);
@@ -352,7 +352,7 @@ async fn an_unknown_token_and_a_wrong_secret_are_told_the_same() {
 }
 
 #[tokio::test]
-async fn connections_without_a_token_take_no_place_from_those_that_have_one() {
+async fn unauthenticated_connections_do_not_starve_authenticated_ones() {
     let world = World::start_with(Limits {
         strangers_max: 20,
         ..Limits::default()
@@ -362,14 +362,14 @@ async fn connections_without_a_token_take_no_place_from_those_that_have_one() {
     let mut crowd = Vec::new();
     for _ in 0..500 {
         let socket = TcpSocket::new_v4().unwrap();
-        // Another source than that of the client below.
+        // Use a different source address from the client below.
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         crowd.push(socket.connect(address).await.unwrap());
     }
     let client = world.client(Some(&world.operator));
     client.get::<Value>("/v1/cluster").await.unwrap();
     let strangers = world.api().strangers.taken();
-    assert!(strangers <= 10, "{strangers} of 500 hold a place");
+    assert!(strangers <= 10, "{strangers} of 500 connections hold a permit");
     drop(crowd);
 }
 

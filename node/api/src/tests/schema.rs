@@ -1,4 +1,4 @@
-//! Schemas of events: that real events adhere to them, and that what is no such event does not.
+//! The JSON Schemas of events accept real events and reject malformed ones.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,13 +12,14 @@ use crate::backend::Committed;
 use crate::event::present;
 use crate::testing::World;
 
-/// Judges a value by the words of JSON Schema that ours use; any other word fails, so that none is overlooked.
+/// Validates a value against the subset of JSON Schema that the API uses. Unknown keywords fail, so that none is
+/// silently skipped.
 fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
     let Some(words) = schema.as_object() else {
         return if *schema == true {
             Ok(())
         } else {
-            Err(format!("{value} is one too many"))
+            Err(format!("unexpected value {value}"))
         };
     };
     for (word, said) in words {
@@ -29,20 +30,22 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
                 let place = said.as_str().unwrap().strip_prefix('#').unwrap();
                 adheres(
                     value,
-                    whole.pointer(place).ok_or(format!("{said} leads nowhere"))?,
+                    whole.pointer(place).ok_or(format!("unresolved reference {said}"))?,
                     whole,
                 )?;
             }
             "type" => {
                 let kinds = said.as_array().cloned().unwrap_or(vec![said.clone()]);
                 if !kinds.iter().any(|kind| is_a(value, kind.as_str().unwrap())) {
-                    return Err(format!("{value} is no {said}"));
+                    return Err(format!("{value} is not of type {said}"));
                 }
             }
-            "enum" if !all().any(|one| one == value) => return Err(format!("{value} is none of {said}")),
+            "enum" if !all().any(|one| one == value) => return Err(format!("{value} is not in {said}")),
             "allOf" => all().try_for_each(|part| adheres(value, part, whole))?,
-            "oneOf" if all().filter(fits).count() != 1 => return Err(format!("{value} is not one of {said}")),
-            "anyOf" if !all().any(|part| fits(&part)) => return Err(format!("{value} is not any of {said}")),
+            "oneOf" if all().filter(fits).count() != 1 => {
+                return Err(format!("{value} does not match exactly one of {said}"));
+            }
+            "anyOf" if !all().any(|part| fits(&part)) => return Err(format!("{value} matches none of {said}")),
             "required" => {
                 if let Some(missing) = all().find(|name| value.get(name.as_str().unwrap()).is_none()) {
                     return Err(format!("{value} has no {missing}"));
@@ -69,7 +72,7 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
             },
             "enum" | "oneOf" | "anyOf" | "minimum" | "maximum" | "format" | "description" | "title" | "$schema"
             | "$id" | "$defs" | "default" => {}
-            other => return Err(format!("the schema says {other}: {said}")),
+            other => return Err(format!("unsupported keyword {other}: {said}")),
         }
     }
     Ok(())
@@ -112,7 +115,7 @@ fn is_a(value: &Value, kind: &str) -> bool {
 
 async fn schemas(world: &World) -> BTreeMap<String, Value> {
     let http = world.http();
-    // Nobody needs a token to learn what events look like.
+    // Schemas need no token.
     let list = http.get(world.url("/v1/schemas")).send().await.unwrap();
     let list: SchemaList = list.json().await.unwrap();
     let mut found = BTreeMap::new();
@@ -131,7 +134,7 @@ fn samples() -> impl Iterator<Item = EventRecord> {
 }
 
 #[tokio::test]
-async fn every_event_adheres_to_the_schema_that_it_names() {
+async fn every_event_matches_its_schema() {
     let world = World::start().await;
     let schemas = schemas(&world).await;
     let names: Vec<&str> = Event::TABLE.iter().map(|(_, name, _)| *name).collect();
@@ -153,7 +156,7 @@ async fn every_event_adheres_to_the_schema_that_it_names() {
 }
 
 #[tokio::test]
-async fn a_schema_tells_what_is_no_such_event() {
+async fn schemas_reject_fields_of_the_wrong_type() {
     let world = World::start().await;
     let schemas = schemas(&world).await;
     for record in samples() {
@@ -164,7 +167,7 @@ async fn a_schema_tells_what_is_no_such_event() {
             wrong[field] = if value.is_boolean() { json!(7) } else { json!(true) };
             assert!(
                 adheres(&wrong, schema, schema).is_err(),
-                "{field} of {} may be anything",
+                "field {field} of {} accepts the wrong type",
                 record.event.name()
             );
         }

@@ -19,7 +19,7 @@ use crate::testing::{World, name, shown};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// A world with the tenants red and blue, and a token of each.
+/// Starts a test cluster with the tenants red and blue, and returns a token for each.
 async fn world() -> (Arc<World>, Bearer, Bearer) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {

@@ -1,4 +1,4 @@
-//! Streams: events and output of work.
+//! Event streams and workload log streams.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +28,7 @@ fn note(world: &World, text: &str) {
     });
 }
 
-/// Reads a stream until it ends or a text was seen.
+/// Reads a stream until it ends or contains `seen`.
 async fn read_until(response: reqwest::Response, seen: &str) -> String {
     let mut text = String::new();
     let mut bytes = response.bytes_stream();
@@ -42,7 +42,7 @@ async fn read_until(response: reqwest::Response, seen: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_stream_resumes_strictly_behind_its_last_event_on_a_node_without_a_leader() {
+async fn stream_resumes_after_its_last_event_without_a_leader() {
     let world = World::start().await;
     for at in 0..5 {
         note(&world, &format!("note {at}"));
@@ -57,7 +57,7 @@ async fn a_stream_resumes_strictly_behind_its_last_event_on_a_node_without_a_lea
     let ids: Vec<&str> = whole.lines().filter_map(|line| line.strip_prefix("id: ")).collect();
     let place = ids.iter().position(|_| true).unwrap();
     assert_eq!(place, 0);
-    // The event that carries `note 2`, and what follows it.
+    // Resume from the ID of the event that carries `note 2`.
     let (before, _) = whole.split_once("note 2").unwrap();
     let last = before.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap();
     let rest = read_until(open().header("last-event-id", last).send().await.unwrap(), "note 4").await;
@@ -66,7 +66,7 @@ async fn a_stream_resumes_strictly_behind_its_last_event_on_a_node_without_a_lea
 }
 
 #[tokio::test]
-async fn every_event_is_given_once_and_in_order_across_pages_and_streams() {
+async fn pages_and_streams_deliver_each_event_once_in_order() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let mut stream = client.events("", Some(Cursor::default()));
@@ -104,7 +104,7 @@ async fn every_event_is_given_once_and_in_order_across_pages_and_streams() {
     assert_eq!(streamed, paged);
 }
 
-/// One event of every kind, as it was written down when its kind was released.
+/// Returns one event of every type from the golden file, at consecutive indexes starting at `from`.
 fn one_of_each(from: u64) -> Vec<EventRecord> {
     let golden = include_str!("../../../../proto/tests/golden/events.txt");
     let bytes = golden.lines().filter_map(|line| line.rsplit(' ').next());
@@ -119,13 +119,13 @@ fn one_of_each(from: u64) -> Vec<EventRecord> {
 }
 
 #[tokio::test]
-async fn every_kind_of_event_is_in_the_stream_in_full_and_under_its_topic() {
+async fn every_event_type_is_streamed_intact_under_its_topic() {
     let world = World::start().await;
     let first = world.state_cursor().index + 1;
     let written = one_of_each(first);
     let kinds: BTreeSet<&str> = written.iter().map(|record| record.event.name()).collect();
     let all: BTreeSet<&str> = Event::TABLE.iter().map(|(_, name, _)| *name).collect();
-    assert_eq!(kinds, all, "the sample has every kind");
+    assert_eq!(kinds, all, "the golden file must cover every event type");
     world.tell(written.clone());
 
     let client = world.client(Some(&world.operator));
@@ -142,9 +142,9 @@ async fn every_kind_of_event_is_in_the_stream_in_full_and_under_its_topic() {
                 other @ Item::Compacted(_) => panic!("{other:?}"),
             }
         };
-        assert_eq!(event.id, record.cursor, "{} is left out", record.event.name());
+        assert_eq!(event.id, record.cursor, "{} is missing", record.event.name());
         let event = CloudEvent::from(*event);
-        // A page is made of the one form, a stream of the other.
+        // Pages and streams serialize different types, which must produce the same JSON.
         let source = event.source.clone();
         let line = serde_json::to_string(&CloudEventRef::of(&source, record)).unwrap();
         assert_eq!(
@@ -155,7 +155,11 @@ async fn every_kind_of_event_is_in_the_stream_in_full_and_under_its_topic() {
         assert_eq!(event.data, record.event);
         assert_eq!(event.request, record.request.map(|key| key.id));
         let sentence = holdfast_client::history::sentence(&record.event, &|_| None, "USD");
-        assert!(!sentence.trim().is_empty(), "{} has no words", record.event.name());
+        assert!(
+            !sentence.trim().is_empty(),
+            "{} has no description",
+            record.event.name()
+        );
     }
     for record in &written {
         let (topic, version) = (record.event.topic().name(), record.event.reader_version());
@@ -166,7 +170,7 @@ async fn every_kind_of_event_is_in_the_stream_in_full_and_under_its_topic() {
 }
 
 #[tokio::test]
-async fn a_position_that_is_gone_is_told_and_the_client_goes_on_behind_it() {
+async fn compacted_cursor_is_reported_and_the_client_resumes() {
     let world = World::start().await;
     for at in 0..5 {
         note(&world, &format!("note {at}"));
@@ -191,9 +195,9 @@ async fn a_position_that_is_gone_is_told_and_the_client_goes_on_behind_it() {
     assert_eq!(compacted, Some(through));
 }
 
-/// Seen in other systems: a watch dropped an event when compaction landed on it.
+/// Guards against an off-by-one error at the compaction boundary.
 #[tokio::test]
-async fn a_reader_that_stands_where_retention_cut_is_told_the_next_event_and_no_gap() {
+async fn cursor_at_the_compaction_boundary_misses_nothing() {
     let world = World::start().await;
     for at in 0..6 {
         note(&world, &format!("note {at}"));
@@ -221,9 +225,9 @@ async fn a_reader_that_stands_where_retention_cut_is_told_the_next_event_and_no_
     assert_eq!(error.problem().unwrap().code, "compacted");
 }
 
-/// Seen in other systems: events were dropped and swapped at the cut-over from replay to live.
+/// The switch from replay to live events must not drop or reorder any.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_backlog_is_joined_to_what_is_written_meanwhile_without_a_gap() {
+async fn backlog_and_concurrent_writes_stream_without_a_gap() {
     const BACKLOG: usize = 3_000;
     const MEANWHILE: usize = 600;
     let world = World::start().await;
@@ -254,9 +258,9 @@ async fn a_long_backlog_is_joined_to_what_is_written_meanwhile_without_a_gap() {
     assert_eq!(*text, format!("new {}", MEANWHILE - 1));
 }
 
-/// A list of events read after a write lacked the write, on a node that was behind.
+/// A lagging node must catch up before it serves a page, or else report the page's age.
 #[tokio::test]
-async fn a_page_holds_what_was_acknowledged_before_it_and_says_when_nobody_confirms_that() {
+async fn page_includes_acknowledged_writes_or_reports_staleness() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let lacked = Command::Annotate {
@@ -277,9 +281,9 @@ async fn a_page_holds_what_was_acknowledged_before_it_and_says_when_nobody_confi
     assert_eq!(refused.problem().unwrap().code, "not-fresh");
 }
 
-/// Seen in other systems: monitoring ran through the cluster that had failed.
+/// Monitoring must not depend on the quorum that it monitors.
 #[tokio::test]
-async fn a_cluster_without_a_leader_is_still_looked_into() {
+async fn monitoring_works_without_a_leader() {
     let world = World::start().await;
     world.leaderless.store(true, Ordering::SeqCst);
     let client = world.client(Some(&world.operator));
@@ -296,7 +300,7 @@ async fn a_cluster_without_a_leader_is_still_looked_into() {
 }
 
 #[tokio::test]
-async fn a_quiet_or_filtered_stream_tells_where_it_is() {
+async fn filtered_stream_sends_bookmarks() {
     let world = World::start_with(Limits {
         bookmark_every: Duration::from_millis(20),
         ..Limits::default()
@@ -318,13 +322,13 @@ async fn a_quiet_or_filtered_stream_tells_where_it_is() {
         match stream.next().await.unwrap() {
             Item::Bookmark(at) if at == last => break,
             Item::Bookmark(_) => {}
-            other => panic!("{other:?} is not about bills"),
+            other => panic!("expected only bookmarks, got {other:?}"),
         }
     }
 }
 
 #[tokio::test]
-async fn a_subscriber_that_does_not_read_is_told_and_loses_nothing() {
+async fn stalled_subscriber_gets_a_resume_cursor() {
     let limits = Limits {
         queue_batches: 1,
         slow_after: Duration::from_millis(50),
@@ -340,7 +344,8 @@ async fn a_subscriber_that_does_not_read_is_told_and_loses_nothing() {
         .get(world.url("/v1/events?after=0"))
         .header("authorization", shown(&world.operator));
     let response = open.send().await.unwrap();
-    // Nobody reads until the queue and the socket's buffers have been full for longer than the limit.
+    // Do not read until the server ends the stream: its queue and the socket buffers have then been full for
+    // `slow_after`.
     let mut streams = world.open_streams();
     while streams > 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -355,13 +360,13 @@ async fn a_subscriber_that_does_not_read_is_told_and_loses_nothing() {
     assert_eq!(
         Some(told),
         given.last(),
-        "the stream says to go on behind the last event that it gave"
+        "the resume cursor must be that of the last delivered event"
     );
 }
 
-/// Seen in other systems: a full buffer dropped events silently, and the stream went on as if nothing had happened.
+/// A full buffer must end the stream, not drop events silently.
 #[tokio::test]
-async fn a_subscriber_that_reads_slowly_is_told_where_it_ended_and_is_given_the_rest_when_it_comes_back() {
+async fn slow_subscriber_is_disconnected_and_resumes_without_loss() {
     const NOTES: usize = 4_000;
     let limits = Limits {
         queue_batches: 1,
@@ -381,7 +386,7 @@ async fn a_subscriber_that_reads_slowly_is_told_where_it_ended_and_is_given_the_
         .header("authorization", shown(&world.operator));
     let mut pieces = open.send().await.unwrap().bytes_stream();
     let mut given = Vec::new();
-    // A piece now and then, until the node has had enough of it.
+    // Read slowly until the server ends the stream.
     while world.open_streams() > 0 {
         given.extend_from_slice(&pieces.next().await.unwrap().unwrap());
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -400,7 +405,7 @@ async fn a_subscriber_that_reads_slowly_is_told_where_it_ended_and_is_given_the_
     assert_eq!(
         Some(&next.index),
         indexes.last(),
-        "it says to go on behind the last event that it gave"
+        "the resume cursor must be that of the last delivered event"
     );
 
     let client = world.client(Some(&world.operator));
@@ -414,7 +419,7 @@ async fn a_subscriber_that_reads_slowly_is_told_where_it_ended_and_is_given_the_
 }
 
 #[tokio::test]
-async fn a_position_that_cannot_be_meant_is_refused_and_the_refusal_says_what_to_do() {
+async fn invalid_queries_are_rejected_with_a_hint() {
     let world = World::start().await;
     note(&world, "one");
     let client = world.client(Some(&world.operator));
@@ -445,7 +450,7 @@ async fn a_position_that_cannot_be_meant_is_refused_and_the_refusal_says_what_to
 }
 
 #[tokio::test]
-async fn a_stream_of_some_types_begins_at_the_first_event_that_is_kept() {
+async fn filtered_stream_starts_at_the_oldest_retained_event() {
     let world = World::start().await;
     for at in 0..4 {
         note(&world, &format!("note {at}"));
@@ -481,7 +486,7 @@ async fn a_stream_ends_as_soon_as_its_token_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_stream_ends_at_the_entry_that_revokes_its_token_also_when_the_state_does_not_know_it_yet() {
+async fn stream_ends_at_the_revocation_event_even_if_the_state_lags() {
     let world = World::start().await;
     let reader = world.token(Role::Subscriber, None, None);
     let before = world.state_cursor();
@@ -514,7 +519,7 @@ async fn a_stream_ends_at_the_entry_that_revokes_its_token_also_when_the_state_d
 }
 
 #[tokio::test]
-async fn events_that_every_node_stepped_over_are_told_as_gone_once() {
+async fn events_skipped_by_every_node_are_reported_once() {
     let world = World::start().await;
     for at in 0..5 {
         note(&world, &format!("note {at}"));
@@ -537,7 +542,7 @@ async fn events_that_every_node_stepped_over_are_told_as_gone_once() {
 }
 
 #[tokio::test]
-async fn output_of_work_is_followed_to_its_end() {
+async fn workload_log_is_followed_to_its_end() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
@@ -572,7 +577,7 @@ async fn output_of_work_is_followed_to_its_end() {
     assert_eq!(raw.send().await.unwrap().text().await.unwrap(), "two\nthree");
 }
 
-/// Reads a compressed stream until what it says so far has a text.
+/// Reads a gzip stream until its decompressed text contains `seen`.
 async fn unzip_until(response: reqwest::Response, seen: &str) -> (Vec<u8>, String) {
     assert_eq!(response.headers()["content-encoding"], "gzip");
     assert_eq!(response.headers()["vary"], "accept-encoding");
@@ -585,16 +590,16 @@ async fn unzip_until(response: reqwest::Response, seen: &str) -> (Vec<u8>, Strin
     (zipped, text)
 }
 
-/// What can be read of a compressed stream that may go on.
+/// Decompresses as much as possible of an unfinished gzip stream.
 fn unzipped(zipped: &[u8]) -> String {
     let mut read = Vec::new();
-    // What is not there yet ends it early.
+    // Truncated input is an error, but the bytes decoded so far are kept.
     let _ = flate2::read::GzDecoder::new(zipped).read_to_end(&mut read);
     String::from_utf8(read).unwrap()
 }
 
 #[tokio::test]
-async fn whoever_takes_gzip_is_sent_each_event_at_once_and_pages_at_a_fraction() {
+async fn gzip_flushes_each_event_and_shrinks_pages() {
     let world = World::start().await;
     let open = |path: &str| {
         let request = world.http().get(world.url(path));
@@ -609,7 +614,7 @@ async fn whoever_takes_gzip_is_sent_each_event_at_once_and_pages_at_a_fraction()
             .unwrap();
         let first = format!("first for {accept}");
         note(&world, &first);
-        // No later write pushes it out.
+        // The event must arrive without a later write to flush it.
         let (_, text) = unzip_until(stream, &first).await;
         assert!(text.contains("bookmark"), "{text}");
     }
@@ -623,14 +628,14 @@ async fn whoever_takes_gzip_is_sent_each_event_at_once_and_pages_at_a_fraction()
     let zipped = zip(path).send().await.unwrap().bytes().await.unwrap();
     let page: EventPage = serde_json::from_str(&unzipped(&zipped)).unwrap();
     assert_eq!(serde_json::from_slice::<EventPage>(&plain).unwrap(), page);
-    println!("a page of {} bytes as {}", plain.len(), zipped.len());
+    println!("page compressed from {} to {} bytes", plain.len(), zipped.len());
     assert!(zipped.len() * 5 < plain.len(), "{} of {}", zipped.len(), plain.len());
     let small = zip("/v1/cluster").send().await.unwrap();
     assert!(!small.headers().contains_key("content-encoding"));
 }
 
 #[tokio::test]
-async fn only_a_reader_of_telemetry_learns_that_it_expired_and_misses_nothing_else() {
+async fn telemetry_expiry_is_reported_only_to_its_subscribers() {
     let world = World::start().await;
     note(&world, "before");
     let floor = world.expire_telemetry();

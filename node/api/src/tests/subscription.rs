@@ -1,4 +1,4 @@
-//! Durable subscriptions: what their readers are told, whose they are, and what they cost the cluster.
+//! Durable subscriptions: delivery, acknowledgements, ownership and metrics.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::backend::Committed;
 use crate::testing::{World, name};
 
-/// A world with the rules for subscriptions in force, and its operator.
+/// Starts a test cluster at a version that supports subscriptions, and returns an operator's client.
 async fn world() -> (Arc<World>, Client) {
     let world = World::start().await;
     for level in [2, 3] {
@@ -55,7 +55,7 @@ async fn acknowledge(client: &Client, name: &str, through: impl ToString) -> Res
     Ok(client.command::<Applied>(Method::PUT, &path, &said).await?.body.index)
 }
 
-/// What a subscription is told now, and where that ends.
+/// Reads a subscription's unacknowledged events.
 async fn page(client: &Client, name: &str) -> EventPage {
     let page = format!("/v1/events?limit=1000&subscription={name}");
     client.get::<EventPage>(&page).await.unwrap().body
@@ -66,7 +66,7 @@ fn code_of(error: &ClientError) -> &str {
 }
 
 #[tokio::test]
-async fn a_reader_goes_on_behind_what_it_acknowledged_and_is_told_the_rest_again() {
+async fn subscriber_resumes_after_its_acknowledged_cursor() {
     let (world, client) = world().await;
     make(&client, json!({ "name": "notes", "type": "annotated" }))
         .await
@@ -101,7 +101,7 @@ async fn a_reader_goes_on_behind_what_it_acknowledged_and_is_told_the_rest_again
 }
 
 #[tokio::test]
-async fn a_reader_is_served_without_a_leader_from_what_the_node_knows() {
+async fn subscription_is_served_without_a_leader() {
     let (world, client) = world().await;
     make(&client, json!({ "name": "notes", "type": "annotated" }))
         .await
@@ -118,7 +118,7 @@ async fn a_reader_is_served_without_a_leader_from_what_the_node_knows() {
 }
 
 #[tokio::test]
-async fn acknowledgements_are_told_to_whoever_asks_for_them_and_to_no_reader_of_everything() {
+async fn acknowledgement_events_are_opt_in() {
     let (world, client) = world().await;
     make(&client, json!({ "name": "all", "from": "start" })).await.unwrap();
     make(&client, json!({ "name": "acks", "type": "events-acknowledged" }))
@@ -132,7 +132,7 @@ async fn acknowledgements_are_told_to_whoever_asks_for_them_and_to_no_reader_of_
     assert_eq!(
         world.state().requests.len(),
         remembered,
-        "no acknowledgement pushes a request out of the cluster's memory"
+        "acknowledgements must not fill the request deduplication table"
     );
     let rest = page(&client, "all").await;
     assert!(rest.events.is_empty(), "{:?}", rest.events);
@@ -143,12 +143,12 @@ async fn acknowledgements_are_told_to_whoever_asks_for_them_and_to_no_reader_of_
     acknowledge(&client, "all", rest.next).await.unwrap();
     assert!(
         same < before && before == world.state_cursor(),
-        "said twice is said once"
+        "acknowledgements must be idempotent"
     );
 }
 
 #[tokio::test]
-async fn a_subscription_is_its_tenants_and_an_operator_may_speak_for_it() {
+async fn only_the_owning_tenant_or_an_operator_may_use_a_subscription() {
     let (world, operator) = world().await;
     world.operate(Command::SetTenant {
         tenant: name("blue"),
@@ -206,7 +206,7 @@ async fn a_subscription_is_its_tenants_and_an_operator_may_speak_for_it() {
 }
 
 #[tokio::test]
-async fn bad_orders_are_refused_with_what_would_do() {
+async fn invalid_subscription_requests_are_rejected() {
     let (world, client) = world().await;
     let old = World::start().await;
     let early = make(&old.client(Some(&old.operator)), json!({ "name": "early" })).await;
@@ -238,7 +238,7 @@ async fn bad_orders_are_refused_with_what_would_do() {
 }
 
 #[tokio::test]
-async fn the_lag_of_each_reader_is_a_metric() {
+async fn subscription_lag_is_a_metric() {
     let (world, client) = world().await;
     make(&client, json!({ "name": "bills", "from": "start" }))
         .await

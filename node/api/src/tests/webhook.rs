@@ -1,4 +1,4 @@
-//! Webhooks: what receivers are posted, what becomes of what they do not take, and who may have one.
+//! Webhooks: delivery, signatures, retries, dead letters and ownership.
 
 #![allow(clippy::unwrap_used)]
 
@@ -48,7 +48,7 @@ impl Posted {
     }
 }
 
-/// Somebody who is posted to, and answers with a status that the test sets.
+/// A webhook endpoint that records requests and responds with a configurable status.
 struct Receiver {
     url: String,
     status: Arc<AtomicU16>,
@@ -82,7 +82,7 @@ impl Receiver {
     async fn next(&mut self) -> Posted {
         timeout(WITHIN, self.posts.recv())
             .await
-            .expect("nothing is posted")
+            .expect("timed out waiting for a delivery")
             .unwrap()
     }
 }
@@ -116,7 +116,7 @@ async fn say(client: &Client, webhook: &str, what: &str) {
         .unwrap();
 }
 
-/// Asks until the webhook is as it should be.
+/// Polls the webhook until it meets a condition.
 async fn until(client: &Client, webhook: &str, is: impl Fn(&WebhookView) -> bool) -> WebhookView {
     let path = format!("/v1/webhooks/{webhook}");
     let asking = async {
@@ -128,11 +128,13 @@ async fn until(client: &Client, webhook: &str, is: impl Fn(&WebhookView) -> bool
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(WITHIN, asking).await.expect("the webhook never gets there")
+    timeout(WITHIN, asking)
+        .await
+        .expect("timed out waiting for the webhook's state")
 }
 
 #[tokio::test]
-async fn a_receiver_is_posted_each_event_in_order_and_can_prove_who_posts() {
+async fn events_are_delivered_in_order_and_signed() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
     let made = make(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" })).await;
@@ -157,7 +159,7 @@ async fn a_receiver_is_posted_each_event_in_order_and_can_prove_who_posts() {
 }
 
 #[tokio::test]
-async fn another_secret_signs_what_follows_and_the_receiver_keeps_its_place() {
+async fn rotation_changes_the_signature_and_keeps_the_cursor() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
     let subscription = json!({ "name": "notes", "type": "annotated" });
@@ -169,10 +171,10 @@ async fn another_secret_signs_what_follows_and_the_receiver_keeps_its_place() {
     let new = client.command::<WebhookMade>(Method::POST, path, &nothing).await;
     let new = new.unwrap().body.secret;
     assert_ne!(new, old);
-    note(&world, "signed anew");
+    note(&world, "signed twice");
     let mut posted = receiver.next().await;
-    // The log may not have taken yet how far the receiver was.
-    while !matches!(posted.event(), Event::Annotated { text, .. } if text == "signed anew") {
+    // The cursor may not be committed yet, so the first event may be redelivered.
+    while !matches!(posted.event(), Event::Annotated { text, .. } if text == "signed twice") {
         posted = receiver.next().await;
     }
     let sign = |text: &str| signing(text).sign(&posted.id, posted.at_s, &posted.body);
@@ -216,14 +218,14 @@ async fn a_receiver_that_is_gone_gets_nothing_until_a_retry() {
     assert_eq!(receiver.next().await.id, refused.id);
 }
 
-/// The secret behind the text that a receiver is given.
+/// Parses a secret in its `whsec_` form.
 fn signing(text: &str) -> SigningSecret {
     let secret = STANDARD.decode(text.strip_prefix("whsec_").unwrap()).unwrap();
     SigningSecret::new(Secret::new(secret.try_into().unwrap()))
 }
 
 #[tokio::test]
-async fn what_a_receiver_does_not_take_waits_in_front_of_the_rest_and_keeps_its_id() {
+async fn failed_delivery_blocks_later_events_and_keeps_its_id() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
     make(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" }))
@@ -240,14 +242,14 @@ async fn what_a_receiver_does_not_take_waits_in_front_of_the_rest_and_keeps_its_
     receiver.status.store(200, Ordering::SeqCst);
     say(&client, "notes", "test").await;
     let mut posted = receiver.next().await;
-    // It may have been tried again by itself.
+    // Skip retries of the first event.
     while posted.id == first && !matches!(posted.event(), Event::Annotated { text, .. } if text == "second") {
         posted = receiver.next().await;
     }
     assert!(matches!(posted.event(), Event::Annotated { text, .. } if text == "second"));
     assert!(matches!(receiver.next().await.event(), Event::WebhookTested { .. }));
 
-    // Given up by a leader before, it is posted once more when somebody asks for it.
+    // An event that an earlier leader dead-lettered is redelivered on request.
     receiver.status.store(404, Ordering::SeqCst);
     note(&world, "third");
     let third = receiver.next().await.id;
@@ -273,7 +275,7 @@ async fn what_a_receiver_does_not_take_waits_in_front_of_the_rest_and_keeps_its_
 }
 
 #[tokio::test]
-async fn a_receiver_that_never_answers_holds_up_nobody_else() {
+async fn unresponsive_receiver_does_not_block_others() {
     let (world, client) = world().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", silent.local_addr().unwrap());
@@ -291,7 +293,7 @@ async fn a_receiver_that_never_answers_holds_up_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_webhook_tells_what_its_owner_sees_for_as_long_as_the_token_that_made_it_works() {
+async fn webhook_is_scoped_to_its_tenant_and_stops_with_its_token() {
     let (world, operator) = world().await;
     let mut receiver = Receiver::listen().await;
     let quota = |devices_max| Command::SetTenant {
@@ -315,11 +317,11 @@ async fn a_webhook_tells_what_its_owner_sees_for_as_long_as_the_token_that_made_
     let view: WebhookView = operator.get("/v1/webhooks/mine?owner=blue").await.unwrap().body;
     assert_eq!(view.status, "token-ended");
     sleep(Duration::from_millis(300)).await;
-    assert!(receiver.posts.try_recv().is_err(), "posted behind the revocation");
+    assert!(receiver.posts.try_recv().is_err(), "delivered after the revocation");
 }
 
 #[tokio::test]
-async fn orders_that_cannot_be_met_are_refused_with_what_would_do() {
+async fn invalid_webhook_requests_are_rejected_with_a_hint() {
     let (world, client) = world().await;
     let old = World::start().await;
     let early = make(
@@ -364,7 +366,7 @@ async fn orders_that_cannot_be_met_are_refused_with_what_would_do() {
             "{url}: {problem:?}"
         );
     }
-    // What only shows when it is posted to is told as well.
+    // Errors that appear only on delivery are reported too.
     make(&client, "http://127.0.0.1:1/", json!({ "name": "a" }))
         .await
         .unwrap();
@@ -389,7 +391,7 @@ async fn a_receiver_gets_no_environment_values() {
         .await
         .unwrap();
     let Event::LeaseRequested(requested) = receiver.next().await.event() else {
-        panic!("another event")
+        panic!("expected lease-requested")
     };
     assert_eq!(
         requested.workload.environment,
@@ -398,7 +400,7 @@ async fn a_receiver_gets_no_environment_values() {
 }
 
 #[tokio::test]
-async fn expired_telemetry_is_one_dead_letter_for_those_who_want_it() {
+async fn expired_telemetry_is_one_dead_letter_for_its_subscribers() {
     let (world, client) = world().await;
     note(&world, "before");
     world.expire_telemetry();

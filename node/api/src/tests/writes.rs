@@ -41,7 +41,7 @@ fn code_of(error: &ClientError) -> String {
 }
 
 #[tokio::test]
-async fn a_lease_is_ordered_shown_extended_and_given_back() {
+async fn lease_is_created_shown_renewed_and_released() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let answer = client
@@ -98,7 +98,7 @@ async fn leased(client: &Client, order: &LeaseOrder) -> Result<LeaseId, ClientEr
     Ok(accepted.body.lease)
 }
 
-/// What an order is quoted for an hour.
+/// Returns the quoted price in micros per hour.
 async fn rate(client: &Client, order: &LeaseOrder) -> u64 {
     let quote = client
         .command::<Quote>(Method::POST, "/v1/quotes", order)
@@ -108,7 +108,7 @@ async fn rate(client: &Client, order: &LeaseOrder) -> u64 {
 }
 
 #[tokio::test]
-async fn parts_of_one_device_are_leased_shown_and_priced_once_every_node_knows_them() {
+async fn fractional_gpus_are_leased_shown_and_priced_from_cluster_version_2() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let part = |share_milli| LeaseOrder {
@@ -150,7 +150,7 @@ async fn parts_of_one_device_are_leased_shown_and_priced_once_every_node_knows_t
 }
 
 #[tokio::test]
-async fn a_lost_card_of_a_full_node_leaves_none_free_and_never_less_than_none() {
+async fn losing_a_leased_gpu_does_not_underflow_the_free_count() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let answer = client
@@ -193,7 +193,7 @@ async fn a_lost_card_of_a_full_node_leaves_none_free_and_never_less_than_none() 
         page.events.iter().any(|event| event.kind == "holdfast.device-graded"),
         "{page:?}"
     );
-    // What is over the count is asked for, and told what there is.
+    // The lost GPU no longer counts as capacity.
     let refused = client.ask::<Quote>("/v1/quotes", &order(u32::from(DEVICES))).await;
     assert_eq!(code_of(&refused.unwrap_err()), "cannot-fit");
     let quote = client.ask::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
@@ -201,7 +201,7 @@ async fn a_lost_card_of_a_full_node_leaves_none_free_and_never_less_than_none() 
 }
 
 #[tokio::test]
-async fn what_runs_is_priced_up_to_now_and_not_past_its_time_or_its_cap() {
+async fn accrued_cost_stops_at_expiry_or_the_cap() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let mut capped = order(2);
@@ -218,10 +218,10 @@ async fn what_runs_is_priced_up_to_now_and_not_past_its_time_or_its_cap() {
         assert_eq!(
             (view.charged_micros, bill.total_micros),
             (0, 0),
-            "no entry has charged it yet"
+            "no charge is committed yet"
         );
         let open = bill.open.unwrap();
-        // The two answers are a moment apart.
+        // Cost accrues between the two responses.
         let slack = (bill.as_of_ms - view.as_of_ms) * open.micros_per_hour / 3_600_000 + 1;
         assert!(
             view.so_far_micros.abs_diff(open.so_far_micros) <= slack,
@@ -229,7 +229,7 @@ async fn what_runs_is_priced_up_to_now_and_not_past_its_time_or_its_cap() {
         );
         (view.so_far_micros, view.as_of_ms - view.since_ms)
     };
-    // A tenth of an hour of two devices at 2.50 each.
+    // Two GPUs for 0.1 h at $2.50/h each.
     world.jump(Duration::from_secs(360));
     for lease in &leases {
         let (so_far, ran_ms) = seen(*lease).await;
@@ -238,13 +238,13 @@ async fn what_runs_is_priced_up_to_now_and_not_past_its_time_or_its_cap() {
             "{so_far} after {ran_ms}"
         );
     }
-    // Nobody has ended them, but neither costs more than it can.
+    // Neither lease has been ended, but one has expired and the other has reached its cap.
     world.jump(Duration::from_secs(36_000));
     assert_eq!(seen(leases[0]).await.0, 5_000_000);
     assert_eq!(seen(leases[1]).await.0, 1_000_000);
     let list = client.get::<LeaseList>("/v1/leases").await.unwrap().body.leases;
     assert_eq!(list.iter().map(|lease| lease.so_far_micros).sum::<u64>(), 6_000_000);
-    // Without a leader nobody knows what still runs: what is told is as of what was last heard.
+    // Without a leader the node cannot know what still runs, so it reports the cost as of its last update.
     world.leaderless.store(true, Ordering::SeqCst);
     let view: LeaseView = client
         .get(&format!("/v1/leases/{}?consistency=stale", leases[0]))
@@ -258,7 +258,7 @@ async fn what_runs_is_priced_up_to_now_and_not_past_its_time_or_its_cap() {
 }
 
 #[tokio::test]
-async fn no_bill_rises_under_a_leader_that_has_lost_its_majority() {
+async fn cost_does_not_accrue_under_a_leader_without_quorum() {
     let world = World::start().await;
     for level in 2..=silence::LEVEL {
         world.say(Command::RaiseMachineLevel { level });
@@ -277,13 +277,13 @@ async fn no_bill_rises_under_a_leader_that_has_lost_its_majority() {
     let before_ms = billed_until().await;
     world.jump(Duration::from_secs(4));
     assert!(billed_until().await >= before_ms + 4_000);
-    // The leader is heard as before, but a majority would have let it write something by now.
+    // The leader is still reachable, but with a quorum it would have committed an entry by now.
     world.jump(Duration::from_secs(60));
     assert!(billed_until().await <= before_ms);
 }
 
 #[tokio::test]
-async fn devices_of_a_node_that_cannot_be_heard_are_not_free() {
+async fn devices_of_an_unreachable_node_are_not_free() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let free = async || {
@@ -307,7 +307,7 @@ async fn devices_of_a_node_that_cannot_be_heard_are_not_free() {
 }
 
 #[tokio::test]
-async fn what_can_never_fit_is_told_with_the_limit_that_keeps_it() {
+async fn unsatisfiable_request_names_the_blocking_constraint() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let mut zone = order(2);
@@ -334,7 +334,7 @@ async fn what_can_never_fit_is_told_with_the_limit_that_keeps_it() {
 }
 
 #[tokio::test]
-async fn a_quota_that_is_not_named_stays_as_it_is() {
+async fn omitted_quota_is_unchanged() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let holds = async |order: Value| {
@@ -349,7 +349,7 @@ async fn a_quota_that_is_not_named_stays_as_it_is() {
             .unwrap()
             .devices_max
     };
-    assert_eq!(holds(json!({})).await, None, "a new tenant may hold any number");
+    assert_eq!(holds(json!({})).await, None, "a new tenant has no quota");
     assert_eq!(holds(json!({ "devices_max": 4 })).await, Some(4));
     assert_eq!(holds(json!({})).await, Some(4));
     assert_eq!(holds(json!({ "devices_max": null })).await, None);
@@ -391,7 +391,7 @@ async fn a_retry_with_the_same_request_id_makes_no_second_lease() {
 }
 
 #[tokio::test]
-async fn a_command_whose_answer_was_lost_is_sent_again_and_executed_once() {
+async fn lost_response_is_retried_and_the_command_applied_once() {
     let world = World::start().await;
     world.mute.store(true, Ordering::SeqCst);
     let client = world.client(Some(&world.operator));
@@ -408,7 +408,7 @@ async fn a_command_whose_answer_was_lost_is_sent_again_and_executed_once() {
 }
 
 #[tokio::test]
-async fn a_reservation_whose_answer_was_lost_is_made_once_though_its_own_devices_are_taken() {
+async fn retried_reservation_does_not_conflict_with_itself() {
     let world = World::start().await;
     for level in 2..=4 {
         world.say(Command::RaiseMachineLevel { level });
@@ -427,7 +427,7 @@ async fn a_reservation_whose_answer_was_lost_is_made_once_though_its_own_devices
 }
 
 #[tokio::test]
-async fn without_a_leader_a_write_ends_unknown_with_the_id_to_retry_and_stale_reads_go_on() {
+async fn without_a_leader_writes_have_an_unknown_outcome_and_stale_reads_work() {
     let world = World::start().await;
     world.leaderless.store(true, Ordering::SeqCst);
     let client = world
@@ -471,7 +471,7 @@ async fn without_a_leader_a_write_ends_unknown_with_the_id_to_retry_and_stale_re
 }
 
 #[tokio::test]
-async fn bad_orders_are_refused_with_what_would_be_right_and_have_no_effect() {
+async fn invalid_lease_requests_are_rejected_with_a_hint_and_no_effect() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let mut unknown = order(1);
@@ -536,7 +536,7 @@ async fn bad_orders_are_refused_with_what_would_be_right_and_have_no_effect() {
 }
 
 #[tokio::test]
-async fn bodies_that_are_too_large_are_refused() {
+async fn oversized_bodies_are_rejected() {
     let world = World::start().await;
     let http = world.http();
     let mut big = order(1);
@@ -563,7 +563,7 @@ async fn bodies_that_are_too_large_are_refused() {
 }
 
 #[tokio::test]
-async fn a_request_id_that_is_none_is_refused_and_one_that_is_drawn_is_told() {
+async fn request_id_is_validated_or_generated() {
     let world = World::start().await;
     let http = world.http();
     let post = || {
@@ -604,7 +604,7 @@ async fn the_quote_is_what_the_bill_charges() {
         (10_000_000, 10_000_000, 8)
     );
     assert_eq!((quote.most_micros, offer.capped_after_ms), (5_000_000, Some(1_800_000)));
-    // One that may grow may cost what its most devices do.
+    // An elastic lease is quoted at its maximum size.
     let mut growing = order.clone();
     (growing.devices, growing.devices_max, growing.cap_micros) = (1, Some(4), None);
     let quote: Quote = client.ask("/v1/quotes", &growing).await.unwrap().body;
@@ -651,7 +651,6 @@ async fn the_quote_is_what_the_bill_charges() {
     );
 }
 
-/// Seen in other systems: a lease on spot was priced as one on demand.
 #[tokio::test]
 async fn each_plan_is_quoted_and_billed_at_its_own_price() {
     let world = World::start().await;
@@ -686,7 +685,7 @@ async fn each_plan_is_quoted_and_billed_at_its_own_price() {
 }
 
 #[tokio::test]
-async fn a_token_is_made_works_at_once_and_is_listed_without_its_secret() {
+async fn new_token_works_at_once_and_is_listed_without_its_secret() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let order = json!({"kind": "access", "role": "read-only", "note": "dashboard"});
@@ -722,7 +721,7 @@ async fn a_token_is_made_works_at_once_and_is_listed_without_its_secret() {
 }
 
 #[tokio::test]
-async fn a_token_whose_answer_was_lost_is_said_to_be_lost() {
+async fn retried_token_creation_reports_the_lost_secret() {
     let world = World::start().await;
     world.mute.store(true, Ordering::SeqCst);
     let client = world.client(Some(&world.operator));
@@ -734,7 +733,7 @@ async fn a_token_whose_answer_was_lost_is_said_to_be_lost() {
 }
 
 #[tokio::test]
-async fn more_requests_than_the_limit_are_told_to_come_back() {
+async fn requests_over_the_limit_get_retry_after() {
     let world = World::start_with(Limits {
         in_flight_max: 0,
         ..Limits::default()
@@ -746,7 +745,7 @@ async fn more_requests_than_the_limit_are_told_to_come_back() {
     let busy = world
         .client(Some(&world.operator))
         .with_patience(Duration::from_millis(1));
-    // It is told why, and not that nobody answers.
+    // The client reports overload, not an unreachable cluster.
     assert!(matches!(
         busy.get::<Value>("/v1/cluster").await,
         Err(ClientError::Refused { problem }) if problem.code == code::BUSY
@@ -787,7 +786,7 @@ async fn metrics_count_the_requests_and_name_no_lease() {
 }
 
 #[tokio::test]
-async fn a_drill_kills_the_leader_of_the_term_that_it_names_and_no_other() {
+async fn drill_kills_only_the_leader_of_the_given_term() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let drill = async |term| {
@@ -797,9 +796,6 @@ async fn a_drill_kills_the_leader_of_the_term_that_it_names_and_no_other() {
     let late = drill(0).await.unwrap_err();
     assert_eq!(code_of(&late), code::NOT_LEADING);
     let told = drill(1).await.unwrap().body;
-    assert!(
-        told.in_ms > 0,
-        "whoever asked has the answer before the process is gone"
-    );
+    assert!(told.in_ms > 0, "the kill must leave time for the response");
     world.killed.notified().await;
 }

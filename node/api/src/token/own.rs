@@ -1,4 +1,5 @@
-//! Completes the tokens that tenants create. The state machine enforces the same rules; these checks say which one was broken.
+//! Validates the tokens that tenants create, and fills in defaults. The state machine enforces the same limits, but
+//! these checks give specific errors.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::rejection::Rejection;

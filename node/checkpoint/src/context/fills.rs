@@ -1,4 +1,4 @@
-//! The work on placeholders that is in progress.
+//! Tracks the placeholder operations in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

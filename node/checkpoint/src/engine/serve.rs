@@ -1,4 +1,4 @@
-//! Answers other nodes.
+//! Serves other nodes' requests.
 
 use std::sync::Arc;
 

@@ -28,7 +28,7 @@ const FAILURES_MAX: usize = 16;
 const UNMEASURED_BYTES_MAX: u64 = 16 << 20;
 
 impl Engine {
-    /// Has `evict_caches` called before a replica is shed or rejected. Its argument tells whether freeing so many more bytes
+    /// Has `evict_caches` called before a replica is shed or rejected. Its argument returns whether freeing so many more bytes
     /// would be enough. It may block.
     pub fn on_pressure(&self, evict_caches: impl Fn(&dyn Fn(u64) -> bool) + Send + Sync + 'static) {
         self.context.evict_caches.get_or_init(|| Box::new(evict_caches));
@@ -50,7 +50,7 @@ impl Engine {
     }
 
     pub(crate) async fn release_replicas(self: Arc<Self>) {
-        // Redundancy is given up only for a workload.
+        // Reduce redundancy only if a workload needs the space.
         if !self.context.state().leases_on(self.context.node).is_empty()
             && let Ok(_alone) = self.maintenance.releasing.try_lock()
         {

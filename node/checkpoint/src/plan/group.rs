@@ -124,7 +124,7 @@ pub(super) fn items(listings: &[Listing]) -> impl Iterator<Item = Item<'_>> {
         .flat_map(|(rank, listing)| listing.entries.iter().map(move |entry| Item { rank, entry }))
 }
 
-/// Every rank has a copy of each restored file. One rank answers for it, until any rank rewrites or deletes its copy.
+/// Every rank has a copy of each restored file. One rank owns it, until any rank rewrites or deletes its copy.
 pub(super) fn distinct(listings: &[Listing]) -> Vec<Item<'_>> {
     let mut intact: BTreeMap<&str, usize> = BTreeMap::new();
     for item in items(listings).filter(|item| item.origin != Origin::Written) {

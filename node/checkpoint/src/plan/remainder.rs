@@ -150,7 +150,7 @@ impl Remainder<'_, '_> {
             .iter()
             .filter(|item| item.stat.kind == Kind::Directory)
             .collect();
-        // One rank answers for each, and preferably one that has a shard anyway.
+        // One rank owns each, and preferably one that has a shard anyway.
         listed.sort_by_key(|item| (item.path(), !files.contains_key(&item.rank)));
         listed.dedup_by_key(|item| item.path());
         let mut is_new = false;
@@ -167,7 +167,7 @@ impl Remainder<'_, '_> {
         is_new
     }
 
-    /// Returns how an entry is planned, or `None` if it lies in a save that has only begun.
+    /// Returns how an entry is planned, or `None` if it is in a save that has only begun.
     fn place(&self, item: &Item<'_>, taken: &BTreeMap<String, bool>) -> Option<Saved> {
         let is_save = |directory: &str| {
             let name = names::split(directory.trim_end_matches('/')).1;

@@ -147,7 +147,8 @@ impl Series {
         if let Some(rank) = self.writers.difference(ranks).chain(undeclared).next() {
             return Err(format!("rank {rank} has not written its shard"));
         }
-        // Only time tells a rank that never writes from one that is late. Plain files have rested that long already.
+        // Only a timeout distinguishes a rank that never writes from a late one. Plain files have already been idle
+        // that long.
         let waited = gang.now_ms >= *self.first_complete_ms.get_or_insert(gang.now_ms) + SETTLED_MS;
         match ranks.len() == gang.nodes || waited || gang.ended || proof == Proof::Plain {
             true => Ok(()),

@@ -54,7 +54,7 @@ impl Placeholder {
     }
 }
 
-/// Gives a file that is being filled, or is unchanged since, the stamp that it had before. `again` takes its metadata anew.
+/// Gives a file that is being filled, or is unchanged since, the stamp that it had before. `again` rereads its metadata.
 pub(crate) fn hide_fill(run: &Path, inode: u64, stat: Stat, again: impl FnOnce() -> io::Result<Metadata>) -> Stat {
     let this = Placeholder::new(run, inode);
     // In this order, since a fill may end at any point in between.

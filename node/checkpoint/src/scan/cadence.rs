@@ -1,7 +1,7 @@
 //! How long a file must rest when the job saves too often for the usual wait.
 //!
 //! A save that is repeated shows where the last one ended. If every file waits for half of the interval, all have done so only in the
-//! longest pause, which lies between two saves.
+//! longest pause, which falls between two saves.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What the time for which a file has been open says about it: whether death closed it, and whether it is a save at all.
+//! Infers from when a file was open whether its writer was killed, and whether it is a save at all.
 
 /// The daemon learns of a workload's end at most this long after its files were closed.
 const DEATH_MS: u64 = 500;
@@ -7,12 +7,12 @@ const DEATH_MS: u64 = 500;
 #[derive(Clone, Copy)]
 pub(super) struct Writer {
     opened_ms: u64,
-    /// It was opened for the save that a stop asks for.
+    /// It was opened for the final save, after the stop signal.
     is_last_save: bool,
     has_shrunk: bool,
     /// It has changed and kept its size.
     is_updated: bool,
-    /// When it was closed, and whether the workload had been told to stop.
+    /// When it was closed, and whether that was after the stop signal.
     closed: Option<(u64, bool)>,
 }
 
@@ -44,7 +44,7 @@ impl Writer {
         Some(writer)
     }
 
-    /// Whether the signal of a stop may have ended its process. Only the exit code can tell.
+    /// Whether the stop signal may have killed its writer. Only the exit code can confirm that.
     pub(super) fn is_stopped(self) -> bool {
         !self.is_last_save && self.closed.is_some_and(|(_, stopping)| stopping)
     }

@@ -25,7 +25,8 @@ const QUEUE_SHARE: f64 = 0.1;
 const MEAN_SHARE: f64 = 0.5;
 /// The share of a long response's duration that a replay allows for queueing.
 const BATCH_SHARE: f64 = 0.4;
-/// An instance with less than this share of its concurrency at the goal has room, whatever the estimate of work says.
+/// An instance below this share of its concurrency at the latency goal has spare capacity, regardless of the work
+/// estimate.
 const ROOM_SHARE: f64 = 0.8;
 /// More instances cannot beat an idle one, so the goal is at least this multiple of its latency.
 const IDLE_FACTOR: f64 = 2.0;
@@ -40,7 +41,7 @@ const WINDOW_MS_MIN: f64 = 3_000.0;
 const WINDOW_RESPONSES_MIN: u32 = 8;
 /// Whole responses vary in length, so it also takes this multiple of the idle latency.
 const WINDOW_IDLE_TIMES: f64 = 6.0;
-/// Instances that answer 429 more often than this are saturated.
+/// Instances are saturated if more than this share of their responses are 429.
 const THROTTLED_SHARE: f64 = 0.05;
 /// Throughput is compared over this many periods before and after new instances, to see whether they help against 429.
 const TRIAL_PERIODS: usize = 60;
@@ -210,7 +211,7 @@ impl Estimator {
         }
     }
 
-    /// Tells 429 for lack of capacity, which new instances turn into throughput, from a rate limit.
+    /// Distinguishes 429s caused by overload, which new instances turn into throughput, from those of a rate limit.
     fn learn_rate_limit(&mut self, ready: u32) {
         let recent = self.samples.iter().rev();
         let sum = |skipped, periods| {

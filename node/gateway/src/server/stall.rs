@@ -21,7 +21,7 @@ use super::STALL_TIMEOUT;
 use super::client::Counted;
 
 tokio::task_local! {
-    /// When hyper took a frame, unless it has since asked for the next.
+    /// When hyper took a frame, unless it has since polled for the next.
     static TAKEN: Cell<Option<u64>>;
 }
 

@@ -240,7 +240,7 @@ impl Writer<'_> {
 
     /// Writes an object unless `permit` fails, or someone else writes it first. Returns its version.
     ///
-    /// The object's version is read before `permit` is asked, and a conditional write depends on that version. So if `permit` proves
+    /// The object's version is read before `permit` is called, and a conditional write depends on that version. So if `permit` proves
     /// that no newer attempt has started, this cannot overwrite what one writes, however long it stalls in between.
     pub(crate) fn put(
         &self,

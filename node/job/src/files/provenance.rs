@@ -1,4 +1,4 @@
-//! Tells what a rank of a gang wrote from what it was given.
+//! Distinguishes the files that a rank wrote from those that it started with.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;

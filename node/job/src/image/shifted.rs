@@ -13,7 +13,7 @@ use crate::preparation::Preparation;
 use crate::scratch::{self, storage};
 use crate::tool;
 
-/// Returns the copy, which lies beside the original and is evicted with it. Blocks.
+/// Returns the copy, which is stored beside the original and is evicted with it. Blocks.
 pub(super) fn ensure(preparation: &Preparation<'_>, image: &Path, ids: IdMap) -> io::Result<PathBuf> {
     let (original, shifted) = (image.join(ROOT_DIR), image.join(format!("{ROOT_DIR}-{}", ids.root)));
     if shifted.exists() {

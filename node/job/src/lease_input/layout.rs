@@ -10,7 +10,7 @@ use super::sources::Writer;
 use crate::files::download::resolve_stored;
 use crate::files::provenance::stored_version;
 
-/// What an input's path names.
+/// The file or directory that an input's path selects.
 pub(super) struct Selected {
     /// The path with its symlinks resolved.
     pub(super) top: PathBuf,

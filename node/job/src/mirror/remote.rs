@@ -19,7 +19,7 @@ use crate::voter::{self, Request};
 
 /// The chunks of packs, in their order.
 pub(super) type Tables = BTreeMap<PackName, Vec<Chunk>>;
-/// Fails once the work is no longer wanted.
+/// Fails once the operation is cancelled.
 pub(super) type Permit<'a> = &'a (dyn Fn() -> io::Result<()> + Sync);
 
 /// Checks of a bucket that run at once. A slow server holds a thread for each, even after the request has timed out.

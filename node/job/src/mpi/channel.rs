@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_peer_with_the_key_is_heard() {
+    fn only_a_peer_with_the_key_is_accepted() {
         let with =
             |key| move |stream| drop(Channel::open(stream, key).and_then(|mut channel| channel.send(&Message::Done)));
         assert_eq!(against(with("key")).unwrap(), Message::Done);

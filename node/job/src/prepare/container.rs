@@ -80,7 +80,7 @@ impl Wanted {
         })
     }
 
-    /// Its network, unless it asks for ports of its own.
+    /// Returns the network of a run that needs no ports of its own.
     pub(super) fn default_network(&self, state: &State) -> io::Result<Network> {
         let (members, rank) = (&self.order.work.members, self.order.work.allocation.rank);
         let resolve = |node: &Node| network::resolve(&node.spec.address);

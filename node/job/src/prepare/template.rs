@@ -1,6 +1,6 @@
 //! Starts a lease's templates beside its command, on rank 0.
 //!
-//! Their programs ask for no password, because their links do. On the host's network, every user of the node could reach a port,
+//! Their programs need no password, because links authenticate. On the host's network, every user of the node could reach a port,
 //! and two leases would want the same one. So there they listen on Unix sockets in a directory of the run.
 
 use std::os::unix::fs::PermissionsExt;

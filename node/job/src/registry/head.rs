@@ -1,4 +1,4 @@
-//! Asks a registry for a tag's digest with `HEAD`, which Docker Hub does not count as a pull. skopeo cannot send one.
+//! Fetches a tag's digest with `HEAD`, which Docker Hub does not count as a pull. skopeo cannot send one.
 
 use std::sync::Arc;
 use std::time::Duration;

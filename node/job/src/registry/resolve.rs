@@ -15,15 +15,15 @@ use crate::secret::{Owner, REGISTRY_AUTH};
 use crate::slots::Slots;
 use crate::tool;
 
-/// Time for each of the two requests that pin an image, so that both fit in a client's patience.
+/// Timeout of each of the two requests that pin an image, so that both fit in a client's timeout.
 const INSPECT_TIMEOUT: &str = "--command-timeout=6s";
-/// Time for a whole lookup, whatever skopeo does. A node that asks a voter waits a little longer.
+/// Timeout of a whole lookup, whatever skopeo does. A node that calls a voter waits a little longer.
 const LOOKUP_MS_MAX: u64 = 12_500;
 /// Lookups that run at once. Each is a process of some 50 MiB.
 static LOOKUPS: Slots = Slots::new(32, 8);
 /// How long a lookup waits for its turn. Clients retry after that.
 const LOOKUP_WAIT_MS: u64 = 2_000;
-/// How long a registry that is down, or that cannot say a digest for free, is not asked again.
+/// Backoff for a registry that is down, or whose digest lookups count as pulls.
 const PAUSE_MS: u64 = 30_000;
 /// More than any `NVIDIA_REQUIRE_CUDA` of NVIDIA's.
 const REQUIREMENT_CHARS_MAX: usize = 4_096;
@@ -128,7 +128,7 @@ impl Registry<'_> {
         })
     }
 
-    /// A mirror that lacks the image, or is down, leaves the word to the next source.
+    /// Falls back to the next source if a mirror lacks the image or is down.
     fn head(&self) -> Head {
         let version = self.version.get(1..).unwrap_or("latest");
         let asked = self.first(|source| {

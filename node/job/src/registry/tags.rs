@@ -1,4 +1,4 @@
-//! What registries last said about each tenant's image references, kept on disk for an outage that outlasts the daemon.
+//! Caches each tenant's resolved image references on disk, for a registry outage that outlasts the daemon.
 
 use std::fs;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub(super) struct Entry {
     /// A digest of the reference and the credentials that it was read with.
     pub(super) key: String,
     pub(super) pinned: Pinned,
-    /// Until this time on the wall clock, the registry is not asked again.
+    /// Until this time on the wall clock, the registry is not queried again.
     pub(super) until_ms: u64,
 }
 

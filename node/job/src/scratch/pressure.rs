@@ -326,7 +326,7 @@ impl Meter {
         }
         let with_cache = |usage: &Usage| Vec::from_iter(usage.runs.iter().map(|(run, own)| (*run, own + usage.cache)));
         let measured: BTreeMap<_, _> = tenants.values().flat_map(with_cache).collect();
-        // Measuring takes time, in which a fast writer goes on. The next look would find it as far ahead again.
+        // A fast writer keeps writing during the measurement, and would be as far ahead again at the next check.
         let free = Disk::of(parts).free;
         let is_late = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.floor();
         let mut culprits = match free < disk.margin() || is_late {
@@ -549,7 +549,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_furthest_over_its_share_of_the_space_is_stopped() {
+    fn tenant_furthest_over_its_disk_share_is_stopped() {
         // Each tenant's GPUs of eight, and what it has.
         for (blue, red, free, expected) in [
             ((1, 60), (1, 880), 60, Some(("red", 755))),

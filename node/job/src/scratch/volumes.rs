@@ -45,11 +45,11 @@ pub(crate) fn remote_bytes(parts: &Parts, volume: VolumeRef<'_>) -> u64 {
         .map_or(0, |head| head.bytes)
 }
 
-/// The volumes of a run.
+/// The disk usage of a run's volumes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Mounted {
     pub(super) bytes: u64,
-    /// What their next snapshots will add to the store.
+    /// Bytes that their next snapshots will add to the store.
     pub(super) unstored: u64,
 }
 

@@ -141,7 +141,7 @@ async fn copy(parts: Arc<Parts>, drain: Timestamp) {
     if !copied.unwrap_or(false) {
         return;
     }
-    // Any node may be asked about the drain after this one is powered off.
+    // Any node may be queried about the drain after this one is powered off.
     let announced = ask_all::<Value>(parts, Request::Logs(Message::Copied(drain)));
     let _ = timeout(BROADCAST_WITHIN, announced).await;
 }

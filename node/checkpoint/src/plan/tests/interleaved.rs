@@ -1,4 +1,4 @@
-//! The daemon stalls at each point of a scan while the job goes on. Every plan must be a state that the job has finished.
+//! The daemon stalls at each point of a scan while the job continues. Every plan must be a state that the job has finished.
 
 use std::io;
 use std::path::Path;

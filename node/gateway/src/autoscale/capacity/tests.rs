@@ -138,7 +138,7 @@ fn a_new_leader_holds_the_size_and_then_probes_down_to_the_schedule() {
 }
 
 #[test]
-fn instances_that_answer_429_get_help() {
+fn status_429_triggers_a_scale_up() {
     let load = Load {
         concurrency: 4.0,
         arrived: 8_000.0,
