@@ -19,7 +19,7 @@ use holdfast_storage::machine::state::Lease;
 use crate::board::{Board, Try};
 use crate::{BETWEEN_TRIES_MAX, PLANNED_MAX, Scheduler};
 
-/// Least time between the starts of two scans for every 1,000 waiting leases: bounds their share of the CPU.
+/// Minimum time between the starts of two scans for every 1,000 waiting leases: bounds their share of the CPU.
 const PAUSE_MS_PER_THOUSAND: u64 = 50;
 /// Time between scans of an unchanged state, in which backoffs expire and reservations begin.
 const IDLE_PAUSE_MS: u64 = 5_000;
@@ -81,7 +81,7 @@ impl Scheduler {
         commands
     }
 
-    /// Whether a lease has neither a placement in flight nor a kept place, whose busy GPUs would look free to it.
+    /// Whether a lease has neither a placement in flight nor a backfill hold, whose busy GPUs would look free to it.
     fn is_undecided(&self, board: &Board, lease: LeaseId) -> bool {
         !self.placing.contains_key(&lease) && board.kept.as_ref().is_none_or(|kept| kept.place.lease != lease)
     }

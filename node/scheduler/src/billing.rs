@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_spot_price_follows_utilisation_from_a_fifth_to_the_list_price() {
+    fn spot_price_follows_utilization_from_20_to_100_percent_of_list() {
         let prices = [0, 6, 7, 50, 99, 100].map(|busy| spot_price(1_000, busy, 100));
         assert_eq!(prices, [200, 200, 300, 600, 1_000, 1_000]);
     }

@@ -1,4 +1,4 @@
-//! The working state of one scheduling pass: free capacity, tenant limits and the place kept for the first waiting lease.
+//! The working state of one scheduling pass: free capacity, tenant limits and the backfill hold.
 
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::Plan;
@@ -16,24 +16,24 @@ use crate::reason::Reason;
 use crate::request;
 use crate::reserve::Reserved;
 
-/// What came of one try.
+/// The outcome of planning one lease.
 pub(crate) enum Try<'a> {
     Placed(Vec<Allocation>),
     Waits(Reason),
-    /// Why is found out only when it is to be told.
+    /// The lease does not fit. Finding the reason is expensive, so that is deferred until it is reported.
     NoRoom(Demand<'a>),
-    /// There is room, but it is kept.
+    /// The lease fits, but only on devices held for a lease ahead of it.
     Kept(Reason),
 }
 
-/// The place that is kept for the first lease that waits, and what is free beside it.
+/// The backfill hold of the first blocked lease, and the capacity outside it.
 #[derive(Debug, Clone)]
 pub(crate) struct Kept {
     pub(crate) place: Reserved,
     pub(crate) beside: Side,
 }
 
-/// What one step plans on.
+/// The capacity and limits left after the placements of this pass so far.
 #[derive(Debug, Clone)]
 pub(crate) struct Board {
     pub(crate) current: Current,
@@ -61,7 +61,7 @@ impl Board {
         self.take(id, milli, allocations);
     }
 
-    /// Holds what is still free of an ended instance's GPUs.
+    /// Holds an ended instance's GPUs for its replacement, if they are still free.
     pub(crate) fn hold(&mut self, state: &State, lease: &Lease) {
         let (id, milli) = (lease.id(), state.milli_of(lease.id()));
         for member in lease.placement.iter().flat_map(|placement| &placement.members) {
@@ -81,7 +81,7 @@ impl Board {
         }
     }
 
-    /// What is free for a lease beside the place that is kept for another, and when its own place is, if one is kept.
+    /// Returns the capacity available to `lease`, and the start of the backfill hold if that is its own.
     pub(crate) fn beside(&self, lease: LeaseId) -> (&Side, Option<Timestamp>) {
         match &self.kept {
             Some(kept) if kept.place.lease == lease => (&self.current.side, Some(kept.place.from)),
@@ -90,13 +90,13 @@ impl Board {
         }
     }
 
-    /// Plans one lease beside what is kept, or on it if it is over in time.
+    /// Plans a lease outside the backfill hold, or inside it if the lease ends in time.
     pub(crate) fn place<'a>(&mut self, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
         let Some(kept) = &mut self.kept else {
             return place(state, &mut self.current.side, &mut self.limits, lease, stamp);
         };
-        // Work that has lost its place had one before whoever waits for their first; spot never had a right to it, and a lower
-        // priority has none where an operator lets the higher one take it.
+        // A lease that lost its placement ignores the hold, because it was admitted earlier. The exceptions are spot
+        // leases and those that the hold's owner may preempt.
         let first = state.leases.get(&kept.place.lease);
         let yields = first.is_some_and(|first| state.yields_after(lease, first.right()).is_some());
         if state.had_place(lease) && lease.requested.terms.plan != Plan::Spot && !yields {
@@ -115,13 +115,13 @@ impl Board {
     }
 }
 
-/// Plans one lease of the state.
+/// Plans a lease on the given capacity.
 fn place<'a>(state: &'a State, side: &mut Side, limits: &mut Limits, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
     let ask = match request::ready(state, limits, lease, stamp) {
         Ok(ask) => ask,
         Err(reason) => return Try::Waits(reason),
     };
-    // Most leases that wait do so because too little is free: that is seen without a look at the nodes.
+    // Fast path: most leases wait because too few devices are free, which needs no scan of the nodes.
     let room = ask
         .models
         .iter()

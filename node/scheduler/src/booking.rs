@@ -1,8 +1,6 @@
-//! What the scheduler does for reservations: it ends those whose time is over, clears their devices in time, and finds
-//! others for those that fail.
+//! Reconciles reservations: ends expired ones, evicts other leases in time, and replaces failed devices.
 //!
-//! It asks at most once a second. The one rule: it proposes what the rules would take, and forgets nothing by forgetting all,
-//! because everything is looked for anew.
+//! Each check starts from the replicated state, so a change of leader loses nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,19 +19,18 @@ use holdfast_storage::machine::state::{Lease, Slot};
 
 use crate::calendar::book;
 
-/// Time between two looks; what was proposed before has shown by then, or is proposed again.
+/// Interval between checks. A proposal that has not been applied by then is repeated.
 const LOOK_MS: u64 = 1_000;
-/// Proposals of one look at most.
+/// A check stops after this many proposals.
 const COMMANDS_MAX: usize = 64;
 
-/// When reservations were looked at last.
 #[derive(Debug, Default)]
 pub(crate) struct Bookings {
     looked_ms: Option<u64>,
 }
 
 impl Bookings {
-    /// What to propose about reservations.
+    /// Returns the commands that are due.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         if state.reservations.is_empty() || self.looked_ms.is_some_and(|at| now_ms < at + LOOK_MS) {
             return Vec::new();
@@ -58,7 +55,7 @@ impl Bookings {
                     });
                 }
             }
-            // One at a time: two could be given the same devices.
+            // Relocate one per check, or two could get the same devices.
             let moved = if moves { relocation(state, one, stamp) } else { None };
             moves &= moved.is_none();
             commands.extend(moved);
@@ -67,7 +64,7 @@ impl Bookings {
     }
 }
 
-/// Leases on the devices of a reservation that would not be gone in time by themselves.
+/// Returns the leases that must be evicted now to free a reservation's devices in time.
 fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> {
     let devices = one.made.allocations.iter().flat_map(|part| &part.devices);
     let holders = devices.flat_map(|device| state.holders(*device));
@@ -79,7 +76,7 @@ fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> 
         .collect()
 }
 
-/// Other devices for a reservation, if its own cannot serve it and nobody runs on them.
+/// Moves a reservation whose devices are unusable, unless a lease still runs on them or waits for its node.
 fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> {
     let made = &one.made;
     let unable = state.unable_to_start(made.reservation);
@@ -102,7 +99,8 @@ fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> 
     };
     let asked = (&made.request, state.reserved_with(made.reservation));
     let allocations = book(&others, asked, window, now).unwrap_or_default();
-    // Without a replacement it keeps its GPUs: those that work stay usable, and the others are its own when they return.
+    // Without a replacement, keep the GPUs: the healthy ones stay usable, and the rest are still reserved when they
+    // recover.
     if allocations.is_empty() && state.cluster.level >= ACCOUNTING {
         return None;
     }
@@ -114,7 +112,7 @@ fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> 
     (moved.allocations != made.allocations).then(|| Command::MoveReservation(Box::new(moved)))
 }
 
-/// What is wrong with the devices of a reservation, if anything. A node that is silent for a moment is not lost.
+/// Returns why a reservation's devices are unusable, if they are. An unreachable node counts only once it is lost.
 fn trouble(state: &State, made: &Reservation, broken: &[NodeId]) -> Option<String> {
     if made.allocations.is_empty() {
         return Some("it had no GPUs assigned".to_owned());

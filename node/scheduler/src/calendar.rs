@@ -1,7 +1,7 @@
-//! What reservations mean for plans: what is left beside them, what they have, and where a new one fits.
+//! Applies reservations to a cluster view, and finds capacity for new ones.
 //!
-//! The scheduler enters them into the picture that it plans on; the API books with [`book`]. The one rule: a plan sees the
-//! devices and the machines as [`holdfast_storage::machine::calendar`] has them, so that what is proposed is not refused.
+//! The accounting must match [`holdfast_storage::machine::calendar`], or the state machine rejects the resulting
+//! proposals.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use crate::plan::find;
 use crate::reason::most_fitting;
 use crate::request;
 
-/// Later begins at which a reservation is tried when it does not fit.
+/// Later start times sampled for a request that does not fit.
 const BEGINS_TRIED_MAX: usize = 32;
 
-/// The cluster now, without anything that is reserved for now or later: whoever has a place here may stay for ever.
+/// Returns the view without any current or future reservation's capacity. A lease placed on it may run indefinitely.
 pub(crate) fn beside(state: &State, now: Timestamp) -> Picture {
     beside_on(state, state.nodes.values(), now)
 }
 
-/// The same of some nodes.
+/// As [`beside`], for the given nodes only.
 pub(crate) fn beside_on<'a>(state: &State, nodes: impl IntoIterator<Item = &'a Arc<Node>>, now: Timestamp) -> Picture {
     let ahead = Window {
         from: now,
@@ -41,7 +41,7 @@ pub(crate) fn beside_on<'a>(state: &State, nodes: impl IntoIterator<Item = &'a A
     picture
 }
 
-/// Enters what is reserved at any time of a window: somebody has it.
+/// Marks everything that is reserved at any time in the window as allocated.
 pub(crate) fn enter(picture: &mut Picture, state: &State, within: Window, now: Timestamp) {
     let parts = state.reservations.values().flat_map(|one| &one.made.allocations);
     let nodes: BTreeSet<NodeId> = parts.map(|part| part.node).collect();
@@ -69,7 +69,7 @@ pub(crate) fn enter(picture: &mut Picture, state: &State, within: Window, now: T
     }
 }
 
-/// Leaves only what a reservation has, and who claims it.
+/// Restricts the view to a reservation's resources and the leases that claim it.
 pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &Reserved) {
     let claimed = Some(reserved.made.reservation);
     picture.nodes.retain(|node, _| reserved.on(*node).is_some());
@@ -81,13 +81,14 @@ pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &Reserved) {
     }
 }
 
-/// The end of a service that renews its leases.
+/// The end time of a service that renews its leases indefinitely.
 pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// When a lease is over for whoever asks: spot leaves for a reservation, and not for another lease.
+/// Returns when a lease frees its devices, given the current time. This depends on what needs them: a reservation, for
+/// example, evicts spot leases.
 pub(crate) type End<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
 
-/// The cluster in a window of time: without leases that are over by then, and without what is reserved.
+/// Returns the view during a window: leases that end before it are removed, and reservations are marked.
 fn during(state: &State, window: Window, now: Timestamp, end: End<'_>) -> Picture {
     let mut picture = Picture::of(state);
     let over = |lease: &LeaseId| {
@@ -102,19 +103,19 @@ fn during(state: &State, window: Window, now: Timestamp, end: End<'_>) -> Pictur
     picture
 }
 
-/// What would fit in place of a reservation that does not.
+/// Alternatives to a reservation that does not fit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Instead {
-    /// Most devices of this shape in the window that was asked for.
+    /// The largest device count that fits in the requested window.
     pub devices: u32,
-    /// A later begin at which all of them fit.
+    /// A later start time at which the whole request fits.
     pub from: Option<Timestamp>,
 }
 
-/// Plans devices to reserve for a window.
+/// Chooses the devices to reserve for a window.
 ///
 /// # Errors
-/// What would fit instead.
+/// Returns alternatives if the request does not fit.
 pub fn book(
     state: &State,
     asked: (&ResourceRequest, &[Condition]),
@@ -129,7 +130,7 @@ pub fn book(
     })
 }
 
-/// A begin after that of `window` at which what is asked for fits: when leases or reservations end.
+/// Finds a later start time at which the request fits, by sampling the ends of leases and reservations.
 pub(crate) fn later(
     state: &State,
     ask: &Demand<'_>,

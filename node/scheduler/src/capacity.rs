@@ -1,8 +1,7 @@
-//! What is free, as plans are made: kept from step to step, and brought up to date with what has changed since.
+//! Caches free capacity between steps, so that a few placements do not rebuild the view of 10,000 nodes.
 //!
-//! The scheduler plans on it; a picture of ten thousand nodes would otherwise be taken for each handful of leases. The one
-//! rule: what is kept is what a picture taken anew would show. Time moves nothing in it but reservations, whose nodes are
-//! looked at anew each time.
+//! The cache is updated from the difference between two states, and must always equal a freshly built view. Only
+//! reservations depend on time, so their nodes are refreshed on every update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,15 +17,15 @@ use crate::pack::mix::Mix;
 use crate::packing::Packing;
 use crate::{Flight, calendar, grant_flights};
 
-/// Nodes at most of a cluster in which every step is checked, in builds with debug assertions.
+/// The largest cluster in which debug builds verify every update.
 const CHECKED_MAX: usize = 64;
 
-/// What is free.
+/// A cluster view with its packer and free device counts.
 #[derive(Debug, Clone)]
 pub(crate) struct Side {
     pub(crate) picture: Picture,
     pub(crate) packing: Packing,
-    /// Devices that nobody holds, by model.
+    /// Free devices by model.
     pub(crate) free: BTreeMap<ModelName, u32>,
 }
 
@@ -39,9 +38,9 @@ impl Side {
         }
     }
 
-    /// Enters a plan.
+    /// Records a placement.
     pub(crate) fn grant(&mut self, lease: LeaseId, milli: u16, allocations: &[Allocation]) {
-        // Counting all devices anew for each of a few hundred grants would be most of a step's work.
+        // Update the counts incrementally: a recount for each of hundreds of placements would dominate the step.
         for (model, taken) in self.picture.grant(lease, milli, allocations) {
             if let Some(free) = self.free.get_mut(&model) {
                 *free = free.saturating_sub(taken);
@@ -50,8 +49,8 @@ impl Side {
         self.packing.granted(&self.picture, allocations);
     }
 
-    /// Puts a node in the place of what was there. Returns whether the packer can go on with it: it numbers devices, models
-    /// and zones once.
+    /// Replaces or removes a node. Returns false if the packer must be rebuilt, because its numbering of devices,
+    /// models and zones is fixed.
     fn put(&mut self, id: NodeId, node: Option<SharedNode>) -> bool {
         let before = self.picture.put(id, node);
         let now = self.picture.nodes.get(&id);
@@ -75,7 +74,8 @@ impl Side {
         }
     }
 
-    /// Makes sure that it is what a picture taken anew shows. Only small clusters are looked at: it costs what keeping one saves.
+    /// Asserts that the cache equals a freshly built view. Skips large clusters, where that would cancel the cache's
+    /// benefit.
     fn check(&self, state: &State, placing: &BTreeMap<LeaseId, Flight>, now: Timestamp) {
         if self.picture.nodes.len() > CHECKED_MAX {
             return;
@@ -83,15 +83,19 @@ impl Side {
         let mut picture = calendar::beside(state, now);
         grant_flights(&mut picture, state, placing);
         for (kept, new) in self.picture.nodes.iter().zip(&picture.nodes) {
-            assert_eq!(kept, new, "a change of a node was not seen");
+            assert_eq!(kept, new, "cached node is stale");
         }
-        assert_eq!(self.picture.nodes.len(), picture.nodes.len(), "a node was not seen");
+        assert_eq!(
+            self.picture.nodes.len(),
+            picture.nodes.len(),
+            "cached node count is stale"
+        );
         let free = self.free.iter().filter(|(_, free)| **free > 0);
-        assert!(free.eq(&picture.free_by_model()), "{:?} are not free", self.free);
+        assert!(free.eq(&picture.free_by_model()), "stale free counts: {:?}", self.free);
     }
 }
 
-/// Whether two pictures of a node have the same devices in the same place.
+/// Whether two views of a node have the same zone, devices and islands.
 fn is_alike(one: &NodePicture, other: &NodePicture) -> bool {
     let same = one.devices.iter().zip(&other.devices);
     one.zone == other.zone
@@ -101,7 +105,7 @@ fn is_alike(one: &NodePicture, other: &NodePicture) -> bool {
             .all(|(a, b)| (a.id, &a.model, a.island) == (b.id, &b.model, b.island))
 }
 
-/// What is free beside all reservations and all that was proposed, and the state that it was taken from.
+/// The capacity outside all reservations and in-flight placements, and the state that it reflects.
 #[derive(Debug, Clone)]
 pub(crate) struct Current {
     pub(crate) side: Side,
@@ -109,7 +113,8 @@ pub(crate) struct Current {
 }
 
 impl Current {
-    /// What is free now. `stale` are nodes of which something was proposed that will not come.
+    /// Updates the cache, or builds it if there is none. `stale` lists the nodes of proposals that are no longer in
+    /// flight.
     pub(crate) fn of(
         before: Option<Self>,
         state: &State,
@@ -117,7 +122,7 @@ impl Current {
         (placing, mut stale): (&BTreeMap<LeaseId, Flight>, BTreeSet<NodeId>),
         now: Timestamp,
     ) -> Self {
-        // What no picture shows is not held on to.
+        // Do not keep alive the large maps that the next update does not compare.
         let seen = State {
             leases: Map::new(),
             requests: Map::new(),
@@ -150,7 +155,7 @@ impl Current {
     }
 }
 
-/// The nodes that may look otherwise than in an earlier state.
+/// Returns the nodes whose view may have changed since `before`.
 fn changed(state: &State, before: &State) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = state.nodes.changes(&before.nodes).into_iter().copied().collect();
     nodes.extend(state.labels.changes(&before.labels).into_iter().copied());

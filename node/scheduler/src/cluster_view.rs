@@ -1,8 +1,8 @@
-//! What the planner sees: nodes, their devices, and who holds them, as plain values.
+//! The planner's view of the cluster: nodes, devices and their allocations, as plain values.
 //!
-//! The scheduler takes a picture of the replicated state, plans on it, and enters each plan into it, so that a batch of
-//! plans never grants one device twice. Planners look at what would be in copies, which share the nodes that they do not
-//! change. The one rule: free is counted device by device, never computed as a total less what is used.
+//! The scheduler builds a view from the replicated state and records each placement in it, so a batch never allocates a
+//! device twice. Clones are copy-on-write, which makes what-if planning cheap. Free capacity is always counted device
+//! by device, never derived as total minus used.
 
 pub(crate) mod racks;
 
@@ -22,16 +22,16 @@ use holdfast_storage::machine::state::Node;
 
 use crate::pack::WHOLE;
 
-/// The cluster, as far as it matters for placing.
+/// The part of the cluster's state that affects placement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Picture {
-    /// Nodes that have told of devices, by id.
+    /// Nodes that have reported devices.
     pub nodes: BTreeMap<NodeId, SharedNode>,
-    /// Which lease holds something of which node; at times also what is over.
+    /// Index of the nodes on which each lease holds resources. May contain stale entries.
     held: Map<(LeaseId, NodeId), ()>,
 }
 
-/// A node of a picture. It is copied when it is changed while another picture has it too.
+/// A copy-on-write node, shared between views.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedNode(Arc<NodePicture>);
 
@@ -49,89 +49,90 @@ impl DerefMut for SharedNode {
     }
 }
 
-/// One node.
+/// A node's capacity and allocations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodePicture {
-    /// Label for people.
+    /// Display name.
     pub label: Name,
     /// Failure domain.
     pub zone: ZoneId,
-    /// What its operator says of it.
+    /// Labels set by the operator.
     pub labels: Arc<Vec<Label>>,
-    /// It votes, so it gets tenants' work last.
+    /// Whether it is a Raft voter. Voters get workloads last.
     pub votes: bool,
-    /// Whether it takes new work.
+    /// Whether it is schedulable.
     pub takes: Takes,
-    /// CPU for tenants, in thousandths of a core.
+    /// Allocatable CPU, in millicores.
     pub cpu_milli: u32,
-    /// Memory for tenants, in MiB.
+    /// Allocatable memory, in MiB.
     pub memory_mib: u32,
     /// Devices, ordered by id.
     pub devices: Vec<DevicePicture>,
-    /// What leases with GPUs hold of CPU and memory.
+    /// CPU and memory allocated to each GPU lease.
     pub grants: BTreeMap<LeaseId, Machine>,
 }
 
-/// Whether a node takes new work.
+/// Whether a node is schedulable, or why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Takes {
-    /// It does.
+    /// Schedulable: accepts new workloads.
     Work,
-    /// It cannot be heard.
+    /// Unreachable or lost.
     Unheard,
-    /// An operator keeps work away from it.
+    /// Cordoned.
     Cordoned,
-    /// Its present daemon start has not told what it holds.
+    /// Starting: has not reported its inventory since its daemon started.
     Untold,
 }
 
-/// One device.
+/// A device and its allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DevicePicture {
     /// UUID.
     pub id: DeviceId,
     /// Model.
     pub model: ModelName,
-    /// What it can do.
+    /// Kind, memory and compute capability.
     pub traits: Traits,
-    /// Devices of one island have full mutual bandwidth.
+    /// Interconnect island: devices in one island have full bandwidth to each other.
     pub island: u16,
-    /// Who has it.
+    /// Allocation state.
     pub hold: Hold,
 }
 
-/// Who has a device.
+/// A device's allocation state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hold {
-    /// Nobody.
+    /// Unallocated and usable.
     Free,
-    /// This lease has all of it.
+    /// Allocated whole to one lease.
     By(LeaseId),
-    /// These leases have parts of it, in thousandths.
+    /// Shared by fractional leases, with each one's share in thousandths.
     Parts(BTreeMap<LeaseId, u16>),
-    /// Nobody, but it may not be granted.
+    /// Out of service.
     Out,
-    /// Nobody, and its rack has no power left for it.
+    /// Unallocated, but withheld because its rack is at its power limit.
     Dark,
 }
 
 /// CPU and memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// CPU, in thousandths of a core.
+    /// CPU, in millicores.
     pub cpu_milli: u32,
     /// Memory, in MiB.
     pub memory_mib: u32,
 }
 
 impl Picture {
-    /// Takes a picture of the state.
+    /// Builds a view of the whole cluster.
     #[must_use]
     pub fn of(state: &State) -> Self {
         Self::of_nodes(state, state.nodes.values())
     }
 
-    /// Takes a picture of some nodes of the state; removed ones are in none. Racks are among them whole or not at all.
+    /// Builds a view of the given nodes, skipping removed ones. For power limits to hold, `nodes` must consist of whole
+    /// racks.
     #[must_use]
     pub(crate) fn of_nodes<'a>(state: &State, nodes: impl IntoIterator<Item = &'a Arc<Node>>) -> Self {
         let present = |node: &&Arc<Node>| node.status != NodeStatus::Removed && !node.devices.is_empty();
@@ -141,7 +142,7 @@ impl Picture {
         picture
     }
 
-    /// A picture of these nodes.
+    /// Builds a view from node views.
     #[must_use]
     pub fn over(nodes: impl IntoIterator<Item = (NodeId, NodePicture)>) -> Self {
         let mut picture = Self::default();
@@ -151,7 +152,7 @@ impl Picture {
         picture
     }
 
-    /// Puts a node in the place of what was there, which it returns; with none, the node is gone.
+    /// Replaces a node, or removes it given `None`. Returns the previous one.
     pub(crate) fn put(&mut self, id: NodeId, node: Option<SharedNode>) -> Option<SharedNode> {
         let before = match node.clone() {
             Some(node) => self.nodes.insert(id, node),
@@ -168,7 +169,7 @@ impl Picture {
         before
     }
 
-    /// The same with some of its nodes, or less of them.
+    /// Returns a view of `nodes`, which must be a subset of this view's nodes and allocations.
     #[must_use]
     pub fn with(&self, nodes: BTreeMap<NodeId, SharedNode>) -> Self {
         Self {
@@ -177,19 +178,19 @@ impl Picture {
         }
     }
 
-    /// The same with one node alone.
+    /// Returns a view of one node.
     #[must_use]
     pub fn only(&self, node: NodeId) -> Self {
         let found = self.nodes.get(&node).map(|found| (node, found.clone()));
         self.with(found.into_iter().collect())
     }
 
-    /// All nodes, by id.
+    /// Iterates over the nodes in id order.
     pub fn each(&self) -> impl Iterator<Item = (&NodeId, &NodePicture)> {
         self.nodes.iter().map(|(id, node)| (id, &**node))
     }
 
-    /// Whether a lease holds something already.
+    /// Whether a lease already holds resources.
     #[must_use]
     pub fn holds(&self, lease: LeaseId) -> bool {
         let has = |node: &SharedNode| node.grants.contains_key(&lease);
@@ -202,8 +203,8 @@ impl Picture {
             .map(|(_, node)| *node)
     }
 
-    /// Enters a plan: what it grants, `milli` of each device, is held from now on. Returns what was free of it, by model, as
-    /// [`Picture::free_by_model`] counts.
+    /// Records a placement that takes `milli` thousandths of each device. Returns the decrease in
+    /// [`Picture::free_by_model`].
     pub fn grant(&mut self, lease: LeaseId, milli: u16, allocations: &[Allocation]) -> BTreeMap<ModelName, u32> {
         let mut taken: BTreeMap<ModelName, u32> = BTreeMap::new();
         for allocation in allocations {
@@ -230,7 +231,7 @@ impl Picture {
         taken
     }
 
-    /// Takes a lease out: what it holds is free.
+    /// Frees a lease's resources.
     pub fn end(&mut self, lease: LeaseId) {
         for node in self.nodes_of(lease).collect::<Vec<_>>() {
             if let Some(node) = self.nodes.get_mut(&node) {
@@ -239,12 +240,12 @@ impl Picture {
         }
     }
 
-    /// Devices that nobody holds on nodes that take work, by model.
+    /// Counts the free devices on schedulable nodes, by model.
     #[must_use]
     pub fn free_by_model(&self) -> BTreeMap<ModelName, u32> {
         let mut free = BTreeMap::new();
         for device in self.nodes.values().flat_map(|node| node.free()) {
-            // A look before the insert, so that a name is copied once for each model and not for each device.
+            // Avoid `entry`, which would clone the model name for every device.
             match free.get_mut(&device.model) {
                 Some(count) => *count += 1,
                 None => drop(free.insert(device.model.clone(), 1_u32)),
@@ -253,7 +254,7 @@ impl Picture {
         free
     }
 
-    /// The models that the cluster has, ordered.
+    /// Returns the cluster's device models, sorted.
     #[must_use]
     pub fn models(&self) -> Vec<ModelName> {
         let devices = self.nodes.values().flat_map(|node| &node.devices);
@@ -308,7 +309,7 @@ impl NodePicture {
         }
     }
 
-    /// Devices that nobody holds, if the node takes work.
+    /// Returns the free devices, or none if the node is unschedulable.
     pub(crate) fn free(&self) -> impl Iterator<Item = &DevicePicture> {
         let open = self.takes == Takes::Work;
         self.devices
@@ -316,20 +317,20 @@ impl NodePicture {
             .filter(move |device| open && device.hold == Hold::Free)
     }
 
-    /// Takes a lease out of this node.
+    /// Frees a lease's resources on this node.
     pub fn end(&mut self, lease: LeaseId) {
         if self.grants.remove(&lease).is_some() {
             self.devices.iter_mut().for_each(|device| device.take_back(lease));
         }
     }
 
-    /// CPU and memory that nobody holds.
+    /// Returns the unallocated CPU and memory.
     #[must_use]
     pub fn rest(&self) -> Machine {
         self.less(self.grants.values())
     }
 
-    /// CPU and memory that nobody but `lease` holds.
+    /// Returns the CPU and memory available to `lease`, including its own allocation.
     #[must_use]
     pub fn left(&self, lease: LeaseId) -> Machine {
         let others = self.grants.iter().filter(|(holder, _)| **holder != lease);
@@ -348,7 +349,8 @@ impl NodePicture {
         left
     }
 
-    /// Devices of which `milli` may be granted to `lease`, of any of `models`: what an earlier epoch of it holds, too.
+    /// Returns the devices of `models` that have `milli` thousandths available to `lease`, including those of its
+    /// earlier epoch.
     pub fn free_for<'a>(
         &'a self,
         lease: LeaseId,
@@ -363,7 +365,7 @@ impl NodePicture {
 }
 
 impl DevicePicture {
-    /// How much of it `lease` could have, in thousandths: what others do not.
+    /// Returns the thousandths available to `lease`, including its own share.
     #[must_use]
     pub fn left(&self, lease: LeaseId) -> u16 {
         let others = |sum: u16, (holder, milli): (&LeaseId, &u16)| match *holder == lease {
@@ -385,7 +387,7 @@ impl DevicePicture {
         }
         match &mut self.hold {
             Hold::Parts(parts) => drop(parts.insert(lease, milli)),
-            // A part that is kept for later takes nothing from whoever has all of it now.
+            // A fractional backfill hold must not replace the lease that has the whole device now.
             Hold::By(holder) if *holder != lease => {}
             Hold::Out | Hold::Dark => {}
             Hold::Free | Hold::By(_) => self.hold = Hold::Parts(BTreeMap::from([(lease, milli)])),
@@ -403,7 +405,7 @@ impl DevicePicture {
 }
 
 impl Machine {
-    /// For how many devices of this request CPU and memory suffice.
+    /// Returns how many of the request's devices this much CPU and memory can support.
     #[must_use]
     pub fn carries(&self, request: &ResourceRequest) -> u32 {
         let cpu = self
@@ -430,7 +432,7 @@ fn takes(node: &Node) -> Takes {
     }
 }
 
-/// Stands in pictures for whoever has reserved something: no lease ever has this id.
+/// Sentinel lease id that marks reserved resources in a view.
 pub(crate) const SOMEBODY: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX - 1,
@@ -444,7 +446,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_keeps_what_it_saw() {
+    fn clones_are_independent() {
         let node = NodePicture {
             label: "n".parse().unwrap(),
             zone: "a".parse().unwrap(),
@@ -474,9 +476,9 @@ mod tests {
         assert_eq!((left(&after), holds(&after)), (8_000, false));
     }
 
-    /// Otherwise another lease is planned on a card that is taken: found by simulated clusters.
+    /// Otherwise a third lease would be planned on an allocated GPU.
     #[test]
-    fn part_that_is_kept_for_later_takes_no_card_from_its_holder() {
+    fn fractional_hold_does_not_replace_the_current_holder() {
         let (holder, waits, comes) = (LeaseId::from_index(1), LeaseId::from_index(2), LeaseId::from_index(3));
         let mut device = DevicePicture {
             id: DeviceId([1; 16]),
@@ -500,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_grant_takes_is_what_is_free_less() {
+    fn grant_returns_the_decrease_in_free_devices() {
         let device = |number: u8| DevicePicture {
             id: DeviceId([number; 16]),
             model: ["a100", "h100"][usize::from(number % 2)].parse().unwrap(),

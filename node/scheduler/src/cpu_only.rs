@@ -1,6 +1,6 @@
 //! Places leases without GPUs, on the CPU and memory that the state machine says a node can spare.
 //!
-//! They appear in no picture, so they neither delay nor preempt GPU leases, and no place is kept for them.
+//! They are not in the cluster view, so they neither delay nor preempt GPU leases, and get no backfill hold.
 
 use std::cmp::Reverse;
 
@@ -19,11 +19,11 @@ use crate::reason::Reason;
 /// The outcome of a search.
 pub(crate) struct Search {
     pub(crate) found: Result<Allocation, Reason>,
-    /// How many nodes each constraint takes out, one after the other.
+    /// How many nodes each constraint filters out, in the order applied.
     pub(crate) removed: Vec<(&'static str, u32)>,
 }
 
-/// Finds a node for a lease, beside the `planned` allocations that the state does not show yet.
+/// Finds a node for a lease, allowing for the `planned` allocations that are still in flight.
 pub(crate) fn place(
     state: &State,
     lease: &Lease,
@@ -96,7 +96,7 @@ pub(crate) fn search(
     Search { found, removed }
 }
 
-/// `unfit` are the nodes that have room, but cannot run it.
+/// Explains why no node was found. `unfit` are the nodes that have room but cannot run the lease.
 fn why(ask: &Demand<'_>, unfit: &[&Node]) -> Reason {
     let (cpu_milli, memory_mib) = (ask.request.cpu_milli_per_device, ask.request.memory_mib_per_device);
     let busy = || format!("no available node can spare {cpu_milli}m CPU and {memory_mib} MiB for a lease without GPUs");

@@ -15,7 +15,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{HostNeeds, State};
 
-/// A node's error leaves room for the rest of the reason in the log.
+/// Length to which a node's error is cut, so that the whole reason fits the log's text limit.
 const CAUSE_BYTES_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX / 2;
 
 /// An [`Ask`] and the lease's optional fields.
@@ -23,17 +23,17 @@ const CAUSE_BYTES_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX / 2;
 pub(crate) struct Demand<'a> {
     pub(crate) ask: Ask<'a>,
     pub(crate) fields: &'a Fields,
-    /// With RDMA, the nodes of each fabric: all members must be on one.
+    /// With RDMA, the nodes of each fabric. All ranks must be on one fabric.
     pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
-    /// Nodes that cannot run its container, each with a sentence that says why.
+    /// Nodes that cannot run the lease, each with the reason.
     pub(crate) unfit: BTreeMap<NodeId, String>,
-    /// All its devices must be on one node.
+    /// Whether all devices must be on one node.
     pub(crate) single_node: bool,
-    /// The state and the lease, for the GPUs that it avoids while others are free, and the nodes that have its data.
+    /// Used to look up GPUs to avoid and data locality. `None` if the request is not a lease yet.
     pub(crate) avoiding: Option<Avoiding<'a>>,
 }
 
-/// Asks the state about single GPUs, because listing those at risk would cost a look at every node for every lease.
+/// A lease and the state, queried GPU by GPU: listing all GPUs at risk would scan every node for every lease.
 #[derive(Clone, Copy)]
 pub(crate) struct Avoiding<'a>(pub(crate) &'a State, pub(crate) &'a Lease);
 
@@ -103,7 +103,7 @@ impl<'a> Demand<'a> {
         Some(per_node.max(1))
     }
 
-    /// How many of a node's `available` devices are of use: with a fixed node count, the even share or none.
+    /// Returns how many of a node's `available` devices are usable: with a fixed node count, the even share or none.
     pub(crate) fn usable(&self, available: u32) -> u32 {
         match self.per_node() {
             Some(per_node) if available < per_node => 0,
@@ -140,28 +140,27 @@ impl<'a> DerefMut for Demand<'a> {
     }
 }
 
-/// One lease that waits.
+/// The placement requirements of a waiting lease, without its optional fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ask<'a> {
-    /// The lease: what an earlier epoch of it holds is free for it.
+    /// The lease. Resources held by its earlier epoch count as free.
     pub lease: LeaseId,
-    /// What it asks for.
+    /// The requested resources.
     pub request: &'a ResourceRequest,
-    /// The models that it may get, best first: those of the request, or all that have a price, cheapest first.
+    /// Acceptable models, best first: those in the request, or else all priced models, cheapest first.
     pub models: Vec<ModelName>,
-    /// So many of the first models are as good as one another, because they cost the same: where the pool loses least decides
-    /// between them. 1 when the first is better than the rest.
+    /// How many leading `models` tie on price, leaving the choice to the packer. 1 if there is no tie.
     pub alike: usize,
-    /// Most devices that may be granted: the request's, or what the quota leaves.
+    /// The request's maximum device count, capped by the remaining quota.
     pub devices_max: u32,
-    /// How much of each device it asks for, in thousandths.
+    /// Share of each device, in thousandths.
     pub milli: u16,
     /// Nodes that failed to launch it since it last ran.
     pub failed_on: &'a [NodeId],
-    /// What it prefers.
+    /// Preferred models and zones.
     pub prefer: Option<&'a Prefer>,
-    /// What its devices have to be beyond their models.
+    /// Device constraints other than the model.
     pub only: Option<&'a Only>,
-    /// The labels that each of its nodes has to have.
+    /// Required node labels.
     pub labels: &'a [Label],
 }

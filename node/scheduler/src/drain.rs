@@ -1,9 +1,8 @@
-//! Draining: whom the scheduler sends away from a node that an operator empties, and when it says that nothing is left.
+//! Evicts leases from draining nodes, and finishes each drain once its node is empty.
 //!
-//! The scheduler asks at each step. Work that has saved its state, or has not begun, moves as soon as there is a place for
-//! it elsewhere; other work may go on until the operator's time is up, and is then stopped and placed anew. The one
-//! rule: it stops first and starts then, so a lease never needs its devices twice, and proof of the end, not the order to
-//! stop, is what empties the node.
+//! A lease that has a checkpoint or has not started moves as soon as it fits elsewhere. Other leases run until the
+//! drain's deadline. A lease stops before it restarts, so it never needs two sets of devices. A node is empty only when
+//! its workloads are confirmed stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,15 +19,15 @@ use crate::limits::Limits;
 use crate::plan::find;
 use crate::{FLIGHT_MS, calendar, cpu_only, request};
 
-/// Places elsewhere are looked for at most this often: a picture of all nodes is made for it.
+/// Minimum interval between searches for new placements, each of which builds a full cluster view.
 const LOOK_MS: u64 = 1_000;
-/// Leases sent away in one step at most.
+/// Maximum evictions per step.
 const EVICTED_MAX: usize = 64;
 
-/// What was proposed and has not shown, and when places were looked for last.
+/// The leader's progress on drains.
 #[derive(Debug, Default)]
 pub(crate) struct Drains {
-    /// By node, and by lease where one is sent away.
+    /// When each in-flight command was proposed, by node and, for evictions, by lease.
     flying: BTreeMap<(NodeId, Option<LeaseId>), u64>,
     looked_ms: Option<u64>,
     /// When each node was last found to hold needed replicas. The check reads every shard, so it is not made at each step.
@@ -37,18 +36,18 @@ pub(crate) struct Drains {
     held: BTreeSet<NodeId>,
 }
 
-/// What becomes of a lease on a node that is drained.
+/// When a lease leaves a draining node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leaving {
-    /// It ends, or it moves: its end on the node is awaited.
+    /// It is already ending or migrating; the drain waits for it to stop.
     Stops,
-    /// It moves when there is a place for it elsewhere, at the latest when the time is up.
+    /// It moves once it fits elsewhere, or at the deadline.
     WhenPlaced,
-    /// It goes on until it ends by itself or the time is up.
+    /// It runs until it ends or the deadline passes.
     AtDeadline,
 }
 
-/// Tells it from the lease's state; the operator's deadline is not looked at.
+/// Classifies a lease by its state, regardless of whether the deadline has passed.
 #[must_use]
 pub fn leaving(lease: &Lease) -> Leaving {
     let given_up = lease.placement.as_ref().is_none_or(|placement| placement.given_up);
@@ -64,7 +63,7 @@ pub fn leaving(lease: &Lease) -> Leaving {
 }
 
 impl Drains {
-    /// What to propose about the nodes that are drained.
+    /// Returns the evictions and drain completions that are due.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         self.flying.retain(|_, at| now_ms < *at + FLIGHT_MS);
         self.copying.retain(|_, at| now_ms < *at + LOOK_MS);
@@ -154,10 +153,10 @@ fn awaits_replicas(state: &State, node: NodeId, is_overdue: bool) -> bool {
     state.can_hand_over(node) && state.replicas_needed_on(node).next().is_some()
 }
 
-/// Whether there is a place for a lease elsewhere; it is then held in the picture, so that no two count on it.
+/// Whether a lease fits elsewhere. If so, records the placement in the view so that no other lease counts on it.
 fn place(state: &State, picture: &mut Picture, lease: &Lease) -> bool {
     if state.claim_of(lease.id()).is_some() {
-        // Its reservation gets other devices once it has stopped.
+        // Its reservation is relocated only after the lease has stopped.
         return false;
     }
     let mut ask = request::of(state, lease);

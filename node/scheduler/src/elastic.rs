@@ -1,8 +1,8 @@
-//! Elastic leases: when one goes on with another number of devices.
+//! Decides when to resize elastic leases.
 //!
-//! It is stopped with its grace, placed anew with what is free, and goes on from its saved state; how many devices it has is
-//! in its environment. The scheduler asks here now and then. The one rule: a lease grows by itself only when nobody waits,
-//! and when the devices that it gains are worth more than the work that a new start loses; its tenant's word needs neither.
+//! A resize stops the lease with its grace period, places it again and resumes it from its checkpoint, with the new
+//! device count in its environment. A lease grows automatically only if no GPU lease is waiting and the gain outweighs
+//! the cost of the restart. A resize that the tenant requests skips both checks.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::displacement::{Cause, ResizedCause};
@@ -20,21 +20,20 @@ use crate::plan::find;
 use crate::preempt::RESUMED_MS;
 use crate::{calendar, request};
 
-/// Time between two looks: a picture of all nodes is made for it.
+/// Interval between checks, each of which builds a full cluster view.
 const LOOK_MS: u64 = 2_000;
-/// Elastic leases that one look plans at most.
+/// Maximum leases planned per check.
 const PLANNED_MAX: usize = 64;
-/// Device time that is gained has to be so many times what is lost.
+/// Required ratio of device time gained to device time lost.
 const WORTH: u64 = 4;
 
-/// When elastic leases were looked at last.
 #[derive(Debug, Default)]
 pub(crate) struct Elastic {
     looked_ms: Option<u64>,
 }
 
 impl Elastic {
-    /// The lease that is to have another size now; one at a time, so that two never count on the same devices.
+    /// Proposes at most one resize, so that two never count on the same devices.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Option<Command> {
         if state.cluster.level < LEVEL || self.looked_ms.is_some_and(|at| now_ms < at + LOOK_MS) {
             return None;
@@ -69,7 +68,7 @@ impl Elastic {
     }
 }
 
-/// Whether its tenant has asked for another size than it has since it was placed.
+/// Whether the tenant has requested a different size since the lease was placed.
 fn is_asked(state: &State, lease: &Lease, placement: &Placement) -> bool {
     let size = state.sizes.get(&lease.id());
     size.is_some_and(|size| size.asked >= placement.granted && size.devices != placement.devices())
@@ -80,7 +79,7 @@ fn may_grow(state: &State, lease: &Lease, placement: &Placement, now: Timestamp)
     settled && !lease.checkpoints.is_empty() && placement.devices() < state.most_devices(lease)
 }
 
-/// How many devices it would get if it were placed now; none when it would get no place.
+/// Returns how many devices the lease would get now, or 0 if it would not fit.
 fn size(state: &State, picture: &Picture, lease: &Lease) -> u32 {
     let mut ask = request::of(state, lease);
     if Limits::default().narrow(state, lease, &mut ask).is_err() {

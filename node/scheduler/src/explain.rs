@@ -1,7 +1,6 @@
-//! What would come of a request now: where it would go, or what keeps it from anywhere, node by node.
+//! Dry-run scheduling for `holdfast plan` and `holdfast why`: where a request would run, or which constraints block it.
 //!
-//! The API asks it for `holdfast plan` and `holdfast why`; nothing is granted by it. The one rule: it plans with the
-//! scheduler's own planner, so that what it says is what would be done.
+//! Uses the scheduler's own planner, so the result matches a real placement. Nothing is allocated.
 
 use std::sync::Arc;
 
@@ -32,28 +31,28 @@ use crate::reason::{Reason, most_fitting};
 use crate::reserve::{Reserved, earliest_for, end_for};
 use crate::{PLANNED_MAX, RESERVE_TRIES_MAX, calendar, cpu_only, forecast, limits, queue, request};
 
-/// What would come of a request.
+/// The result of a dry run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// Where it would go; empty if it has to wait.
+    /// The placement; empty if the request must wait.
     pub allocations: Vec<Allocation>,
-    /// Why it has to wait.
+    /// Why it must wait.
     pub reason: Option<Reason>,
-    /// Nodes that have devices.
+    /// Number of nodes considered.
     pub nodes: u32,
-    /// How many of them each constraint takes out, one after the other.
+    /// How many nodes each constraint filters out, in the order applied.
     pub removed: Vec<(&'static str, u32)>,
-    /// Most devices of this shape that could be placed now.
+    /// The largest device count that would fit now under the same constraints.
     pub largest: u32,
     /// When it could start, if the leases that run or wait ahead of it use their full duration. `None` behind a long queue.
     pub earliest: Option<Timestamp>,
-    /// How many leases would give way to it now, if its turn came.
+    /// How many leases it would preempt if it were at the head of the queue.
     pub give_way: u32,
-    /// How many leases wait before it.
+    /// How many leases are ahead of it in the queue.
     pub before: usize,
 }
 
-/// Explains an order of a length that is no lease yet.
+/// Explains a request for a new lease of duration `length`.
 #[must_use]
 pub fn order(
     state: &State,
@@ -102,7 +101,7 @@ pub fn extended_order(
     explain(state, &ask, (right, limited), claim, &turn)
 }
 
-/// Explains a lease that waits.
+/// Explains a waiting lease.
 #[must_use]
 pub fn lease(state: &State, lease: &Lease) -> Explanation {
     let now = state.applied.stamp;
@@ -153,17 +152,16 @@ fn without_gpus(
     }
 }
 
-/// When a request is planned, and how long it would take.
+/// A request's position in the queue, and its duration.
 struct Turn<'a> {
-    /// The leases that wait before it, in order.
+    /// The leases ahead of it, in order.
     ahead: Vec<&'a Arc<Lease>>,
     length: Span,
-    /// By when it would be over for certain if it began now.
+    /// Its latest end time if it started now.
     until: Timestamp,
 }
 
-/// The place that the scheduler keeps for one of the first leases of the queue, if the request would still have it when that one
-/// needs it.
+/// Returns the backfill hold of a lease ahead, if the request would still be running when the hold starts.
 fn kept(state: &State, picture: &Picture, turn: &Turn<'_>, now: Timestamp) -> Option<Reserved> {
     let with_gpus = turn.ahead.iter().filter(|lease| !lease.requested.request.is_cpu_only());
     let place = with_gpus.take(RESERVE_TRIES_MAX).find_map(|waiting| {
@@ -194,12 +192,12 @@ fn explain(
         Some(reserved) => calendar::only(&mut picture, state, reserved),
         None => calendar::enter(&mut picture, state, Window { from: now, until }, now),
     }
-    // Learning the mix visits every lease, and only decides between places that fit.
+    // Learning the request mix visits every lease and only ranks feasible placements, so check feasibility first.
     let fits = limited.is_none() && find(&picture, None, ask).is_some();
     let mut found = fits
         .then(|| find(&picture, Some(&mut packing(state, &picture)), ask))
         .flatten();
-    // Where there is room, it may be somebody else's turn to have it.
+    // The free devices may be held for a lease ahead in the queue.
     let kept = match (&found, claim) {
         (Some(_), None) => kept(state, &picture, turn, now),
         _ => None,
@@ -226,7 +224,7 @@ fn explain(
                     .then(|| forecast::behind(state, now, &turn.ahead, ask))
                     .flatten()
             }
-            // The ends of other tenants' leases do not help it.
+            // Other tenants' leases ending would not unblock it.
             (None, Some(_)) => begins,
             (None, None) => {
                 let ends = earliest_for(state, &picture, ask, now).map(|place| place.from);
@@ -265,7 +263,7 @@ fn competes(state: &State, lease: &Lease, ask: &Demand<'_>, claim: Option<Reserv
         && !lease.requested.request.is_cpu_only()
 }
 
-/// How many leases would give way to a request: spot alone, if that suffices.
+/// Counts the leases that a request would preempt: only spot leases, if those suffice.
 fn give_way(state: &State, picture: &Picture, ask: &Demand<'_>, right: Right, now: Timestamp) -> u32 {
     if state.cluster.level < LEVEL {
         return 0;
@@ -278,7 +276,7 @@ fn give_way(state: &State, picture: &Picture, ask: &Demand<'_>, right: Right, no
     }
 }
 
-/// When a lease could start that has to wait for the end of reservations, too.
+/// Returns the start time of a lease that must also wait for reservations to end.
 fn after_reservations(
     state: &State,
     ask: &Demand<'_>,
@@ -298,7 +296,7 @@ fn no_model(state: &State, ask: &Demand<'_>) -> &'static str {
     }
 }
 
-/// Goes over the nodes constraint by constraint, each time with those that are left.
+/// Applies the constraints in order, and counts the nodes that each one filters out.
 fn removed(state: &State, picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
     let request = ask.request;
     let accepted = |node: &NodePicture| node.devices.iter().any(|device| ask.models.contains(&device.model));
@@ -344,7 +342,7 @@ fn removed(state: &State, picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static 
     let before = nodes.len();
     nodes.retain(|(id, _)| !ask.unfit.contains_key(id));
     told("cannot run its sandbox, image or volumes", before, nodes.len());
-    // From here on only the devices count that its constraint takes.
+    // The remaining filters consider only devices that meet the device constraints.
     let narrowed = narrowed(picture, ask);
     let left = nodes.iter().filter_map(|(id, _)| Some(&**narrowed.nodes.get(*id)?));
     let mut left: Vec<&NodePicture> = left.collect();
@@ -357,7 +355,7 @@ fn removed(state: &State, picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static 
     removed
 }
 
-/// The models of an explanation's allocations, in order, each once.
+/// Returns an allocation's distinct models, sorted.
 #[must_use]
 pub fn models_of(state: &State, allocation: &Allocation) -> Vec<ModelName> {
     let slots = allocation.devices.iter().filter_map(|device| state.devices.get(device));

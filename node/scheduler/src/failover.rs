@@ -1,6 +1,6 @@
 //! Holds a replacement for a lease that waits for a lost node, without committing it.
 //!
-//! The replacement is a placement in flight that was never proposed, so every other plan avoids it. Like any flight it expires
+//! The replacement is a placement in flight that was never proposed, so every other plan avoids it. Like a proposal it expires
 //! and is planned again, which notices a standby node that has failed. Only its nodes are logged: they prefetch the lease's data,
 //! and later plans prefer them, also under a new leader.
 
@@ -18,13 +18,13 @@ use crate::Scheduler;
 use crate::board::{Board, Try};
 use crate::reason::Reason;
 
-/// Moves leases with standby nodes to the head of the queue, so that nobody takes those between two plans.
+/// Moves leases with standby nodes to the head of the queue, so that no other lease takes them between two plans.
 pub(crate) fn standby_first<'a>(state: &State, mut queue: Vec<&'a Arc<Lease>>) -> Vec<&'a Arc<Lease>> {
     queue.sort_by_key(|lease| state.standby_of(lease).is_empty());
     queue
 }
 
-/// Says which node a lease waits for, if it does.
+/// Returns the reason for a lease that waits for a lost node.
 pub(crate) fn reason(state: &State, lease: &Lease, now: Timestamp) -> Option<Reason> {
     let (until, node) = state.failover_wait(lease, now)?;
     let (label, until) = (
@@ -50,7 +50,7 @@ impl Scheduler {
         };
         let left = until.since(stamp);
         self.look_again(now_ms + left.0);
-        // A hold cannot be preempted, so a running spot lease would be in its place.
+        // A hold cannot be preempted, so it would give a spot lease more protection than running does.
         if lease.right().plan == Plan::Spot {
             return true;
         }

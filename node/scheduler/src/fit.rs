@@ -12,8 +12,8 @@ use crate::cluster_view::{NodePicture, Picture};
 use crate::demand::Demand;
 use crate::gang::Offer;
 
-/// The picture without the devices that a lease's constraint rules out, and of each node one island when they have to be
-/// together: the smallest that suffices.
+/// Returns the view without the nodes and devices that the constraints exclude. With `same_island`, each node keeps one
+/// island: the smallest that suffices, or else the largest.
 pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Picture> {
     let fit = picture.nodes.iter().filter(|(id, _)| !ask.unfit.contains_key(id));
     let only = match ask.only {
@@ -46,7 +46,7 @@ pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Pi
     Cow::Owned(picture.with(nodes))
 }
 
-/// The picture of these nodes alone.
+/// Returns a view of only these nodes.
 pub(crate) fn within(picture: &Picture, nodes: &[NodeId]) -> Picture {
     picture.with(
         nodes
@@ -56,15 +56,15 @@ pub(crate) fn within(picture: &Picture, nodes: &[NodeId]) -> Picture {
     )
 }
 
-/// Sets of models to try in order: each alone when all devices must be of one; else the best, the best two, and so on,
-/// so that a lesser model is mixed in only when it must be.
+/// Returns the model sets to try, in order. With `same_model` each model is tried alone. Otherwise the sets are growing
+/// prefixes, so a less preferred model is mixed in only when necessary.
 pub(crate) fn model_sets<'a>(ask: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {
     let same = ask.request.same_model;
     let first = if same { 0 } else { ask.alike.saturating_sub(1) };
     (first..ask.models.len()).map(move |at| if same { &ask.models[at..=at] } else { &ask.models[..=at] })
 }
 
-/// Whether the request takes a node where it is and as it is labelled.
+/// Whether a node's zone and labels match the request.
 pub(crate) fn is_accepted(node: &NodePicture, ask: &Demand<'_>) -> bool {
     in_zone(node, ask.request) && has_all(&node.labels, ask.labels)
 }

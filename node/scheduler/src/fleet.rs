@@ -1,4 +1,4 @@
-//! Proposes what is due in fleet health: the next step of maintenance, moves off GPUs at risk, and the release of idle leases.
+//! Proposes fleet health actions: maintenance steps, migrations off GPUs at risk, and the release of idle leases.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::fleet::FleetAction;
@@ -11,8 +11,8 @@ use crate::limits::Limits;
 use crate::plan::find;
 use crate::{calendar, request};
 
-/// Time between two looks. A proposal has usually been applied by then, and one that is repeated is rejected.
-const LOOK_MS: u64 = 500;
+/// Interval between checks. A proposal has usually been applied by then, and one that is repeated is rejected.
+const CHECK_INTERVAL_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
@@ -24,7 +24,7 @@ impl Fleet {
         if now_ms < self.next_ms {
             return Vec::new();
         }
-        self.next_ms = now_ms + LOOK_MS;
+        self.next_ms = now_ms + CHECK_INTERVAL_MS;
         let mut actions = Vec::from_iter(state.maintenance_due(stamp).map(|_| FleetAction::Advance));
         let (policy, mut picture) = (state.health_policy(), None);
         let has_findings = |node: &&_| {
@@ -55,7 +55,8 @@ impl Fleet {
     }
 }
 
-/// Whether there is a place without a GPU at risk. It is then held in the picture, so that no two leases count on it.
+/// Whether a lease fits without any GPU at risk. If so, records the placement in the view so that no other lease counts
+/// on it.
 fn hold_safe_place(state: &State, picture: &mut Picture, lease: &Lease) -> bool {
     let mut ask = request::of(state, lease);
     // A reservation's lease has no other GPUs to go to.

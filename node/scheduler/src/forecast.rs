@@ -1,9 +1,8 @@
-//! When leases that wait will have started, as far as it can be told.
+//! Estimates the start times of waiting leases.
 //!
-//! `holdfast queue` shows it. Everybody is taken to use all the time that they have asked for, and to start in the order of
-//! the queue: whoever ends early, or goes ahead without delaying others, makes it sooner for those behind. Where reservations
-//! are in the way it is told for the first one only. The one rule:
-//! its work is bounded, whatever waits; those that it does not come to have no forecast.
+//! Assumes that leases start in queue order and use their full duration; early exits and backfill only bring starts
+//! forward. To bound the cost, only the head of the queue is simulated, and only the first lease gets an estimate if
+//! reservations block it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +20,16 @@ use crate::limits::Limits;
 use crate::reserve::{after, end_for, ends, fewest};
 use crate::{calendar, request};
 
-/// Leases at most that are looked at: each takes a dozen looks at all nodes.
+/// Maximum leases simulated. Each costs about a dozen scans of all nodes.
 const FORECAST_MAX: usize = 32;
 
-/// By when the first leases of the queue will have started.
+/// Returns the latest expected start times of the leases at the head of the queue.
 #[must_use]
 pub fn starts(state: &State, now: Timestamp) -> BTreeMap<LeaseId, Timestamp> {
     simulate(state, now, &state.queue(now, FORECAST_MAX)).starts
 }
 
-/// By when one lease will have started, if it is among the first of the queue.
+/// Returns a lease's latest expected start time, if it is near the head of the queue.
 #[must_use]
 pub fn start(state: &State, now: Timestamp, lease: LeaseId) -> Option<Timestamp> {
     let queue = state.queue(now, FORECAST_MAX);
@@ -38,7 +37,7 @@ pub fn start(state: &State, now: Timestamp, lease: LeaseId) -> Option<Timestamp>
     simulate(state, now, &queue[..=place]).starts.remove(&lease)
 }
 
-/// By when a request will have started that waits behind `ahead`, if these are few enough.
+/// Returns the latest expected start time of a request queued behind `ahead`, unless those are too many to simulate.
 pub(crate) fn behind(state: &State, now: Timestamp, ahead: &[&Arc<Lease>], ask: &Demand<'_>) -> Option<Timestamp> {
     let after = (ahead.len() < FORECAST_MAX).then(|| simulate(state, now, ahead))?;
     let (ended, _) = fewest(&after.picture, &after.ends, ask)?;
@@ -66,7 +65,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         if state.account_hold(lease).is_some() {
             continue;
         }
-        // When its reservation begins is known; when its tenant's limits leave more is not.
+        // A reservation's start time is known, so its leases need no simulation.
         if let Some(claimed) = state.claim_of(lease.id()) {
             let reserved = state.reservations.get(&claimed);
             let left = claims.entry(claimed).or_insert_with(|| left_of(state, claimed));
@@ -78,6 +77,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
             continue;
         }
         let mut ask = request::of(state, lease);
+        // There is no way to predict when a tenant's limits will allow more.
         if limits.narrow(state, lease, &mut ask).is_err() || ask.devices_max < ask.request.devices_min {
             continue;
         }
@@ -112,7 +112,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
     }
 }
 
-/// How many devices of a reservation no lease has yet.
+/// Counts a reservation's unallocated devices.
 fn left_of(state: &State, reservation: ReservationId) -> u32 {
     let reserved = state.reservations.get(&reservation);
     let devices = reserved.map_or(0, |one| one.made.request.devices_min);

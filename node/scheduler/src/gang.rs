@@ -1,43 +1,42 @@
-//! How many devices of a gang each node gives: all of them or none.
+//! Gang scheduling: distributes a lease's devices over nodes, all or nothing.
 //!
-//! Called by the planner with what each node can give. The one rule: packing keeps a gang on as few nodes as possible,
-//! and takes the node that is left with least, so that the large gaps stay large.
+//! Packing uses as few nodes as possible and chooses them by best fit, to limit fragmentation.
 
 use std::collections::BTreeMap;
 
 use holdfast_proto::id::{NodeId, ZoneId};
 use holdfast_proto::lease::Spread;
 
-/// What one node can give to the request.
+/// One node's capacity for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer<'a> {
     /// The node.
     pub node: NodeId,
     /// Its zone.
     pub zone: &'a ZoneId,
-    /// Devices that it can give, with CPU and memory for each.
+    /// Devices that it can provide, with enough CPU and memory for each.
     pub fits: u32,
-    /// Devices that are free there, of any model: what a grant would cut into.
+    /// Free devices of any acceptable model. Best fit prefers the lowest count.
     pub free: u32,
 }
 
-/// What is wanted of the offers.
+/// A gang's size and topology.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Want {
-    /// Fewest devices.
+    /// Minimum device count.
     pub least: u32,
-    /// Most devices.
+    /// Maximum device count.
     pub most: u32,
-    /// All on one node.
+    /// Whether all devices must be on one node.
     pub single_node: bool,
-    /// Over zones, or packed.
+    /// Whether to pack or to spread over zones.
     pub spread: Spread,
 }
 
-/// Lays the gang over the offers: how many devices on which node, by rank. None when it does not fit whole.
+/// Returns each rank's node and device count, or `None` if the whole gang does not fit.
 #[must_use]
 pub fn lay(offers: &[Offer<'_>], want: Want) -> Option<Vec<(NodeId, u32)>> {
-    assert!(want.least > 0 && want.least <= want.most); // The log refuses other requests.
+    assert!(want.least > 0 && want.least <= want.most); // The state machine rejects other requests.
     let offers: Vec<&Offer<'_>> = offers.iter().filter(|offer| offer.fits > 0).collect();
     if want.single_node {
         let count = offers.iter().map(|offer| offer.fits).max()?.min(want.most);
@@ -59,7 +58,7 @@ pub(crate) fn lay_evenly(mut offers: Vec<Offer<'_>>, want: Want, per_node: Optio
     let Some(per_node) = per_node else {
         return lay(&offers, want);
     };
-    // Lay out nodes instead of devices.
+    // Count in nodes instead of devices.
     for offer in &mut offers {
         offer.fits = u32::from(offer.fits >= per_node);
     }
@@ -75,7 +74,7 @@ pub(crate) fn lay_evenly(mut offers: Vec<Offer<'_>>, want: Want, per_node: Optio
     Some(laid.into_iter().map(|(node, _)| (node, per_node)).collect())
 }
 
-/// The node that holds all and is left with least.
+/// Best fit: the node with the fewest free devices that can provide `count`.
 fn tightest<'a, 'b>(offers: &[&'a Offer<'b>], count: u32) -> Option<&'a Offer<'b>> {
     let holding = offers.iter().filter(|offer| offer.fits >= count);
     holding
@@ -95,7 +94,7 @@ fn sum(offers: &[&Offer<'_>]) -> u32 {
     offers.iter().fold(0, |sum, offer| sum.saturating_add(offer.fits))
 }
 
-/// One node if one holds all; else one zone, by fewest nodes, then by least left over; else zones from the largest on.
+/// Prefers a single node, then a single zone (fewest nodes, then best fit). Otherwise fills zones, largest first.
 fn pack(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     if let Some(offer) = tightest(offers, count) {
         return vec![(offer.node, count)];
@@ -119,7 +118,7 @@ fn pack(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     shares
 }
 
-/// The largest nodes first, and for the rest the one that fits it tightest.
+/// Takes the largest nodes first, and the best fit for the remainder.
 fn few(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     let mut open: Vec<&Offer<'_>> = offers.to_vec();
     open.sort_by_key(|offer| (std::cmp::Reverse(offer.fits), offer.free, offer.node));
@@ -137,7 +136,7 @@ fn few(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     shares
 }
 
-/// Device by device to the zone that has fewest of the gang; then few nodes within each zone.
+/// Assigns each device to the zone that has the fewest so far, then packs within each zone.
 fn over_zones(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     let zones = by_zone(offers);
     let mut given: BTreeMap<&ZoneId, u32> = zones.keys().map(|zone| (*zone, 0)).collect();
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn packing_keeps_gaps_large_and_gangs_together() {
+    fn packing_uses_best_fit_and_fewest_nodes() {
         let pack = |least| want(least, least, false, Spread::Pack);
         let three = [(1, "a", 8), (2, "a", 3), (3, "b", 5)];
         check(&three, pack(3), Some(&[(2, 3)]));
@@ -191,7 +190,7 @@ mod tests {
         check(&three, pack(10), Some(&[(1, 8), (2, 2)]));
         check(&three, pack(16), Some(&[(1, 8), (2, 3), (3, 5)]));
         check(&three, pack(17), None);
-        // Of two zones that hold it, the one with fewer nodes.
+        // Both zones fit, so the one that needs fewer nodes wins.
         check(
             &[(1, "a", 2), (2, "a", 2), (3, "a", 2), (4, "b", 4), (5, "b", 2)],
             pack(6),
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gang_over_zones_is_as_even_as_the_zones_allow() {
+    fn spreading_is_as_even_as_zone_capacity_allows() {
         let zones = |least| want(least, least, false, Spread::Zones);
         let three = [(1, "a", 8), (2, "b", 8), (3, "c", 1)];
         check(&three, zones(3), Some(&[(1, 1), (2, 1), (3, 1)]));
@@ -209,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_means_one_node() {
+    fn single_node_gang_is_never_split() {
         let one = |least, most| want(least, most, true, Spread::Pack);
         let three = [(1, "a", 1), (2, "a", 2), (3, "b", 1)];
         check(&three, one(2, 2), Some(&[(2, 2)]));
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn an_elastic_gang_takes_what_there_is() {
+    fn elastic_gang_takes_available_devices_up_to_its_maximum() {
         check(
             &[(1, "a", 3), (2, "a", 2)],
             want(2, 64, false, Spread::Pack),

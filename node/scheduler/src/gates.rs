@@ -15,14 +15,14 @@ use crate::FLIGHT_MS;
 /// Most proposals for one tenant at a time, so that its backlog does not crowd the log.
 const BATCH_MAX: usize = 64;
 
-/// A lease, and for an array the number of tasks that it still has to start. This tells one task's proposal from the next.
+/// A lease and, for an array, its number of unstarted tasks, which distinguishes the proposals for successive tasks.
 type Key = (LeaseId, u32);
 
 #[derive(Debug, Default)]
 pub(crate) struct Gates {
-    /// What was proposed and has not shown in the state, and when.
+    /// In-flight commands, and when each was proposed.
     flights: BTreeMap<Key, (Command, u64)>,
-    /// The log index of the last state that was looked at.
+    /// The applied index at the last step.
     seen: u64,
 }
 
@@ -61,7 +61,7 @@ fn competes(state: &State, (first, wait): &(&Lease, Wait), later: &Lease) -> boo
         }
 }
 
-/// Goes round one tenant's gates until none can take another step.
+/// Visits one tenant's gates round-robin until none can take another step.
 fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(Key, Command)> {
     let tenant = &gates[0].0.requested.tenant;
     let (mut room, eventual) = (Room::of(state, tenant), LazyCell::new(|| Room::eventual(state, tenant)));

@@ -29,7 +29,7 @@ struct Gpus {
     running: u64,
 }
 
-/// Returns the bucket's level after a time. It counts the tenant's time, not that of each GPU, so a gang's size is no matter.
+/// Returns the bucket's level after a time. It counts the tenant's time, not that of each GPU, so a gang's size is irrelevant.
 fn filled(level_ms: u64, elapsed_ms: u64, Gpus { preparing, running }: Gpus) -> u64 {
     match preparing + running {
         0 => level_ms.saturating_sub(elapsed_ms / IDLE_SLOWDOWN),

@@ -78,39 +78,37 @@ use self::reserve::{Reserved, earliest_for};
 use self::retention::Retention;
 use self::services::Services;
 
-/// Waiting leases that one step plans, from the head of the queue: bounds the work of a step when thousands wait.
-/// `backlog` looks at the rest.
+/// Leases that one step plans from the head of the queue, to bound its cost. `backlog` scans the rest.
 const PLANNED_MAX: usize = 256;
-/// A proposal that has not shown in the state after this long is made again.
+/// A proposal that has not been applied after this long is repeated.
 const FLIGHT_MS: u64 = 2_000;
-/// The reason of a lease that waits is looked for at most this often, however the numbers in it move.
+/// Minimum interval between updates of a lease's reason for waiting.
 const REASON_MS: u64 = 5_000;
-/// Nodes that one step looks at for reasons; leases beyond that are told theirs in a later one, [`REASONS_NEXT_MS`] on.
+/// Node visits per step for computing reasons. The remaining leases get theirs after [`REASONS_NEXT_MS`].
 const REASON_NODES_MAX: usize = 200_000;
 const REASONS_NEXT_MS: u64 = 1_000;
-/// The second refusal in a row holds a lease back for so long, each further one twice as long: a plan that the log refuses
-/// would otherwise be proposed as fast as the log can refuse it.
+/// Backoff after a lease's second consecutive rejection, doubling with each further one. Prevents a busy loop.
 const REFUSED_MS: u64 = 200;
-/// The place that is kept for a lease is looked for anew at most this often: ends come earlier, or are put off.
+/// Minimum interval between preemptions, and between updates of a backfill hold, which moves as leases end or renew.
 const RESERVE_MS: u64 = 1_000;
-/// Waiting leases at most that one step tries to place between reservations: each takes a picture of its own.
+/// Leases per step that are tried in the gaps between reservations. Each needs its own cluster view.
 const BETWEEN_TRIES_MAX: usize = 16;
-/// Plans that hang on the time are made anew this often, though the state stands still.
+/// Interval at which time-dependent plans are redone while the state is unchanged.
 const TIMED_MS: u64 = 1_000;
-/// Leases at most for which a place to keep is looked for in one step; one for whom no end of others helps gets none.
+/// Leases per step that are tried for the backfill hold. One that cannot fit even after others end gets none.
 const RESERVE_TRIES_MAX: usize = 4;
-/// Leases of a step at most for which it is looked whether others give way: each takes many looks at the nodes.
+/// Leases per step for which preemption is tried. Each needs many scans of the nodes.
 const GIVE_WAY_TRIES_MAX: usize = 4;
-/// Longest time that refusals hold a lease back.
+/// Maximum backoff after rejections.
 const REFUSED_MS_MAX: u64 = 10_000;
 
-/// What was proposed and has not shown in the state.
+/// A placement that is in flight: proposed, but not yet applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Flight {
     epoch: Epoch,
     allocations: Vec<Allocation>,
     proposed_ms: u64,
-    /// It is only held, while its lease waits for a lost node.
+    /// Held without being proposed, while its lease waits for a lost node.
     is_standby: bool,
 }
 
@@ -120,24 +118,24 @@ impl Flight {
     }
 }
 
-/// The scheduler's memory, empty at the beginning of each term.
+/// The scheduler's in-memory state, empty at the start of each Raft term.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     placing: BTreeMap<LeaseId, Flight>,
-    /// What is free, as the last plans have left it; and the nodes of proposals that are over since.
+    /// Free capacity after the last pass. `stale` lists the nodes of proposals that were dropped since.
     current: Option<Current>,
     stale: BTreeSet<NodeId>,
-    /// By lease: the renewal that the proposal named, and when it was made.
+    /// In-flight `EndLease` commands: the renewal that each names, and when it was proposed.
     ending: BTreeMap<LeaseId, (u64, u64)>,
-    /// When a lease's reason was last looked for.
+    /// When each lease's reason was last computed.
     looked: BTreeMap<LeaseId, u64>,
-    /// Reasons that this step may still look for.
+    /// How many more reasons this step may compute.
     reasons_left: usize,
-    /// By lease: refusals in a row, and until when they hold it back; none until the next step has set it.
+    /// Each lease's consecutive rejections and the end of its backoff, which the next step sets.
     refused: BTreeMap<LeaseId, (u32, Option<u64>)>,
-    /// By lease: when a place to keep for it was looked for last, and what was found.
+    /// When each lease's backfill hold was last computed, and the result.
     reserved: BTreeMap<LeaseId, (u64, Option<Reserved>)>,
-    /// The requests that have come, the models as they are numbered in it, and the last lease that is counted.
+    /// The observed request mix. `models` is its model numbering, and `counted` the last lease in it.
     mix: Mix,
     models: Vec<ModelName>,
     counted: Option<LeaseId>,
@@ -153,26 +151,26 @@ pub struct Scheduler {
     services: Services,
     rebalancer: rebalance::Rebalancer,
     fleet: fleet::Fleet,
-    /// When spot leases were told last to give way.
+    /// When preemption was last tried.
     preempted_ms: Option<u64>,
-    /// The level of the rules that was proposed last, and when.
+    /// The cluster version that was last proposed, and when.
     raised: Option<(u32, u64)>,
-    /// When the first lease that is held back may be looked at, though the state stands still.
+    /// When to plan again even if the state is unchanged.
     again_ms: Option<u64>,
-    /// The state that the last plans were made on: the same one gives the same plans.
+    /// The applied index at the last pass. An unchanged state would give the same plans.
     planned: Option<u64>,
 }
 
 impl Scheduler {
-    /// A scheduler that has proposed nothing.
+    /// Creates a scheduler with no proposals in flight.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Looks at the state and returns what to propose now. `now_ms` is the boot clock, `stamp` what the leader would stamp.
+    /// Returns the commands to propose now. `now_ms` is the boot clock, and `stamp` the leader's log timestamp.
     pub fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
-        // First, so that what ends after a month does is billed to the next one.
+        // Billing goes first, so that a lease ending after a month boundary is billed to the new month.
         let mut commands = self.billing.step(now_ms, stamp, state);
         commands.extend(self.ends(now_ms, stamp, state));
         self.forget(now_ms, stamp, state);
@@ -201,8 +199,7 @@ impl Scheduler {
         self.drains.hold(commands, waits)
     }
 
-    /// A proposal about this lease was refused, or its fate is unknown. It is made again at once, and later each time it
-    /// fails again.
+    /// Records that a proposal for this lease was rejected or has an unknown outcome. It is retried, with backoff.
     pub fn settled(&mut self, lease: LeaseId) {
         self.ending.remove(&lease);
         if let Some(flight) = self.placing.remove(&lease) {
@@ -213,13 +210,13 @@ impl Scheduler {
         self.planned = None;
     }
 
-    /// Turns on the next rules once every node runs a build that knows them.
+    /// Raises the cluster version once every node supports the next one.
     fn raise(&mut self, now_ms: u64, state: &State) -> Option<Command> {
         let level = state.cluster.level.saturating_add(1);
         let flying = self
             .raised
             .is_some_and(|(proposed, at)| proposed == level && now_ms < at + FLIGHT_MS);
-        // What the nodes know is asked last: it takes a look at each.
+        // Check the nodes' versions last, because that visits every node.
         if level > LEVEL_MAX || flying || level > state.rules_known() {
             return None;
         }
@@ -227,7 +224,7 @@ impl Scheduler {
         Some(Command::RaiseMachineLevel { level })
     }
 
-    /// Leases whose time or money is up, each with the renewal that was seen: a later one makes the command void.
+    /// Ends leases that have run out of time or money. Each command names a renewal, so a later renewal voids it.
     fn ends(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         let due = state.due(stamp);
@@ -282,7 +279,7 @@ impl Scheduler {
 
     fn placements(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         self.learn(state);
-        // What was proposed waits as well until that shows.
+        // Leases with a placement in flight are still in the queue.
         let waiting = failover::standby_first(state, state.queue(stamp, PLANNED_MAX + self.placing.len()));
         let truncated = waiting.len() == PLANNED_MAX + self.placing.len();
         if waiting.is_empty() {
@@ -321,7 +318,7 @@ impl Scheduler {
                         tries += 1;
                         board.kept = self.reserve(now_ms, stamp, state, &board.current.side, &ask);
                     }
-                    // Those that wait before it may need other devices, which nobody's giving way would free.
+                    // Try beyond the first lease, which may need devices that no preemption would free.
                     if asks_left > 0 && request::may_preempt(state, lease) {
                         let first = asks_left == GIVE_WAY_TRIES_MAX;
                         asks_left -= 1;
@@ -375,7 +372,7 @@ impl Scheduler {
         }
     }
 
-    /// Plans one lease: on what it has reserved; else beside all reservations, or between them if it is over in time.
+    /// Plans a lease on its reservation, or else on unreserved capacity, or else in a gap before a reservation.
     fn plan<'a>(&self, board: &mut Board, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
         if let Some(lease) = request::yields_to(state, lease, stamp) {
             return Try::Waits(Reason::GivesWay { lease });
@@ -445,16 +442,16 @@ impl Scheduler {
         let mut picture = Picture::of(state);
         grant_flights(&mut picture, state, &self.placing);
         calendar::only(&mut picture, state, reserved);
-        // No end of others helps it, so no place is kept for it.
+        // Unreserved capacity cannot help it, so it gets no backfill hold.
         find(&picture, None, &ask).map_or_else(|| Try::Waits(why(&picture, &ask)), Try::Placed)
     }
 
-    /// Counts the requests that have come since.
+    /// Adds new leases to the request mix.
     fn learn(&mut self, state: &State) {
         let first = LeaseId { cell: 0, index: 0 };
         let models = self.current.as_ref().map(|current| current.side.packing.models());
         if let Some(models) = models.filter(|models| **models != self.models) {
-            // Other models have these numbers now.
+            // The model numbering has changed, so start over.
             (self.models, self.mix, self.counted) = (models.to_vec(), Mix::new(), None);
         }
         for (id, lease) in state.leases.iter_from(&self.counted.unwrap_or(first)) {
@@ -468,7 +465,7 @@ impl Scheduler {
         }
     }
 
-    /// The place to keep for a lease that cannot be placed now, as what lies beside it.
+    /// Computes the backfill hold for a lease that does not fit now.
     fn reserve(&mut self, now_ms: u64, stamp: Timestamp, state: &State, now: &Side, ask: &Demand<'_>) -> Option<Kept> {
         let known = self
             .reserved
@@ -476,7 +473,7 @@ impl Scheduler {
             .filter(|(at, _)| now_ms < *at + RESERVE_MS);
         let found = match known {
             Some((_, found)) => found.clone(),
-            // Less than it needs is granted to it in any case, so it waits for its quota and not for devices.
+            // It waits for quota, not for devices.
             None if ask.devices_max < ask.request.devices_min => None,
             None => {
                 let found = earliest_for(state, &now.picture, ask, stamp);
@@ -490,9 +487,9 @@ impl Scheduler {
         Some(Kept { place, beside })
     }
 
-    /// Makes leases give way to one that waits: spot, those that lose least; else some that go on elsewhere or on fewer
-    /// devices; else those of a lower priority, where an operator lets them. Only spot does for one that is not the `first`: whatever
-    /// others left would be the first one's to take next, and so on down the queue.
+    /// Frees devices for a waiting lease. Tries preempting spot leases, then migrating or shrinking leases, then
+    /// priority preemption if enabled. Unless it is `first`, only spot is tried: the first lease would take whatever
+    /// others freed.
     fn preempt(
         &mut self,
         now_ms: u64,
@@ -520,7 +517,7 @@ impl Scheduler {
             return Vec::new();
         }
         self.preempted_ms = Some(now_ms);
-        // Those that have not run for long enough may be taken later, though the state stands still.
+        // Leases become preemptible after their minimum runtime, without any change of state.
         self.look_again(now_ms + RESERVE_MS);
         let spot = victims(state, &now.picture, ask, (right, Whom::Spot), stamp);
         let mut give_way = take(state, &spot, ask.lease);
@@ -553,7 +550,7 @@ impl Scheduler {
         self.again_ms = Some(self.again_ms.map_or(at_ms, |before| before.min(at_ms)));
     }
 
-    /// Tells why a lease waits when that has changed, but looks for the reason only now and then.
+    /// Reports why a lease waits, if the reason has changed. Computing reasons is rate-limited.
     fn defer(&mut self, now_ms: u64, state: &State, lease: &Lease, reason: impl FnOnce() -> Reason) -> Option<Command> {
         let next = self.looked.get(&lease.id()).map(|looked| looked + REASON_MS);
         if let Some(next_ms) = next.filter(|next| now_ms < *next) {
@@ -575,7 +572,7 @@ impl Scheduler {
     }
 }
 
-/// Enters what was proposed and has not shown in the state.
+/// Records the in-flight placements in a view.
 fn grant_flights(picture: &mut Picture, state: &State, placing: &BTreeMap<LeaseId, Flight>) {
     let has_gpus = |flight: &Flight| flight.allocations.iter().any(|part| !part.devices.is_empty());
     for (lease, flight) in placing.iter().filter(|(_, flight)| has_gpus(flight)) {

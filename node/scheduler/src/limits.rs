@@ -1,7 +1,7 @@
-//! What a tenant's limits leave for a lease that waits: which models it may get, and how many devices.
+//! Restricts a lease's models and device count to its tenant's remaining limits.
 //!
-//! The scheduler asks before it plans, so that what the rules would refuse is not proposed. The one rule: it leaves out
-//! what `decide` refuses and nothing else, but for a gang of mixed models, which must fit what is left of each.
+//! This excludes exactly what `decide` would reject, except that a mixed-model gang must fit within the limit of each
+//! model.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use holdfast_storage::machine::state::Lease;
 use crate::demand::Ask;
 use crate::reason::Reason;
 
-/// What the tenants with limits have, as plans are made.
+/// Tenants' usage and funds during a scheduling pass.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Limits {
     used: BTreeMap<TenantId, Used>,
@@ -25,7 +25,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Narrows what a lease may get to what its tenant's limits leave.
+    /// Restricts `ask` to the tenant's remaining funds and limits.
     pub(crate) fn narrow(&mut self, state: &State, lease: &Lease, ask: &mut Ask<'_>) -> Result<(), Reason> {
         let requested = &lease.requested;
         let tenant = &requested.tenant;
@@ -51,7 +51,7 @@ impl Limits {
         narrow(state, tenant, &left, terms(), ask)
     }
 
-    /// Counts what a plan grants.
+    /// Adds a placement to its tenant's usage.
     pub(crate) fn granted(&mut self, state: &State, lease: &Lease, allocations: &[Allocation]) {
         if let Some(used) = self.used.get_mut(&lease.requested.tenant) {
             used.take(&state.used(lease));
@@ -60,7 +60,7 @@ impl Limits {
     }
 }
 
-/// Narrows what an order may get to what its tenant's limits leave.
+/// Restricts a request that is not yet a lease to its tenant's remaining limits.
 pub(crate) fn order(
     state: &State,
     tenant: &TenantId,
@@ -110,7 +110,7 @@ fn narrow(
             micros_left: left.micros_per_hour,
         });
     }
-    // More than the fewest only as far as every model that may be granted allows it.
+    // Exceed the minimum only as far as every remaining model allows.
     let mut more = (least..=ask.devices_max).rev();
     let most = more.find(|devices| models.iter().all(|model| may(model, *devices)));
     ask.devices_max = most.unwrap_or(ask.devices_max);

@@ -1,13 +1,11 @@
-//! Packing: where a request goes so that the pool loses least for those that come after it.
+//! Online bin packing: places each request where it wastes the least capacity for future requests.
 //!
-//! The scheduler asks it for leases, `holdfast replay` for recorded requests, `holdfast bench scheduler` for speed: all by
-//! the same code. The one rule: the same nodes and requests in the same order give the same grants on every machine, and
-//! a request that fits somewhere is placed.
+//! The packer is deterministic across platforms, and always places a request that fits somewhere. Device capacity is
+//! measured in milli, thousandths of a device.
 //!
-//! Nodes are kept by their state (kind, CPU left, what is free on each device), so that a thousand equal nodes are looked
-//! at once. Each family of requests of one size keeps states by the least cost; they are brought up to date when one of
-//! them is asked for, from the states that have come to life since. Memory is checked node by node. Of equal
-//! costs, the fuller node wins, then the lower number.
+//! Nodes are grouped by state (kind, free CPU, free share of each device), so a thousand identical nodes are scored
+//! once. Requests of one size form a family, which lazily indexes the states by a lower bound on cost. Memory is
+//! checked per node. Ties go to the fuller node, then to the lower index.
 
 mod band;
 mod family;
@@ -32,59 +30,59 @@ use self::stock::Stock;
 /// A whole device, in thousandths.
 pub const WHOLE: u16 = 1000;
 
-/// Classes of requests that are kept; past it all are made anew when they are asked for.
+/// Maximum cached request classes. The cache is cleared when full.
 const CLASSES_MAX: usize = 4096;
 
-/// A set of models or of zones, by number.
+/// A bit set of model or zone indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Models(pub u128);
 
 impl Models {
-    /// All of them.
+    /// Matches every model or zone.
     pub const ANY: Self = Self(0);
 }
 
 /// Devices of one model in one island.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Group {
-    /// Model, by number.
+    /// Model index.
     pub model: u8,
-    /// How many.
+    /// Device count.
     pub devices: u16,
 }
 
-/// What nodes that can serve the same requests when empty have in common.
+/// A node type: its device layout and zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kind {
     /// Its devices.
     pub groups: Vec<Group>,
-    /// Zone, by number.
+    /// Zone index.
     pub zone: u8,
-    /// Only requests that say so are placed here.
+    /// A last resort, used only by requests that set [`Request::last`].
     pub last: bool,
 }
 
-/// A request for part of one device, for devices of one node, or for no device at all.
+/// A single-node request for a fractional device, whole devices or no device.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Request {
-    /// Devices.
+    /// Device count.
     pub devices: u16,
-    /// Milli of each.
+    /// Share of each device, in thousandths.
     pub milli: u16,
-    /// CPU for all, in thousandths of a core.
+    /// Total CPU, in millicores.
     pub cpu_milli: u32,
-    /// Memory for all, in MiB.
+    /// Total memory, in MiB.
     pub memory_mib: u32,
-    /// Models that will do.
+    /// Acceptable models.
     pub models: Models,
-    /// Zones that will do.
+    /// Acceptable zones.
     pub zones: Models,
-    /// Nodes that are to be taken last will do.
+    /// Whether last-resort nodes are acceptable.
     pub last: bool,
 }
 
 impl Request {
-    /// A request that any model in any zone serves.
+    /// Creates a request that accepts any model and zone.
     #[must_use]
     pub fn of(devices: u16, milli: u16, cpu_milli: u32, memory_mib: u32) -> Self {
         Self {
@@ -98,44 +96,44 @@ impl Request {
         }
     }
 
-    /// Milli of all its devices.
+    /// Returns the total device share, in thousandths.
     #[must_use]
     pub fn total_milli(&self) -> u64 {
         u64::from(self.devices) * u64::from(self.milli)
     }
 }
 
-/// What a request was given.
+/// The resources allocated to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// Node.
+    /// Node index.
     pub node: u32,
-    /// Its devices, by place.
+    /// Device indexes within the node.
     pub devices: Vec<u16>,
-    /// Milli of each.
+    /// Share of each device, in thousandths.
     pub milli: u16,
-    /// CPU, in thousandths of a core.
+    /// CPU, in millicores.
     pub cpu_milli: u32,
     /// Memory, in MiB.
     pub memory_mib: u32,
 }
 
-/// Requests that are equal.
+/// Cached data for identical requests.
 #[derive(Debug, Clone)]
 struct Class {
     family: usize,
-    /// By kind: groups that can serve it.
+    /// For each node kind, a bit mask of the device groups that can serve the request.
     able: Vec<Option<u64>>,
 }
 
-/// The packer: a pool, what it has learned, and what follows for each class.
+/// Places requests on a pool of nodes, with costs derived from the request mix.
 #[derive(Debug, Clone)]
 pub struct Packer {
     pool: Pool,
     knobs: Knobs,
     mix: Mix,
     learns: bool,
-    /// Requests after which prices are made anew.
+    /// The request count at which prices are next recomputed.
     reprice_at: u64,
     seen: u64,
     prices: Prices,
@@ -147,13 +145,13 @@ pub struct Packer {
 }
 
 impl Packer {
-    /// A packer of no nodes that learns the mix as it comes.
+    /// Creates an empty packer that learns the request mix online.
     #[must_use]
     pub fn new() -> Self {
         Self::with(KNOBS, None)
     }
 
-    /// A packer with constants of its own, that knows the mix or learns it.
+    /// Creates an empty packer with the given parameters. Without a `mix`, it learns one online.
     #[must_use]
     pub fn with(knobs: Knobs, mix: Option<Mix>) -> Self {
         let (learns, mix) = (mix.is_none(), mix.unwrap_or_default());
@@ -173,26 +171,26 @@ impl Packer {
         }
     }
 
-    /// Adds a node, and returns its number: they count up from 0.
+    /// Adds a node and returns its index, counting from 0.
     pub fn add(&mut self, kind: Kind, cpu_milli: u32, memory_mib: u32) -> u32 {
         let free = vec![WHOLE; kind.devices()];
         self.reprice_at = 0;
         self.pool.add(kind, cpu_milli, memory_mib, free)
     }
 
-    /// Says what is free on a node: each device's milli, group after group.
+    /// Sets a node's free resources. `free` has each device's free milli, in group order.
     pub fn set(&mut self, node: u32, cpu_milli: u32, memory_mib: u32, free: Vec<u16>) {
         self.pool.set(node, cpu_milli, memory_mib, free);
     }
 
-    /// Places a request and takes what it is given; `None` when it fits nowhere.
+    /// Places a request and allocates its resources. Returns `None` if it fits nowhere.
     pub fn place(&mut self, request: &Request) -> Option<Grant> {
         self.learn(request);
         let node = self.find(request, &|_| true)?;
         Some(self.take(node, request))
     }
 
-    /// Takes in that a request has come.
+    /// Records a request's arrival, and recomputes prices when due.
     pub fn learn(&mut self, request: &Request) {
         self.seen += 1;
         if self.learns {
@@ -203,7 +201,7 @@ impl Packer {
         }
     }
 
-    /// Goes on with a mix that somebody else has learned.
+    /// Replaces the request mix.
     pub fn know(&mut self, mix: &Mix) {
         if self.mix != *mix {
             self.mix = mix.clone();
@@ -211,30 +209,30 @@ impl Packer {
         }
     }
 
-    /// Gives back what a grant has taken.
+    /// Frees a grant's resources.
     pub fn give_back(&mut self, grant: &Grant) {
         self.pool.change(grant, true);
     }
 
-    /// The states that nodes are in now.
+    /// Returns the number of distinct node states.
     #[must_use]
     pub fn states(&self) -> usize {
         self.pool.len()
     }
 
-    /// Makes prices of the mix as it is now.
+    /// Recomputes prices from the current mix.
     pub fn reprice(&mut self) {
         let more = self.mix.requests() * self.knobs.relearn_permille / 1000;
         self.reprice_at = self.seen + more.max(self.knobs.learned_min);
         let prices = Prices::of(&self.mix, &self.pool.stock, &self.knobs);
         if prices.moved(&self.prices, self.knobs.moved_min_milli) {
             self.prices = prices;
-            // 0 is the epoch of what was never priced.
+            // Epoch 0 means never priced.
             self.epoch = self.epoch.wrapping_add(1).max(1);
         }
     }
 
-    /// Finds the node on which a request costs least, among those that it may take.
+    /// Returns the cheapest node for a request among those that pass the filter.
     pub fn find(&mut self, request: &Request, may: &dyn Fn(u32) -> bool) -> Option<u32> {
         let number = self.number(request);
         let class = &self.classes[number];
@@ -248,16 +246,16 @@ impl Packer {
         family.find(&mut self.pool, (request, &class.able), look, may)
     }
 
-    /// Takes what a request asks for from a node on which it fits.
+    /// Allocates a request's resources on a node.
     ///
     /// # Panics
-    /// When it does not fit.
+    /// If the request does not fit.
     pub fn take(&mut self, node: u32, request: &Request) -> Grant {
         let quote = self.quote(node, request).expect("the request fits");
         self.pool.take(node, request, quote, &self.prices)
     }
 
-    /// The devices of a node that a request would be given, by place; `None` when it does not fit.
+    /// Returns the indexes of the devices that a request would get on a node, or `None` if it does not fit.
     pub fn pick(&mut self, node: u32, request: &Request) -> Option<Vec<u16>> {
         let quote = self.quote(node, request)?;
         Some(self.pool.pick(node, request, quote, &self.prices))
@@ -271,7 +269,7 @@ impl Packer {
             .quote(name, (request, able), (&self.prices, self.epoch), i64::MAX)
     }
 
-    /// The class of a request, which knows all kinds of nodes that there are now.
+    /// Returns the index of a request's class, after extending the class to any new node kinds.
     fn number(&mut self, request: &Request) -> usize {
         let number = match self.numbers.get(request) {
             Some(number) => *number,

@@ -1,7 +1,7 @@
-//! A picture as the packer takes it: nodes, models and zones by number, and what is free on each node.
+//! Adapts a cluster view to the packer, which identifies nodes, models and zones by index.
 //!
-//! The planner asks it on which one node a request for whole devices costs the pool least. The one rule: it only
-//! proposes; what it cannot tell apart (more models, zones or islands than it has numbers for) it leaves to the planner.
+//! The packer only suggests a node. Models, zones and islands beyond its index limits are left to the planner's general
+//! search.
 
 use std::collections::BTreeSet;
 
@@ -16,25 +16,25 @@ use crate::pack::knobs::LEASES;
 use crate::pack::mix::Mix;
 use crate::pack::{Group, Kind, Models, Packer, Request, WHOLE};
 
-/// Bits of a set of models or zones.
+/// Capacity of a bit set of models or zones.
 const NUMBERS_MAX: usize = 128;
-/// Groups of devices of one node that the packer tells apart.
+/// Maximum device groups per node in the packer.
 const GROUPS_MAX: usize = 64;
 
-/// The packer over a picture.
+/// A packer that mirrors a cluster view.
 #[derive(Debug, Clone)]
 pub struct Packing {
     packer: Packer,
-    /// Nodes in the packer's order, which is that of their ids.
+    /// Nodes by packer index, sorted by id.
     nodes: Vec<NodeId>,
     models: Vec<ModelName>,
     zones: Vec<ZoneId>,
-    /// Every model, zone and group of devices has a number.
+    /// Whether every model, zone and device group has an index.
     numbers_all: bool,
 }
 
 impl Packing {
-    /// A packer over the nodes of a picture, which knows the mix of requests that have come.
+    /// Builds a packer for a view and a request mix.
     #[must_use]
     pub fn of(picture: &Picture, mix: &Mix) -> Self {
         let zones: BTreeSet<&ZoneId> = picture.each().map(|(_, node)| &node.zone).collect();
@@ -54,7 +54,7 @@ impl Packing {
         packing
     }
 
-    /// Takes in what a plan has granted.
+    /// Refreshes the nodes of a placement that the view already includes.
     pub fn granted(&mut self, picture: &Picture, allocations: &[Allocation]) {
         for allocation in allocations {
             if let Some(node) = picture.nodes.get(&allocation.node) {
@@ -63,25 +63,25 @@ impl Packing {
         }
     }
 
-    /// Takes in what is free on a node now. It must have the devices that it had.
+    /// Updates a node's free resources. Its set of devices must be unchanged.
     pub fn refresh(&mut self, id: NodeId, node: &NodePicture) {
         if let Ok(number) = self.nodes.binary_search(&id) {
             self.set(u32::try_from(number).unwrap_or(u32::MAX), node);
         }
     }
 
-    /// All models, in the order of their numbers.
+    /// Returns all models in index order.
     #[must_use]
     pub fn models(&self) -> &[ModelName] {
         &self.models
     }
 
-    /// Plans by the mix of requests as it is now.
+    /// Replaces the request mix.
     pub fn learn(&mut self, mix: &Mix) {
         self.packer.know(mix);
     }
 
-    /// The one node on which so many devices of any of the models cost least, among those that may be taken.
+    /// Returns the cheapest node that passes the filter and fits `devices` devices of `models`.
     pub fn node_for(
         &mut self,
         ask: &Ask<'_>,
@@ -95,7 +95,7 @@ impl Packing {
         Some(self.nodes[found as usize])
     }
 
-    /// Whether one device of any of the models would fit anywhere, as far as can be told.
+    /// Whether one device of `models` may fit anywhere. Always true if the cluster is not fully indexed.
     pub fn has_room(&mut self, ask: &Ask<'_>, models: &[ModelName]) -> bool {
         if !self.numbers_all {
             return true;
@@ -104,7 +104,7 @@ impl Packing {
         request.is_some_and(|request| self.packer.find(&request, &|_| true).is_some())
     }
 
-    /// The device of a node of which a part costs least; none when whole devices are asked for.
+    /// Returns a node's cheapest device for a fractional request, or `None` for a request for whole devices.
     pub fn part_of(
         &mut self,
         picture: &Picture,
@@ -147,14 +147,13 @@ impl Packing {
         };
         Kind {
             groups: groups.chunk_by(|a, b| a.0 == b.0).map(group).collect(),
-            // A zone without a number is in no set of zones, so nothing that names zones is placed there by the packer.
+            // A zone without an index is in no bit set, so the packer never uses it for requests that name zones.
             zone: zone.and_then(|zone| u8::try_from(zone).ok()).unwrap_or(u8::MAX),
             last: false,
         }
     }
 
-    /// Devices of a node as the packer numbers them: by model and island. One that cannot be told apart from others is not
-    /// among them.
+    /// Returns a node's devices in packer order, by model and island. Omits those beyond the index limits.
     fn in_order<'a>(&self, node: &'a NodePicture) -> Vec<((u8, u16), &'a DevicePicture)> {
         let told = |device: &'a DevicePicture| Some(((number(&self.models, &device.model)?, device.island), device));
         let mut devices: Vec<_> = node.devices.iter().filter_map(told).collect();
@@ -170,7 +169,7 @@ impl Packing {
 
     fn set(&mut self, number_of_node: u32, node: &NodePicture) {
         let open = node.takes == Takes::Work;
-        // No lease ever has this id, so nothing that is held counts as its own.
+        // No lease has this id, so every allocation counts as taken.
         let nobody = LeaseId {
             cell: u32::MAX,
             index: u64::MAX,
@@ -191,7 +190,7 @@ fn number<T: Ord>(all: &[T], one: &T) -> Option<u8> {
     u8::try_from(at).ok()
 }
 
-/// The set of those that are there; none when none is.
+/// Returns the bit set of the indexes of `some` in `all`, or `None` if it would be empty.
 fn bits<T: Ord>(all: &[T], some: &[T]) -> Option<Models> {
     let set = some
         .iter()
@@ -200,8 +199,7 @@ fn bits<T: Ord>(all: &[T], some: &[T]) -> Option<Models> {
     (set != 0).then_some(Models(set))
 }
 
-/// A request of a lease as the mix counts it: what it may be granted on one node. `models` are all that there are, in the
-/// order in which the packer numbers them.
+/// Converts a lease's request, at its minimum size, for the request mix. `models` lists all models in index order.
 #[must_use]
 pub fn counted(models: &[ModelName], request: &ResourceRequest, milli: u16) -> Request {
     let devices = request.devices_min;
@@ -252,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_that_other_leases_will_need_beside_devices_is_not_stranded() {
+    fn cpu_heavy_request_does_not_strand_devices() {
         let picture = Picture::over([(NodeId(1), node(32_000, 4)), (NodeId(2), node(256_000, 4))]);
         let request = |devices: u32, cpu_milli_per_device| ResourceRequest {
             devices_min: devices,
@@ -269,7 +267,7 @@ mod tests {
         (0..20).for_each(|_| mix.learn(&counted(&picture.models(), &request(1, 8_000), WHOLE), 1_000));
         let mut packing = Packing::of(&picture, &mix);
         let model = ["a100".parse().unwrap()];
-        // One device with much CPU would leave three on node 1 without; node 2 has CPU to spare.
+        // A CPU-heavy request would strand devices on node 1, while node 2 has CPU to spare.
         let node_for = |packing: &mut Packing, request: &ResourceRequest, milli, model: &[ModelName]| {
             let ask = Ask {
                 lease: LeaseId::from_index(7),

@@ -1,11 +1,15 @@
-//! The planner: from a picture and one request to a whole placement, or to the reason why not.
+//! The planner: finds a complete placement for one request in a cluster view, or the reason why none exists.
 //!
-//! Pure: the same picture and request give the same plan on every replica and in every test. The scheduler calls it;
-//! `decide` checks every rule again at the entry. The one rule: a gang is planned whole, or not at all.
+//! It is pure and deterministic, and `decide` validates its result again. Preferences, strongest first:
 //!
-//! In this order: nodes that the lease does not avoid; what the tenant prefers, zones and models; models in the order of the request, or by price; nodes that do not
-//! vote; the one node where the pool loses least, else as few nodes as will do, in one zone. What is to be spread over zones is over as many
-//! as can be, before all of that but nodes that failed. The `locality` module then moves ranks to their data.
+//! 1. Nodes that the lease does not avoid.
+//! 2. For a spread gang, as many zones as possible.
+//! 3. The tenant's preferred zones and models.
+//! 4. Models in the request's order, or by price.
+//! 5. Nodes that are not voters.
+//! 6. The packer's cheapest single node, or else the fewest nodes, in one zone.
+//!
+//! The `locality` module then moves ranks to their data.
 
 pub(crate) mod locality;
 pub(crate) mod spread;
@@ -33,16 +37,16 @@ use crate::reason::{Reason, why};
 /// Plans one lease.
 ///
 /// # Errors
-/// The reason for which it must wait, for a person.
+/// Returns the reason why the lease must wait.
 pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason> {
     let ask = &Demand::from(ask.clone());
     let mut packing = Packing::of(picture, &Mix::new());
     find(picture, Some(&mut packing), ask).ok_or_else(|| why(picture, ask))
 }
 
-/// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
+/// Finds a complete placement: on the cheapest single node if one fits, or else across several.
 pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
-    // A picture has no place for a lease without GPUs, so forecasts skip it and nothing is kept for it.
+    // The view does not track leases without GPUs, so they get neither a forecast nor a backfill hold.
     if ask.request.is_cpu_only() {
         return None;
     }
@@ -73,7 +77,7 @@ pub(crate) fn find_safest(
     {
         node.devices.retain(|device| !ask.avoids(device.id));
     }
-    // Most warnings are followed by no failure, so a lease never waits because of one.
+    // Most warnings never lead to a failure, so use a GPU at risk rather than wait.
     find_any(&picture.with(safe), None, ask).or(Some(plan))
 }
 
@@ -94,12 +98,12 @@ fn find_any(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) 
     }
     match ask.only {
         None if ask.unfit.is_empty() => search(picture, packing, ask),
-        // The packer knows models only.
+        // The packer does not support device constraints or excluded nodes.
         _ => search(&narrowed(picture, ask), None, ask),
     }
 }
 
-/// Devices of nodes, by rank.
+/// Each rank's node and device count.
 type Shares = Vec<(NodeId, u32)>;
 
 fn want(ask: &Demand<'_>) -> Want {
@@ -118,8 +122,8 @@ fn search(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) ->
 
 fn best_fit(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
     let want = want(ask);
-    // What its earlier epoch holds is free for this lease alone, which the packer does not know.
     let together = want.single_node || want.spread == Spread::Pack || want.most == 1;
+    // The packer does not know that a lease may reuse the resources of its earlier epoch.
     if picture.holds(ask.lease) {
         packing = None;
     }
@@ -134,12 +138,12 @@ fn best_fit(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'
     };
     let mut choices = choices(picture, ask);
     if let Some(packing) = packing.as_deref_mut() {
-        // The cheapest models are often all taken: that costs no look at the nodes.
+        // The cheapest models are often fully allocated. Skip them without scanning the nodes.
         choices.retain(|(models, _)| packing.has_room(ask, models));
     }
     let mut packing = packing.filter(|_| packs);
     if let Some((packing, (models, zones))) = packing.as_deref_mut().zip(choices.first()) {
-        // Most leases go to one of the best nodes, and nothing else is looked at for them.
+        // Fast path: most leases fit on one node of the first tier.
         let may = |id: NodeId| {
             picture
                 .nodes
@@ -175,7 +179,7 @@ fn best_fit(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'
                 if largest.as_ref().is_none_or(|(most, _)| worth > *most) {
                     largest = Some((worth, shares));
                 }
-                // An elastic lease looks on, for more; one that is to be spread, for more zones.
+                // Otherwise the next tier may give an elastic lease more devices, or a spread gang more zones.
                 if worth == (want.most, reach) {
                     break;
                 }
@@ -193,7 +197,7 @@ fn best_fit(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'
     widest.map(|(_, allocations)| allocations)
 }
 
-/// Over how many zones a gang that is to be spread can be at most; 0 for all others, which want none.
+/// Returns the maximum number of zones that a spread gang could span, or 0 if it is not spread.
 fn reach(tiers: &[Tier<'_>], ask: &Demand<'_>, want: Want) -> usize {
     if want.spread == Spread::Pack || want.single_node {
         return 0;
@@ -204,7 +208,7 @@ fn reach(tiers: &[Tier<'_>], ask: &Demand<'_>, want: Want) -> usize {
     zones.len().min(ask.fields.nodes.unwrap_or(want.most) as usize)
 }
 
-/// Over how many zones these shares are, where that matters.
+/// Returns the number of zones that `shares` span, or 0 if the gang is not spread.
 fn spread_over(picture: &Picture, want: Want, shares: &[(NodeId, u32)]) -> usize {
     if want.spread == Spread::Pack || want.single_node {
         return 0;
@@ -213,7 +217,7 @@ fn spread_over(picture: &Picture, want: Want, shares: &[(NodeId, u32)]) -> usize
     zones.len()
 }
 
-/// The one node where it costs the pool least, if one holds it.
+/// Places the lease on the packer's cheapest node, if any single node fits.
 fn packed(
     picture: &Picture,
     packing: &mut Packing,
@@ -231,7 +235,7 @@ fn packed(
     Some(allocations)
 }
 
-/// The same with the models that are preferred before the others.
+/// Returns the demand with its models sorted by preference.
 fn best_first<'a>(ask: &Demand<'a>, prefer: &Prefer) -> Demand<'a> {
     let mut ask = ask.clone();
     if !prefer.models.is_empty() {
@@ -241,8 +245,8 @@ fn best_first<'a>(ask: &Demand<'a>, prefer: &Prefer) -> Demand<'a> {
     ask
 }
 
-/// Models and the least weight of zones to try, in the order of what is preferred: weights of model and zone add up, and
-/// of a set of models the least preferred one counts.
+/// Returns the pairs of model set and minimum zone weight to try, highest total weight first. A set has the weight of
+/// its least preferred model.
 fn choices<'a>(picture: &Picture, ask: &'a Demand<'_>) -> Vec<(&'a [ModelName], u16)> {
     let Some(prefer) = ask.prefer else {
         return model_sets(ask).map(|models| (models, 0)).collect();
@@ -270,7 +274,7 @@ fn in_zones<'t, 'a>(tier: &'t Tier<'a>, ask: &Demand<'_>, least: u16) -> Cow<'t,
 
 type Tier<'a> = Vec<(&'a NodeId, &'a NodePicture)>;
 
-/// Whether a node is of the first tier, in a zone of at least this weight.
+/// Whether a node is in the first tier, and in a zone of at least this weight.
 fn is_best(id: NodeId, node: &NodePicture, ask: &Demand<'_>, least: u16) -> bool {
     let weight = ask.prefer.map_or(0, |prefer| prefer.of_zone(&node.zone));
     is_open(node, ask) && !node.votes && !ask.failed_on.contains(&id) && weight >= least
@@ -280,7 +284,7 @@ pub(crate) fn is_open(node: &NodePicture, ask: &Demand<'_>) -> bool {
     node.takes == Takes::Work && is_accepted(node, ask)
 }
 
-/// Nodes to try in order: the best ones alone, then also those that failed or vote.
+/// Returns growing sets of nodes to try: non-voters, then also voters, then also nodes that failed to launch the lease.
 fn tiers<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Vec<Tier<'a>> {
     let all: Tier<'a> = picture.each().filter(|(_, node)| is_open(node, ask)).collect();
     let willing: Tier<'a> = all
@@ -317,15 +321,15 @@ pub(crate) fn allocations(
     (0..).zip(shares).map(allocation).collect()
 }
 
-/// The device of a node that has least left of those that have the part.
+/// Best fit for a fractional request: the node's fullest device that still has room.
 fn fullest(node: &NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Vec<DeviceId> {
     let fits = node.free_for(ask.lease, ask.milli, models);
     let fullest = fits.min_by_key(|device| (device.left(ask.lease), device.id));
     fullest.map(|device| device.id).into_iter().collect()
 }
 
-/// Picks devices of one node: of one model and within one island when one holds all, the smallest such; else from the
-/// preferred model and the largest islands on.
+/// Picks devices on one node. Uses the smallest sufficient island of the most preferred model that has one. Otherwise
+/// takes islands by model preference, largest first.
 fn pick<'a>(free: impl Iterator<Item = &'a DevicePicture>, models: &[ModelName], wanted: u32) -> Vec<DeviceId> {
     let wanted = wanted as usize;
     let mut groups: BTreeMap<(usize, u16), Vec<DeviceId>> = BTreeMap::new();
@@ -350,7 +354,7 @@ fn pick<'a>(free: impl Iterator<Item = &'a DevicePicture>, models: &[ModelName],
                 .collect()
         }
     };
-    assert_eq!(picked.len(), wanted, "an offer counts only devices that are there");
+    assert_eq!(picked.len(), wanted, "offered devices must be free");
     picked.sort_unstable();
     picked
 }

@@ -1,9 +1,8 @@
-//! Racks that cannot power all of their cards at once.
+//! Rack power limits.
 //!
-//! Operators say it by labels: all nodes of a rack have the same `rack=r7`, and `rack-watts=40000` is what it may draw. In
-//! pictures, free cards beyond that are dark: nobody is granted them. The one rule: the cards that can be granted, with those
-//! that somebody has or has reserved, never draw more than their rack may, by the power limits that their drivers enforce,
-//! or else those of their models in the catalog. A GPU with neither counts nothing.
+//! Operators label a rack's nodes with, for example, `rack=r7` and `rack-watts=40000`. Free GPUs are withheld so that
+//! allocated, reserved and allocatable GPUs together stay within the limit. A GPU counts with its driver's power limit,
+//! or else its model's limit in the catalog, or else as zero.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +16,10 @@ use crate::cluster_view::{Hold, Picture, Takes};
 use crate::reason::most_fitting;
 use crate::request;
 
-/// Checks a node's label: one that bounds a rack has to say by how much.
+/// Validates a node label.
 ///
 /// # Errors
-/// What it has to be.
+/// If the key is `rack-watts` and the value is not a whole number.
 pub fn check(key: &Name, value: &Name) -> Result<(), String> {
     match key.as_str() == WATTS && value.as_str().parse::<u64>().is_err() {
         true => Err(format!("{key} must be a number of watts, such as 40000; got {value}")),
@@ -28,7 +27,7 @@ pub fn check(key: &Name, value: &Name) -> Result<(), String> {
     }
 }
 
-/// The most devices that an order could get if nobody had any, when some rack cannot power all of its cards; `None` when each can.
+/// Returns the most devices that a request could get in an idle cluster, or `None` if no rack has a power limit.
 #[must_use]
 pub fn most_ever(state: &State, request: &ResourceRequest, conditions: &[Condition]) -> Option<u32> {
     if !bounds(state) {

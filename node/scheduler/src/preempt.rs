@@ -1,9 +1,8 @@
-//! Preemption: which leases give way to the first one in the queue that cannot be placed otherwise.
+//! Chooses the victims to preempt for a lease that does not fit.
 //!
-//! The scheduler asks here when the place that it keeps for that lease is not about to be free by itself. Spot gives way first;
-//! leases of a lower priority do where an operator lets them, and only when spot does not suffice. The cost of a
-//! lease is the work that it would lose: the time since it was granted its devices, or a minute when it has a saved
-//! state to go on from, times its devices. The one rule: those that give way cost least together and every one of them is needed.
+//! Spot leases go first. Lower-priority leases follow only if the operator has enabled that and spot does not suffice.
+//! A victim's cost is its lost progress: its device count times the time since its placement, or times one minute if it
+//! has a checkpoint. The cheapest set found wins, and every victim in it is necessary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,27 +19,27 @@ use crate::cluster_view::{NodePicture, Picture};
 use crate::demand::Demand;
 use crate::plan::find;
 
-/// Leases that are looked at for one lease at most, those that cost least first.
+/// Maximum candidates per waiting lease, cheapest first.
 const CANDIDATES_MAX: usize = 256;
 
-/// A lease that may give way.
+/// A lease that may be preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Candidate {
-    /// Work that it would lose, in device milliseconds.
+    /// The progress that it would lose, in device milliseconds.
     pub(crate) cost: u64,
     pub(crate) lease: LeaseId,
 }
 
-/// Who may have to give way.
+/// Which leases may be preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Whom {
     /// Spot leases.
     Spot,
-    /// These, and leases up to this priority.
+    /// Spot leases, and leases up to this priority.
     UpTo(u8),
 }
 
-/// The leases that give way to `ask`, which waits with this right; none when that would not help.
+/// Returns the leases to preempt for `ask`; empty if preemption would not make it fit.
 pub(crate) fn victims(
     state: &State,
     picture: &Picture,
@@ -53,8 +52,8 @@ pub(crate) fn victims(
     best.unwrap_or_default()
 }
 
-/// The leases of lower priorities that give way to `ask`: of the lowest that suffice. Whoever gives way takes devices from those
-/// below it in turn, so that taking them from the next lower priority would stop one lease after the other.
+/// Returns victims from the lowest priorities that suffice. Higher ones would preempt others in turn, causing a
+/// cascade.
 pub(crate) fn outranked(
     state: &State,
     picture: &Picture,
@@ -65,7 +64,7 @@ pub(crate) fn outranked(
     let yields = |lease: &&Arc<Lease>| lease.stays() && state.yields_after(lease, right).is_some();
     let priorities = state.live_leases().filter(yields).map(|lease| lease.right().priority);
     let priorities: Vec<u8> = priorities.collect::<BTreeSet<u8>>().into_iter().collect();
-    // The more may give way the more room there is, so the lowest that suffices is found by halves.
+    // Freed capacity grows with the priority threshold, so binary search finds the lowest that suffices.
     let (mut low, mut high, mut found) = (0, priorities.len(), Vec::new());
     while low < high {
         let middle = low.midpoint(high);
@@ -77,7 +76,7 @@ pub(crate) fn outranked(
     found
 }
 
-/// Takes the devices of leases for one that waits.
+/// Returns the commands that preempt `victims` for the lease `by`.
 pub(crate) fn take(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Command> {
     let taken = victims.iter().filter_map(|victim| {
         let lease = state.leases.get(&victim.lease)?;
@@ -97,13 +96,13 @@ pub(crate) fn take(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Com
     taken.collect()
 }
 
-/// What a set of leases loses together.
+/// Returns the total cost of a set of victims.
 pub(crate) fn cost(set: &[Candidate]) -> u64 {
     let costs = set.iter().map(|candidate| candidate.cost);
     costs.fold(0, u64::saturating_add)
 }
 
-/// Sets of candidates without which `ask` has a place; each of a set is needed.
+/// Returns minimal sets of candidates whose removal lets `ask` fit.
 pub(crate) fn choices(
     state: &State,
     picture: &Picture,
@@ -113,7 +112,7 @@ pub(crate) fn choices(
     if candidates.is_empty() {
         return Vec::new();
     }
-    // Nodes that are full of others make no difference, and each try takes a copy of the picture.
+    // Each trial clones the view, so drop the full nodes that have no candidate.
     let leases = candidates
         .iter()
         .filter_map(|candidate| state.leases.get(&candidate.lease));
@@ -129,7 +128,7 @@ pub(crate) fn choices(
     everywhere.into_iter().chain(on_one).collect()
 }
 
-/// Leases that may give way now, cheapest first.
+/// Returns the leases that may be preempted now, cheapest first.
 fn candidates(state: &State, right: Right, whom: Whom, now: Timestamp) -> Vec<Candidate> {
     let asked = |lease: &Lease| {
         let has = lease.right();
@@ -158,7 +157,7 @@ fn candidate(state: &State, lease: &Lease, right: Right, now: Timestamp) -> Opti
     })
 }
 
-/// Of the cheapest that suffice those that are needed.
+/// Finds the shortest sufficient prefix of `candidates`, then drops those that are not needed.
 fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Option<Vec<Candidate>> {
     let fits = |ended: &[Candidate]| {
         let mut without = picture.clone();
@@ -177,7 +176,7 @@ fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Opti
         }
     }
     let mut chosen = candidates[..enough].to_vec();
-    // The dearest are let go first.
+    // Try to spare the most expensive first.
     for at in (0..chosen.len()).rev() {
         let spared = chosen.remove(at);
         if !fits(&chosen) {
@@ -187,7 +186,7 @@ fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Opti
     Some(chosen)
 }
 
-/// The same for each node alone: the cheapest of all are often scattered over many.
+/// Finds a minimal set on each node, because the cheapest candidates overall are often scattered over many.
 fn on_single_nodes(
     state: &State,
     picture: &Picture,
@@ -207,5 +206,5 @@ fn on_single_nodes(
     chosen.collect()
 }
 
-/// What going on from a saved state loses, 1 min.
+/// The progress assumed lost when a lease resumes from a checkpoint.
 pub(crate) const RESUMED_MS: u64 = 60_000;

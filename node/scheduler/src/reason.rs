@@ -1,7 +1,7 @@
-//! Why a lease waits, in words that a person can act on.
+//! Diagnoses why a lease cannot be placed.
 //!
-//! The planner asks here when nothing fits. The one rule: the first obstacle in the order of what the reader can do about
-//! it: a request that can never fit, then a shape that does not fit what is free, then devices that are not there now.
+//! Only the first obstacle is reported, in this order: the request can never fit, too few devices are free, or the free
+//! devices have the wrong shape.
 
 use std::fmt;
 
@@ -21,105 +21,105 @@ use crate::fit::{count, is_accepted, model_sets, narrowed, offer, within};
 pub enum Reason {
     /// No node has any of the models.
     NoModel {
-        /// Models asked, best first.
+        /// Requested models, best first.
         asked: Vec<ModelName>,
-        /// Models that exist, ordered.
+        /// The cluster's models, sorted.
         present: Vec<ModelName>,
     },
-    /// Even an empty cluster in which all nodes are heard could not hold it.
+    /// It would not fit even if every node were idle and schedulable.
     NeverFits {
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
-        /// Most that could ever fit in this shape.
+        /// The most that could ever fit under the same constraints.
         most: u32,
     },
     /// Enough devices are free, but not on one node.
     Fragmented {
-        /// Devices asked on one node.
+        /// Devices requested on one node.
         asked: u32,
         /// Devices free.
         free: u32,
-        /// On so many nodes.
+        /// Nodes with a free device.
         nodes: u32,
-        /// Most on one node.
+        /// The most that fit on one node.
         most: u32,
     },
     /// Enough devices are free, but not of one model.
     Mixed {
-        /// Devices asked of one model.
+        /// Devices requested of one model.
         asked: u32,
         /// Devices free.
         free: u32,
-        /// Most of one model.
+        /// The most that fit of one model.
         most: u32,
     },
-    /// Enough devices are free, but CPU or memory beside them is granted.
+    /// Enough devices are free, but their nodes lack CPU or memory.
     MachineFull {
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
         /// Devices free.
         free: u32,
-        /// For so many of them CPU and memory suffice.
+        /// Free devices that have enough CPU and memory.
         carried: u32,
     },
     /// Too few devices are free now.
     Busy {
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
         /// Devices free.
         free: u32,
-        /// Devices that fit the request.
+        /// Devices that match the request.
         total: u32,
-        /// Of them out of order.
+        /// Matching devices that are out of service.
         out: u32,
-        /// Of them without power: their racks may draw no more.
+        /// Matching devices withheld by a rack power limit.
         dark: u32,
-        /// Of them reserved for a time that it would last into.
+        /// Matching devices reserved during the requested duration.
         reserved: u32,
-        /// Of them on nodes that take no work.
+        /// Matching devices on unschedulable nodes.
         away: u32,
-        /// Why those nodes take none: nodes not heard, cordoned, and not yet told.
+        /// How many of those nodes are unreachable, cordoned and starting.
         nodes: [u32; 3],
     },
-    /// It would fit now, but would last into the time at which a lease before it needs the place.
+    /// It fits now, but runs too long to backfill devices held for a lease ahead of it.
     Kept {
-        /// The lease for which the place is kept.
+        /// The lease for which the devices are held.
         lease: LeaseId,
     },
-    /// It claims a reservation whose time has not come.
+    /// It claims a reservation that has not started.
     Reserved {
         /// The reservation.
         reservation: ReservationId,
-        /// When it begins.
+        /// Its start time.
         from: Timestamp,
     },
-    /// It made room for another lease, which has its place first.
+    /// It was preempted by a lease that must be placed first.
     GivesWay {
-        /// That lease.
+        /// The preempting lease.
         lease: LeaseId,
     },
-    /// Leases were sent away for it and have not stopped yet.
+    /// The leases that it preempted have not stopped yet.
     Awaits {
-        /// Those leases.
+        /// The preempted leases.
         leases: Vec<LeaseId>,
     },
     /// Its tenant's limits leave too little of every model that it accepts.
     Limited {
         /// The tenant.
         tenant: TenantId,
-        /// Devices asked.
+        /// Devices requested.
         asked: u32,
-        /// What is left of the models that are limited.
+        /// Remaining devices of each limited model.
         models: Vec<(ModelName, u32)>,
-        /// What is left of its money, micro-units for one hour.
+        /// Remaining spending limit, in micro-units per hour.
         micros_left: Option<u64>,
     },
-    /// Its saved state is on nodes that cannot be heard.
+    /// Its checkpoint is only on unreachable nodes.
     StateAway {
-        /// Nodes that hold it, by their labels.
+        /// Labels of the nodes with a replica.
         holders: Vec<String>,
     },
-    /// Members of its present placement have not proven their end.
+    /// Ranks of its current placement are not yet confirmed stopped.
     StillRuns {
         /// Labels of their nodes.
         nodes: Vec<String>,
@@ -265,7 +265,7 @@ fn awaits(leases: &[LeaseId]) -> String {
     format!("preempting {}; it starts when the GPUs are free", leases.join(" and "))
 }
 
-/// Which devices are not to be had though no lease has them.
+/// Describes the devices that are unavailable for reasons other than a lease.
 fn missing(out: u32, dark: u32, reserved: u32, away: u32, nodes: &[u32; 3]) -> String {
     let unschedulable = format!("on unschedulable nodes ({})", kinds(nodes));
     let all = [
@@ -278,7 +278,7 @@ fn missing(out: u32, dark: u32, reserved: u32, away: u32, nodes: &[u32; 3]) -> S
     there.map(|(count, what)| format!("; {count} {what}")).collect()
 }
 
-/// How many nodes take no work for which reason.
+/// Describes the counts of unschedulable nodes.
 fn kinds(nodes: &[u32; 3]) -> String {
     let named = nodes.iter().zip(["unreachable", "cordoned", "starting"]);
     let named = named.filter(|(count, _)| **count > 0);
@@ -313,7 +313,7 @@ fn list(models: &[ModelName]) -> String {
     }
 }
 
-/// Finds the reason for which nothing fits.
+/// Diagnoses a request that does not fit.
 pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
     let matches = |node: &SharedNode| node.devices.iter().any(|device| ask.models.contains(&device.model));
     let mut unfit = ask
@@ -327,7 +327,7 @@ pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
         // For a lease only: callers of the planner match `NeverFits`.
         None if ask.avoiding.is_some() && matches!(rest, Reason::NeverFits { asked, most } if most + out >= asked) => {
             Reason::Unfit {
-                first: format!("{out} more out of service, see `holdfast gpus`"),
+                first: format!("{out} more out of service, see `holdfast gpu list`"),
                 more: 0,
                 rest: Some(Box::new(rest)),
             }
@@ -409,7 +409,7 @@ fn nodes<'a>(picture: &'a Picture, ask: &'a Demand<'_>) -> impl Iterator<Item = 
     picture.each().filter(|(_, node)| is_accepted(node, ask))
 }
 
-/// Most devices that the request could get of what a picture offers.
+/// Returns the most devices that the request could get now.
 pub(crate) fn most_fitting(picture: &Picture, ask: &Demand<'_>) -> u32 {
     most(&narrowed(picture, ask), ask, |id, node, models| match node.takes {
         Takes::Work => offer(id, node, ask, models).fits,
@@ -417,8 +417,8 @@ pub(crate) fn most_fitting(picture: &Picture, ask: &Demand<'_>) -> u32 {
     })
 }
 
-/// The same with nothing granted and every node heard. Devices that are out stay out. Nothing is copied for it: with ten
-/// thousand nodes that would take longer than the plan.
+/// Returns the most devices that the request could get if every node were idle and schedulable, excluding devices out
+/// of service. Avoids cloning the view, which with 10,000 nodes would cost more than planning.
 fn most_ever(picture: &Picture, ask: &Demand<'_>) -> u32 {
     most(picture, ask, |_, node, models| {
         let sound = node.devices.iter().filter(|device| device.hold != Hold::Out);
@@ -430,7 +430,7 @@ fn most_ever(picture: &Picture, ask: &Demand<'_>) -> u32 {
     })
 }
 
-/// Most devices of one set of models, when each node gives what `fits` says.
+/// Returns the most devices over all model sets, given each node's capacity by `fits`.
 fn most(picture: &Picture, ask: &Demand<'_>, fits: impl Fn(NodeId, &NodePicture, &[ModelName]) -> u32) -> u32 {
     let of = |models| {
         let fits = nodes(picture, ask).map(|(id, node)| ask.usable(fits(*id, node, models)));

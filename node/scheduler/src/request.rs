@@ -1,7 +1,6 @@
-//! What a lease that waits asks for, and whether it may be placed yet.
+//! Builds a lease's demand, and checks whether the lease may be placed yet.
 //!
-//! Every planner of leases asks here, so that all of them plan the same. The one rule: what is not ready is told why, and
-//! not planned.
+//! All planning starts here, so placements, forecasts and explanations agree.
 
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::catalog;
@@ -21,12 +20,12 @@ use crate::demand::{Ask, Demand};
 use crate::limits::Limits;
 use crate::reason::{Reason, why};
 
-/// How long after its grace a lease that made room for another one lets that one go first, 1 min.
+/// How long after its grace period a displaced lease waits for the preempting lease to be placed.
 const YIELD_MS: u64 = 60_000;
 /// Tasks of an input whose holders are checked before a placement. The node waits for the rest while it prepares.
 const INPUT_TASKS_MAX: usize = 1_024;
 
-/// What a lease asks for. Its tenant's limits are not looked at.
+/// Builds a lease's demand, capped by quota but not by its tenant's other limits.
 pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
     let requested = &lease.requested;
     let request = &requested.request;
@@ -53,13 +52,13 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
     }
 }
 
-/// No lease ever has this id, so nothing that is held counts as its own.
+/// Sentinel id for a request that is not a lease, and so owns no allocation.
 pub(crate) const NOBODY: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX,
 };
 
-/// What an order asks for that is no lease yet.
+/// Builds the demand of a request that is not yet a lease.
 pub(crate) fn of_order<'a>(
     state: &State,
     (request, conditions): (&'a ResourceRequest, &'a [Condition]),
@@ -80,7 +79,7 @@ pub(crate) fn of_order<'a>(
     })
 }
 
-/// The same within its tenant's limits, if the lease may be placed now.
+/// Builds a lease's demand within its tenant's limits, or returns why it may not be placed yet.
 pub(crate) fn ready<'a>(
     state: &'a State,
     limits: &mut Limits,
@@ -91,7 +90,7 @@ pub(crate) fn ready<'a>(
         let known = state.nodes.get(&node);
         known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
     };
-    // Spot that gave way takes nothing over: what its last members still hold may be what it gave way for.
+    // A preempted spot lease must release everything first, or it could retake the devices that it was preempted for.
     let spot = lease.requested.terms.plan == Plan::Spot;
     let gives_way = |placement: &Placement| spot && placement.given_up;
     let holds = |member: &Member| match lease.placement.as_ref().is_some_and(gives_way) {
@@ -142,14 +141,15 @@ pub(crate) fn ready<'a>(
     if ask.models.is_empty() && state.lease_fields(lease.id()).spot_ceiling_micros.is_some() {
         return Err(Reason::Billing(Cause::PriceCeiling));
     }
-    // What is reserved was within the limits when that was made.
+    // A reservation was checked against the limits when it was created.
     if state.claim_of(lease.id()).is_none() {
         limits.narrow(state, lease, &mut ask)?;
     }
     Ok(ask)
 }
 
-/// The outputs that a lease reads, while any node is unreachable. Of a large array only the first, to bound a plan's work.
+/// Returns the outputs that a lease reads, if any node is unreachable. Covers only a large array's first tasks, to
+/// bound the cost.
 fn inputs_at_risk<'a>(state: &'a State, lease: &Lease) -> impl Iterator<Item = &'a Shard> {
     let inputs = state.lease_fields(lease.id()).lease_inputs.iter();
     let inputs = inputs.filter(|_| state.present_nodes().any(|node| node.status != NodeStatus::Ready));
@@ -167,7 +167,7 @@ fn inputs_at_risk<'a>(state: &'a State, lease: &Lease) -> impl Iterator<Item = &
         .flat_map(|set| &set.outputs)
 }
 
-/// The lease that this one made room for, while that one still waits for it.
+/// Returns the lease that displaced this one, while that lease is still waiting to be placed.
 pub(crate) fn yields_to(state: &State, lease: &Lease, now: Timestamp) -> Option<LeaseId> {
     let by = state.displaced.get(&lease.id())?.by()?;
     let waits = state.leases.get(&by).is_some_and(|by| by.queue_key().is_some());
@@ -175,7 +175,7 @@ pub(crate) fn yields_to(state: &State, lease: &Lease, now: Timestamp) -> Option<
     (waits && now < until).then_some(by)
 }
 
-/// Why a lease finds no place now: others still make room for it, or what the picture shows.
+/// Returns why a lease does not fit: its victims are still stopping, or the view has an obstacle.
 pub(crate) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reason {
     let holds = |lease: &LeaseId| {
         let placement = state.leases.get(lease).and_then(|lease| lease.placement.as_ref());
@@ -189,8 +189,8 @@ pub(crate) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reaso
     }
 }
 
-/// The nodes that hold the lease's saved states when none of them can be heard and some may come back. It then waits for
-/// them: starting from nothing would throw its work away.
+/// Returns the holders of the lease's checkpoints if all are unreachable but some may return. The lease waits for them,
+/// because starting over would lose its progress.
 fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
     if let Some(snapshot) = state.awaited_snapshot(lease.id()) {
         return Some(snapshot.holders.clone());
@@ -212,7 +212,8 @@ fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
     away.then_some(holders)
 }
 
-/// Models that whoever names none may get: all of one kind when that is asked for, else those of GPUs.
+/// Returns the candidate models for a request that names none: only GPUs, unless it selects a device kind or specific
+/// devices.
 #[must_use]
 pub fn any(state: &State, conditions: &[Condition]) -> Vec<ModelName> {
     let mut models = state.models();
@@ -222,8 +223,7 @@ pub fn any(state: &State, conditions: &[Condition]) -> Vec<ModelName> {
     models
 }
 
-/// Models that a request may get, best first: as the tenant orders them; when it names none, the cheapest first. And how many of
-/// the first cost the same, so that it would as soon have any of them.
+/// Returns the acceptable models in the tenant's order, or cheapest first if it names none, and how many tie for first.
 fn models(
     state: &State,
     (request, conditions): (&ResourceRequest, &[Condition]),
@@ -232,12 +232,12 @@ fn models(
 ) -> (Vec<ModelName>, usize) {
     let price = |model: &ModelName| state.price(tariff, model, plan);
     if !request.models.is_empty() {
-        // Without a price it cannot be granted; a model that is not there is named in the reason.
+        // An unpriced model cannot be allocated. Absent models stay in the list so that the reason can name them.
         let present = state.models();
         let offered = |model: &&ModelName| price(model).is_some() || !present.contains(model);
         return (request.models.iter().filter(offered).cloned().collect(), 1);
     }
-    // Whoever takes any device means a whole one first.
+    // Prefer whole devices to MIG instances.
     let mut priced: Vec<_> = any(state, conditions)
         .into_iter()
         .filter_map(|model| Some(((catalog::is_instance(&model), price(&model)?), model)))
@@ -247,7 +247,7 @@ fn models(
     (priced.into_iter().map(|(_, model)| model).collect(), alike)
 }
 
-/// Devices that the tenant's quota leaves for this lease; what it counts for already is granted in any case.
+/// Returns the devices that the quota allows this lease, which is never less than it already counts for.
 fn quota_left(state: &State, lease: &Lease) -> u32 {
     let name = &lease.requested.tenant;
     let reserved = state.unclaimed(name, state.claim_of(lease.id()), state.applied.stamp);
@@ -260,7 +260,7 @@ fn quota_left(state: &State, lease: &Lease) -> u32 {
     left.min(own.flatten().unwrap_or(u32::MAX)).max(lease.devices)
 }
 
-/// Whether other leases yield to this one. One whose launches keep failing would preempt them for nothing, again and again.
+/// Whether this lease may preempt others. One whose launches keep failing would preempt them repeatedly for nothing.
 pub(crate) fn may_preempt(state: &State, lease: &Lease) -> bool {
     let keeps_failing = state.launch_backoff(lease).is_some() && lease.failed_attempts >= LEASE_ATTEMPTS_MAX;
     lease.requested.terms.plan != Plan::Spot && crate::billing::is_billed(state, lease.id()) && !keeps_failing

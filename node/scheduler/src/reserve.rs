@@ -1,8 +1,7 @@
-//! The place that is kept for the first lease in the queue that cannot be placed now, so that later ones do not starve it.
+//! EASY backfill (Lifka, 1995): holds devices for the first blocked lease, so that later ones cannot starve it.
 //!
-//! The scheduler asks here when a lease must wait, and plans later leases around what is kept: they may have it only for
-//! a time that is over before it is needed (EASY backfill; Lifka, 1995). The one rule: what is kept delays nobody who is
-//! before the lease in the queue, and is given up as soon as the lease has a placement.
+//! Later leases may use the held devices only if they end before the hold starts. A hold never delays a lease ahead in
+//! the queue, and is dropped once its lease is placed.
 
 use std::collections::BTreeMap;
 
@@ -19,25 +18,25 @@ use crate::cluster_view::Picture;
 use crate::demand::Demand;
 use crate::plan::{Ask, find};
 
-/// Devices that are kept for a lease from some time on.
+/// Devices held for a waiting lease from a future time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reserved {
-    /// For whom.
+    /// The waiting lease.
     pub lease: LeaseId,
-    /// When all of them are expected to be free.
+    /// When all the devices are expected to be free.
     pub from: Timestamp,
-    /// What is kept.
+    /// The planned placement.
     pub allocations: Vec<Allocation>,
 }
 
 impl Reserved {
-    /// Whether a lease that starts now is over before the place is needed.
+    /// Whether a lease that starts now ends before the hold starts.
     #[must_use]
     pub fn lets_pass(&self, lease: &Lease, now: Timestamp) -> bool {
         now.plus(lease.duration) <= self.from
     }
 
-    /// The same for a lease that may be an instance, which outlasts its term.
+    /// As [`Self::lets_pass`], but a non-spot service instance is renewed, so it lasts as long as its service.
     pub(crate) fn admits(&self, state: &State, lease: &Lease, now: Timestamp) -> bool {
         match state.as_instance(lease).filter(|_| lease.right().plan != Plan::Spot) {
             Some((service, _)) => service.settings.until_ms.is_some_and(|until| until <= self.from.0),
@@ -46,8 +45,8 @@ impl Reserved {
     }
 }
 
-/// The earliest time at which a lease fits, as far as the ends of those that hold devices are known, and where. None if
-/// their ends do not help: nodes are away, or its own bounds are in the way.
+/// Returns when and where a lease first fits as running leases end. Returns `None` if it does not fit even then, for
+/// example because nodes are unreachable.
 #[must_use]
 pub fn earliest(state: &State, picture: &Picture, ask: &Ask<'_>, now: Timestamp) -> Option<Reserved> {
     earliest_for(state, picture, &ask.clone().into(), now)
@@ -65,16 +64,15 @@ pub(crate) fn earliest_for(state: &State, picture: &Picture, ask: &Demand<'_>, n
     })
 }
 
-/// How many leases have to end, the first ones first, until a lease fits, and where it fits then. None if it does not when
-/// all have.
+/// Returns the length of the shortest prefix of `ends` after which a lease fits, and its placement then. Returns `None`
+/// if it does not fit after all of them.
 pub(crate) fn fewest(
     picture: &Picture,
     ends: &[(Timestamp, LeaseId)],
     ask: &Demand<'_>,
 ) -> Option<(usize, Vec<Allocation>)> {
     let mut allocations = find(&after(picture, ends), None, ask)?;
-    // The fewer have ended the less is free, so the first that suffices is found by halves; each picture goes on from the
-    // last one that was too full.
+    // Free capacity only grows as leases end, so use binary search. Each view builds on the last one that was too full.
     let (mut full, mut ended, mut enough) = (picture.clone(), 0, ends.len());
     while ended < enough {
         let middle = ended.midpoint(enough);
@@ -87,15 +85,14 @@ pub(crate) fn fewest(
     Some((enough, allocations))
 }
 
-/// A picture as it is when some leases have ended.
+/// Returns the view after the given leases have ended.
 pub(crate) fn after(picture: &Picture, ended: &[(Timestamp, LeaseId)]) -> Picture {
     let mut later = picture.clone();
     ended.iter().for_each(|(_, lease)| later.end(*lease));
     later
 }
 
-/// Leases that hold devices, by when they end: by their terms; if they have not started, as if they did now; and now if
-/// they were told to stop.
+/// Returns the leases that hold devices, sorted by expected end time. Omits those that never end.
 pub(crate) fn ends(state: &State, now: Timestamp, end: End<'_>) -> Vec<(Timestamp, LeaseId)> {
     let holding = state.live_leases().filter(|lease| {
         lease
@@ -121,7 +118,8 @@ pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timest
             let Some(lease) = member.lease else { continue };
             let yields = state.yields_after(lease, right).is_some();
             let until = match member.phase() {
-                // As for a lease that was told to stop, so that no other is preempted meanwhile. A forecast waits for it.
+                // Treat it as ending now, so that no other lease is preempted meanwhile. Forecasts use the drain
+                // deadline.
                 Phase::Draining if member.instance.eviction.is_some() && waiting != crate::request::NOBODY => {
                     Some(Timestamp(0))
                 }
@@ -140,7 +138,8 @@ pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timest
     }
 }
 
-/// When a lease that holds devices ends, for those that wait for them.
+/// Returns a lease's expected end: now if it is stopping, or else its expiry. One that has not started is assumed to
+/// start now.
 fn end(lease: &Lease, now: Timestamp) -> Timestamp {
     let ending = matches!(lease.status, LeaseStatus::Ending(_));
     match ending || lease.placements().all(|placement| placement.given_up) {

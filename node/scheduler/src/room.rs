@@ -1,8 +1,7 @@
-//! Making room: which leases go on elsewhere, or on fewer devices, so that one that waits has a place.
+//! Defragmentation: migrates or shrinks running leases so that a waiting lease fits.
 //!
-//! The scheduler asks here when enough is free but scattered, or elastic leases have more than their fewest devices, and no
-//! spot lease can give way. The one rule: a lease is moved only when it has a place to go to after the other one has got its
-//! own, when it has run for a while, and when the wait that is saved is worth several times the work that is lost; so it ends.
+//! This applies when preempting spot leases does not help. To prevent thrashing, a lease moves only if it has had its
+//! minimum runtime, still fits afterwards, and loses far less device time than the waiting lease saves.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::displacement::{Cause, RoomCause};
@@ -19,19 +18,19 @@ use crate::plan::find;
 use crate::preempt::{Candidate, RESUMED_MS, choices, cost};
 use crate::request;
 
-/// How long a lease is taken to wait when no end of others would give it a place, 1 h.
+/// The wait assumed for a lease with no expected start time.
 const WAITS_MS: u64 = 3_600_000;
-/// Leases that are looked at for one that waits at most.
+/// Maximum candidates per waiting lease.
 const CANDIDATES_MAX: usize = 64;
-/// Leases that are moved for one at most.
+/// Maximum leases moved per waiting lease.
 const MOVED_MAX: usize = 4;
-/// Sets of leases that are tried at most, those that cost least first.
+/// Maximum sets of candidates tried, cheapest first.
 const TRIED_MAX: usize = 16;
-/// The wait that is saved has to be so many times the work that is lost, both in device time.
+/// Required ratio of waiting time saved to progress lost, both in device time.
 const WORTH: u64 = 4;
 
-/// Sends leases away so that `ask` has a place; nothing when that is not worth it. `starts` is when it would have one by
-/// itself.
+/// Returns the commands that displace leases for `ask`, or none if the cost is too high. `starts` is its expected start
+/// time without them.
 pub(crate) fn make(
     state: &State,
     picture: &Picture,
@@ -76,7 +75,7 @@ fn candidate(state: &State, lease: &Lease, now: Timestamp) -> Option<Candidate> 
     })
 }
 
-/// Whether each of the set has a place, on its fewest devices at least, after `ask` has got its own.
+/// Whether every lease in `set` still fits, at its minimum size, after `ask` is placed.
 fn all_go_on(state: &State, picture: &Picture, ask: &Demand<'_>, set: &[Candidate]) -> bool {
     let mut after = picture.clone();
     set.iter().for_each(|candidate| after.end(candidate.lease));

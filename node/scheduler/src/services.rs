@@ -28,11 +28,12 @@ impl Services {
             let Some(step) = state.service_step(name, stamp) else {
                 continue;
             };
-            let flying = before
+            let in_flight = before
                 .get(name)
                 .filter(|(proposed, at)| *proposed == step && now_ms < at + FLIGHT_MS);
-            self.0.insert(name.clone(), flying.copied().unwrap_or((step, now_ms)));
-            if flying.is_none() {
+            self.0
+                .insert(name.clone(), in_flight.copied().unwrap_or((step, now_ms)));
+            if in_flight.is_none() {
                 commands.push(ServiceAction::Reconcile.on(name.clone()));
             }
         }

@@ -15,7 +15,7 @@ use crate::cluster_view::{DevicePicture, Hold, Picture};
 /// Key of the label that names a node's rack.
 const RACK: &str = "rack";
 
-/// Key of the label that says how many watts the rack may draw. Where its nodes disagree, the least counts.
+/// Key of the label that gives the rack's power limit in watts. If its nodes disagree, the lowest value applies.
 pub(crate) const WATTS: &str = "rack-watts";
 
 fn value<'a>(labels: &'a [Label], key: &str) -> Option<&'a Name> {
@@ -23,18 +23,18 @@ fn value<'a>(labels: &'a [Label], key: &str) -> Option<&'a Name> {
     found.map(|label| &label.value)
 }
 
-/// The rack of a node with these labels, and what it may draw, in milliwatts; none when nothing bounds it.
+/// Returns a node's rack and its power limit in milliwatts, if the labels give both.
 fn bound(labels: &[Label]) -> Option<(&Name, u64)> {
     let watts: u64 = value(labels, WATTS)?.as_str().parse().ok()?;
     Some((value(labels, RACK)?, watts.saturating_mul(1_000)))
 }
 
-/// Whether something bounds any rack.
+/// Whether any rack has a power limit.
 pub(crate) fn bounds(state: &State) -> bool {
     state.index.shapes.keys().any(|shape| bound(&shape.labels).is_some())
 }
 
-/// The nodes of the racks that these nodes are in, where something bounds racks: what one gets, all of a rack go without.
+/// Returns all nodes in the racks of `nodes`, since they share a power limit. Empty if no rack has a limit.
 pub(crate) fn mates(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
     if !bounds(state) {
         return Vec::new();
@@ -46,7 +46,7 @@ pub(crate) fn mates(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
     all.map(|(node, _)| *node).collect()
 }
 
-/// Darkens the free cards that their racks cannot power. The picture has all nodes of a rack, or none.
+/// Withholds the free GPUs that their racks cannot power. The view must consist of whole racks.
 pub(crate) fn darken(picture: &mut Picture, state: &State) {
     let ahead = Window {
         from: state.applied.stamp,
@@ -56,13 +56,13 @@ pub(crate) fn darken(picture: &mut Picture, state: &State) {
         Hold::Free => state
             .reserved_on(node, ahead)
             .any(|one| one.has_any(node, &[device.id])),
-        // What is out may run on all the same.
+        // A GPU that is out of service may still be running a workload.
         Hold::Out => !state.holders(device.id).is_empty(),
         _ => true,
     });
 }
 
-/// The same beside the cards that draw power, or have to be able to, as `draws` says.
+/// As [`darken`], where `draws` selects the GPUs that already count against the limit.
 pub(crate) fn darken_beside(picture: &mut Picture, state: &State, draws: &dyn Fn(NodeId, &DevicePicture) -> bool) {
     let mut racks: BTreeMap<Name, (u64, Vec<NodeId>)> = BTreeMap::new();
     for (rack, most_mw) in picture.each().filter_map(|(_, node)| bound(&node.labels)) {

@@ -1,31 +1,30 @@
-//! Bands: states of the pool by how much their freest devices have left, so that a request looks only where it may fit.
+//! Partitions node states into bands by free device capacity, so that a search skips states that are too full.
 //!
-//! The pool keeps one of each; the packer reads those that a class may fit into. The one rule: a state is in the one band
-//! that its free devices put it in, and a request for more devices, or for more of one, starts at a later band.
+//! Each state is in exactly one band. A larger request starts its search at a later band.
 
 use super::WHOLE;
 use super::pool::StateName;
 
-/// Bands of states without a whole free device: by the hundreds of milli that are free on the freest.
+/// Bands for states with no whole device free: one per 100 milli free on the emptiest device.
 const PARTS: usize = 10;
 
-/// All bands: after those, one for each power of two of whole free devices.
+/// The fractional bands, then one per power of two of whole free devices.
 pub(super) const BANDS: usize = PARTS + 5;
 
-/// What was told is remembered for so many times the number of living states, and this many.
+/// The change log is halved when it exceeds this length plus twice the number of live states.
 const LOG_MIN: usize = 4096;
 
 /// The states of one band.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Band {
-    /// Those that live, in no order.
+    /// States that have at least one node, unordered.
     pub(super) living: Vec<StateName>,
-    /// States that came to life or were given a lower first node, in this order, from `log_from` on.
+    /// Change log, starting at offset `log_from`: states that were created or gained a lower first node.
     log: Vec<StateName>,
     log_from: u64,
 }
 
-/// The band for states of which so much is free on the freest device, and so many devices are whole.
+/// Returns the band of a state with `largest` milli free on its emptiest device and `whole` free devices.
 pub(super) fn of_state(largest: u16, whole: usize) -> usize {
     match largest >= WHOLE {
         false => usize::from(largest / (WHOLE / 10)),
@@ -33,7 +32,7 @@ pub(super) fn of_state(largest: u16, whole: usize) -> usize {
     }
 }
 
-/// The first band in which a request for so many devices, with so much of each, may fit.
+/// Returns the first band in which a request of this size may fit.
 pub(super) fn of_request(devices: u16, milli: u16) -> usize {
     match milli >= WHOLE {
         false => usize::from(milli / (WHOLE / 10)),
@@ -47,7 +46,7 @@ fn power(whole: usize) -> usize {
 }
 
 impl Band {
-    /// Notes that a state has come to life, or that a lower node has come into it.
+    /// Records that a state was created or gained a lower first node.
     pub(super) fn tell(&mut self, name: StateName) {
         if self.log.len() > LOG_MIN + 2 * self.living.len() {
             let old = self.log.len() / 2;
@@ -57,12 +56,12 @@ impl Band {
         self.log.push(name);
     }
 
-    /// Where the log ends now.
+    /// Returns the offset of the next change.
     pub(super) fn log_end(&self) -> u64 {
         self.log_from + self.log.len() as u64
     }
 
-    /// What was told since `from`; none when that is too long ago.
+    /// Returns the changes since offset `from`, or `None` if they have been truncated.
     pub(super) fn told_since(&self, from: u64) -> Option<&[StateName]> {
         let skip = from.checked_sub(self.log_from)?;
         Some(&self.log[usize::try_from(skip).ok()?..])
@@ -81,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_fits_into_no_band_before_its_first() {
+    fn request_never_fits_before_its_first_band() {
         let free: [&[u16]; 7] = [
             &[],
             &[0, 0],

@@ -1,11 +1,11 @@
-//! Families: requests for as many devices with as much of each share one order of states, whatever else they ask for.
+//! Branch-and-bound search for the cheapest node state.
 //!
-//! The packer asks a family where one of its requests costs least. States stand in it by what the least request of the
-//! family costs there, one without CPU, on shelves by kind of node and by the CPU that is left beyond need. A request
-//! works out what it costs itself only where that bound is below the best so far. The one rule: a bound is never above
-//! the cost of any request of the family, so what is found is what a look at all states finds.
+//! A family is all requests with the same device count and share. It indexes states by the cost of its smallest
+//! request, which needs no CPU. That is a lower bound for the whole family, so the exact cost is computed only where
+//! the bound beats the best so far, and the result equals that of a full scan.
 //!
-//! Rare classes are why: each change of a node is taken in once for each family, and not for each of hundreds of classes.
+//! Sharing the index means that a node change is processed once per family, not for each of hundreds of rare request
+//! classes.
 
 use super::Request;
 use super::band::{self, BANDS};
@@ -14,35 +14,35 @@ use super::price::{MILLI, Prices};
 use super::quote::{LEVELS, beyond};
 use super::shelf::{Entry, Found, Rank, Shelf};
 
-/// Shelves with so many entries more than four for each state are made anew.
+/// The index is rebuilt when it exceeds this many entries plus four per live state.
 const ENTRIES_MIN: usize = 64;
 
-/// A family looks at all states without shelves if more requests came between two of its own than its living states by
-/// this.
+/// A family with a stale index uses a full scan if more than `live states / SELDOM` requests arrived since its last
+/// one.
 const SELDOM: u64 = 4;
 
-/// The requests of one size.
+/// The index of states for requests of one size.
 #[derive(Debug, Clone)]
 pub(super) struct Family {
-    /// The least of them: it asks for nothing beside.
+    /// The family's request with no CPU, memory or constraints.
     least: Request,
-    /// By kind of node, and by the CPU beyond need: where that is short, much CPU is dear.
+    /// By node kind, then by spare CPU. A CPU-heavy request is expensive where little is spare.
     shelves: Vec<[Shelf; LEVELS]>,
-    /// By kind of node: groups that can serve the least of them.
+    /// For each node kind, a bit mask of the device groups that can serve the smallest request.
     able: Vec<Option<u64>>,
-    /// How far each band was read, and by which prices.
+    /// The offset reached in each band's change log. `epoch` identifies the prices used.
     read: [u64; BANDS],
     epoch: u32,
-    /// When it was asked last, in requests seen.
+    /// The packer's request count at this family's last search.
     asked: u64,
-    /// Room for what was told.
+    /// Reused buffer for changed states.
     names: Vec<StateName>,
 }
 
-/// What a family is found by: devices, and milli of each.
+/// A family's key: device count and milli per device.
 pub(super) type Size = (u16, u16);
 
-/// By what is looked: prices and their epoch, parts of fullness, and requests seen.
+/// The packer's current scoring parameters.
 #[derive(Clone, Copy)]
 pub(super) struct Look<'a> {
     pub(super) prices: &'a Prices,
@@ -65,7 +65,7 @@ impl Family {
         }
     }
 
-    /// Where a request of the family costs least: by kind, `able` says which groups can serve it.
+    /// Returns the cheapest node for a request, which is given with its eligible device groups for each node kind.
     pub(super) fn find(
         &mut self,
         pool: &mut Pool,
@@ -84,7 +84,7 @@ impl Family {
             if asked.1.get(kind).is_none_or(Option::is_none) {
                 continue;
             }
-            // From the most CPU on: there nothing is stranded, so the best is soon known.
+            // Start with the most spare CPU: nothing is stranded there, so a good result prunes the rest early.
             for (shelf, strands) in shelves.iter_mut().zip(strands).rev() {
                 best = shelf.search(best, strands, |entry, least, best| {
                     let cost = entry.bound.cost(look.prices, cpu_milli);
@@ -101,7 +101,7 @@ impl Family {
         best.node()
     }
 
-    /// Takes in what was told of states since it was asked last; false when that is so long ago that it is not worth it.
+    /// Brings the index up to date. Returns false if the family is so rare that a full scan is cheaper.
     fn catch_up(&mut self, pool: &mut Pool, look: Look<'_>) -> bool {
         let bands = first_band(&self.least)..BANDS;
         let living: usize = bands.clone().map(|band| pool.band(band).living.len()).sum();
@@ -152,14 +152,13 @@ impl Family {
         self.shelves[glance.kind as usize][bound.level()].push(rank, Entry { name, bound });
     }
 
-    /// Entries of all shelves.
+    /// Counts the entries in all buckets.
     pub(super) fn len(&self) -> usize {
         self.shelves.iter().flatten().map(Shelf::len).sum()
     }
 }
 
-/// The rank of a request on the first node of a state that it may take; none when it fits on none, or is seen not to be
-/// better than `best`.
+/// Scores a request on a state's first acceptable node. Returns `None` if none fits or the state cannot beat `best`.
 fn rank(
     pool: &mut Pool,
     name: StateName,
@@ -177,7 +176,7 @@ fn rank(
     Some(Rank::new(quote.cost, fullness, node))
 }
 
-/// Looks over all states, for a family that comes so seldom that its shelves would be made anew each time.
+/// Scans all states, for a family so rare that every search would rebuild its index.
 fn scan(pool: &mut Pool, asked: (&Request, &[Option<u64>]), look: Look<'_>, may: &dyn Fn(u32) -> bool) -> Option<u32> {
     let mut best = Rank::LAST;
     for band in first_band(asked.0)..BANDS {

@@ -1,35 +1,33 @@
-//! Every constant of the packing policy, in one place.
+//! Tuning parameters of the packing policy.
 //!
-//! Read by the prices and the mix. The one rule: they were fixed before other request mixes were looked at, and nothing
-//! else in the policy is a number.
+//! To avoid overfitting, the values were fixed before evaluation on other request mixes.
 
-/// The constants of the policy.
+/// The packing policy's parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Knobs {
-    /// Requests that a device is expected to be offered before it stays as it is.
+    /// How many future requests a device is assumed to be offered, when estimating its waste.
     pub horizon: u32,
-    /// Weight of stranded milli: this many thousandths of their square, by thousand milli.
+    /// Weight of capacity stranded for lack of CPU, in thousandths. It multiplies (stranded milli)² / 1,000.
     pub stranded_permille: i64,
-    /// CPU that free devices need, as a share of the mean CPU for what can be used of them.
+    /// CPU that usable free devices are assumed to need, in thousandths of the mix's mean CPU per device.
     pub need_permille: i64,
-    /// Weight of a model's scarcity.
+    /// Weight of a model's scarcity, in thousandths.
     pub scarcity_permille: i64,
-    /// Scarcity counts up to so many thousandths.
+    /// Cap on scarcity, in thousandths.
     pub scarcity_max_permille: i64,
-    /// Counts of the mix are halved when so many requests are remembered: old ones fade.
+    /// The mix's counts are halved when it reaches this many requests, so that old ones decay.
     pub remembered_max: u64,
-    /// Requests before the first prices are made of the mix.
+    /// Minimum number of requests between price updates.
     pub learned_min: u64,
-    /// Prices are made anew each time so many thousandths more requests have come.
+    /// Interval between price updates, in thousandths of the mix's request count.
     pub relearn_permille: u64,
-    /// Of equal costs, nodes are told apart by the share of their devices that is free, in so many parts; with 0 by how
-    /// many devices are free.
+    /// Ties are broken by a node's free share, quantized to this many steps. 0 uses the free device count instead.
     pub fullness_parts: u16,
-    /// New prices are taken only if some residual's waste has moved by so many milli.
+    /// A change in expected waste must exceed this many milli to replace the current prices.
     pub moved_min_milli: i64,
 }
 
-/// The constants in force.
+/// The default parameters.
 pub const KNOBS: Knobs = Knobs {
     horizon: 60,
     stranded_permille: 300,
@@ -43,7 +41,7 @@ pub const KNOBS: Knobs = Knobs {
     moved_min_milli: 4,
 };
 
-/// The constants for leases of whole devices: of equal nodes the smaller gap is filled, so that large ones stay large.
+/// The parameters for leases. Ties go to the node with fewer free devices, to limit fragmentation.
 pub const LEASES: Knobs = Knobs {
     fullness_parts: 0,
     ..KNOBS

@@ -1,28 +1,25 @@
-//! The mix of requests that come: what it learns, it learns from requests that have come already.
-//!
-//! The packer feeds it each request and makes prices of it. The one rule: it knows nothing of what is still to come, and
-//! what came long ago counts less and less.
+//! The request mix: the distribution of past requests, from which prices are derived.
 
 use std::collections::BTreeMap;
 
 use super::{Models, Request, WHOLE};
 
-/// How often what was asked for, with decay.
+/// Request histograms with exponential decay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mix {
-    /// Requests for one device, by the milli asked of it.
+    /// Single-device requests, by milli.
     pub(super) sizes: BTreeMap<u16, u64>,
-    /// CPU of all requests for devices, in thousandths of a core.
+    /// Total CPU of requests with devices, in millicores.
     pub(super) cpu_milli: u64,
-    /// Milli of devices of all requests.
+    /// Total device share requested, in milli.
     pub(super) milli: u64,
-    /// The same, by what a node must have to serve it.
+    /// Device share requested, by node requirements.
     pub(super) needs: BTreeMap<Need, u64>,
     /// Requests counted.
     pub(super) requests: u64,
 }
 
-/// What a node must have, empty, to serve a request at all.
+/// The minimum capacity of a node that can serve a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Need {
     pub(super) models: Models,
@@ -31,30 +28,30 @@ pub(super) struct Need {
     pub(super) memory_mib: u32,
 }
 
-/// Needs that are told apart; past it new ones are counted when old ones have faded.
+/// Maximum distinct needs. Further ones are ignored until old ones decay.
 const NEEDS_MAX: usize = 1024;
 
-/// Sizes are counted in steps of so many milli, upwards: it bounds the work that prices are.
+/// Sizes are rounded up to a multiple of this many milli, which bounds the cost of computing prices.
 pub(super) const SIZE_STEP: u16 = 10;
 
-/// Weight of one request, so that halving loses little.
+/// Fixed-point weight of one request, so that halving loses little precision.
 const ONE: u64 = 1024;
 
 impl Mix {
-    /// A mix of nothing.
+    /// Creates an empty mix.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A mix of all of these requests, for those who know it beforehand.
+    /// Builds a mix from requests that are known in advance, without decay.
     pub fn of<'a>(requests: impl IntoIterator<Item = &'a Request>) -> Self {
         let mut mix = Self::new();
         requests.into_iter().for_each(|request| mix.count(request));
         mix
     }
 
-    /// Counts a request; once more than `remembered_max` are remembered, all before count half.
+    /// Counts a request, first halving all counts if the mix has reached `remembered_max` requests.
     pub fn learn(&mut self, request: &Request, remembered_max: u64) {
         if self.requests / ONE >= remembered_max {
             self.halve();
@@ -62,7 +59,7 @@ impl Mix {
         self.count(request);
     }
 
-    /// Requests that are remembered.
+    /// Returns the request count after decay.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.requests / ONE
@@ -106,14 +103,14 @@ impl Need {
     }
 }
 
-/// A number by its highest four bits, so that requests that differ by little count together. Never more than it was: a node
-/// that can serve the request is never taken for too small.
+/// Keeps the four most significant bits, to group similar requests. Rounds down, so a node that can serve a request is
+/// never considered too small.
 fn coarse(number: u32) -> u32 {
     let low = (u32::BITS - number.leading_zeros()).saturating_sub(4);
     number >> low << low
 }
 
-/// What is down to nothing is forgotten.
+/// Halves all counts and drops those that reach zero.
 fn halve<K: Ord>(counts: &mut BTreeMap<K, u64>) {
     counts.retain(|_, count| {
         *count /= 2;
@@ -126,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_long_ago_counts_less_and_less() {
+    fn old_requests_decay() {
         let request = |milli| Request::of(1, milli, 1_000, 0);
         let mut mix = Mix::new();
         (0..64).for_each(|_| mix.learn(&request(500), 64));

@@ -1,7 +1,6 @@
-//! The pool: nodes, and the states that they are in, each state once with all nodes that are in it.
+//! Groups nodes into states: equivalence classes with the same kind, free CPU and free devices.
 //!
-//! The packer moves nodes between states and reads which states are new. The one rule: a state lives as long as a node
-//! is in it; what is remembered of states is bounded by the number of nodes.
+//! A state is live while it has a node, and its slot is then reused, so memory is bounded by the node count.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,12 +10,12 @@ use super::quote::{Bound, Glance, Quote};
 use super::stock::Stock;
 use super::{Grant, Group, Kind, Request, WHOLE};
 
-/// What all nodes of one state have in common.
+/// The properties shared by all nodes in a state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Key {
     kind: u32,
     cpu_milli: u32,
-    /// Free milli of each device: group after group, the freest first.
+    /// Free milli of each device, in group order and descending within a group.
     free: Box<[u16]>,
 }
 
@@ -26,23 +25,23 @@ struct State {
     key: Key,
     nodes: BTreeSet<u32>,
     band: usize,
-    /// Its place among the living of its band.
+    /// Its index in its band's list of live states.
     place: usize,
 }
 
-/// A node.
+/// A node's free resources.
 #[derive(Debug, Clone)]
 struct Node {
     kind: u32,
     cpu_milli: u32,
     memory_mib: u32,
-    /// Free milli of each device, group after group.
+    /// Free milli of each device, in group order.
     free: Vec<u16>,
-    /// Its state, while it takes work.
+    /// The slot of its state; `None` during an update.
     state: Option<u32>,
 }
 
-/// A live state, named so that a later state in the same slot is not taken for it.
+/// A generational index, which distinguishes a state from later ones in the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StateName {
     pub(super) slot: u32,
@@ -55,7 +54,7 @@ pub(super) struct Pool {
     pub(super) kinds: Vec<Kind>,
     nodes: Vec<Node>,
     states: Vec<State>,
-    /// By slot, like the states.
+    /// Indexed by slot, like `states`.
     glances: Vec<Glance>,
     unused: Vec<u32>,
     slots: HashMap<Key, u32>,
@@ -69,11 +68,11 @@ impl Pool {
             self.kinds.push(kind);
             self.kinds.len() - 1
         });
-        u32::try_from(at).expect("there are fewer kinds than nodes, which u32 numbers")
+        u32::try_from(at).expect("kind count is at most the node count, which fits in u32")
     }
 
     pub(super) fn add(&mut self, kind: Kind, cpu_milli: u32, memory_mib: u32, free: Vec<u16>) -> u32 {
-        assert_eq!(kind.devices(), free.len(), "each device has something free or nothing");
+        assert_eq!(kind.devices(), free.len(), "expected one free share per device");
         self.stock.add(&kind, cpu_milli, memory_mib);
         let kind = self.kind(kind);
         let id = u32::try_from(self.nodes.len()).expect("a pool has fewer than four billion nodes");
@@ -88,11 +87,11 @@ impl Pool {
         id
     }
 
-    /// Replaces what is free on a node.
+    /// Sets a node's free resources.
     pub(super) fn set(&mut self, id: u32, cpu_milli: u32, memory_mib: u32, free: Vec<u16>) {
         self.leave(id);
         let node = &mut self.nodes[id as usize];
-        assert_eq!(node.free.len(), free.len(), "a node keeps its devices");
+        assert_eq!(node.free.len(), free.len(), "a node's device count must not change");
         (node.cpu_milli, node.memory_mib, node.free) = (cpu_milli, memory_mib, free);
         self.enter(id);
     }
@@ -105,7 +104,7 @@ impl Pool {
         &self.bands[band]
     }
 
-    /// What is to be seen of a state, if it lives.
+    /// Returns a state's summary, if the state is live.
     pub(super) fn glance(&self, name: StateName) -> Option<&Glance> {
         let glance = &self.glances[name.slot as usize];
         (glance.generation == name.generation && glance.alive).then_some(glance)
@@ -116,7 +115,7 @@ impl Pool {
         Some(self.name(slot))
     }
 
-    /// The first node in a state that has the memory and that may be taken.
+    /// Returns the first node in a state that has enough memory and passes the filter.
     pub(super) fn first(&self, name: StateName, memory_mib: u32, may: &dyn Fn(u32) -> bool) -> Option<u32> {
         let nodes = &self.states[name.slot as usize].nodes;
         nodes
@@ -125,8 +124,8 @@ impl Pool {
             .find(|node| self.nodes[*node as usize].memory_mib >= memory_mib && may(*node))
     }
 
-    /// What it costs to place a request on a node in a state, at the least; `None` when it does not fit, or costs more
-    /// than `most`.
+    /// Returns a request's cheapest placement in a state, or `None` if it does not fit or its lower bound exceeds
+    /// `most`.
     pub(super) fn quote(
         &mut self,
         name: StateName,
@@ -138,7 +137,7 @@ impl Pool {
         glance.quote(far, (groups, able), request, prices.0, most)
     }
 
-    /// What any request of the size of this one costs in a state at the least; `None` when none fits.
+    /// Returns a lower bound on the cost of any request of this size in a state, or `None` if none fits.
     pub(super) fn bound(
         &mut self,
         name: StateName,
@@ -149,8 +148,8 @@ impl Pool {
         glance.bound(far, (groups, able), asked.0, prices.0)
     }
 
-    /// A state by the prices of an epoch, with what is free on each device if that lies far from the glance, and the groups
-    /// that can serve a request; `None` when it is seen not to fit.
+    /// Prices a state. Returns its summary, its free shares unless they are inline, its device groups and the mask of
+    /// eligible groups. Returns `None` if a quick check shows that the request cannot fit.
     fn valued(
         &mut self,
         name: StateName,
@@ -162,7 +161,7 @@ impl Pool {
             return None;
         }
         let able = able[glance.kind as usize]?;
-        // Read only where it is needed.
+        // Avoid a cache miss on the state when the summary has the data.
         let far: &[u16] = match glance.is_close() {
             true => &[],
             false => &self.states[name.slot as usize].key.free,
@@ -171,7 +170,7 @@ impl Pool {
         Some((glance, far, &self.kinds[glance.kind as usize].groups, able))
     }
 
-    /// Takes what a request asks for from a node.
+    /// Allocates a request's resources on a node.
     pub(super) fn take(&mut self, id: u32, request: &Request, quote: Quote, prices: &Prices) -> Grant {
         let grant = Grant {
             node: id,
@@ -184,7 +183,7 @@ impl Pool {
         grant
     }
 
-    /// The devices that a request is given on a node.
+    /// Chooses a request's devices on a node.
     pub(super) fn pick(&self, id: u32, request: &Request, quote: Quote, prices: &Prices) -> Vec<u16> {
         let node = &self.nodes[id as usize];
         match request.devices {
@@ -193,7 +192,7 @@ impl Pool {
         }
     }
 
-    /// Changes what is free on a node by a grant.
+    /// Allocates a grant's resources, or frees them if `back` is set.
     pub(super) fn change(&mut self, grant: &Grant, back: bool) {
         self.leave(grant.node);
         let node = &mut self.nodes[grant.node as usize];
@@ -204,14 +203,14 @@ impl Pool {
                 free.checked_sub(by)
             }
         };
-        node.cpu_milli = moved(node.cpu_milli, grant.cpu_milli).expect("a grant takes what was free, once");
-        node.memory_mib = moved(node.memory_mib, grant.memory_mib).expect("a grant takes what was free, once");
+        node.cpu_milli = moved(node.cpu_milli, grant.cpu_milli).expect("free CPU stays in range");
+        node.memory_mib = moved(node.memory_mib, grant.memory_mib).expect("free memory stays in range");
         for device in &grant.devices {
             let free = &mut node.free[*device as usize];
             let milli = moved(u32::from(*free), u32::from(grant.milli)).and_then(|free| u16::try_from(free).ok());
             *free = milli
                 .filter(|milli| *milli <= WHOLE)
-                .expect("a grant takes what was free, once");
+                .expect("free device share stays in range");
         }
         self.enter(grant.node);
     }
@@ -322,13 +321,13 @@ impl Pool {
 }
 
 impl Kind {
-    /// Devices of a node of this kind.
+    /// Returns the device count of a node of this kind.
     #[must_use]
     pub fn devices(&self) -> usize {
         self.groups.iter().map(|group| group.devices as usize).sum()
     }
 
-    /// The groups that can serve a request, a bit each.
+    /// Returns a bit mask of the device groups that can serve a request, or `None` if this kind cannot.
     pub(super) fn groups_for(&self, request: &Request) -> Option<u64> {
         let zone = request.zones == super::Models::ANY || request.zones.has(self.zone);
         if !zone || (self.last && !request.last) {
@@ -355,11 +354,7 @@ impl Kind {
             .take(request.devices as usize)
             .map(|at| at as u16)
             .collect();
-        assert_eq!(
-            picked.len(),
-            request.devices as usize,
-            "a quote counts only what is free"
-        );
+        assert_eq!(picked.len(), request.devices as usize, "quoted devices must be free");
         picked.sort_unstable();
         picked
     }

@@ -1,11 +1,11 @@
-//! Prices: what free devices in each state are expected to be lost for, and so what each placement costs the pool.
+//! The packer's cost model. These prices measure fragmentation, not money.
 //!
-//! Made of a mix by the packer, asked for each pair of a node's state and a request. The one rule: integers only, so
-//! that every machine comes to the same prices. Waste and cost are in 1/65536 milli.
+//! A node's cost is the expected waste of its devices, plus the square of the capacity stranded for lack of CPU, minus
+//! its free capacity of scarce models. Expected waste assumes that a device is offered a series of single-device
+//! requests from the mix, and accepts each one that lowers its waste.
 //!
-//! The cost of a node is the expected waste of its devices, plus the square of what is stranded for lack of CPU, less
-//! what is free of a scarce model. Waste follows from offering a device a number of requests for one device, each of
-//! which it takes if that lowers its expected waste.
+//! All arithmetic is fixed-point, so every platform computes the same prices. Waste and cost are in 1/65536 milli
+//! (thousandths of a device).
 
 use super::knobs::Knobs;
 use super::mix::{Mix, SIZE_STEP};
@@ -17,26 +17,26 @@ pub const MILLI: i64 = 1 << 16;
 
 const WHOLE_AT: usize = WHOLE as usize;
 
-/// CPU that a device needs while nothing is known, in thousandths of a core.
+/// Assumed CPU per device while the mix is empty, in millicores.
 const CPU_PER_DEVICE: i64 = 8_000;
 
-/// Prices of one mix.
+/// The cost model for one request mix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prices {
-    /// By residual: expected waste.
+    /// Expected waste, indexed by a device's free milli.
     waste: Vec<i64>,
-    /// CPU for a whole device, in thousandths of a core.
+    /// Mean CPU per whole device, in millicores.
     cpu_per_device: i64,
-    /// Its reciprocal: milli of a device for a thousandth of a core, in 1/1048576. A division less where it counts.
+    /// Device milli per millicore, in 1/1048576. Precomputed to avoid a division on the hot path.
     milli_per_cpu: i64,
-    /// By model: cost of one milli.
+    /// Cost per milli, by model.
     scarcity: Vec<i64>,
     stranded_permille: i64,
     need_permille: i64,
 }
 
 impl Prices {
-    /// Makes prices of a mix, for a pool that has this stock.
+    /// Computes prices from the request mix and the pool's supply.
     #[must_use]
     pub fn of(mix: &Mix, stock: &Stock, knobs: &Knobs) -> Self {
         let cpu = mix.cpu_milli.saturating_mul(u64::from(WHOLE)).checked_div(mix.milli);
@@ -53,7 +53,7 @@ impl Prices {
         }
     }
 
-    /// Expected waste of a device of which `residual` milli are free.
+    /// Expected waste of a device with `residual` milli free.
     #[must_use]
     pub fn waste(&self, residual: u16) -> i64 {
         self.waste[residual as usize]
@@ -65,13 +65,13 @@ impl Prices {
         self.scarcity.get(model as usize).copied().unwrap_or(0)
     }
 
-    /// CPU that is needed to use `usable` of a node's devices, in 1/65536 thousandths of a core.
+    /// CPU needed for `usable` device capacity, in 1/65536 millicores.
     #[must_use]
     pub fn need(&self, usable: i64) -> i64 {
         usable / 1000 * self.cpu_per_device / 1000 * self.need_permille
     }
 
-    /// Cost of what is stranded for lack of CPU, when `need` is needed on a node and `cpu_milli` is left.
+    /// Cost of the device capacity stranded on a node that needs `need` CPU but has only `cpu_milli` free.
     #[must_use]
     pub fn stranded(&self, need: i64, cpu_milli: u32) -> i64 {
         let short = need - i64::from(cpu_milli) * MILLI;
@@ -79,12 +79,12 @@ impl Prices {
             return 0;
         }
         let milli = ((short >> 10) * self.milli_per_cpu) >> 10;
-        // Half of the fraction's bits each, so that the square has as many as the rest.
+        // Drop half the fractional bits, so that the square has the usual 16.
         let root = milli >> 8;
         root.saturating_mul(root) / 1_000_000 * self.stranded_permille
     }
 
-    /// Whether these prices differ from others by enough to plan by them.
+    /// Whether these prices differ enough from `other` to replace them.
     #[must_use]
     pub fn moved(&self, other: &Self, milli: i64) -> bool {
         let apart =
@@ -95,17 +95,17 @@ impl Prices {
     }
 }
 
-/// By residual: the waste that is expected after `horizon` requests for one device.
+/// Returns the expected waste after `horizon` single-device requests, indexed by free milli.
 ///
-/// Sizes are whole steps, so what is free beyond a whole step is lost whatever comes: only whole steps are worked out.
+/// Sizes are multiples of `SIZE_STEP`, so any remainder is always wasted and only multiples need computing.
 fn waste(mix: &Mix, horizon: u32) -> Vec<i64> {
     const STEP: usize = SIZE_STEP as usize;
-    // A whole device's milli in 1/65536 take 26 bits: pairs of 32 bits are multiplied several at once.
+    // A whole device takes 26 bits in fixed point. Using `u32` lets the multiplications vectorize.
     let steps = 0..=u32::from(WHOLE / SIZE_STEP);
     let mut waste: Vec<u32> = steps.map(|steps| (steps * u32::from(SIZE_STEP)) << 16).collect();
     let all: u64 = mix.sizes.values().sum();
     let sizes = mix.sizes.iter().filter(|(size, _)| **size > 0);
-    // In steps, and in 1/65536 of all requests.
+    // Each size in steps, and its probability in 1/65536.
     let share = |(size, count): (&u16, &u64)| {
         let share = u128::from(*count) * 65_536 / u128::from(all);
         (usize::from(*size) / STEP, u32::try_from(share).unwrap_or(0))
@@ -131,7 +131,7 @@ fn waste(mix: &Mix, horizon: u32) -> Vec<i64> {
 }
 
 impl Models {
-    /// Whether a model is among them.
+    /// Whether the set contains a model.
     #[must_use]
     pub fn has(self, model: u8) -> bool {
         self == Self::ANY || (model < 128 && self.0 >> model & 1 == 1)

@@ -1,32 +1,32 @@
-//! Quotes: what it costs the pool to place a request on a node in some state.
+//! Computes the cost of placing a request on a node in a given state.
 //!
-//! The pool keeps a [`Glance`] for each state, all of them close together, because most of the packer's time is spent
-//! looking over them. The one rule: a quote depends on the state, the request and the prices alone.
+//! A quote depends only on the state, the request and the prices. Most of the packer's time goes into scanning states,
+//! so each has a compact [`Glance`], stored contiguously.
 
 use super::price::{MILLI, Prices};
 use super::{Group, Request, WHOLE};
 
-/// Devices whose free milli are kept in the glance itself.
+/// Maximum devices whose free shares are stored in the summary itself.
 const CLOSE: usize = 8;
 
-/// What is looked at of a state. One cache line: a class that comes seldom looks over thousands.
+/// The fields of a state that a search reads. Fits one cache line, because a full scan reads thousands.
 #[derive(Debug, Clone, Copy)]
 #[repr(align(64))]
 pub(super) struct Glance {
-    /// Rises each time that the slot is given to another state.
+    /// Incremented whenever the slot is reused.
     pub(super) generation: u32,
     pub(super) kind: u32,
     pub(super) cpu_milli: u32,
-    /// The lowest node in it.
+    /// The lowest node index in the state.
     pub(super) first: u32,
-    /// Most milli free on one device.
+    /// Free milli of the emptiest device.
     largest: u16,
     /// Free milli of all devices.
     free_milli: u32,
     pub(super) alive: bool,
     devices: u16,
     close: [u16; CLOSE],
-    /// By which prices it was valued.
+    /// The price epoch for which `usable` and `stranded` were computed.
     epoch: u32,
     usable: i64,
     stranded: i64,
@@ -34,29 +34,29 @@ pub(super) struct Glance {
 
 const _: () = assert!(size_of::<Glance>() == 64);
 
-/// What one placement takes, and what it costs.
+/// A placement within a node, and its cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Quote {
     pub(super) cost: i64,
-    /// Group, and what is free on the device taken; for several devices, the group alone.
+    /// The chosen device group. `residual` is the chosen device's free milli, or 0 for several devices.
     pub(super) group: u8,
     pub(super) residual: u16,
 }
 
-/// What any request of one size costs in a state at the least, by the CPU that it asks for.
+/// A lower bound on the cost of requests of one size in a state, as a function of their CPU.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bound {
-    /// Cost but for what is stranded after.
+    /// The cost, excluding capacity stranded after the placement.
     least: i64,
-    /// CPU that what is left of the devices needs.
+    /// CPU needed by the remaining device capacity.
     need: i64,
     cpu_milli: u32,
 }
 
-/// Levels of [`Bound::level`].
+/// Number of values of [`Bound::level`].
 pub(super) const LEVELS: usize = 9;
 
-/// CPU beyond the need of all states of a level and those below it, in thousandths of a core.
+/// Returns the upper bound on spare CPU at a level, in millicores.
 pub(super) fn beyond(level: usize) -> u32 {
     match level {
         0 => 0,
@@ -66,8 +66,7 @@ pub(super) fn beyond(level: usize) -> u32 {
 }
 
 impl Bound {
-    /// How much CPU is left beyond what the free devices need: too little, less than a core, than two, than four, and
-    /// so on.
+    /// Classifies the CPU beyond the free devices' needs: negative, under one core, under two, under four, and so on.
     pub(super) fn level(&self) -> usize {
         let beyond = i64::from(self.cpu_milli) - self.need / MILLI;
         match usize::try_from(beyond) {
@@ -76,7 +75,7 @@ impl Bound {
         }
     }
 
-    /// The least cost of a request that asks for so much CPU; none when there is less.
+    /// Returns the bound for a request with this much CPU, or `None` if too little is free.
     pub(super) fn cost(&self, prices: &Prices, cpu_milli: u32) -> Option<i64> {
         let left = self.cpu_milli.checked_sub(cpu_milli)?;
         Some(self.least + prices.stranded(self.need, left))
@@ -84,7 +83,7 @@ impl Bound {
 }
 
 impl Glance {
-    /// A state that no node is in yet.
+    /// Summarizes a state that has no nodes yet.
     pub(super) fn new(kind: u32, cpu_milli: u32, free: &[u16]) -> Self {
         let mut close = [0; CLOSE];
         if free.len() <= CLOSE {
@@ -106,13 +105,13 @@ impl Glance {
         }
     }
 
-    /// Whether a request fits as far as CPU and the freest device go.
+    /// A quick feasibility check on CPU and the emptiest device.
     pub(super) fn may_fit(&self, request: &Request) -> bool {
         self.cpu_milli >= request.cpu_milli && self.largest >= request.milli
     }
 
-    /// What decides between states in which a request costs the same: the fuller node goes first, by the share that is
-    /// free in so many parts; with none, by the devices that are free.
+    /// The tie-breaker for equal costs; lower is fuller and wins. Returns the free share quantized to `parts` steps, or
+    /// the free device count if `parts` is 0.
     pub(super) fn fullness(&self, parts: u16) -> u16 {
         let all = u32::from(self.devices) * u32::from(WHOLE);
         let free = match parts {
@@ -122,12 +121,12 @@ impl Glance {
         u16::try_from(free.unwrap_or(0)).unwrap_or(u16::MAX)
     }
 
-    /// Whether what is free on each device is kept here.
+    /// Whether the devices' free shares are stored inline.
     pub(super) fn is_close(&self) -> bool {
         usize::from(self.devices) <= CLOSE
     }
 
-    /// What is free on each device: here, or where `far` says.
+    /// Returns each device's free share, from `far` if they are not inline.
     fn free<'a>(&'a self, far: &'a [u16]) -> &'a [u16] {
         match self.is_close() {
             true => &self.close[..usize::from(self.devices)],
@@ -135,7 +134,7 @@ impl Glance {
         }
     }
 
-    /// Values the state by the prices of an epoch, once.
+    /// Recomputes the cached costs, once per price epoch.
     pub(super) fn value(&mut self, far: &[u16], prices: &Prices, epoch: u32) {
         if self.epoch == epoch {
             return;
@@ -146,7 +145,7 @@ impl Glance {
         self.epoch = epoch;
     }
 
-    /// What it costs to place a request here, at the least; `None` when it does not fit, or costs more than `most`.
+    /// Returns a request's cheapest placement, or `None` if it does not fit or its lower bound exceeds `most`.
     pub(super) fn quote(
         &self,
         far: &[u16],
@@ -171,13 +170,13 @@ impl Glance {
             request,
             prices,
             |group, residual, waste, scarce| {
-                // Nothing strands less than nothing: most states are seen to cost more than the best without more work.
+                // The stranding cost is never negative, so most states are pruned before computing it.
                 let least = waste - self.stranded + scarce;
                 if least > most {
                     return;
                 }
                 let cost = least + prices.stranded(prices.need(self.usable - milli * MILLI - waste), cpu);
-                // Of equal costs the later way: less is free on that device.
+                // On a tie prefer the later option, whose device is fuller.
                 if best.is_none_or(|best| cost <= best.cost) {
                     best = Some(Quote { cost, group, residual });
                 }
@@ -186,7 +185,7 @@ impl Glance {
         best
     }
 
-    /// What requests of one size cost here at the least; `None` when none fits.
+    /// Returns a lower bound on the cost of requests of this size, or `None` if none fits.
     pub(super) fn bound(
         &self,
         far: &[u16],
@@ -205,14 +204,13 @@ impl Glance {
         let milli = i64::from(request.devices) * i64::from(request.milli);
         (least != i64::MAX).then(|| Bound {
             least: least - self.stranded,
-            // Of several ways the cheapest may leave more to be used, and so strand more.
+            // The option with the most waste leaves the least capacity to strand, which keeps this a lower bound.
             need: prices.need(self.usable - milli * MILLI - grows_most),
             cpu_milli: self.cpu_milli,
         })
     }
 
-    /// The ways to take a request: group, what is free on the device taken, by how much waste grows, and what the model's
-    /// scarcity costs.
+    /// Visits each possible placement with its group, the device's free milli, the added waste and the scarcity cost.
     fn ways(
         &self,
         far: &[u16],
@@ -236,7 +234,7 @@ impl Glance {
     }
 }
 
-/// The ways to take a request from one group: what is free on the device taken, and by how much waste grows.
+/// Visits each possible placement in one group with the device's free milli and the added waste.
 fn ways(free: &[u16], request: &Request, prices: &Prices, mut each: impl FnMut(u16, i64)) {
     let milli = request.milli;
     let grows = |residual: u16| prices.waste(residual - milli) - prices.waste(residual);
@@ -254,7 +252,7 @@ fn ways(free: &[u16], request: &Request, prices: &Prices, mut each: impl FnMut(u
     }
 }
 
-/// By how much waste grows when the devices that cost least are taken.
+/// Returns the waste added by taking the cheapest `devices` devices.
 fn several(free: &[u16], milli: u16, devices: usize, grows: &impl Fn(u16) -> i64) -> Option<i64> {
     if *free.get(devices - 1)? < milli {
         return None;
@@ -263,7 +261,7 @@ fn several(free: &[u16], milli: u16, devices: usize, grows: &impl Fn(u16) -> i64
         return Some(grows(WHOLE) * i64::try_from(devices).unwrap_or(i64::MAX));
     }
     let fits = free.iter().take_while(|free| **free >= milli);
-    let mut each: Vec<i64> = fits.map(|free| grows(*free)).collect();
-    each.sort_unstable();
-    Some(each[..devices].iter().sum())
+    let mut costs: Vec<i64> = fits.map(|free| grows(*free)).collect();
+    costs.sort_unstable();
+    Some(costs[..devices].iter().sum())
 }

@@ -1,77 +1,73 @@
-//! Shelves: states by what a request costs there at the least, in blocks, so that most of them are passed over at once.
+//! An unsorted list of node states with lower bounds on their scores, searched block by block.
 //!
-//! A family of requests keeps one for each kind of node. Of each block the lowest rank is known: a search looks only
-//! into blocks that may hold something better than the best so far, which are few, and never at more than all states.
-//! The one rule: what is known of a block is never above any rank in it.
+//! Each block records a minimum that never exceeds any score in it. A search skips the blocks that cannot beat the best
+//! result so far, which is most of them.
 
 use super::pool::StateName;
 use super::quote::Bound;
 
-/// States of one block: the work of a search is that of looking over the blocks and into a few of them.
+/// States per block. A search reads every block's minimum, and the entries of a few blocks.
 const BLOCK: usize = 32;
 
-/// What decides where a request goes, the lowest first: cost, then fullness, then node. In one number, because a search
-/// compares thousands.
+/// A placement's sort key, lowest first: cost, then fullness, then node index. Packed into one integer for fast
+/// comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(i128);
 
 impl Rank {
-    /// After every other.
+    /// Worse than every real score.
     pub(super) const LAST: Self = Self(i128::MAX);
 
     pub(super) fn new(cost: i64, fullness: u16, node: u32) -> Self {
         Self(i128::from(cost) << 48 | i128::from(fullness) << 32 | i128::from(node))
     }
 
-    /// The cost; more than any for the last.
+    /// Returns the cost, or `i64::MAX` for the worst score.
     pub(super) fn cost(self) -> i64 {
         i64::try_from(self.0 >> 48).unwrap_or(i64::MAX)
     }
 
-    /// The node; none for the last.
+    /// Returns the node, or `None` for the worst score.
     pub(super) fn node(self) -> Option<u32> {
         (self != Self::LAST).then_some(self.0 as u32)
     }
 
-    /// The same at another cost.
     pub(super) fn at(self, cost: i64) -> Self {
         Self(i128::from(cost) << 48 | self.0 & 0xffff_ffff_ffff)
     }
 
-    /// The same at a cost that is higher by so much.
     fn dearer(self, by: i64) -> Self {
         Self(self.0.saturating_add(i128::from(by) << 48))
     }
 
-    /// The same with another node.
     fn on(self, node: u32) -> Self {
         Self(self.0 >> 32 << 32 | i128::from(node))
     }
 }
 
-/// A state on a shelf.
+/// A state and its cost bound.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry {
     pub(super) name: StateName,
     pub(super) bound: Bound,
 }
 
-/// What a search learns of a state.
+/// The result of evaluating an entry.
 pub(super) enum Found {
-    /// It is not better than the best so far.
+    /// The state cannot beat the best score so far.
     Passed,
-    /// It lives no more.
+    /// The state no longer exists.
     Dead,
-    /// Its first node, and the rank of the request there, if it fits.
+    /// The state's first node, and the request's score if it fits.
     Alive(u32, Option<Rank>),
 }
 
-/// States of one kind.
+/// The states of one node kind and level of spare CPU.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Shelf {
     ranks: Vec<Rank>,
     entries: Vec<Entry>,
-    /// By block.
+    /// The minimum score of each block.
     lowest: Vec<Rank>,
 }
 
@@ -95,8 +91,8 @@ impl Shelf {
         self.entries.push(entry);
     }
 
-    /// Looks at each state that may be better than the best so far, and returns the best then. Each costs more than its
-    /// rank here says, at least by `more`. `look` is given the state, its rank and the best so far.
+    /// Evaluates every state that may beat `best`, and returns the new best. Each real cost exceeds the stored one by
+    /// at least `more`. `look` receives the entry, its stored score and the best so far.
     pub(super) fn search(
         &mut self,
         mut best: Rank,
@@ -113,7 +109,7 @@ impl Shelf {
                     match look(&self.entries[at], self.ranks[at], best) {
                         Found::Passed => {}
                         Found::Dead => {
-                            // Another stands here now.
+                            // Removal swaps another entry into this index, so do not advance.
                             self.remove(at);
                             continue;
                         }
@@ -133,7 +129,7 @@ impl Shelf {
         best
     }
 
-    /// Takes one out; the last one takes its place.
+    /// Removes an entry by swapping in the last one.
     fn remove(&mut self, at: usize) {
         self.ranks.swap_remove(at);
         self.entries.swap_remove(at);
@@ -146,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_are_in_the_order_of_cost_fullness_and_node() {
+    fn scores_order_by_cost_then_fullness_then_node() {
         let parts =
             [i64::MIN, -1, 0, 1, i64::MAX].map(|cost| [0, u16::MAX].map(|full| [0, 7].map(|node| (cost, full, node))));
         let parts: Vec<(i64, u16, u32)> = parts.into_iter().flatten().flatten().collect();
@@ -165,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_that_lives_is_found_whoever_dies() {
+    fn search_finds_the_lowest_live_entry_after_removals() {
         let entry = |slot| Entry {
             name: StateName { slot, generation: 0 },
             bound: Bound::default(),

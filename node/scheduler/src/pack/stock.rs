@@ -1,9 +1,8 @@
-//! Stock: what the pool has of each model, and how scarce that is for the requests that come.
+//! The pool's supply of each model, and its scarcity relative to the request mix.
 //!
-//! The pool counts it, prices are made of it. The one rule: a model is scarce for what only it and few others can serve,
-//! whether a request names them or no other node is large enough. So the few nodes that can hold the largest requests are
-//! not broken up for those that fit anywhere. A pool that only fills hardly shows it; in one that never stands still these
-//! requests are those that wait.
+//! A model is scarce if it serves demand that few others can, because requests name it or only its nodes are large
+//! enough. Pricing scarcity keeps requests that fit anywhere from fragmenting those nodes. This matters little while a
+//! pool only fills up, but under churn the largest requests are the ones that wait.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +11,18 @@ use super::mix::{Mix, Need};
 use super::price::MILLI;
 use super::{Kind, Models, WHOLE};
 
-/// What the nodes of a pool are when nobody has anything of them, by model.
+/// The pool's total capacity, by model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stock(Vec<Shelf>);
 
-/// One model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Shelf {
-    /// Milli of all its devices.
+    /// Total capacity, in thousandths of a device.
     milli: u64,
-    /// Its largest nodes: none has as much of everything as another one.
+    /// The Pareto frontier of its node sizes.
     largest: Vec<Room>,
 }
 
-/// What one node has to offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Room {
     devices: u16,
@@ -40,7 +37,7 @@ impl Room {
 }
 
 impl Stock {
-    /// Counts a node.
+    /// Adds a node's capacity.
     pub(super) fn add(&mut self, kind: &Kind, cpu_milli: u32, memory_mib: u32) {
         for group in &kind.groups {
             let model = usize::from(group.model);
@@ -61,12 +58,12 @@ impl Stock {
         }
     }
 
-    /// By model: the cost of one of its milli, from the demand that only it and few others can serve.
+    /// Returns each model's cost per thousandth of a device, from the demand that not every model can serve.
     pub(super) fn scarcity(&self, mix: &Mix, knobs: &Knobs) -> Vec<i64> {
         let mut permille = vec![0_i64; self.0.len()];
         let all = self.milli_of(Models::ANY);
         for (models, demand) in self.restricted(mix) {
-            // The share of all demand, over the share of the pool that can serve it.
+            // The share of total demand, divided by the share of the pool that can serve it.
             let served = u128::from(mix.milli) * u128::from(self.milli_of(models));
             let over = (u128::from(demand) * u128::from(all) * 1000).checked_div(served);
             let over = i64::try_from(over.unwrap_or(0)).unwrap_or(i64::MAX);
@@ -78,13 +75,13 @@ impl Stock {
         permille.into_iter().map(|of| cost(of) * MILLI / 1_000_000).collect()
     }
 
-    /// The demand that some models cannot serve, by those that can.
+    /// Returns the demand that not every model can serve, keyed by the models that can.
     fn restricted(&self, mix: &Mix) -> BTreeMap<Models, u64> {
         let every = self.able(|shelf, _| shelf.milli > 0);
         let mut restricted: BTreeMap<Models, u64> = BTreeMap::new();
         for (need, demand) in &mix.needs {
             let models = self.able(|shelf, model| need.models.has(model) && shelf.serves(need));
-            // What no node can serve makes none of them scarce.
+            // Demand that no node can serve makes no model scarce.
             if models != every && models != Models::ANY {
                 *restricted.entry(models).or_default() += demand;
             }
@@ -92,7 +89,7 @@ impl Stock {
         restricted
     }
 
-    /// The models of which this is true; [`Models::ANY`] when there is none.
+    /// Returns the models that match a predicate. The empty set equals [`Models::ANY`].
     fn able(&self, mut is: impl FnMut(&Shelf, u8) -> bool) -> Models {
         let able = (0_u8..).zip(&self.0).filter(|(model, shelf)| is(shelf, *model));
         Models(able.fold(0, |set, (model, _)| set | 1_u128 << model.min(127)))
@@ -105,7 +102,7 @@ impl Stock {
 }
 
 impl Shelf {
-    /// Whether one of its nodes could, if nobody had anything of it.
+    /// Whether any of its nodes could serve the need when empty.
     fn serves(&self, need: &Need) -> bool {
         let asks = Room {
             devices: need.devices,
@@ -140,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_whose_nodes_alone_are_large_enough_is_scarce() {
+    fn model_with_the_only_large_nodes_is_scarce() {
         let stock = stock(&[(0, 8, 96_000), (0, 8, 64_000), (1, 8, 128_000), (2, 2, 128_000)]);
         let scarce = |requests: &[Request]| stock.scarcity(&Mix::of(requests), &KNOBS);
         let small = Request::of(1, 1000, 4_000, 10);
@@ -149,7 +146,7 @@ mod tests {
         assert!(large[1] > 0 && large[0] == 0 && large[2] == 0, "{large:?}");
         let wide = scarce(&[small.clone(), Request::of(4, 1000, 4_000, 10)]);
         assert!(wide[0] > 0 && wide[0] == wide[1] && wide[2] == 0, "{wide:?}");
-        // Nothing here can serve it.
+        // No node has 16 devices.
         assert_eq!(scarce(&[small, Request::of(16, 1000, 4_000, 10)]), [0, 0, 0]);
     }
 }

@@ -1,10 +1,10 @@
-//! The packer against a full scan of all nodes with the same score, and its bounds.
+//! Compares the packer with a full scan, and checks its policy and memory bounds.
 
 #![allow(clippy::unwrap_used)]
 
 use super::*;
 
-/// Numbers from a seed, for tests: xorshift64.
+/// A seeded xorshift64 generator.
 struct Draws(u64);
 
 impl Draws {
@@ -63,7 +63,7 @@ fn request(draws: &mut Draws) -> Request {
     request
 }
 
-/// The best node, found by looking at all.
+/// Finds the best node by brute force.
 fn scan(packer: &mut Packer, request: &Request) -> Option<u32> {
     let parts = packer.knobs.fullness_parts;
     let mut best: Option<((i64, u16, u32), u32)> = None;
@@ -86,7 +86,7 @@ fn scan(packer: &mut Packer, request: &Request) -> Option<u32> {
 }
 
 #[test]
-fn the_shelves_find_what_a_full_scan_finds() {
+fn indexed_search_matches_a_full_scan() {
     for seed in 1..=6 {
         let mut draws = Draws(seed * 0x9e37_79b9);
         let mut packer = pool(&mut draws, 40);
@@ -119,7 +119,7 @@ fn the_shelves_find_what_a_full_scan_finds() {
 }
 
 #[test]
-fn what_is_remembered_is_bounded_by_the_nodes() {
+fn memory_is_bounded_by_the_node_count() {
     let mut draws = Draws(77);
     let mut packer = pool(&mut draws, 30);
     let mut live = Vec::new();
@@ -141,7 +141,7 @@ fn what_is_remembered_is_bounded_by_the_nodes() {
 }
 
 #[test]
-fn all_that_was_granted_comes_back() {
+fn releasing_all_grants_restores_the_pool() {
     let mut draws = Draws(5);
     let mut packer = pool(&mut draws, 20);
     let fresh: Vec<_> = (0..20).map(|node| packer.pool.free_of(node)).collect();
@@ -156,7 +156,7 @@ fn all_that_was_granted_comes_back() {
 }
 
 #[test]
-fn the_same_requests_get_the_same_grants() {
+fn placement_is_deterministic() {
     let run = || {
         let mut draws = Draws(9);
         let mut packer = pool(&mut draws, 25);
@@ -166,7 +166,7 @@ fn the_same_requests_get_the_same_grants() {
 }
 
 #[test]
-fn a_small_share_goes_where_it_fills_a_gap() {
+fn fractional_request_fills_a_partly_used_device() {
     let mut packer = Packer::new();
     let node = |packer: &mut Packer| packer.add(kind(&[(0, 2)], 0, false), 64_000, 65_536);
     let (first, second) = (node(&mut packer), node(&mut packer));
@@ -179,13 +179,13 @@ fn a_small_share_goes_where_it_fills_a_gap() {
     assert_eq!((began.node, began.devices), (first, vec![0]));
     let filled = packer.place(&share(400)).unwrap();
     assert_eq!((filled.node, filled.devices), (first, vec![0]));
-    // Two whole devices are left together on the other node only.
+    // Only the second node still has two whole devices.
     assert_eq!(packer.place(&Request::of(2, 1000, 1_000, 0)).unwrap().node, second);
     assert_eq!(packer.place(&Request::of(2, 1000, 1_000, 0)), None);
 }
 
 #[test]
-fn a_scarce_model_is_kept_for_those_who_can_use_no_other() {
+fn scarce_model_is_left_for_requests_that_need_it() {
     let mut packer = Packer::new();
     let scarce = packer.add(kind(&[(0, 4)], 0, false), 64_000, 65_536);
     let plenty = packer.add(kind(&[(1, 4)], 0, false), 64_000, 65_536);
@@ -199,7 +199,7 @@ fn a_scarce_model_is_kept_for_those_who_can_use_no_other() {
 }
 
 #[test]
-fn work_without_devices_takes_cpu_that_no_device_needs() {
+fn cpu_only_request_takes_spare_cpu() {
     let mut packer = Packer::new();
     let tight = packer.add(kind(&[(0, 8)], 0, false), 96_000, 65_536);
     let rich = packer.add(kind(&[(0, 2)], 0, false), 104_000, 65_536);

@@ -33,7 +33,7 @@ struct Locality<'a> {
     working_copy: Option<NodeId>,
 }
 
-/// What a node has of one rank's checkpoint, best first.
+/// A node's affinity for one rank, best first.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Affinity {
     Standby,
@@ -116,7 +116,7 @@ impl<'a> Locality<'a> {
         (shares.len() == sizes.len() && is_spread).then(|| shares.into_values().collect())
     }
 
-    /// The nodes that the tenant likes as much as those of `plan`, best first.
+    /// Returns the nodes whose zones are at least as preferred as those of `plan`, best first.
     fn offers<'p>(
         &self,
         picture: &'p Picture,

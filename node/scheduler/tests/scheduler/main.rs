@@ -1,4 +1,4 @@
-//! The scheduler: the planner by check tables, the loop over the real machine.
+//! Table-driven tests of the planner, and tests of the scheduler against the real state machine.
 
 #![allow(clippy::unwrap_used)]
 

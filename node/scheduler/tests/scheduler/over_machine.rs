@@ -1,4 +1,4 @@
-//! The scheduler's loop against the real machine: what it proposes is applied, and the log has the last word.
+//! Runs the scheduler against the real state machine, which applies or rejects its proposals.
 
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith, Envelope, InitCluster};
 use holdfast_proto::condition::{Condition, Share};
@@ -34,13 +34,13 @@ mod moved;
 mod rights;
 mod services;
 
-/// A cluster of the real machine, and the clock of its leader.
+/// The state machine and the leader's clock.
 struct Cluster {
     machine: Machine,
     index: u64,
     now_ms: u64,
     nodes: Vec<NodeId>,
-    /// Length of the leases that are requested.
+    /// The duration of new leases.
     duration: Span,
 }
 
@@ -79,7 +79,7 @@ fn operator() -> Principal {
 }
 
 impl Cluster {
-    /// Nodes with so many devices of a model each, in zones a, b, c in turn.
+    /// Creates a node for each device count and model, round-robin in zones a, b and c.
     fn new(nodes: &[(u32, &str)]) -> Self {
         let ids: Vec<NodeId> = (1..=nodes.len() as u64).map(NodeId).collect();
         let mut cluster = Self {
@@ -124,7 +124,7 @@ impl Cluster {
         let voters = Command::RecordVoters {
             voters: vec![NodeId(1)],
         };
-        // The first node may be a voter by its own entry already; the record says it in any case.
+        // The first node may already be a voter, so ignore a rejection.
         let _ = cluster.apply(first, voters);
         cluster
             .apply(
@@ -273,7 +273,7 @@ impl Cluster {
         }
     }
 
-    /// Every node says that its build knows the rules of a level.
+    /// Makes every node report support for a cluster version.
     fn know(&mut self, level: u32) {
         for node in self.nodes.clone() {
             let known = self.state().nodes.get(&node).unwrap().clone();
@@ -289,7 +289,7 @@ impl Cluster {
         }
     }
 
-    /// Requests a part of one device.
+    /// Requests a fractional GPU.
     fn request_part(&mut self, milli: u16) -> LeaseId {
         let whole = self.request(1, None);
         let requested = self.state().leases.get(&whole).unwrap().requested.clone();
@@ -310,7 +310,7 @@ impl Cluster {
         LeaseId::from_index(self.index)
     }
 
-    /// The members of a lease that must stop prove that they have.
+    /// Reports that all ranks of a lease have stopped.
     fn stop(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let attempt = found.placement.as_ref().unwrap().attempt;
@@ -326,7 +326,7 @@ impl Cluster {
         }
     }
 
-    /// One second passes: what is placed starts, what is to end ends.
+    /// Advances one second, starting placed leases and stopping ending ones.
     fn second(&mut self, scheduler: &mut Scheduler) {
         self.now_ms += 1_000;
         self.settle(scheduler);
@@ -345,7 +345,7 @@ impl Cluster {
         self.settle(scheduler);
     }
 
-    /// Steps the scheduler and applies what it proposes until it has nothing left to say; returns all of it.
+    /// Steps the scheduler and applies its proposals until there are no more. Returns them all.
     fn settle(&mut self, scheduler: &mut Scheduler) -> Vec<Command> {
         let mut said = Vec::new();
         loop {
@@ -360,7 +360,7 @@ impl Cluster {
         }
     }
 
-    /// The members of the lease's placement prepare and start it.
+    /// Reports that all ranks of a lease have prepared and started.
     fn start(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let (epoch, follows) = (found.epoch, found.placement.as_ref().unwrap().attempt);
@@ -428,7 +428,7 @@ fn ends(commands: &[Command]) -> Vec<(LeaseId, EndReason)> {
 }
 
 #[test]
-fn a_lease_is_placed_on_the_cheapest_model_and_the_next_ones_beside_it() {
+fn leases_fill_the_cheapest_model_first() {
     let mut cluster = Cluster::new(&[(8, "h100"), (4, "a100"), (4, "a100")]);
     let mut scheduler = Scheduler::new();
     let (first, second, third) = (
@@ -443,7 +443,7 @@ fn a_lease_is_placed_on_the_cheapest_model_and_the_next_ones_beside_it() {
     assert_eq!(
         cluster.nodes_of(third),
         [1],
-        "one a100 is left, two h100 are of one model"
+        "only one a100 is left, and both GPUs must be of one model"
     );
     assert!(
         said.iter()
@@ -451,9 +451,9 @@ fn a_lease_is_placed_on_the_cheapest_model_and_the_next_ones_beside_it() {
     );
 }
 
-/// Seen in other systems: two gangs each held a part of the pool, and neither could start.
+/// Two gangs that each held part of the cluster would deadlock.
 #[test]
-fn of_two_gangs_that_want_everything_one_runs_and_the_other_holds_nothing() {
+fn waiting_gang_holds_no_devices() {
     let nodes = vec![(1, "a100"); 20];
     let mut cluster = Cluster::new(&nodes);
     let mut scheduler = Scheduler::new();
@@ -473,7 +473,7 @@ fn of_two_gangs_that_want_everything_one_runs_and_the_other_holds_nothing() {
 }
 
 #[test]
-fn a_small_lease_passes_a_large_one_that_waits() {
+fn small_lease_overtakes_a_blocked_large_one() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100")]);
     let mut scheduler = Scheduler::new();
     let first = cluster.request(10, None);
@@ -486,14 +486,14 @@ fn a_small_lease_passes_a_large_one_that_waits() {
 }
 
 #[test]
-fn a_proposal_on_its_way_is_not_made_twice_and_one_that_was_lost_is_made_again() {
+fn in_flight_proposal_is_repeated_only_after_a_timeout() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.request(3, None);
     let stamp = Timestamp(cluster.now_ms);
     let first = scheduler.step(0, stamp, cluster.state());
     assert_eq!(first.len(), 1);
-    // Another lease comes while the first proposal is under way: it gets other devices.
+    // A lease that arrives while the first proposal is in flight gets other devices.
     cluster.request(5, None);
     let second = scheduler.step(10, stamp, cluster.state());
     let devices = |commands: &[Command]| match &commands[0] {
@@ -503,11 +503,11 @@ fn a_proposal_on_its_way_is_not_made_twice_and_one_that_was_lost_is_made_again()
     assert!(devices(&first).iter().all(|device| !devices(&second).contains(device)));
     assert!(scheduler.step(20, stamp, cluster.state()).is_empty());
     let again = scheduler.step(2_500, stamp, cluster.state());
-    assert_eq!(again.len(), 2, "neither has shown in the state");
+    assert_eq!(again.len(), 2, "neither proposal was applied");
 }
 
 #[test]
-fn a_refused_proposal_is_planned_anew_at_once() {
+fn rejected_proposal_is_retried_immediately() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let lease = cluster.request(3, None);
@@ -518,7 +518,7 @@ fn a_refused_proposal_is_planned_anew_at_once() {
 }
 
 #[test]
-fn a_reason_is_told_once_and_again_only_when_it_changes() {
+fn reason_is_reported_only_when_it_changes() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.request(6, None);
@@ -539,7 +539,7 @@ fn a_reason_is_told_once_and_again_only_when_it_changes() {
     };
     let said = cluster.settle(&mut scheduler);
     assert_eq!(reasons(said), 0);
-    // A number moves: it is told, but not with every move.
+    // Changes are reported, but rate-limited.
     cluster.now_ms += 6_000;
     let cordon = |cordoned| Command::CordonNode {
         node: NodeId(1),
@@ -558,12 +558,12 @@ fn a_reason_is_told_once_and_again_only_when_it_changes() {
     assert_eq!(
         reasons(said),
         1,
-        "what was held back is told in its time, though nothing was applied since"
+        "the delayed reason is reported although the state is unchanged"
     );
 }
 
 #[test]
-fn a_plan_that_the_log_keeps_refusing_is_proposed_ever_more_rarely() {
+fn repeated_rejections_back_off_exponentially() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let lease = cluster.request(3, None);
@@ -580,7 +580,7 @@ fn a_plan_that_the_log_keeps_refusing_is_proposed_ever_more_rarely() {
 }
 
 #[test]
-fn a_leader_that_follows_tells_no_reason_again() {
+fn new_leader_does_not_repeat_reasons() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.request(6, None);
@@ -590,14 +590,14 @@ fn a_leader_that_follows_tells_no_reason_again() {
 }
 
 #[test]
-fn a_lease_of_a_lost_node_is_placed_elsewhere() {
+fn lease_on_a_lost_node_is_rescheduled() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100"), (8, "a100")]);
     let mut scheduler = Scheduler::new();
     let lease = cluster.request(8, None);
     cluster.settle(&mut scheduler);
     cluster.start(lease);
     let node = NodeId(cluster.nodes_of(lease)[0]);
-    assert_ne!(node, NodeId(1), "the voter gets work last");
+    assert_ne!(node, NodeId(1), "the voter gets workloads last");
     cluster.lose(node);
     assert_eq!(cluster.status(lease), LeaseStatus::Migrating);
     cluster.settle(&mut scheduler);
@@ -607,7 +607,7 @@ fn a_lease_of_a_lost_node_is_placed_elsewhere() {
 }
 
 #[test]
-fn expiry_names_the_renewal_that_was_seen_so_a_stalled_leader_ends_nothing() {
+fn stalled_leader_cannot_expire_a_renewed_lease() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let (mut stalled, mut awake) = (Scheduler::new(), Scheduler::new());
     let lease = cluster.request(2, None);
@@ -625,7 +625,7 @@ fn expiry_names_the_renewal_that_was_seen_so_a_stalled_leader_ends_nothing() {
         )
         .unwrap();
     cluster.now_ms += 2_000;
-    // The stalled leader still looks at the state before the renewal.
+    // The stalled leader still has the state from before the renewal.
     let late = stalled.step(0, Timestamp(cluster.now_ms), &old_state);
     assert_eq!(ends(&late), [(lease, EndReason::Expired)]);
     let refused = cluster.apply(Principal::Node(NodeId(1)), late[0].clone()).unwrap_err();
@@ -634,9 +634,9 @@ fn expiry_names_the_renewal_that_was_seen_so_a_stalled_leader_ends_nothing() {
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
 
-/// Seen in other systems: each change of leader gave leases their whole time again.
+/// A change of leader must not restart a lease's duration.
 #[test]
-fn a_lease_ends_in_its_time_however_often_the_leader_changes() {
+fn lease_expires_on_time_across_leader_changes() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let lease = cluster.request(2, None);
     cluster.settle(&mut Scheduler::new());
@@ -644,7 +644,7 @@ fn a_lease_ends_in_its_time_however_often_the_leader_changes() {
     let began = cluster.now_ms;
     let mut ended = None;
     while ended.is_none() && cluster.now_ms < began + 120_000 {
-        // A new leader every 20 s remembers nothing; the deadline is in the log.
+        // Every 20 s a new leader starts with empty memory; the deadline is in the log.
         let mut leader = Scheduler::new();
         for _ in 0..200 {
             cluster.now_ms += 100;
@@ -658,12 +658,12 @@ fn a_lease_ends_in_its_time_however_often_the_leader_changes() {
     assert_eq!(cluster.status(lease), LeaseStatus::Ending(EndReason::Expired));
 }
 
-/// Seen in other systems: work whose money was gone ran on free of charge, because nobody settled.
+/// Otherwise the workload would keep running for free.
 #[test]
-fn a_lease_ends_when_its_money_is_up() {
+fn lease_ends_at_its_spending_cap() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
-    // Two devices at 2 an hour each cost a little over 1,111 micro-units a second.
+    // Two GPUs at $2/h each cost just over 1,111 micro-units per second.
     let lease = cluster.request(2, Some(11_111));
     cluster.settle(&mut scheduler);
     cluster.start(lease);
@@ -671,7 +671,7 @@ fn a_lease_ends_when_its_money_is_up() {
     while cluster.status(lease) == LeaseStatus::Active {
         cluster.now_ms += 100;
         if cluster.now_ms == began + 9_000 {
-            // A new leader, who remembers nothing.
+            // The leader changes.
             scheduler = Scheduler::new();
         }
         cluster.settle(&mut scheduler);
@@ -681,11 +681,10 @@ fn a_lease_ends_when_its_money_is_up() {
     assert!((9_900..=10_100).contains(&ran_ms), "{ran_ms} ms");
     let ended = cluster.state().leases.get(&lease).unwrap();
     let bill = cluster.state().bill(ended, Timestamp(cluster.now_ms + 3_600_000));
-    assert_eq!(bill.total_micros, 11_110, "one millisecond more is not paid for");
+    assert_eq!(bill.total_micros, 11_110, "one more millisecond would exceed the cap");
     let _ = (Attempt(0), Generation(0));
 }
 
-/// Seen in other systems: a stream of small jobs kept a large one waiting for ever.
 #[test]
 fn a_stream_of_small_leases_does_not_starve_a_large_one() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
@@ -700,14 +699,14 @@ fn a_stream_of_small_leases_does_not_starve_a_large_one() {
         cluster.request(1, None);
         cluster.second(&mut scheduler);
         waited += 1;
-        assert!(waited <= 70, "60 s after all devices were taken they are free again");
+        assert!(waited <= 70, "all devices should be free after 60 s");
     }
     let small = cluster.state().waiting().count();
     assert!(small > 30, "{small} small leases wait behind it");
 }
 
 #[test]
-fn a_lease_that_is_over_in_time_passes_on_what_is_kept() {
+fn short_lease_backfills_held_devices() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(6, None);
@@ -729,7 +728,7 @@ fn a_lease_that_is_over_in_time_passes_on_what_is_kept() {
 }
 
 #[test]
-fn nothing_is_kept_for_a_lease_that_no_end_of_others_helps() {
+fn no_hold_for_a_lease_that_cannot_fit_after_others_end() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100")]);
     let mut scheduler = Scheduler::new();
     let large = cluster.request(16, None);
@@ -741,7 +740,7 @@ fn nothing_is_kept_for_a_lease_that_no_end_of_others_helps() {
 }
 
 #[test]
-fn what_keeps_a_lease_is_told_node_by_node_and_what_would_fit_is_placed() {
+fn explanation_counts_filtered_nodes_and_plans_requests_that_fit() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100"), (4, "h100")]);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(8, None);
@@ -760,7 +759,7 @@ fn what_keeps_a_lease_is_told_node_by_node_and_what_would_fit_is_placed() {
     assert_eq!(
         told.removed,
         [("are cordoned", 1), ("have no matching GPU free", 1)],
-        "the lease that runs has all of one node"
+        "the running lease fills one node"
     );
     assert_eq!((told.largest, told.allocations.len()), (8, 0));
     assert!(told.reason.is_some());
@@ -781,7 +780,7 @@ fn what_keeps_a_lease_is_told_node_by_node_and_what_would_fit_is_placed() {
     let fits = order(10);
     assert_eq!((fits.reason, fits.allocations.len()), (None, 1));
     assert_eq!(fits.allocations[0].node, NodeId(1));
-    // The scheduler would keep the place for the one that waits already.
+    // The devices are held for the lease that is already waiting.
     let longer = order(3_600);
     assert_eq!(
         (longer.reason, longer.allocations.len()),
@@ -790,14 +789,14 @@ fn what_keeps_a_lease_is_told_node_by_node_and_what_would_fit_is_placed() {
 }
 
 #[test]
-fn work_of_a_lost_node_takes_even_a_place_that_is_kept() {
+fn failover_ignores_the_backfill_hold() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_600);
     let running = cluster.request(6, None);
     cluster.second(&mut scheduler);
     let lost = NodeId(cluster.nodes_of(running)[0]);
-    // More than is free, and for the place of which the first has to end.
+    // This lease fits only after the first one ends.
     let large = cluster.request(12, None);
     cluster.second(&mut scheduler);
     assert_eq!(cluster.status(large), LeaseStatus::Pending);
@@ -808,7 +807,7 @@ fn work_of_a_lost_node_takes_even_a_place_that_is_kept() {
 }
 
 #[test]
-fn new_rules_are_turned_on_when_every_node_knows_them() {
+fn cluster_version_rises_once_every_node_supports_it() {
     let mut cluster = Cluster::new(&[(1, "a100"), (1, "a100")]);
     let mut scheduler = Scheduler::new();
     assert_eq!(cluster.settle(&mut scheduler), []);
@@ -826,7 +825,7 @@ fn new_rules_are_turned_on_when_every_node_knows_them() {
 }
 
 #[test]
-fn parts_of_devices_are_packed_and_never_add_up_to_more_than_the_whole() {
+fn fractional_leases_are_packed_without_overcommitting() {
     let mut cluster = Cluster::new(&[(1, "a100"), (2, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.know(2);
@@ -852,9 +851,9 @@ fn parts_of_devices_are_packed_and_never_add_up_to_more_than_the_whole() {
     assert_eq!(holdfast_storage::machine::invariant::check(cluster.state()), []);
 }
 
-/// Seen in other systems: a drain was called complete while work still stopped.
+/// A drain must not finish while workloads are still stopping.
 #[test]
-fn a_drained_node_is_left_by_all_and_called_drained_when_they_have_proven_it() {
+fn drain_finishes_once_all_leases_are_confirmed_stopped() {
     let mut cluster = Cluster::new(&[(2, "a100"), (2, "a100"), (2, "a100")]);
     cluster.duration = Span::seconds(600);
     let mut scheduler = Scheduler::new();
@@ -871,7 +870,7 @@ fn a_drained_node_is_left_by_all_and_called_drained_when_they_have_proven_it() {
         reason: "fan".to_owned(),
     };
     cluster.apply(operator(), drain).unwrap();
-    // What has not begun moves at once; what runs and has saved nothing may go on until the deadline.
+    // An unstarted lease moves at once. A running one without a checkpoint stays until the deadline.
     cluster.settle(&mut scheduler);
     assert_eq!((cluster.nodes_of(waits), cluster.nodes_of(runs)), (vec![3], vec![2]));
     cluster.now_ms += 59_000;
@@ -888,7 +887,7 @@ fn a_drained_node_is_left_by_all_and_called_drained_when_they_have_proven_it() {
     let drained = |cluster: &Cluster| cluster.state().drains.get(&node).unwrap().drained.is_some();
     cluster.now_ms += 60_000;
     cluster.settle(&mut scheduler);
-    assert!(!drained(&cluster), "it has been told to stop, and has not proven it");
+    assert!(!drained(&cluster), "the lease is not yet confirmed stopped");
     cluster.stop(runs);
     cluster.settle(&mut scheduler);
     assert!(drained(&cluster));

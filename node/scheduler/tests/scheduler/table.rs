@@ -1,4 +1,4 @@
-//! The planner, line by line: a picture, a request, and what comes of it.
+//! Table-driven planner tests: nodes, a request and the expected placement or reason.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use holdfast_scheduler::plan::{Ask, plan};
 const ME: LeaseId = LeaseId { cell: 0, index: 1 };
 const OTHER: LeaseId = LeaseId { cell: 0, index: 2 };
 
-/// One node: `n1 a 3/8xa100 2/4xh100` has 3 of 8 a100 and 2 of 4 h100 free. Words after it: `votes`, `cordoned`,
-/// `unheard`, `untold`, `out=N` (of the free ones, out of order), `mine=N` (held by the asking lease's earlier epoch),
-/// `cpu=N` and `mem=N` (left; plenty by default), `islands=N` (of so many devices each), `vram=N` (MiB of each device),
-/// `label:cooling=liquid`.
+/// Parses a node. `n1 a 3/8xa100 2/4xh100` is in zone a, with 3 of 8 a100 and 2 of 4 h100 free. Options: `votes`,
+/// `cordoned`, `unreachable`, `starting`, `out=N` (free devices out of service), `mine=N` (held by the lease's earlier
+/// epoch), `part=N` (thousandths allocated on the first device), `cpu=N` and `mem=N` (free; ample by default),
+/// `islands=N` (devices per island), `vram=N` (MiB per device), `label:cooling=liquid`.
 fn node(line: &str) -> (NodeId, NodePicture) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let id = words[0][1..].parse::<u64>().unwrap();
@@ -53,9 +53,9 @@ fn node(line: &str) -> (NodeId, NodePicture) {
         }
     }
     let takes = match () {
-        () if words.contains(&"unheard") => Takes::Unheard,
+        () if words.contains(&"unreachable") => Takes::Unheard,
         () if words.contains(&"cordoned") => Takes::Cordoned,
-        () if words.contains(&"untold") => Takes::Untold,
+        () if words.contains(&"starting") => Takes::Untold,
         () => Takes::Work,
     };
     let others = Machine {
@@ -85,9 +85,9 @@ fn picture(nodes: &[&str]) -> Picture {
     Picture::over(nodes.iter().map(|line| node(line)))
 }
 
-/// A request: `4 a100|h100`, then `one-node`, `same`, `zones` (spread), `in=a` (zone), `cpu=N`, `mem=N` (per device),
-/// `alike` (all models cost the same), `failed=n2`, `prefer=a100:3,b:2` (models and zones), `vram=N` (least), `together` (one island),
-/// `label:cooling=liquid`. `2..8 any` is elastic.
+/// Parses a request such as `4 a100|h100` or, if elastic, `2..8 any`. Options: `one-node`, `same` (model), `zones`
+/// (spread), `in=a` (zone), `cpu=N` and `mem=N` (per device), `alike` (equal prices), `failed=n2`, `prefer=a100:3,b:2`
+/// (models and zones), `vram=N` (minimum), `together` (one island), `label:cooling=liquid`.
 fn ask(line: &str, picture: &Picture) -> (ResourceRequest, Vec<ModelName>, Vec<NodeId>) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (least, most) = words[0].split_once("..").unwrap_or((words[0], words[0]));
@@ -119,7 +119,7 @@ fn ask(line: &str, picture: &Picture) -> (ResourceRequest, Vec<ModelName>, Vec<N
     (request, models, failed)
 }
 
-/// `n1:2 n3:4` for a placement by rank, else the words of the reason.
+/// Returns the placement by rank, such as `n1:2 n3:4`, or the reason for waiting.
 fn outcome(nodes: &[&str], request: &str) -> String {
     let picture = picture(nodes);
     let share = request.split_whitespace().find_map(|word| word.strip_prefix("share="));
@@ -178,7 +178,7 @@ fn outcome(nodes: &[&str], request: &str) -> String {
 fn check_whole(picture: &Picture, request: &ResourceRequest, milli: u16, one: &holdfast_proto::placement::Allocation) {
     assert!(
         one.devices.windows(2).all(|pair| pair[0] < pair[1]),
-        "ordered, each once"
+        "devices must be sorted and distinct"
     );
     let node = &picture.nodes[&one.node];
     for device in &one.devices {
@@ -199,7 +199,7 @@ fn check(nodes: &[&str], table: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_tightest_fit_is_taken_and_a_gang_stays_together() {
+fn best_fit_keeps_a_gang_together() {
     check(
         &["n1 a 8/8xa100", "n2 a 3/8xa100", "n3 b 5/8xa100"],
         &[
@@ -218,9 +218,9 @@ fn the_tightest_fit_is_taken_and_a_gang_stays_together() {
     );
 }
 
-/// A spread gang had the cheapest model, and all of it in the one zone that has it.
+/// Spreading takes precedence over the cheapest model, which may exist in only one zone.
 #[test]
-fn a_spread_gang_is_over_as_many_zones_as_can_be() {
+fn spread_gang_spans_as_many_zones_as_possible() {
     check(
         &["n1 a 4/4xh100", "n2 b 4/4xa100", "n3 c 8/8xa100", "n4 c 8/8xt4 votes"],
         &[
@@ -234,9 +234,8 @@ fn a_spread_gang_is_over_as_many_zones_as_can_be() {
     );
 }
 
-/// Seen in other systems: two devices of any model were refused on a node that had one each of two.
 #[test]
-fn any_two_devices_may_be_of_two_models_unless_one_model_is_asked() {
+fn models_are_mixed_unless_one_model_is_required() {
     check(
         &["n1 a 1/1xa100 1/1xrtx4090"],
         &[
@@ -255,7 +254,7 @@ fn any_two_devices_may_be_of_two_models_unless_one_model_is_asked() {
 }
 
 #[test]
-fn models_are_taken_as_the_tenant_prefers_them() {
+fn models_are_tried_in_the_requested_order() {
     let nodes = ["n1 a 4/4xa100", "n2 a 4/4xh100", "n3 a 2/2xh100"];
     check(
         &nodes,
@@ -278,9 +277,8 @@ fn models_are_taken_as_the_tenant_prefers_them() {
     check(&[], &[("1 any", "no node has model none; available models: none")]);
 }
 
-/// Seen in other systems: enough devices were free for a large lease, and nobody said why it waited.
 #[test]
-fn scattered_devices_are_called_fragmented() {
+fn scattered_devices_are_reported_as_fragmented() {
     let nodes = ["n1 a 1/8xa100", "n2 a 2/8xa100", "n3 a 1/8xa100"];
     check(
         &nodes,
@@ -295,12 +293,12 @@ fn scattered_devices_are_called_fragmented() {
     );
 }
 
-/// Seen in other systems: what fitted by its total and not by its shape was admitted, and a part of it waited for ever.
+/// A request that fits the cluster's total but not its shape would otherwise wait forever.
 #[test]
-fn what_can_never_fit_names_the_most_that_could() {
+fn infeasible_request_reports_the_maximum_that_fits() {
     let ten: Vec<String> = (1..=10).map(|id| format!("n{id} a 6/6xa100 cpu=5900")).collect();
     let ten: Vec<&str> = ten.iter().map(String::as_str).collect();
-    // The machines' whole CPU counts here, also what others hold now.
+    // The nodes' total CPU counts here, including allocated CPU.
     check(
         &ten,
         &[
@@ -309,13 +307,13 @@ fn what_can_never_fit_names_the_most_that_could() {
         ],
     );
     check(
-        &["n1 a 8/8xa100 cpu=0", "n2 a 0/8xa100 unheard cpu=0"],
+        &["n1 a 8/8xa100 cpu=0", "n2 a 0/8xa100 unreachable cpu=0"],
         &[("16 a100 cpu=20000", "16 GPUs requested, but at most 10 can ever fit")],
     );
 }
 
 #[test]
-fn huge_requests_are_answered_and_never_wrap() {
+fn huge_requests_do_not_overflow() {
     let nodes = ["n1 a 8/8xa100"];
     for count in [1_u32 << 31, u32::MAX] {
         let expected = format!("{count} GPUs requested, but at most 8 can ever fit");
@@ -352,12 +350,12 @@ fn cpu_and_memory_are_hard_limits() {
 }
 
 #[test]
-fn nodes_that_take_no_work_and_bad_devices_are_left_out_and_named() {
+fn unschedulable_nodes_and_failed_devices_are_excluded_and_reported() {
     let nodes = [
         "n1 a 4/4xa100 out=2",
         "n2 a 4/4xa100 cordoned",
-        "n3 a 4/4xa100 unheard",
-        "n4 b 4/4xa100 untold",
+        "n3 a 4/4xa100 unreachable",
+        "n4 b 4/4xa100 starting",
     ];
     check(
         &nodes,
@@ -371,7 +369,7 @@ fn nodes_that_take_no_work_and_bad_devices_are_left_out_and_named() {
             ("15 a100", "15 GPUs requested, but at most 14 can ever fit"),
         ],
     );
-    // Every device granted, and one gone: nothing is below zero.
+    // With one device out of service and the rest allocated, the free count must not underflow.
     check(
         &["n1 a 1/8xa100 out=1"],
         &[("1 a100", "busy: 0 of 8 GPUs free, 1 requested; 1 out of service")],
@@ -379,7 +377,7 @@ fn nodes_that_take_no_work_and_bad_devices_are_left_out_and_named() {
 }
 
 #[test]
-fn voters_get_work_last() {
+fn voters_get_workloads_last() {
     let nodes = ["n1 a 1/1xa100 votes", "n2 a 8/8xa100", "n3 a 2/2xh100 votes"];
     check(
         &nodes,
@@ -408,8 +406,8 @@ fn a_node_that_failed_to_launch_the_lease_is_tried_last() {
 }
 
 #[test]
-fn a_lease_that_moves_may_keep_what_its_earlier_epoch_holds() {
-    let nodes = ["n1 a 0/4xa100 unheard", "n2 a 1/4xa100 mine=2"];
+fn migrating_lease_may_reuse_the_devices_of_its_earlier_epoch() {
+    let nodes = ["n1 a 0/4xa100 unreachable", "n2 a 1/4xa100 mine=2"];
     check(
         &nodes,
         &[
@@ -423,7 +421,7 @@ fn a_lease_that_moves_may_keep_what_its_earlier_epoch_holds() {
 }
 
 #[test]
-fn a_part_goes_where_a_gap_is_and_a_whole_device_never_is_one_that_is_shared() {
+fn shared_devices_serve_only_fractional_requests() {
     check(
         &["n1 a 8/8xa100", "n2 a 2/2xa100 part=400"],
         &[
@@ -449,7 +447,7 @@ fn a_part_goes_where_a_gap_is_and_a_whole_device_never_is_one_that_is_shared() {
 }
 
 #[test]
-fn a_part_is_taken_of_the_device_that_is_begun() {
+fn fractional_request_prefers_a_partly_used_device() {
     let picture = picture(&["n1 a 4/4xa100 part=400"]);
     let (request, models, _) = ask("1 a100", &picture);
     let ask = Ask {
@@ -516,7 +514,7 @@ fn two_gangs_of_one_batch_never_share_a_device() {
 }
 
 #[test]
-fn what_is_preferred_comes_first_and_rules_nothing_out() {
+fn preferences_rank_nodes_without_excluding_any() {
     let nodes = ["n1 a 8/8xa100", "n2 b 8/8xa100", "n3 b 8/8xh100", "n4 c 2/8xh100"];
     for (request, placed) in [
         ("2 any", "n1:2"),
@@ -537,7 +535,7 @@ fn what_is_preferred_comes_first_and_rules_nothing_out() {
 }
 
 #[test]
-fn devices_are_taken_by_what_they_can_do_and_of_one_island_when_they_must_be_together() {
+fn device_memory_and_island_constraints_are_enforced() {
     let nodes = [
         "n1 a 8/8xa100 vram=40000",
         "n2 a 8/8xa100 islands=4 out=1",
@@ -567,7 +565,7 @@ fn devices_are_taken_by_what_they_can_do_and_of_one_island_when_they_must_be_tog
 }
 
 #[test]
-fn a_lease_goes_to_nodes_with_all_the_labels_that_it_asks_for_and_to_no_other() {
+fn lease_runs_only_on_nodes_with_all_required_labels() {
     check(
         &[
             "n1 a 2/2xa100",

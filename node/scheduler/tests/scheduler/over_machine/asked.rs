@@ -1,4 +1,4 @@
-//! What leases ask for beyond devices: labels of nodes, and a start in time.
+//! Placement constraints: node labels, start deadlines, rack power and device kinds.
 
 use holdfast_proto::condition::{Labelled, StartBy};
 
@@ -16,7 +16,7 @@ impl Cluster {
         LeaseId::from_index(self.index)
     }
 
-    /// A node says how it is labelled.
+    /// Reports a node's labels.
     pub(super) fn label(&mut self, node: u64, labels: &[&str]) {
         let report = Command::ReportLabels {
             node: NodeId(node),
@@ -28,7 +28,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_label_takes_out_the_nodes_that_lack_it_until_they_have_it() {
+fn required_label_excludes_nodes_until_they_have_it() {
     let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100"), (4, "a100")], 5);
     let mut scheduler = Scheduler::new();
     cluster.label(2, &["cooling=liquid"]);
@@ -53,7 +53,7 @@ fn a_label_takes_out_the_nodes_that_lack_it_until_they_have_it() {
 }
 
 #[test]
-fn a_lease_that_has_not_started_in_time_ends_by_itself_and_one_that_has_goes_on() {
+fn start_deadline_ends_only_unstarted_leases() {
     let mut cluster = Cluster::at_level(&[(4, "a100")], 5);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_600);
@@ -71,10 +71,10 @@ fn a_lease_that_has_not_started_in_time_ends_by_itself_and_one_that_has_goes_on(
 }
 
 #[test]
-fn a_rack_gets_no_more_work_than_it_has_power_for() {
+fn rack_power_limit_caps_allocations() {
     let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100"), (1, "a100")], 5);
     let mut scheduler = Scheduler::new();
-    // Five cards at 400 W each.
+    // Enough for five GPUs at 400 W each.
     cluster.label(1, &["rack=r7", "rack-watts=2100"]);
     cluster.label(2, &["rack=r7"]);
     cluster.label(3, &["rack=r8", "rack-watts=100"]);
@@ -86,7 +86,7 @@ fn a_rack_gets_no_more_work_than_it_has_power_for() {
     let why = explain::lease(cluster.state(), cluster.state().leases.get(&second).unwrap());
     let why = why.reason.unwrap().to_string();
     assert!(why.contains("4 in racks at their power limit"), "{why}");
-    // What is free now on one node is no more than its rack had left.
+    // Releasing one GPU frees too little power for two; releasing four frees enough.
     for (lease, then) in [(third, pending), (first, active)] {
         cluster.apply(operator(), Command::ReleaseLease { lease }).unwrap();
         (0..3).for_each(|_| cluster.second(&mut scheduler));
@@ -96,7 +96,7 @@ fn a_rack_gets_no_more_work_than_it_has_power_for() {
 
 #[test]
 fn any_device_means_any_gpu() {
-    // Also one that nobody had heard of.
+    // This includes a GPU model that is not in the catalog.
     let mut cluster = Cluster::at_level(&[(1, "x1000"), (4, "u250")], 5);
     let mut scheduler = Scheduler::new();
     let price = |model, micros_per_device_hour| Price {

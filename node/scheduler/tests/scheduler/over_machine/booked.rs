@@ -1,4 +1,4 @@
-//! Reservations under load: served in time, used by others until then, and moved when their devices fail.
+//! Reservations start on time under load, are backfilled until then, and move when their devices fail.
 
 use holdfast_proto::condition::Claim;
 use holdfast_proto::device::Grade;
@@ -42,7 +42,7 @@ impl Cluster {
         LeaseId::from_index(self.index)
     }
 
-    /// Whether a lease has one of the devices of a reservation.
+    /// Whether any of a reservation's devices is allocated.
     fn is_used(&self, reservation: ReservationId) -> bool {
         let parts = &self.state().reservations.get(&reservation).unwrap().made.allocations;
         let mut devices = parts.iter().flat_map(|part| &part.devices);
@@ -51,7 +51,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_reservation_is_served_in_time_under_load_and_its_devices_are_used_until_then() {
+fn reservation_is_backfilled_and_starts_on_time() {
     let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 4);
     let mut scheduler = Scheduler::new();
     let reservation = cluster.reserve(4, 1_800, 600).unwrap();
@@ -69,7 +69,7 @@ fn a_reservation_is_served_in_time_under_load_and_its_devices_are_used_until_the
         assert_eq!(cluster.status(claimant), LeaseStatus::Pending);
         assert_eq!(invariant::check(cluster.state()), []);
     }
-    assert!(used > 40, "others used its devices in {used} of 89 looks");
+    assert!(used > 40, "its devices were backfilled in only {used} of 89 samples");
     let told = cluster.reason(claimant).unwrap();
     assert!(told.contains(&format!("{reservation} starts at")), "{told}");
     cluster.now_ms += 19_000;
@@ -82,7 +82,7 @@ fn a_reservation_is_served_in_time_under_load_and_its_devices_are_used_until_the
     );
     let placement = cluster.state().leases.get(&claimant).unwrap().placement.clone();
     assert_eq!(placement.unwrap().micros_per_hour, 0, "the reservation pays");
-    // It ends with its window, and the window with it.
+    // The lease and the reservation both end with the window.
     cluster.now_ms += 600_000;
     (0..3).for_each(|_| cluster.second(&mut scheduler));
     assert_eq!(cluster.status(claimant), LeaseStatus::Ended(EndReason::Expired));
@@ -90,13 +90,13 @@ fn a_reservation_is_served_in_time_under_load_and_its_devices_are_used_until_the
 }
 
 #[test]
-fn who_waits_for_the_end_of_a_reservation_is_told_it_and_who_claims_one_its_begin() {
+fn forecast_uses_the_start_and_end_of_a_reservation() {
     let mut cluster = Cluster::at_level(&[(4, "a100")], 4);
     let now = Timestamp(cluster.now_ms);
     let reservation = cluster.reserve(4, 600, 600).unwrap();
     cluster.duration = Span::seconds(3_600);
     let waits = cluster.request(1, None);
-    // Both of them do not fit into it at once.
+    // The two claims do not fit at the same time.
     let claims = [3, 2].map(|devices| cluster.claim(reservation, devices));
     let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
     let at = |seconds| Some(now.plus(Span::seconds(seconds)));
@@ -105,7 +105,7 @@ fn who_waits_for_the_end_of_a_reservation_is_told_it_and_who_claims_one_its_begi
 }
 
 #[test]
-fn two_reservations_never_have_one_device_at_a_time_and_what_would_fit_is_told() {
+fn overlapping_reservation_is_rejected_with_alternatives() {
     let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 4);
     cluster.reserve(6, 600, 600).unwrap();
     let now = Timestamp(cluster.now_ms);
@@ -121,7 +121,7 @@ fn two_reservations_never_have_one_device_at_a_time_and_what_would_fit_is_told()
 }
 
 #[test]
-fn devices_of_a_reservation_that_fail_are_replaced_and_nothing_is_charged_while_there_are_none() {
+fn failed_reserved_devices_are_replaced_and_the_gap_is_not_billed() {
     let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100")], 4);
     let mut scheduler = Scheduler::new();
     let reservation = cluster.reserve(2, 0, 7_200).unwrap();
@@ -168,7 +168,7 @@ fn devices_of_a_reservation_that_fail_are_replaced_and_nothing_is_charged_while_
 }
 
 #[test]
-fn who_waits_because_of_a_reservation_is_told_so_and_from_when_there_is_room() {
+fn lease_blocked_by_a_reservation_gets_a_reason_and_start_time() {
     let mut cluster = Cluster::at_level(&[(4, "a100")], 4);
     cluster.reserve(3, 1_800, 600).unwrap();
     let ends = Timestamp(cluster.now_ms).plus(Span::seconds(2_400));

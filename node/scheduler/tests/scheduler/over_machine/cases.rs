@@ -1,4 +1,4 @@
-//! Failures of other schedulers, replayed on this one.
+//! Failure modes known from other schedulers.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ impl Cluster {
         self.request(devices, None)
     }
 
-    /// The lease's only member could not be started.
+    /// Reports that the lease's only rank failed to launch.
     pub(super) fn fail_launch(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let exited = Command::ReportExited {
@@ -21,7 +21,7 @@ impl Cluster {
             epoch: found.epoch,
             attempt: found.placement.as_ref().unwrap().attempt.next(),
             node: found.nodes().next().unwrap(),
-            exit: Exit::LaunchFailed("the spool folder is read-only".to_owned()),
+            exit: Exit::LaunchFailed("the spool directory is read-only".to_owned()),
         };
         let node = found.nodes().next().unwrap();
         self.apply(Principal::Node(node), exited).unwrap();
@@ -33,7 +33,7 @@ impl Cluster {
         self.apply(operator(), cordon).unwrap();
     }
 
-    /// Devices that live leases have, each of them once.
+    /// Counts the allocated devices, and asserts that none is allocated twice.
     fn devices_held(&self) -> usize {
         let mut held = BTreeSet::new();
         for lease in self.state().live_leases() {
@@ -44,7 +44,7 @@ impl Cluster {
             {
                 assert!(
                     held.insert(*device),
-                    "{} has a device that another lease has",
+                    "{} shares a device with another lease",
                     lease.id()
                 );
             }
@@ -53,9 +53,9 @@ impl Cluster {
     }
 }
 
-/// Seen in other systems: devices were counted and not named, so that a full node was offered again.
+/// Tracking only device counts can make a full node look free.
 #[test]
-fn a_place_is_free_devices_and_not_a_number_of_them() {
+fn devices_are_tracked_individually() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let first = cluster.request_for(2, 60);
@@ -71,7 +71,7 @@ fn a_place_is_free_devices_and_not_a_number_of_them() {
         );
         cluster.second(&mut scheduler);
         seconds += 1;
-        assert!(seconds < 130, "the second one ends in its time");
+        assert!(seconds < 130, "the second lease should have expired");
     }
     assert!(cluster.status(first).is_ended());
     cluster.second(&mut scheduler);
@@ -79,7 +79,7 @@ fn a_place_is_free_devices_and_not_a_number_of_them() {
         (cluster.status(waits), cluster.devices_held()),
         (LeaseStatus::Active, 8)
     );
-    // What is cancelled early gives back the same way.
+    // An early release frees devices as expiry does.
     let last = cluster.request_for(4, 60);
     cluster.second(&mut scheduler);
     assert_eq!(cluster.status(last), LeaseStatus::Pending);
@@ -91,9 +91,9 @@ fn a_place_is_free_devices_and_not_a_number_of_them() {
     assert_eq!((cluster.status(last), cluster.devices_held()), (LeaseStatus::Active, 8));
 }
 
-/// Seen in other systems: a node from which work had been sent away for a lease still counted as full for it.
+/// A node must not still count as full after its leases are preempted.
 #[test]
-fn two_devices_at_once_are_taken_from_two_that_leave() {
+fn lease_takes_the_devices_of_two_victims() {
     let mut cluster = Cluster::at_level(&[(2, "a100")], 5);
     let mut scheduler = Scheduler::new();
     let low = [cluster.request_for(1, 36_000), cluster.request_for(1, 36_000)];
@@ -111,9 +111,9 @@ fn two_devices_at_once_are_taken_from_two_that_leave() {
     assert!(low.iter().all(|lease| cluster.status(*lease) == LeaseStatus::Migrating));
 }
 
-/// Seen in other systems: a machine that was added to a pool while that was deleted was nobody's, for ever.
+/// A race between adding and deleting must not leave an orphan.
 #[test]
-fn a_node_that_is_removed_while_a_lease_comes_to_it_takes_no_lease_along() {
+fn node_removal_racing_with_placement_loses_no_lease() {
     for removed_first in [true, false] {
         let mut cluster = Cluster::new(&[(4, "a100"), (4, "a100"), (4, "a100")]);
         let mut scheduler = Scheduler::new();
@@ -133,7 +133,7 @@ fn a_node_that_is_removed_while_a_lease_comes_to_it_takes_no_lease_along() {
             let refused = cluster.apply(operator(), remove).unwrap_err();
             assert!(matches!(refused, Rejection::NodeInUse { .. }), "{refused:?}");
         }
-        // The proposal is given up after a while.
+        // Let the proposal time out.
         cluster.now_ms += 3_000;
         cluster.second(&mut scheduler);
         assert_eq!(cluster.status(lease), LeaseStatus::Active);
@@ -141,9 +141,9 @@ fn a_node_that_is_removed_while_a_lease_comes_to_it_takes_no_lease_along() {
     }
 }
 
-/// Seen in other systems: idle machines of a pool of fixed size were destroyed and made again without end.
+/// Idle nodes must not be removed and recreated in a loop.
 #[test]
-fn a_pool_with_nothing_to_do_is_left_as_it_is() {
+fn steady_cluster_produces_no_proposals() {
     let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100")], 5);
     let mut scheduler = Scheduler::new();
     let runs = cluster.request_for(1, 3_600);
@@ -158,9 +158,9 @@ fn a_pool_with_nothing_to_do_is_left_as_it_is() {
     );
 }
 
-/// Seen in other systems: nodes that waited for the rest of a gang were taken away as idle.
+/// Nodes that wait for the rest of a gang must not be removed as idle.
 #[test]
-fn a_gang_begins_when_the_last_of_its_nodes_is_back() {
+fn gang_starts_when_its_last_node_returns() {
     let mut cluster = Cluster::new(&[(1, "a100"); 6]);
     let mut scheduler = Scheduler::new();
     let nodes = cluster.nodes.clone();
@@ -179,9 +179,9 @@ fn a_gang_begins_when_the_last_of_its_nodes_is_back() {
     assert_eq!((cluster.status(gang), cluster.devices_held()), (LeaseStatus::Active, 6));
 }
 
-/// Seen in other systems: one bad node refused every launch, and jobs used up their tries on it.
+/// One bad node must not use up the leases' launch attempts.
 #[test]
-fn a_node_that_rejects_every_launch_is_left_alone_and_its_leases_run_elsewhere() {
+fn node_that_fails_every_launch_is_cordoned_and_its_leases_move() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100"), (8, "a100")]);
     let mut scheduler = Scheduler::new();
     let leases: Vec<LeaseId> = (0..4).map(|_| cluster.request_for(1, 3_600)).collect();
@@ -201,9 +201,9 @@ fn a_node_that_rejects_every_launch_is_left_alone_and_its_leases_run_elsewhere()
     assert!(bad.cordoned.is_some() && cluster.state().leases_on(NodeId(2)).is_empty());
 }
 
-/// Seen in other systems: a drain hung when work belonged to others than who drained.
+/// A drain must not hang on leases that its caller does not own.
 #[test]
-fn a_drain_ends_whoever_the_leases_belong_to() {
+fn drain_evicts_leases_of_every_tenant() {
     let mut cluster = Cluster::at_level(&[(3, "a100"), (3, "a100"), (3, "a100")], 2);
     let mut scheduler = Scheduler::new();
     let quota = Quota { devices_max: 10 };
@@ -227,9 +227,9 @@ fn a_drain_ends_whoever_the_leases_belong_to() {
     assert!(leases.iter().all(|lease| cluster.nodes_of(*lease) == [3]));
 }
 
-/// Seen in other systems: a count of tries closed leases that were paid for while their machines were being maintained.
+/// A retry limit must not end paid leases during node maintenance.
 #[test]
-fn a_lease_outlives_more_lost_nodes_than_it_may_fail_launches() {
+fn lost_nodes_do_not_count_as_failed_launches() {
     let nodes = vec![(1, "a100"); LEASE_ATTEMPTS_MAX as usize + 3];
     let mut cluster = Cluster::new(&nodes);
     let mut scheduler = Scheduler::new();

@@ -17,7 +17,7 @@ fn request(cluster: &mut Cluster, devices: u32, cores: u32) -> LeaseId {
 }
 
 #[test]
-fn they_share_a_pool_and_never_delay_a_gpu_lease() {
+fn cpu_leases_share_a_pool_and_never_delay_a_gpu_lease() {
     let (mut cluster, mut scheduler) = started(&[(4, "a100")]);
     let [first, waiting, small] = [100, 100, 25].map(|cores| request(&mut cluster, 0, cores));
     let whole = request(&mut cluster, 4, 250);
@@ -37,7 +37,7 @@ fn they_share_a_pool_and_never_delay_a_gpu_lease() {
 }
 
 #[test]
-fn one_passes_the_queue_for_gpus() {
+fn cpu_lease_bypasses_the_gpu_queue() {
     let (mut cluster, mut scheduler) = started(&[(4, "a100")]);
     let leases = [4, 4, 0].map(|devices| request(&mut cluster, devices, 1));
     cluster.second(&mut scheduler);
@@ -61,7 +61,7 @@ fn a_node_without_gpus_is_filled_first_and_its_loss_moves_what_fits_elsewhere() 
 }
 
 #[test]
-fn one_goes_to_the_node_with_its_downloads() {
+fn cpu_lease_goes_to_the_node_with_its_downloads() {
     let (mut cluster, mut scheduler) = started(&[(4, "a100"), (0, "a100"), (4, "a100")]);
     let sources = [(source_id(&name("blue"), "org/model"), 1 << 30)];
     let setting = Box::new(Setting::Downloads(NodeId(3), sources.into()));

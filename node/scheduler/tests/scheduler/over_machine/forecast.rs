@@ -1,11 +1,11 @@
-//! By when leases that wait have started.
+//! Start time estimates for waiting leases.
 
 use holdfast_scheduler::forecast;
 
 use super::*;
 
 #[test]
-fn leases_that_wait_start_by_the_time_that_was_told() {
+fn leases_start_by_their_forecast_time() {
     let mut cluster = Cluster::at_level(&[(8, "a100")], 2);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(8, None);
@@ -22,7 +22,7 @@ fn leases_that_wait_start_by_the_time_that_was_told() {
         [after(0), after(1), after(1), after(2)]
     );
 
-    // A second passes until an end is proven, and one until the next lease runs.
+    // Confirming a stop takes one second, and starting the next lease another.
     for (leases, lease) in (0..).zip([&waiting[..1], &waiting[1..3], &waiting[3..]]) {
         while cluster.now_ms < after(leases).0 + 2_000 * (leases + 1) {
             cluster.second(&mut scheduler);
@@ -35,7 +35,7 @@ fn leases_that_wait_start_by_the_time_that_was_told() {
 }
 
 #[test]
-fn no_time_is_told_to_whom_no_end_of_others_helps() {
+fn no_forecast_for_a_lease_that_cannot_fit_after_others_end() {
     let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 2);
     let mut scheduler = Scheduler::new();
     cluster.request(16, None);

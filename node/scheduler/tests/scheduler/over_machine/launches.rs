@@ -1,4 +1,4 @@
-//! Launches that nodes fail.
+//! Launch failures and their backoff.
 
 use holdfast_proto::version::ACCOUNTING;
 
@@ -26,7 +26,7 @@ fn a_lease_backs_off_from_its_only_node_and_starts_after_the_repair() {
     assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811]);
     let reason = cluster.reason(lease).unwrap();
     assert!(
-        reason.ends_with("will be retried: the spool folder is read-only"),
+        reason.ends_with("will be retried: the spool directory is read-only"),
         "{reason}"
     );
 

@@ -1,4 +1,4 @@
-//! Leases that go on elsewhere so that another one has room, and elastic ones that change their size.
+//! Defragmentation, elastic resizing and priority preemption.
 
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::id::Fence;
@@ -8,7 +8,7 @@ use holdfast_proto::workload::Checkpoint;
 use super::*;
 
 impl Cluster {
-    /// The lease's work saves its state; node 1 keeps it.
+    /// Commits a checkpoint of the lease, stored on node 1.
     fn save(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let placement = found.placement.as_ref().unwrap();
@@ -33,7 +33,7 @@ impl Cluster {
         self.apply(Principal::Node(node), commit).unwrap();
     }
 
-    /// Time passes in seconds; what is told to leave proves that it has stopped.
+    /// Advances time, starting and stopping leases as their nodes would. Returns the displaced leases.
     pub(super) fn pass(&mut self, scheduler: &mut Scheduler, seconds: u32) -> Vec<(LeaseId, Cause)> {
         let mut displaced = Vec::new();
         for _ in 0..seconds {
@@ -65,15 +65,15 @@ impl Cluster {
     }
 }
 
-/// Seen in other systems: enough devices were free for a large lease, but scattered, and it never started.
+/// Fragmentation must not starve a large lease while enough devices are free.
 #[test]
-fn scattered_leases_move_together_when_a_large_one_then_fits_and_not_for_ever() {
+fn defragmentation_places_a_large_lease_and_converges() {
     let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100"), (8, "a100")], 4);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(36_000);
     let small: Vec<LeaseId> = (0..24).map(|_| cluster.request_of("blue", 1, Plan::OnDemand)).collect();
     cluster.pass(&mut scheduler, 2);
-    // One is free on two nodes, two on the third.
+    // Free two GPUs on node 2, and one on each other node.
     let mut gone = std::collections::BTreeMap::new();
     for lease in &small {
         let node = cluster.nodes_of(*lease)[0];
@@ -111,12 +111,12 @@ fn scattered_leases_move_together_when_a_large_one_then_fits_and_not_for_ever() 
         assert_eq!(cluster.status(*lease), LeaseStatus::Active);
         assert_eq!(cluster.state().leases.get(lease).unwrap().epoch, Epoch(2));
     }
-    // Everything has its place now, and keeps it.
+    // Every lease is placed, so nothing moves again.
     assert_eq!(cluster.pass(&mut scheduler, 1_300), []);
 }
 
 #[test]
-fn an_elastic_lease_grows_into_what_is_free_and_gives_it_back_to_who_waits() {
+fn elastic_lease_grows_when_idle_and_shrinks_for_a_waiting_lease() {
     let mut cluster = Cluster::at_level(&[(8, "a100")], 4);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(36_000);
@@ -145,7 +145,7 @@ fn an_elastic_lease_grows_into_what_is_free_and_gives_it_back_to_who_waits() {
     let for_it =
         |command: &&Command| matches!(command, Command::DisplaceLease { cause, .. } if cause.by() == Some(waits));
     assert_eq!(said.iter().filter(for_it).count(), 1, "{said:?}");
-    // Whoever waits is told for whom, and not that all is busy.
+    // The reason names the victim instead of reporting a busy cluster.
     let told = format!("preempting {elastic}; it starts when the GPUs are free");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waits).unwrap());
     assert_eq!(explained.reason.unwrap().to_string(), told);
@@ -155,7 +155,7 @@ fn an_elastic_lease_grows_into_what_is_free_and_gives_it_back_to_who_waits() {
     assert_eq!(cluster.pass(&mut scheduler, 10), []);
     let sizes = |cluster: &Cluster| (cluster.devices_of(waits), cluster.devices_of(elastic));
     assert_eq!(sizes(&cluster), (5, 3));
-    // Its tenant's word needs no time to pass.
+    // A requested resize ignores the minimum runtime.
     let resize = |devices| Command::ResizeLease {
         lease: elastic,
         devices,
@@ -166,11 +166,11 @@ fn an_elastic_lease_grows_into_what_is_free_and_gives_it_back_to_who_waits() {
     cluster.apply(operator(), resize(8)).unwrap();
     cluster.pass(&mut scheduler, 10);
     assert_eq!(sizes(&cluster), (5, 3));
-    assert_eq!(cluster.pass(&mut scheduler, 60), [], "there is no more to be had");
+    assert_eq!(cluster.pass(&mut scheduler, 60), [], "no more GPUs are free");
 }
 
 #[test]
-fn leases_of_many_priorities_come_to_rest_with_the_highest_ones_running() {
+fn preemption_converges_with_the_highest_priorities_running() {
     let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 5);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(360_000);
@@ -179,7 +179,7 @@ fn leases_of_many_priorities_come_to_rest_with_the_highest_ones_running() {
         .apply(operator(), Command::SetPreemption { preemption })
         .unwrap();
     let (mut leases, mut displaced) = (Vec::new(), 0);
-    // Each priority asks for half of the cluster, the lowest first: from the third on all have to take theirs from others.
+    // Each priority requests half the cluster, lowest first, so the third and later ones must preempt.
     for priority in 0..6 {
         for devices in [1, 2, 5] {
             let mut order = cluster.order(devices, None);
@@ -192,7 +192,7 @@ fn leases_of_many_priorities_come_to_rest_with_the_highest_ones_running() {
         let runs = cluster.status(lease) == LeaseStatus::Active;
         assert_eq!(runs, priority >= 4, "{lease} of priority {priority}");
     }
-    // Nobody was displaced twice, and nobody is any more.
+    // No lease was displaced twice, and preemption has stopped.
     assert_eq!(displaced, 4 * 3);
     assert_eq!(cluster.pass(&mut scheduler, 3_600), []);
 }

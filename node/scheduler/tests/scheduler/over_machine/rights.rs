@@ -1,4 +1,4 @@
-//! Who goes first: tenants that had less, leases that waited long, limits, and spot that gives way.
+//! Fair share, aging, tenant limits and preemption.
 
 use holdfast_proto::billing::Action;
 use holdfast_proto::billing::policy::TariffChange;
@@ -14,7 +14,7 @@ impl Cluster {
         Self::at_level(nodes, 2)
     }
 
-    /// The same with the rules of a level.
+    /// A cluster at the given cluster version, with a second tenant, green.
     pub(super) fn at_level(nodes: &[(u32, &str)], level: u32) -> Self {
         let mut cluster = Self::new(nodes);
         cluster.know(level);
@@ -35,7 +35,7 @@ impl Cluster {
         self.create(create)
     }
 
-    /// A member of a lease that must stop proves that it has.
+    /// Reports that a lease's rank on `node` has stopped.
     pub(super) fn stop_on(&mut self, lease: LeaseId, node: NodeId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let exited = Command::ReportExited {
@@ -49,7 +49,6 @@ impl Cluster {
     }
 }
 
-/// No lease.
 const NOBODY: [LeaseId; 0] = [];
 
 pub(super) fn preempted(said: &[Command]) -> Vec<LeaseId> {
@@ -61,7 +60,7 @@ pub(super) fn preempted(said: &[Command]) -> Vec<LeaseId> {
 }
 
 #[test]
-fn a_tenant_that_asks_for_much_does_not_keep_one_that_asks_for_little_waiting() {
+fn heavy_tenant_does_not_starve_a_light_one() {
     let mut cluster = Cluster::of_today(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let flood: Vec<LeaseId> = (0..40).map(|_| cluster.request_of("blue", 1, Plan::OnDemand)).collect();
@@ -88,7 +87,7 @@ fn a_tenant_that_asks_for_much_does_not_keep_one_that_asks_for_little_waiting() 
 }
 
 #[test]
-fn what_was_had_long_ago_counts_less_and_who_has_waited_an_hour_goes_before_the_younger() {
+fn usage_decays_and_an_hour_of_waiting_overrides_fair_share() {
     let mut cluster = Cluster::of_today(&[(2, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_000);
@@ -118,12 +117,12 @@ fn what_was_had_long_ago_counts_less_and_who_has_waited_an_hour_goes_before_the_
     cluster.now_ms += 6 * 3_600_000;
     assert!(
         (before / 2).abs_diff(had(&cluster)) <= 1,
-        "it fades by half in six hours"
+        "usage has a half-life of six hours"
     );
 }
 
 #[test]
-fn a_tenant_with_limits_is_planned_within_them_and_told_so() {
+fn tenant_limits_are_enforced_and_explained() {
     let mut cluster = Cluster::of_today(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let limits = |devices_max| Command::SetLimits {
@@ -143,7 +142,7 @@ fn a_tenant_with_limits_is_planned_within_them_and_told_so() {
     assert_eq!(told, "the limits of tenant blue leave 1 a100; 2 GPUs requested");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&second).unwrap());
     assert_eq!(explained.reason.unwrap().to_string(), told);
-    // It keeps nothing from others.
+    // A lease blocked by limits gets no backfill hold.
     let other = cluster.request_of("green", 6, Plan::OnDemand);
     cluster.second(&mut scheduler);
     assert_eq!(cluster.status(other), LeaseStatus::Active);
@@ -152,7 +151,7 @@ fn a_tenant_with_limits_is_planned_within_them_and_told_so() {
     assert_eq!(
         cluster.status(first),
         LeaseStatus::Active,
-        "a limit that is lowered stops nothing"
+        "lowering a limit stops no lease"
     );
     cluster.apply(operator(), limits(u32::MAX)).unwrap();
     cluster
@@ -163,7 +162,7 @@ fn a_tenant_with_limits_is_planned_within_them_and_told_so() {
 }
 
 #[test]
-fn spot_gives_way_to_on_demand_as_little_as_will_do_and_comes_back_when_there_is_room() {
+fn on_demand_preempts_the_fewest_spot_leases_and_they_resume_later() {
     let mut cluster = Cluster::of_today(&[(4, "a100"), (4, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_600);
@@ -174,12 +173,12 @@ fn spot_gives_way_to_on_demand_as_little_as_will_do_and_comes_back_when_there_is
     assert_eq!(
         preempted(&cluster.settle(&mut scheduler)),
         NOBODY,
-        "spot has its shortest time"
+        "spot leases have a minimum runtime"
     );
     cluster.now_ms += 20_000;
     let gone = preempted(&cluster.settle(&mut scheduler));
     assert_eq!(gone.len(), 2, "{gone:?}");
-    // While they stop, no more have to, and a new leader thinks so too.
+    // No more leases are preempted while these stop, even under a new leader.
     cluster.now_ms += 40_000;
     assert_eq!(preempted(&cluster.settle(&mut scheduler)), NOBODY);
     assert_eq!(preempted(&cluster.settle(&mut Scheduler::new())), NOBODY);
@@ -194,7 +193,7 @@ fn spot_gives_way_to_on_demand_as_little_as_will_do_and_comes_back_when_there_is
             .all(|lease| cluster.status(*lease) == LeaseStatus::Migrating)
     );
     cluster.start(asked);
-    // Nothing but spot may be taken, and not for spot.
+    // A spot lease preempts nothing.
     let more = cluster.request_of("blue", 8, Plan::Spot);
     cluster.now_ms += 60_000;
     assert_eq!(preempted(&cluster.settle(&mut scheduler)), NOBODY);
@@ -248,7 +247,7 @@ fn an_unbilled_lease_neither_preempts_spot_nor_raises_its_price() {
 }
 
 #[test]
-fn spot_gives_way_to_one_that_waits_behind_another_whom_that_would_not_help() {
+fn lease_behind_a_blocked_one_can_preempt_spot() {
     let mut cluster = Cluster::of_today(&[(4, "a100"), (2, "h100")]);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_600);
@@ -272,7 +271,7 @@ fn spot_gives_way_to_one_that_waits_behind_another_whom_that_would_not_help() {
 }
 
 #[test]
-fn a_spot_gang_that_gives_way_takes_nothing_back_before_the_other_has_its_place() {
+fn preempted_spot_gang_does_not_retake_its_devices() {
     let mut cluster = Cluster::of_today(&[(4, "a100"), (4, "a100")]);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_600);
@@ -296,7 +295,7 @@ fn a_spot_gang_that_gives_way_takes_nothing_back_before_the_other_has_its_place(
     assert_eq!(cluster.status(gang), LeaseStatus::Migrating);
 }
 
-/// The leases that have to leave for one of a higher priority, and that one.
+/// Returns each displaced lease with the lease that displaced it.
 fn outranked(said: &[Command]) -> Vec<(LeaseId, Option<LeaseId>)> {
     let victim = |command: &Command| match command {
         Command::DisplaceLease { lease, cause, .. } => Some((*lease, cause.by())),
@@ -305,9 +304,9 @@ fn outranked(said: &[Command]) -> Vec<(LeaseId, Option<LeaseId>)> {
     said.iter().filter_map(victim).collect()
 }
 
-/// Seen in other systems: a node from which work had been sent away for a lease still counted as full for it.
+/// A node must not still count as full after its leases are preempted.
 #[test]
-fn a_higher_priority_takes_as_little_as_will_do_and_is_never_displaced_by_whom_it_displaced() {
+fn priority_preemption_is_minimal_and_never_reversed() {
     let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 5);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(36_000);
@@ -320,7 +319,7 @@ fn a_higher_priority_takes_as_little_as_will_do_and_is_never_displaced_by_whom_i
     cluster.second(&mut scheduler);
     let high = request(&mut cluster, 2, 20);
     cluster.now_ms += 3_600_000;
-    assert_eq!(outranked(&cluster.settle(&mut scheduler)), [], "no operator lets it");
+    assert_eq!(outranked(&cluster.settle(&mut scheduler)), [], "preemption is disabled");
     let explained =
         |cluster: &Cluster, lease| explain::lease(cluster.state(), cluster.state().leases.get(&lease).unwrap());
     assert_eq!(explained(&cluster, high).give_way, 0);
@@ -334,7 +333,7 @@ fn a_higher_priority_takes_as_little_as_will_do_and_is_never_displaced_by_whom_i
     assert_eq!(
         outranked(&cluster.settle(&mut scheduler)),
         [],
-        "they have their shortest time"
+        "leases have a minimum runtime"
     );
     cluster.now_ms += 3_600_000;
     cluster
@@ -350,13 +349,13 @@ fn a_higher_priority_takes_as_little_as_will_do_and_is_never_displaced_by_whom_i
     let gone = outranked(&cluster.settle(&mut scheduler));
     assert_eq!(gone.len(), 2, "{gone:?}");
     assert!(gone.iter().all(|(lease, by)| low.contains(lease) && *by == Some(high)));
-    // While they stop, no more have to, and a new leader thinks so too.
+    // No more leases are preempted while these stop, even under a new leader.
     cluster.now_ms += 2_000;
     assert_eq!(outranked(&cluster.settle(&mut scheduler)), []);
     assert_eq!(outranked(&cluster.settle(&mut Scheduler::new())), []);
     cluster.stop(gone[0].0);
     cluster.settle(&mut scheduler);
-    // What is free by now is kept for the one that it was taken for, however long the rest takes.
+    // The freed GPU is held for the preempting lease, however long the other victim takes to stop.
     cluster.now_ms += 600_000;
     cluster.settle(&mut scheduler);
     assert_eq!(cluster.status(gone[0].0), LeaseStatus::Migrating);
@@ -365,7 +364,7 @@ fn a_higher_priority_takes_as_little_as_will_do_and_is_never_displaced_by_whom_i
     assert_eq!(cluster.status(high), LeaseStatus::Placed);
     cluster.start(high);
 
-    // Neither those that were displaced nor their equals displace anybody, however long they wait.
+    // Neither the victims nor leases of equal priority preempt anything, however long they wait.
     for _ in 0..50 {
         cluster.now_ms += 3_600_000 / 10;
         assert_eq!(outranked(&cluster.settle(&mut scheduler)), []);

@@ -1,4 +1,4 @@
-//! Services left alone with the scheduler: their place in the queue, their spread, preemption and probation.
+//! Scheduling of services: queue order, spreading, preemption and probation.
 
 use holdfast_proto::fields::Fields;
 use holdfast_proto::service::{
@@ -176,7 +176,7 @@ fn no_gpu_is_held_for_a_job_that_waits_for_a_service() {
 }
 
 #[test]
-fn an_update_passes_a_waiting_job_unless_it_asks_for_more() {
+fn update_overtakes_a_waiting_job_unless_it_requests_more_gpus() {
     let mut chat = Served::new(&[4]).create(1, Plan::OnDemand);
     for gpus in [1, 3] {
         chat.cluster.request(gpus, None);
@@ -302,7 +302,7 @@ fn an_update_of_a_full_cluster_loses_no_gpu_to_a_job() {
 }
 
 #[test]
-fn a_service_does_not_backfill_a_place_that_is_needed_after_its_term() {
+fn a_service_does_not_backfill_a_hold_that_starts_after_its_lease_expires() {
     let mut chat = Served::new(&[4]);
     chat.cluster.duration = Span::seconds(3 * 86_400);
     for gpus in [1, 4] {
@@ -314,7 +314,7 @@ fn a_service_does_not_backfill_a_place_that_is_needed_after_its_term() {
 }
 
 #[test]
-fn rebalancing_moves_to_no_dearer_model() {
+fn rebalancing_avoids_more_expensive_models() {
     let mut chat = Served::new(&[4]).create(2, Plan::OnDemand);
     chat.cluster.join(2, "b", 8, "h100");
     chat.pass(90);
