@@ -43,7 +43,7 @@ use crate::{Api, worker};
 /// Time for each reply during a test, so that the cause arrives before the request times out.
 const TEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What this node knows about delivery.
+/// This node's email delivery state.
 #[derive(Default)]
 pub(crate) struct Mailer {
     config: OnceLock<Config>,
@@ -51,7 +51,7 @@ pub(crate) struct Mailer {
     problem: watch::Sender<Option<String>>,
 }
 
-/// Delivers email whenever this node leads.
+/// Delivers email whenever this node is the leader.
 pub fn start(api: &Api, config: Option<&Config>) {
     if let Some(config) = config {
         api.mail.config.get_or_init(|| config.clone());

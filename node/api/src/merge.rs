@@ -45,7 +45,7 @@ impl Merge {
         }
     }
 
-    /// The rank that wrote the requested path, if that is no directory. No higher rank can change the result then.
+    /// Returns the entries to take from each rank, and the paths that differ.
     pub(crate) fn decided_by(&self) -> Option<u32> {
         let top = self.chosen.get("")?;
         (!top.is_directory && top.version.provenance == Provenance::Written).then_some(top.rank)

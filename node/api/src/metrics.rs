@@ -1,7 +1,7 @@
-//! `/metrics`: Prometheus' text form.
+//! `/metrics`: metrics in the Prometheus text format.
 //!
-//! Owns the series of the interface and of the state that this replica has applied; devices and the rest come from
-//! [`crate::backend::MetricSource`]s. The one rule: a series is documented where it is written, and no label holds a secret or a free text.
+//! HTTP and cluster state metrics are written here; the rest come from [`crate::backend::MetricSource`]s. Labels must
+//! never contain secrets or free text.
 
 mod accounts;
 pub(crate) mod histograms;
@@ -26,17 +26,17 @@ use holdfast_storage::machine::state::State as Machine;
 use crate::subscription::behind;
 use crate::{Api, account, read};
 
-/// Counts of answers by method, path and status.
+/// Response counts by method, path and status.
 #[derive(Debug, Default)]
 pub struct Requests(Mutex<BTreeMap<(String, String, u16), u64>>);
 
 impl Requests {
-    /// Counts one answer. The path is the endpoint's pattern, so that the series are as many as the endpoints.
+    /// Counts one response. `path` is the route pattern, which bounds label cardinality.
     pub fn count(&self, method: &Method, path: &str, status: StatusCode) {
         self.add(method, path, status, 1);
     }
 
-    /// Counts several alike.
+    /// Counts several responses with the same labels.
     pub fn add(&self, method: &Method, path: &str, status: StatusCode, answers: u64) {
         if answers == 0 {
             return;
@@ -119,7 +119,7 @@ pub(crate) async fn text(api: &Api) -> String {
     );
     let reading = read::stale(api);
     write_state(&mut out, &reading.state);
-    // There are none below the cluster version that has billing.
+    // Accounts exist only once the cluster version supports billing.
     let accounts = account::views(&reading.state, reading.now, &|_| true).unwrap_or_default();
     accounts::write(&mut out, &accounts);
     crate::fleet::write_metrics(&mut out, &reading.state);

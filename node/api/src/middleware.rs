@@ -1,4 +1,4 @@
-//! What every request passes before its endpoint: its timeout, its metrics, and the headers that every response has.
+//! Middleware for all requests: timeouts, metrics and common response headers.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use holdfast_storage::machine::state::State as Machine;
 use crate::Api;
 use crate::problem::Failure;
 
-/// Most nodes that an answer names.
+/// Maximum voter addresses in a response header.
 const NODES_NAMED_MAX: usize = 7;
-/// No script, no form and an origin of its own; saving and printing still work.
+/// Blocks scripts and forms and gives the page an opaque origin. Saving and printing still work.
 const SANDBOX: &str = "sandbox allow-downloads allow-modals; frame-ancestors 'none'";
 
-/// Serves within the limits, counts, and says who served.
+/// Applies the request timeout, records metrics, and adds headers that identify this node and the voters.
 pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request
         .extensions()
@@ -63,7 +63,7 @@ async fn serve(api: &Api, request: Request, next: Next) -> Response {
     }
 }
 
-/// Keeps answers out of caches and browsers' guesses.
+/// Disables MIME sniffing, and caching unless the handler sets `Cache-Control`.
 pub async fn harden(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     let headers = response.headers_mut();
@@ -86,13 +86,13 @@ pub async fn sandbox(request: Request, next: Next) -> Response {
     response
 }
 
-/// The answer of a node that serves as much as it may.
+/// Returns the error for a node at its concurrency limit.
 pub(crate) fn busy() -> Failure {
     let detail = "too many concurrent requests on this node; retry, or use another node";
     Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
 }
 
-/// Where the voters are reached.
+/// Returns the voters' addresses.
 pub(crate) fn voters(state: &Machine) -> impl Iterator<Item = String> + '_ {
     let voters = state.cluster.voters.iter().filter_map(|id| state.nodes.get(id));
     voters.take(NODES_NAMED_MAX).map(|node| node.spec.address.to_string())

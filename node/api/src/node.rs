@@ -1,4 +1,4 @@
-//! `/v1/nodes`: who is there, and keeping work away from one.
+//! `/v1/nodes`: list, cordon and remove nodes.
 
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -26,7 +26,7 @@ use crate::read::Reading;
 pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
     let leadership = api.parts().standing.leadership();
-    // The last leader stays named; one that is not heard is not said to lead.
+    // Raft remembers the last leader indefinitely, so report it only after recent contact.
     let heard = leadership.heard_ms_ago.is_some_and(|silent| silent <= LEADER_SILENT_MS);
     let leader = leadership.leader.filter(|_| heard);
     let present = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
@@ -125,7 +125,7 @@ pub(crate) fn guided(state: &Machine, failure: Failure) -> Failure {
         Some(Rejection::NodeInUse { node, .. })
             if state.cluster.level < version::RESILIENCE && state.cluster.voters.contains(node) =>
         {
-            ": stop its daemon and wait until `holdfast nodes` shows it as lost and another node as voter (join a node \
+            ": stop its daemon and wait until `holdfast node list` shows it as lost and another node as voter (join a node \
              first if none can take over); then remove it"
         }
         Some(Rejection::ReplicasNeeded { copying: true, .. }) => {
@@ -145,7 +145,7 @@ pub(crate) fn guided(state: &Machine, failure: Failure) -> Failure {
     }
 }
 
-/// The node with this id, or with this label among those present.
+/// Finds a node by ID, or by label among the nodes that have not been removed.
 pub fn find(state: &Machine, name: &str) -> Result<NodeId, Failure> {
     if let Ok(node) = name.parse::<NodeId>() {
         return match state.nodes.contains_key(&node) {
@@ -166,12 +166,12 @@ pub fn find(state: &Machine, name: &str) -> Result<NodeId, Failure> {
                 .take(64)
                 .map(|c| if c.is_control() { '\u{fffd}' } else { c })
                 .collect();
-            let detail = format!("node `{shown}` not found; list nodes with `holdfast nodes`");
+            let detail = format!("node `{shown}` not found; list nodes with `holdfast node list`");
             Failure::new(axum::http::StatusCode::NOT_FOUND, "node-unknown", detail)
         })
 }
 
-/// A node as clients see it.
+/// Builds the API view of a node.
 pub fn view(state: &Machine, node: &Node, leader: Option<NodeId>) -> NodeView {
     let id = node.spec.node;
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);

@@ -24,7 +24,7 @@ use crate::auth::Caller;
 use crate::command::Done;
 use crate::problem::Failure;
 
-/// An order as the log takes it.
+/// Converts a lease request into a state machine command.
 pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
     let conditions = conditions(&order);
     let fields = fields(&order);
@@ -38,7 +38,7 @@ pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
 
 /// The response to a request that has created a lease.
 pub(crate) fn accepted(done: &Done) -> Response {
-    // The id is the log index of the request, also when an earlier copy of it was the one that took effect.
+    // The ID is the request's log index. For a retry, that is the index of the original request.
     let lease = LeaseId::from_index(done.index);
     let mut response = done.answer(
         StatusCode::CREATED,
@@ -53,7 +53,7 @@ pub(crate) fn accepted(done: &Done) -> Response {
     response
 }
 
-/// The optional fields that an order sets.
+/// Returns the optional fields that a request sets.
 pub(crate) fn fields(order: &LeaseOrder) -> Fields {
     let mut fields = Fields::default();
     fields.nodes = order.nodes;
@@ -67,7 +67,8 @@ pub(crate) fn fields(order: &LeaseOrder) -> Fields {
     fields
 }
 
-/// Marks the limits that an order leaves open. Until the cluster is upgraded, the reserved amounts stay the limits.
+/// Marks unspecified CPU and memory limits as proportional to the GPUs' share of the node. In older cluster versions,
+/// the reserved amounts are the limits.
 pub(crate) fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
     let has_share = order.devices > 0 && cluster_version >= version::FIELDS;
     let open = |amount| (amount == NODE_SHARE && has_share).then_some(true);
@@ -77,7 +78,7 @@ pub(crate) fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
     fields
 }
 
-/// An order but for its conditions.
+/// Converts a request without its placement conditions and optional fields.
 pub(crate) fn plain(order: LeaseOrder, tenant: TenantId) -> CreateLease {
     CreateLease {
         tenant,
@@ -106,7 +107,7 @@ pub(crate) fn plain(order: LeaseOrder, tenant: TenantId) -> CreateLease {
     }
 }
 
-/// What an order says beyond its resource request.
+/// Returns a request's placement conditions.
 pub fn conditions(order: &LeaseOrder) -> Vec<Condition> {
     let share = |milli| Condition::Share(Box::new(Share { milli }));
     let weights = |weights: &BTreeMap<Name, u16>| -> Vec<Weight> {
@@ -130,7 +131,7 @@ pub fn conditions(order: &LeaseOrder) -> Vec<Condition> {
         devices: order.device_ids.clone(),
     };
     let only = (only != Only::default()).then(|| Condition::Only(Box::new(only)));
-    // In one order, whoever asks.
+    // Sort, so that equivalent requests produce the same command.
     let mut labels = order.labels.clone();
     labels.sort();
     let labelled = (!labels.is_empty()).then(|| Condition::Labelled(Box::new(Labelled { labels })));
@@ -149,7 +150,7 @@ pub fn conditions(order: &LeaseOrder) -> Vec<Condition> {
         .collect()
 }
 
-/// Which devices an order asks for, as the log knows it.
+/// Extracts the resource request.
 pub fn resources(order: LeaseOrder) -> ResourceRequest {
     let (cpu_milli_per_device, memory_mib_per_device) = order.reserved_per_device();
     ResourceRequest {
@@ -165,14 +166,15 @@ pub fn resources(order: LeaseOrder) -> ResourceRequest {
     }
 }
 
-/// Whose secrets or upload a request is about.
+/// The `?tenant=` query parameter.
 #[derive(Debug, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OfTenant {
     pub(crate) tenant: Option<TenantId>,
 }
 
-/// Who pays: the token's tenant, or the one that an operator names.
+/// Resolves a request's tenant: the named one, else the token's, else `default`. Only an operator may override its
+/// token's tenant.
 pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, Failure> {
     match (&caller.tenant, named) {
         (Some(own), Some(named)) if *own != named && caller.role != Role::Operator => Err(Failure::not_allowed(

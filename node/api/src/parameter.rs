@@ -51,7 +51,7 @@ impl Kind {
         Self::AnyOf(serde_json::from_value(json!(T::schema())["enum"].take()).unwrap_or_default())
     }
 
-    /// The kind of a parameter, or of the member of a subscription with that name.
+    /// Returns the kind of a parameter or subscription field.
     pub(crate) fn of(path: &str, name: &str) -> Option<Self> {
         let list = |word: String| Self::Checked(format!("^({word})?(,({word})?)*$"));
         let types = || {

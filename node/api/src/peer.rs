@@ -1,7 +1,7 @@
-//! Collects what only each node knows: its GPU samples, the output of its checks, and its Raft progress.
+//! Collects node-local data: GPU samples, health check output and Raft progress.
 //!
-//! Nodes ask each other over the control connection with their own certificates. No user's token travels, so one cached response
-//! serves every viewer, and a worker never sees an operator's token. A node is asked only when a request needs it.
+//! Nodes query each other on demand over the control connection, with their own certificates. No user token is
+//! forwarded, so one cached response serves every caller, and a worker never sees an operator's token.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use crate::Api;
 use crate::auth::grant;
 
-/// Frame kind of requests and responses. Their payload is JSON, so that members can be added.
+/// Frame kind of requests and responses. The payload is JSON, so that fields can be added.
 pub const KIND: u16 = frame::kind::NODE + 0xb0;
 
-/// A node is asked at most this often, which is how often it samples.
+/// Minimum interval between queries to a node, equal to its sampling interval.
 const REFRESH_MS: u64 = 1_000;
 /// An older response is not used.
 const RESPONSE_AGE_MS_MAX: u64 = 5_000;
@@ -33,13 +33,14 @@ const RESPONSE_AGE_MS_MAX: u64 = 5_000;
 const WAIT_MS: u64 = 500;
 /// Time after which a node counts as unreachable; enough for a handshake between continents.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Calls in flight to nodes that responded last time, and as many to those that did not, so that dead nodes hold up no live ones.
+/// Concurrent call limit. Responsive and unresponsive nodes have separate pools, so that dead nodes cannot delay live
+/// ones.
 const CALLS_MAX: usize = 32;
 
 /// The request for a node's part of a support bundle, which comes back as gzipped JSON.
 pub(crate) const SUPPORT_BUNDLE: &str = "support-bundle";
 
-/// What this node needs to produce its part of a support bundle.
+/// The inputs for this node's part of a support bundle.
 pub(crate) struct Support {
     pub(crate) config: serde_json::Value,
     pub(crate) log: fn() -> String,
@@ -47,7 +48,7 @@ pub(crate) struct Support {
     pub(crate) respond: fn(Api) -> BoxFuture<'static, Result<Bytes, Refusal>>,
 }
 
-/// Utilisation in thousandths, temperature in °C, power in milliwatts and memory in MiB.
+/// Utilization in thousandths, temperature in °C, power in milliwatts and memory in MiB.
 pub(crate) type Figures = [Option<i64>; 4];
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -124,7 +125,7 @@ pub(crate) struct Report {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GpuReport {
     pub(crate) gpu: DeviceId,
-    /// The leases that hold it according to its own node; the asking replica may be behind.
+    /// The leases that hold it according to its own node; the requesting replica may lag.
     pub(crate) leases: Vec<LeaseId>,
     /// Oldest first, each with its age in milliseconds, which needs no agreement between clocks.
     pub(crate) samples: Vec<(u64, Figures)>,
@@ -180,7 +181,7 @@ impl Default for Peers {
 pub(crate) async fn latest(api: &Api, nodes: &[NodeId]) -> BTreeMap<NodeId, Reply> {
     let (entries, clock) = (&api.peers.entries, &api.parts().clock);
     let now_ms = clock.boot_ms();
-    // Nobody waits for the start of a call, so nobody is woken.
+    // Starting a call need not wake any waiter.
     entries.send_if_modified(|entries| {
         for node in nodes {
             let entry = entries.entry(*node).or_default();
@@ -215,7 +216,7 @@ async fn refresh(api: Api, node: NodeId, has_failed: bool) {
     });
 }
 
-/// Asks a node for the samples that it took of these GPUs in the last `span_ms`.
+/// Fetches a node's samples of these GPUs from the last `span_ms`.
 pub(crate) async fn samples(api: &Api, node: NodeId, gpus: Vec<DeviceId>, span_ms: u64) -> Option<Reply> {
     let asking = async {
         let _permit = api.peers.calls.acquire().await;
@@ -294,7 +295,7 @@ fn figures(sample: &Sample) -> Figures {
 pub struct Responder(OnceLock<Api>);
 
 impl Responder {
-    /// Starts responding, and lets `api` ask other nodes. Only the first call has an effect.
+    /// Starts responding, and lets `api` query other nodes. Only the first call has an effect.
     pub fn connect(&self, api: &Api, transport: Arc<dyn Transport>, telemetry: SharedTelemetry) {
         api.peers.transport.get_or_init(|| transport);
         api.peers.telemetry.get_or_init(|| telemetry);

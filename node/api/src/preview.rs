@@ -1,6 +1,6 @@
-//! `/v1/previews` and `/v1/leases/{lease}/preview`: what would come of an order or of a lease that waits, planned now.
+//! `/v1/previews` and `/v1/leases/{lease}/preview`: dry-run scheduling of a request or a queued lease.
 //!
-//! The one rule: nothing is granted, kept or written by asking.
+//! A preview reserves nothing and writes nothing to the log.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -124,13 +124,13 @@ fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, F
     }
     let mut preview = told(state, explain::lease(state, lease));
     if let Some(at) = forecast::start(state, reading.now, lease.id()) {
-        // As the queue has it.
+        // Report the same start time as `/v1/queue`.
         preview.earliest_ms = Some(at.0);
     }
     Ok(reading.answer(&preview))
 }
 
-/// A gated lease has no place in the queue, so it is planned like a new request.
+/// A gated lease is not queued yet, so it is planned like a new request.
 fn of_gated(state: &Machine, lease: &Lease) -> Preview {
     let (id, requested) = (lease.id(), &lease.requested);
     let (plan, priority) = (requested.terms.plan, requested.terms.priority);
@@ -147,7 +147,7 @@ fn of_gated(state: &Machine, lease: &Lease) -> Preview {
     preview
 }
 
-/// Replaces the plan with what keeps a lease at its gate, if anything does.
+/// If the lease's gate blocks it, replaces the planned placement with the reason.
 fn hold_at_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
     let step = state
         .gate(lease)
@@ -170,7 +170,7 @@ fn hold_at_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
     (preview.members, preview.give_way, preview.before) = (Vec::new(), 0, 0);
 }
 
-/// What is planned on one node; `None` when the node is gone.
+/// Builds the view of an allocation, or `None` if its node is unknown.
 pub fn member(state: &Machine, allocation: &Allocation) -> Option<PreviewMember> {
     let node = state.nodes.get(&allocation.node)?;
     Some(PreviewMember {

@@ -1,7 +1,7 @@
-//! Failures of requests, and how they are answered.
+//! API errors as `application/problem+json` responses, and the HTTP status of each rejection.
 //!
-//! Owns [`Failure`] and the HTTP status of each rejection. Every endpoint and every layer ends in one of these; nothing else answers
-//! with an error. The one rule: `outcome-unknown` is said whenever a command may still take effect, and nothing else is.
+//! All handlers and middleware report errors through [`Failure`]. If a command may still take effect, the code must be
+//! `outcome-unknown`.
 
 use axum::Json;
 use axum::body::to_bytes;
@@ -21,14 +21,14 @@ use holdfast_proto::rejection::Rejection;
 use crate::backend::HistoryError;
 use crate::backend::JobError;
 
-/// A request that is answered with a problem document.
+/// An API error, sent as a problem document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure(Box<Problem>);
 
 impl Failure {
-    /// A problem of the interface's own.
+    /// Creates an error that does not come from the state machine.
     pub fn new(status: StatusCode, code: &str, detail: impl Into<String>) -> Self {
-        // A detail may repeat a part of the request; no reader's screen is to be moved by it.
+        // The detail may echo request data, so replace control characters to prevent terminal escape injection.
         let plain = |c: char| if c.is_control() { '\u{fffd}' } else { c };
         let detail = detail.into().chars().map(plain).collect();
         Self(Box::new(Problem {
@@ -43,17 +43,18 @@ impl Failure {
         }))
     }
 
-    /// The request is not what its endpoint takes.
+    /// Creates a 400 error for an invalid request.
     pub fn bad_request(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code::BAD_REQUEST, detail)
     }
 
-    /// The token does not allow this.
+    /// Creates a 403 error for a token that lacks permission.
     pub fn not_allowed(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::FORBIDDEN, code::NOT_ALLOWED, detail)
     }
 
-    /// The rules refused a command, at a log index; or the edge refused it the same way, before it was proposed.
+    /// Wraps a state machine rejection. `index` is its log index, or `None` if the API rejected the request before
+    /// proposing it.
     pub fn refused(rejection: Rejection, index: Option<u64>) -> Self {
         let code = match &rejection {
             Rejection::Customer { problem } => problem.code(),
@@ -76,7 +77,7 @@ impl Failure {
         failure
     }
 
-    /// The command may or may not take effect.
+    /// Creates an `outcome-unknown` error: the command may or may not take effect.
     pub fn unknown(request: RequestId, reason: &str) -> Self {
         let detail = format!("the request may or may not take effect ({reason}); retry with the same request id");
         let mut failure = Self::new(StatusCode::SERVICE_UNAVAILABLE, code::OUTCOME_UNKNOWN, detail);
@@ -84,20 +85,20 @@ impl Failure {
         failure
     }
 
-    /// The same, saying more at its end.
+    /// Appends text to the detail.
     #[must_use]
     pub fn saying(mut self, more: &str) -> Self {
         self.0.detail.push_str(more);
         self
     }
 
-    /// The same, with a name in place of an ID.
+    /// Replaces the first occurrence of `id` in the detail with `name`.
     pub(crate) fn renaming(mut self, id: &str, name: &str) -> Self {
         self.0.detail = self.0.detail.replacen(id, name, 1);
         self
     }
 
-    /// The document.
+    /// Returns the problem document.
     pub fn problem(&self) -> &Problem {
         &self.0
     }
@@ -207,7 +208,7 @@ impl From<HistoryError> for Failure {
     }
 }
 
-/// The HTTP status of a rejection: what kind of mistake it is.
+/// Maps a rejection to its HTTP status.
 pub fn status_of(rejection: &Rejection) -> StatusCode {
     match rejection {
         Rejection::Customer { problem } => match **problem {
@@ -263,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_carries_its_code_its_index_and_its_values() {
+    fn rejection_includes_code_index_and_values() {
         let failure = Failure::refused(
             Rejection::LeaseUnknown {
                 lease: LeaseId::from_index(4),
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_names_the_request_to_send_again() {
+    fn unknown_outcome_includes_the_request_id() {
         let request = RequestId {
             client_ms: 5,
             random: 6,

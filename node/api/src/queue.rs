@@ -1,6 +1,6 @@
-//! `/v1/queue`: who waits, in the order in which they are planned, and what tenants have had.
+//! `/v1/queue`: waiting leases in scheduling order, and each tenant's fair-share usage.
 //!
-//! The one rule: a place counts all that wait; whose lease is on another place, and why, only those see who may see the lease.
+//! Queue positions count all waiting leases, but callers see only the leases that they may read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,15 +49,15 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
         *waits.entry(&lease.requested.tenant).or_default() += 1;
         total += usize::from(filter.passes(lease));
     }
-    // Places change, so the cursor names the leases around the page break. If both have left the queue, so have most of those
-    // ahead of them, and the page starts at the head.
+    // Positions change, so the cursor names the leases on both sides of the page break. If both have left the queue, so
+    // have most of those ahead of them, and the page starts at the head.
     let around: Option<[LeaseId; 2]> = decode("queue", query.cursor.as_deref())?;
     let is_listed = |id: &LeaseId| {
         let lease = state.leases.get(id);
         lease.is_some_and(|lease| is_queued(lease) && filter.passes(lease))
     };
     let from = around.and_then(|[last, next]| [(next, 0), (last, 1)].into_iter().find(|(id, _)| is_listed(id)));
-    // One more than the page tells whether another follows.
+    // Fetch one extra row to detect whether there is a next page.
     let wanted = |queue: &[&Arc<Lease>]| {
         let places: Vec<usize> = (0..queue.len()).filter(|place| filter.passes(queue[*place])).collect();
         let start = from.map_or(Some(0), |(id, skip)| {
@@ -101,7 +101,7 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
     })
 }
 
-/// What tenants that wait, or have or had devices, come to.
+/// Summarizes each visible tenant that has queued leases, or current or past GPU usage.
 fn tenants(state: &Machine, caller: &Caller, waits: &BTreeMap<&TenantId, u32>) -> Vec<QueueTenant> {
     let now = state.applied.stamp;
     let has = devices_of(state);

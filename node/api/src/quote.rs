@@ -1,6 +1,6 @@
-//! `/v1/quotes`: what a lease would cost, before it exists.
+//! `/v1/quotes`: prices a lease request, or explains why it can never fit.
 //!
-//! The one rule: the rate quoted is the rate that is charged, because a lease keeps the prices that it was requested under.
+//! The quoted rate matches the billed rate, because a lease keeps the tariff under which it was requested.
 
 pub(crate) mod compare;
 pub(crate) mod cost;
@@ -42,18 +42,18 @@ use crate::problem::Failure;
 use crate::read::fresh;
 use crate::{Api, gate};
 
-/// No lease ever has this id, so nothing that is held counts as its own.
+/// An ID that matches no lease, so that every existing allocation counts as occupied.
 const NOBODY: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX,
 };
 
-/// Labels that a refusal tells of at most.
+/// Maximum node labels listed in an error.
 const LABELS_TOLD_MAX: usize = 16;
 
-/// Prices an order. Nothing is reserved by it.
+/// Prices a lease request without reserving anything.
 #[utoipa::path(post, path = "/v1/quotes", tag = "leases", request_body = LeaseOrder,
-    responses((status = 200, description = "What it would cost", body = Quote)))]
+    responses((status = 200, description = "Price quote", body = Quote)))]
 pub async fn quote(api: State<Api>, caller: Caller, order: Resolved<LeaseOrder>) -> Result<Response, Failure> {
     quote_with_options(api, caller, order.with_default_options()).await
 }
@@ -93,7 +93,7 @@ pub(crate) fn require_billed(unbilled: Option<bool>) -> Result<(), Failure> {
     }
 }
 
-/// Prices several leases of one order under one cap. The rates stay those of one lease.
+/// Prices `tasks` identical leases under one spending cap. Hourly rates remain per lease.
 pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Result<Quote, Failure> {
     let cap = order.cap_micros.unwrap_or(u64::MAX);
     let mut quote = price(state, &order).map_err(|rejection| unpriced(state, order, rejection))?;
@@ -115,26 +115,26 @@ pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Res
     Ok(quote)
 }
 
-/// Refuses what racks could never power, though their cards are there.
+/// Rejects a request for which there are enough GPUs but not enough rack power.
 pub fn powered(state: &Machine, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Failure> {
     let asked = request.devices_min;
     match power::most_ever(state, request, conditions) {
         Some(most) if most < asked && state.most_that_fits(request, conditions) >= asked => {
-            let refused = Failure::refused(Rejection::CannotFit { asked, most }, None);
-            Err(refused.saying("; their racks have no power for more"))
+            let failure = Failure::refused(Rejection::CannotFit { asked, most }, None);
+            Err(failure.saying("; more GPUs would exceed the rack power limits"))
         }
         _ => Ok(()),
     }
 }
 
-/// The refusal of an order that has no price, or can never be met.
+/// Builds the error for a request that has no price or can never fit.
 pub fn unpriced(state: &Machine, order: LeaseOrder, rejection: Rejection) -> Failure {
     let conditions = conditions(&order);
     let failure = Failure::refused(rejection, None);
     limited(state, &resources(order), &conditions, failure)
 }
 
-/// Says which limit of a request keeps it from fitting, when a failure is about that.
+/// Adds the limiting constraints to a `CannotFit` error. Other errors pass through.
 pub fn limited(state: &Machine, request: &ResourceRequest, conditions: &[Condition], failure: Failure) -> Failure {
     match failure.problem().rejection {
         Some(Rejection::CannotFit { most, .. }) => failure.saying(&what_limits(state, request, conditions, most)),
@@ -142,18 +142,18 @@ pub fn limited(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
     }
 }
 
-/// What a request asks for, to try it with less.
+/// A copy of a request whose constraints can be relaxed.
 type Asked = (ResourceRequest, Vec<Condition>);
 
-/// A limit that a request sets.
+/// One placement constraint of a request.
 struct Limit {
     name: String,
-    /// What is here instead, where that helps.
+    /// Describes what the cluster offers instead, if that is useful.
     here: fn(&Machine) -> Option<String>,
     loosen: fn(&mut Asked),
 }
 
-/// The limits that a request sets.
+/// Lists the constraints that a request sets.
 fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
     let names = |names: &[Name]| names.iter().map(Name::as_str).collect::<Vec<_>>().join(" or ");
     let (cpu, memory) = (request.cpu_milli_per_device, request.memory_mib_per_device);
@@ -178,14 +178,12 @@ fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
         limit(request.same_model, "all of one model".to_owned(), |(free, _)| {
             free.same_model = false
         }),
-        limit(cpu > 0, format!("{cpu}m CPU for each device"), |(free, _)| {
+        limit(cpu > 0, format!("{cpu}m CPU per GPU"), |(free, _)| {
             free.cpu_milli_per_device = 0
         }),
-        limit(
-            memory > 0,
-            format!("{memory} MiB of memory for each device"),
-            |(free, _)| free.memory_mib_per_device = 0,
-        ),
+        limit(memory > 0, format!("{memory} MiB of memory per GPU"), |(free, _)| {
+            free.memory_mib_per_device = 0
+        }),
     ];
     let conditions = conditions.iter().filter_map(|condition| {
         let name = conditioned(condition);
@@ -206,13 +204,13 @@ fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
     own.into_iter().flatten().chain(conditions).collect()
 }
 
-/// What would fit without each limit of a request by itself, where that makes a difference; or else the limits that
-/// together leave nothing.
+/// Reports how many GPUs would fit with each constraint relaxed. If no single one helps and nothing fits, reports a
+/// minimal set of conflicting constraints.
 fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Condition], most: u32) -> String {
     if let Some(reserved) = claimed(conditions).and_then(|claimed| state.reservations.get(&claimed)) {
         let made = &reserved.made;
         let devices: usize = made.allocations.iter().map(|part| part.devices.len()).sum();
-        return format!("; {} has {devices} devices", made.reservation);
+        return format!("; {} has {devices} GPUs", made.reservation);
     }
     if let Some(absent) = absent(state, conditions) {
         return format!("; {absent}");
@@ -226,17 +224,17 @@ fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
     };
     let loosened = limits.iter().filter_map(|limit| {
         let (fits, _) = without(&asked, limit);
-        let here = (limit.here)(state).map_or(String::new(), |here| format!(" ({here})"));
-        (fits > most).then(|| format!("without \"{}\" {fits}{here}", limit.name))
+        let note = (limit.here)(state).map_or(String::new(), |text| format!(" ({text})"));
+        (fits > most).then(|| format!("{fits} would fit without \"{}\"{note}", limit.name))
     });
     let loosened: Vec<String> = loosened.collect();
     if !loosened.is_empty() {
-        return format!("; there would fit {}", loosened.join(", "));
+        return format!("; {}", loosened.join(", "));
     }
     if most > 0 {
         return String::new();
     }
-    // What makes no difference beside the others is left out, one after the other, until each that is left does.
+    // Drop each constraint without which there is still no fit. The rest form a minimal conflict.
     let mut together = Vec::new();
     for limit in &limits {
         match without(&asked, limit) {
@@ -246,22 +244,22 @@ fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
     }
     match together.is_empty() {
         true => String::new(),
-        false => format!("; nothing here meets {}", together.join(" and ")),
+        false => format!("; no node satisfies {}", together.join(" and ")),
     }
 }
 
-/// What is asked for by name or kind, and is nowhere here.
+/// Describes a requested device ID or kind that the cluster lacks.
 fn absent(state: &Machine, conditions: &[Condition]) -> Option<String> {
     let only = only(conditions)?;
     if let Some(device) = only.devices.iter().find(|device| state.devices.get(device).is_none()) {
-        return Some(format!("there is no device {device} here"));
+        return Some(format!("the cluster has no device {device}"));
     }
     let kind = only.kind?;
     let is_there = state.devices.values().any(|slot| slot.device.traits().kind == kind);
-    (!is_there).then(|| format!("there is no {} here", format!("{kind:?}").to_lowercase()))
+    (!is_there).then(|| format!("the cluster has no {}", format!("{kind:?}").to_lowercase()))
 }
 
-/// The labels that nodes here have, each with their number, in words.
+/// Lists the cluster's node labels with their node counts.
 fn labelled(state: &Machine) -> String {
     let mut nodes: BTreeMap<&Label, u32> = BTreeMap::new();
     for label in state.labels.values().flat_map(|labels| labels.iter()) {
@@ -269,26 +267,26 @@ fn labelled(state: &Machine) -> String {
     }
     let told = nodes.iter().take(LABELS_TOLD_MAX).map(|(label, count)| match count {
         1 => format!("1 node has {label}"),
-        count => format!("{count} have {label}"),
+        count => format!("{count} nodes have {label}"),
     });
     match told.collect::<Vec<_>>() {
-        told if told.is_empty() => "no node has any".to_owned(),
+        told if told.is_empty() => "no node has labels".to_owned(),
         told => told.join(", "),
     }
 }
 
-/// The most that devices here have, in words.
+/// Describes the cluster's largest GPU memory and highest compute capability.
 fn best(state: &Machine) -> String {
     let traits = || state.devices.values().map(|slot| slot.device.traits());
     let memory = traits().map(|traits| traits.memory_mib).max().unwrap_or(0);
     let capability = traits().map(|traits| traits.compute_capability).max().unwrap_or(0);
     let (major, minor) = (capability / 10, capability % 10);
-    format!("the best here have {memory} MiB and compute capability {major}.{minor}")
+    format!("the cluster's GPUs have at most {memory} MiB and compute capability {major}.{minor}")
 }
 
-/// Prices an order under the prices in force, for every accepted model that the cluster has.
+/// Prices a request under the current tariff, for each acceptable model in the cluster.
 ///
-/// The discount and tax are those of the order's tenant, or else of `default`.
+/// Uses the discount and tax of the request's tenant, or of `default` if it names none.
 pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
     check(state, order)?;
     let tenant = order.tenant.clone();
@@ -328,7 +326,7 @@ fn out_of_range(field: &str, given: impl Display, allowed: impl Into<String>) ->
     }
 }
 
-/// Rejects a value outside a range in the state machine's words.
+/// Rejects an out-of-range value with the same error as the state machine.
 pub(crate) fn within<T: PartialOrd + Display>(
     field: &str,
     given: T,
@@ -345,10 +343,14 @@ pub(crate) fn within<T: PartialOrd + Display>(
 }
 
 fn too_costly() -> Rejection {
-    out_of_range("cost", "more than can be counted", "shorter or smaller")
+    out_of_range(
+        "cost",
+        "too large to represent",
+        "lower; request fewer GPUs or a shorter duration",
+    )
 }
 
-/// Checks the members of an order that its price depends on.
+/// Validates the request fields that affect the price.
 fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
     if order.devices > 0 || state.cluster.level < WORKSPACES {
         within("devices", order.devices, 1..=LEASE_DEVICES_MAX)?;
@@ -376,7 +378,7 @@ fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
     }
 }
 
-/// The models to price, if the order could ever fit.
+/// Returns the models to price, or a rejection if the request can never fit.
 fn offered(state: &Machine, tenant: &TenantId, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
     let (request, conditions, present) = (resources(order.clone()), conditions(order), state.models());
     if request.is_cpu_only() {
@@ -426,10 +428,10 @@ fn offer(
         milli(&conditions),
         state.billed_range(&resources(order.clone()), &conditions, Some(model)),
     );
-    // Of one that grows, what it comes to with all that it may have.
+    // An elastic lease is priced at its maximum size.
     let devices = order.devices_max.unwrap_or(order.devices).max(1);
     let priced = |price: u64, billed_milli: u32| {
-        // What is reserved is paid by its reservation.
+        // Reserved GPUs are billed to the reservation, not the lease.
         let whole = order
             .reservation
             .map_or(price.checked_mul(devices.into()), |_| Some(0))?;

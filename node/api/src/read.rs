@@ -1,9 +1,9 @@
-//! Reads of committed state: fresh by default, stale when the client says so.
+//! Read consistency levels.
 //!
-//! A fresh read waits until this replica has applied everything that was acknowledged before it, on whichever node it is made. A stale
-//! one (`?consistency=stale`) answers at once, also without a leader, and says how old its answer may be. One of the past (`?at=INDEX`)
-//! answers from the state after that entry. The one rule: no read is
-//! called fresh without a confirmation that began after it.
+//! - Linearizable ("fresh", the default): waits until this replica has applied every write acknowledged before the
+//!   read. The leader's confirmation must start after the read does.
+//! - Stale (`?consistency=stale`): returns local state immediately, even without a leader, and reports its age.
+//! - Historical (`?at=INDEX`): returns the state after that log entry.
 
 pub mod past;
 
@@ -26,15 +26,15 @@ use tokio::sync::Semaphore;
 use crate::Api;
 use crate::problem::Failure;
 
-/// A view of committed state that a read is answered from.
+/// A snapshot of committed state at the requested consistency level.
 pub struct Reading {
     /// The state.
     pub state: Arc<State>,
-    /// How old it may be; absent on a fresh read.
+    /// Time since the last leader contact. Set only for stale reads.
     pub age_ms: Option<u64>,
-    /// The cluster's time that the answer is as of: what has run until then is counted.
+    /// Cluster time of the read. Running usage is counted up to this time.
     pub now: Timestamp,
-    /// It is of an earlier entry that the reader named.
+    /// Whether this is a historical read.
     pub past: bool,
 }
 
@@ -63,7 +63,7 @@ impl FromRequestParts<Api> for Reading {
     }
 }
 
-/// Reads as a request says with `consistency`.
+/// Reads at the level given by the `consistency` query parameter.
 pub async fn read(api: &Api, consistency: Option<&str>) -> Result<Reading, Failure> {
     match consistency {
         Some("stale") => Ok(stale(api)),
@@ -72,12 +72,13 @@ pub async fn read(api: &Api, consistency: Option<&str>) -> Result<Reading, Failu
     }
 }
 
-/// Answers from what is here.
+/// Returns this replica's state without contacting the leader.
 pub fn stale(api: &Api) -> Reading {
     let parts = api.parts();
     let age_ms = parts.standing.leadership().heard_ms_ago.unwrap_or(u64::MAX);
     let state = parts.committed.state();
-    // Nobody knows what runs elsewhere since the leader was last heard; and one that has lost its majority is heard, too.
+    // Without a leader, other nodes' workloads may have stopped, so time stays at the last entry. A leader that has
+    // lost quorum can still be reachable, so also check for a gap in the log.
     let (last, time) = (state.applied.stamp, parts.standing.time());
     let now = match age_ms <= LEADER_SILENT_MS && !state.is_silence(last, time) {
         true => last.max(time),
@@ -91,7 +92,7 @@ pub fn stale(api: &Api) -> Reading {
     }
 }
 
-/// Waits until what is here is fresh.
+/// Performs a linearizable read.
 pub async fn fresh(api: &Api) -> Result<Reading, Failure> {
     let parts = api.parts();
     let late = || ReadError {
@@ -122,7 +123,7 @@ pub(crate) async fn off_runtime<T: Send + 'static>(
             format!("read failed: {error}"),
         )
     };
-    // A thread runs on after its client has left, and would escape the client's limit on open requests.
+    // A blocking task outlives a client disconnect, so it would escape the client's limit on open requests.
     static THREADS: Semaphore = Semaphore::const_new(8);
     let permit = THREADS.acquire().await.map_err(|_| crate::middleware::busy())?;
     let counted = move || {
@@ -133,14 +134,14 @@ pub(crate) async fn off_runtime<T: Send + 'static>(
 }
 
 impl Reading {
-    /// Answers with `body` and with what it reflects.
+    /// Builds a JSON response with the headers of [`Self::mark`].
     pub fn answer(&self, body: &impl Serialize) -> Response {
         let mut response = Json(body).into_response();
         self.mark(&mut response);
         response
     }
 
-    /// Says in the headers what an answer reflects.
+    /// Adds headers with the applied index and, for a stale read, its age.
     pub fn mark(&self, response: &mut Response) {
         let headers = response.headers_mut();
         headers.insert(INDEX, self.state.applied.index.into());

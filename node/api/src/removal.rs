@@ -1,4 +1,4 @@
-//! What precedes a node's removal: a voter is demoted, and a node that is asked to remove itself passes the request on.
+//! Prepares a node's removal: demotes it if it is a voter, and forwards the request if it is this node.
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ async fn demote(
     timeout(DEMOTED_WITHIN, steps).await.unwrap_or_else(|_| {
         let holds = "is needed for the quorum".to_owned();
         let next =
-            "check in `holdfast nodes` that the others are ready, then try again, or cancel with `holdfast uncordon`"
+            "check in `holdfast node list` that the others are ready, then try again, or cancel with `holdfast node uncordon`"
                 .to_owned();
         Err(Failure::refused(Rejection::NodeInUse { node, holds, next }, None))
     })

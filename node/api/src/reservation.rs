@@ -1,7 +1,7 @@
-//! `/v1/reservations`: devices for a window of time, booked ahead.
+//! `/v1/reservations`: books GPUs for a time window.
 //!
-//! The devices are planned here, on fresh state, and checked again when the log decides. The one rule: an answer that says no
-//! says what would fit instead.
+//! The API picks the GPUs after a linearizable read, and the state machine validates them again. A conflict reports
+//! what would fit instead.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -57,7 +57,7 @@ pub async fn create(
     let window = window(&reading, &order)?;
     let name = RequestName::of(&caller.principal(), request);
     let allocations = match reading.state.requests.contains_key(&name) {
-        // A retry is answered as before. It finds its devices taken: by itself.
+        // A retry gets the recorded outcome. Planning again would conflict with its own reservation.
         true => Vec::new(),
         false => planned(&reading, &order, window)?,
     };
@@ -135,7 +135,7 @@ pub async fn quote(
     Ok(response)
 }
 
-/// How long ago the begin of a new reservation may be: orders take time to come in, and clocks differ.
+/// How far in the past a reservation may start, to allow for request latency and clock skew.
 const LATE: Span = Span(60_000);
 
 fn refused(rejection: Rejection) -> Failure {
@@ -149,10 +149,14 @@ fn window(reading: &Reading, order: &ReservationOrder) -> Result<Window, Failure
         within("months", months, 1..=COMMITMENT_MONTHS_MAX).map_err(refused)?;
         length = Span(STANDARD_MONTH.0 * u64::from(months));
         if ![0, length.0].contains(&order.duration_ms) {
-            return Err(Failure::bad_request("give either `duration_ms` or `months`"));
+            return Err(Failure::bad_request(
+                "specify either `duration_ms` or `months`, not both",
+            ));
         }
     } else if order.duration_ms == 0 {
-        return Err(Failure::bad_request("give either `duration_ms`, above 0, or `months`"));
+        return Err(Failure::bad_request(
+            "specify either a positive `duration_ms` or `months`",
+        ));
     }
     let from = order.from_ms.map_or(reading.now, Timestamp).max(reading.now);
     Ok(Window {
@@ -161,7 +165,7 @@ fn window(reading: &Reading, order: &ReservationOrder) -> Result<Window, Failure
     })
 }
 
-/// The devices of an order, as they are free now.
+/// Picks GPUs that are free throughout the window.
 fn planned(reading: &Reading, order: &ReservationOrder, window: Window) -> Result<Vec<Allocation>, Failure> {
     let (state, shape) = (&reading.state, order.shape());
     if let Some(from) = order
@@ -188,13 +192,13 @@ fn planned(reading: &Reading, order: &ReservationOrder, window: Window) -> Resul
 fn not_free(order: &ReservationOrder, window: Window, instead: Instead) -> Rejection {
     let models: Vec<&str> = order.models.iter().map(ModelName::as_str).collect();
     let models = match models.is_empty() {
-        true => "devices".to_owned(),
+        true => "GPUs".to_owned(),
         false => models.join(" or "),
     };
-    let later = instead.from.map(|from| format!("; all of them from {from} on"));
+    let later = instead.from.map(|from| format!("; all are available from {from}"));
     Rejection::ReservationConflict {
         problem: format!(
-            "{} {models} are not to be had from {} for {}; at most {} are{}",
+            "cannot reserve {} {models} from {} for {}: {} available{}",
             order.devices,
             window.from,
             window.length(),
@@ -231,7 +235,7 @@ fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
     );
     let (available, mut parts) = (state.available_to(one), made.allocations.clone());
     parts.retain_mut(|part| {
-        // A node that is restarting or silent for a moment stays a member.
+        // Keep listing the GPUs of a node that is restarting or briefly unreachable.
         let node = state
             .nodes
             .get(&part.node)

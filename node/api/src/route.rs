@@ -1,7 +1,7 @@
-//! Every endpoint, in one table.
+//! The route table, from which the router and the OpenAPI document are built.
 //!
-//! Owns the table that the router, the OpenAPI document and the tests are made from. An endpoint's path and method are those of its
-//! documentation, so a route that is not documented cannot exist. The one rule: each line says whose token the endpoint takes.
+//! Each route takes its path and method from its OpenAPI annotation, so none can be undocumented. Each also declares
+//! the permission that it requires.
 
 mod constraints;
 mod members;
@@ -43,15 +43,15 @@ use crate::{profile, storefront, support};
 
 /// One endpoint.
 pub struct Route {
-    /// Its path, with `{names}` for the parts that vary.
+    /// Path pattern, with `{name}` placeholders.
     pub path: String,
-    /// Its method.
+    /// HTTP method.
     pub method: HttpMethod,
-    /// Whose token it takes.
+    /// Required permission.
     pub needs: Needs,
-    /// Its documentation.
+    /// OpenAPI operation.
     pub operation: Operation,
-    /// The schemas that the documentation names.
+    /// Schemas that the operation references.
     pub schemas: Vec<(String, RefOr<Schema>)>,
     serve: MethodRouter<Api>,
 }
@@ -62,7 +62,7 @@ impl Route {
     }
 }
 
-/// Every endpoint.
+/// Returns all routes.
 pub fn table() -> Vec<Route> {
     cluster_routes()
         .into_iter()
@@ -182,7 +182,7 @@ fn storefront_routes() -> Vec<Route> {
     ]
 }
 
-/// Offers, telemetry, Raft status and the log read backwards.
+/// Offers, fleet health, telemetry, Raft status and the audit log.
 #[rustfmt::skip]
 fn monitoring_routes() -> Vec<Route> {
     vec![
@@ -360,7 +360,7 @@ route::<gpu::__path_check, _, _>(Needs::Operator, gpu::check),
     ]
 }
 
-/// The router of every endpoint, and of the paths that are none.
+/// Builds the router, with middleware and the 404 and 405 fallbacks.
 pub fn router(api: &Api) -> Router {
     let mut router = Router::new();
     for route in table() {

@@ -1,7 +1,6 @@
-//! `/v1/schemas`: the JSON Schema of each type of event, made from the types themselves.
+//! `/v1/schemas`: a JSON Schema for each event type, generated from the Rust types.
 //!
-//! An event's `dataschema` names the one that its `data` adheres to. The one rule: nothing here is written by hand; a schema says what
-//! the code would accept, and fields are added, never changed or removed.
+//! An event's `dataschema` points to the schema of its `data`. Fields may be added, but never changed or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -19,11 +18,11 @@ use utoipa::{PartialSchema, ToSchema};
 
 use crate::problem::Failure;
 
-/// What references between schemas begin with where they are made, and in the documents served.
+/// `$ref` prefixes, as utoipa generates them and as they are served.
 const MADE: &str = "#/components/schemas/";
 const SERVED: &str = "#/$defs/";
 
-/// Every document; they are the same for as long as the program runs.
+/// Serialized schemas by event type.
 static DOCUMENTS: LazyLock<BTreeMap<&'static str, Bytes>> = LazyLock::new(|| {
     let parts = Parts::of_event();
     let names = Event::TABLE.iter().map(|(_, name, _)| *name);
@@ -53,11 +52,11 @@ pub async fn show(Path(name): Path<String>) -> Result<Response, Failure> {
     Ok(([(CONTENT_TYPE, "application/schema+json")], document).into_response())
 }
 
-/// What the types say of themselves.
+/// The schemas that utoipa derives for [`Event`].
 struct Parts {
-    /// One for each type of event.
+    /// One schema per event type.
     events: Vec<Value>,
-    /// The types that these are made of, by name.
+    /// Referenced schemas, by name.
     named: BTreeMap<String, Value>,
 }
 
@@ -88,7 +87,7 @@ impl Parts {
         Some(document)
     }
 
-    /// Collects what a schema refers to, and what that refers to.
+    /// Collects a schema's transitive references.
     fn follow(&self, schema: &Value, needed: &mut BTreeSet<String>) {
         match schema {
             Value::Object(fields) => {
@@ -111,14 +110,14 @@ impl Parts {
     }
 }
 
-/// Whether a schema is that of the type: itself, or a part that it adds to others, holds the type's name.
+/// Whether the schema, or one of its `allOf` parts, has `name` as its `type` tag.
 fn is_type(schema: &Value, name: &str) -> bool {
     let own = schema.pointer("/properties/type/enum/0");
     let parts = schema["allOf"].as_array().map(Vec::as_slice).unwrap_or_default();
     own.is_some_and(|own| own == name) || parts.iter().any(|part| is_type(part, name))
 }
 
-/// The same with references as they are in the documents served.
+/// Rewrites OpenAPI references to point into `$defs`.
 fn served(schema: Value) -> Value {
     match schema {
         Value::Object(fields) => Value::Object(fields.into_iter().map(|(key, value)| (key, served(value))).collect()),

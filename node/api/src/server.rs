@@ -1,6 +1,4 @@
-//! Serves the interface over TLS.
-//!
-//! The one rule: there is no way to serve it in clear, and none to serve the API without tokens.
+//! The HTTPS server. Neither TLS nor the API's token authentication can be disabled.
 
 mod http2;
 
@@ -26,13 +24,13 @@ use tower_layer::Layer;
 use crate::Api;
 use crate::unauthenticated::Stranger;
 
-/// Time that open requests have to end when the node stops; streams are cut then.
+/// Time for open requests to finish at shutdown, after which streams are closed.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Pause after a failed accept, such as for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Most headers of one request.
+/// Maximum number of request headers.
 const HEADERS_MAX: usize = 64;
-/// Most bytes of one request's head.
+/// Maximum size of the request line and headers.
 const HEAD_BYTES_MAX: usize = 32 * 1_024;
 
 /// Serves `api` on `listener` until `stop` completes.
@@ -87,7 +85,7 @@ pub async fn serve_with(
         let Some(stranger) = Stranger::admit(&api.strangers, from.ip()) else {
             continue;
         };
-        // Without it, a terminal's echo can wait for an acknowledgement.
+        // Nagle's algorithm would delay a terminal's echo.
         let _ = stream.set_nodelay(true);
         let handshake = acceptor.accept(Lingering::Open(stream), router.clone());
         let (http, mut stopped) = (http.clone(), stopped.clone());

@@ -1,8 +1,8 @@
-//! Committed state and history of this replica, with the projections of ended leases.
+//! Implements the API's [`Committed`] backend on a [`CommittedSource`] and the lease [`Index`], and keeps the index up
+//! to date.
 //!
-//! Puts storage's [`CommittedSource`] and [`Index`] behind the interface's seam, and keeps the index up to date. Old events and the
-//! index are read from disk, so reads leave the runtime's workers. The one rule: the index may lag or be damaged; what it does not have
-//! is read from the event log itself.
+//! Disk reads run on the blocking pool. The index may lag or be corrupt, so lease history falls back to scanning the
+//! event log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +17,22 @@ use holdfast_storage::source::CommittedSource;
 
 use crate::backend::{Committed, HistoryError};
 
-/// Events read at once when the index does not have them yet.
+/// Page size when scanning events that are not indexed yet.
 const SCAN_EVENTS: usize = 1_024;
-/// Wait after a change, so that what comes together is folded together. Not so long that a busy log's newest events have left the memory:
-/// reading them back cost more than folding.
+/// Delay that batches index updates. It must be short enough that a busy log's new events are still in memory, because
+/// reading them from disk costs more than indexing them.
 const FOLD_PAUSE: Duration = Duration::from_millis(100);
-/// Wait before a store that failed is made again.
+/// Delay before retrying a failed index update.
 const MEND_PAUSE: Duration = Duration::from_secs(5);
 
-/// A replica's source and its index.
+/// A replica's committed state and event log, with its lease index.
 pub struct Indexed {
     source: Arc<dyn CommittedSource>,
     index: Arc<Index>,
 }
 
 impl Indexed {
-    /// Takes them over, and folds new events into the index from now on, until the replica stops.
+    /// Spawns a task that indexes new events until the replica stops.
     pub fn start(source: Arc<dyn CommittedSource>, index: Index) -> Arc<Self> {
         let here = Arc::new(Self {
             source,
@@ -146,7 +146,7 @@ impl Committed for Indexed {
     }
 }
 
-/// A lease's events after a position.
+/// Returns a lease's events after a cursor.
 fn history(
     index: &Index,
     read: impl Fn(Cursor, usize) -> Result<Vec<Arc<EventRecord>>, HistoryError>,
@@ -167,7 +167,7 @@ fn history(
     for position in positions {
         found.extend(read(before(position), 1)?);
     }
-    // What the index has not folded yet.
+    // Scan the events that are not indexed yet.
     while found.len() < limit {
         let page = read(at, SCAN_EVENTS)?;
         let Some(last) = page.last() else { break };
@@ -219,7 +219,7 @@ fn damaged(error: IndexError) -> HistoryError {
     }
 }
 
-/// A position behind which `position` comes next.
+/// Returns the cursor immediately before `position`.
 pub(crate) fn before(position: Cursor) -> Cursor {
     match position.sub.checked_sub(1) {
         Some(sub) => Cursor {
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_position_before_one_is_strictly_before_it() {
+    fn before_returns_a_smaller_cursor() {
         for position in [
             Cursor { index: 5, sub: 3 },
             Cursor { index: 5, sub: 0 },
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_born_below_the_floor_without_keys_is_compacted() {
+    fn unindexed_lease_created_below_the_floor_is_compacted() {
         let options = Options {
             segment_bytes: 4096,
             recent_max: 8,

@@ -1,4 +1,4 @@
-//! `/v1/state`: all that a reader may see of the cluster at one position, to begin a fold of the event stream with.
+//! `/v1/state`: a consistent snapshot of everything visible to the caller, as a starting point for the event stream.
 
 use axum::extract::State;
 use axum::response::Response;

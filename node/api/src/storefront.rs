@@ -1,4 +1,4 @@
-//! `/v1/storefront` and `/v1/sign-ups`: what the operator offers to strangers, and who has taken it up.
+//! `/v1/storefront` and `/v1/sign-ups`: the public storefront's settings, and sign-up approval.
 
 pub(crate) mod catalog;
 pub(crate) mod public;

@@ -1,7 +1,7 @@
-//! `/v1/subscriptions`: names in the log for readers of the event stream, and how far each has come.
+//! `/v1/subscriptions`: durable, named cursors into the event stream.
 //!
-//! A bearer that sees all tenants makes subscriptions of the cluster, others those of their tenant; an operator may name
-//! an owner. The one rule: an acknowledgement says only what its reader said, and may be sent any number of times.
+//! A subscription belongs to the caller's tenant, or to the cluster if the caller sees all tenants. An operator may
+//! specify the owner. Acknowledgements are explicit and idempotent.
 
 use axum::extract::{FromRequestParts, Path, Query, State};
 use axum::http::StatusCode;
@@ -27,7 +27,7 @@ use crate::parameter::Kind;
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Which subscription a request is about: its name in the path and its owner in the query, as the caller may say them.
+/// Extracts a subscription's key from the path and `?owner=`, and checks that the caller may access it.
 pub struct Meant(pub SubscriptionKey);
 
 impl FromRequestParts<Api> for Meant {
@@ -42,15 +42,15 @@ impl FromRequestParts<Api> for Meant {
     }
 }
 
-/// A command about one subscription or webhook, that is still to be named.
+/// The request context needed to issue a command on a subscription or webhook.
 pub struct Order {
-    /// The interface that took it.
+    /// Shared API state.
     pub api: Api,
-    /// Who asks.
+    /// The authenticated caller.
     pub caller: Caller,
-    /// The request's id.
+    /// The idempotency key.
     pub request: RequestId,
-    /// Which one is meant.
+    /// The target subscription or webhook.
     pub key: SubscriptionKey,
 }
 
@@ -70,7 +70,7 @@ impl FromRequestParts<Api> for Order {
 }
 
 impl Order {
-    /// Proposes it.
+    /// Builds the command from the key and proposes it.
     pub async fn issue(self, command: impl FnOnce(SubscriptionKey) -> Command) -> Result<Done, Failure> {
         issue(&self.api, &self.caller, self.request, command(self.key)).await
     }
@@ -92,7 +92,7 @@ pub async fn create(
     Ok(done.answer(StatusCode::CREATED, &Applied { index: done.index }))
 }
 
-/// The subscription that an order asks for.
+/// Validates a creation request and builds its subscription.
 pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrder) -> Result<Subscription, Failure> {
     let key = owner.key(caller, order.name.as_str())?;
     let members = [
@@ -114,7 +114,7 @@ pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrd
         node: order.node,
     };
     let filter = filter(caller, &wishes)?;
-    // Where nobody says how far the log is, what is known here is an earlier place: more is told, and nothing missed.
+    // On a lagging replica, `now` resolves to an earlier cursor. That delivers extra events but misses none.
     let beginning = Beginning::from_word(order.from.as_deref().unwrap_or("now"))?;
     let after = beginning.resolve(api, false);
     Ok(Subscription { key, filter, after })
@@ -184,7 +184,7 @@ fn view(state: &Machine, key: &SubscriptionKey, one: &Subscribed) -> Subscriptio
     }
 }
 
-/// Entries of the log since a subscription's position.
+/// Returns the number of log entries after a subscription's acknowledged cursor.
 pub fn behind(state: &Machine, one: &Subscribed) -> u64 {
     state.cluster.cursor.index.saturating_sub(one.acknowledged.index)
 }

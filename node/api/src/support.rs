@@ -1,7 +1,7 @@
 //! `/v1/cluster/support-bundle`: diagnostics of all nodes as one tar.gz.
 //!
-//! The node that gets the request asks the others over its control connections, so it needs no leader and passes no token on.
-//! Every part has a timeout, and `manifest.json` lists the parts that are missing.
+//! The serving node queries the others over its control connections, so it needs no leader and forwards no token. Every
+//! part has a timeout, and `manifest.json` lists the parts that are missing.
 
 mod cluster;
 mod node;
@@ -30,14 +30,14 @@ pub const ROOT: &str = "holdfast-support";
 /// The last file of the archive.
 pub const MANIFEST: &str = "manifest.json";
 
-/// Nodes that are asked at once.
+/// Maximum nodes queried concurrently.
 const CALLS_MAX: usize = 32;
 /// Time to produce one file.
 const FILE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Pieces that wait for a slow client.
+/// Chunks buffered for a slow client.
 const QUEUE: usize = 16;
 
-/// What only the daemon knows of a node. Both are already redacted.
+/// Diagnostics that the daemon supplies, already redacted.
 pub struct Sources {
     /// The configuration in effect.
     pub config: Value,

@@ -1,4 +1,4 @@
-//! `/v1/tenants`: who pays, and how much each may hold.
+//! `/v1/tenants`: tenants, their quotas and their limits.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ pub(crate) async fn set_with_options(
     let initial = state.current_policy().new_tenant_devices_max.unwrap_or(u32::MAX);
     let devices_max = match order.devices_max {
         Some(said) => said.unwrap_or(u32::MAX),
-        // What was not named stays as it is.
+        // An omitted quota is unchanged.
         None => known.map_or(initial, |known| known.quota.devices_max),
     };
     let has_sandboxes = state.cluster.level >= version::JOBS;
@@ -109,7 +109,7 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
     Ok(reading.answer(&TenantStatusList { tenants }))
 }
 
-/// How many devices the leases of each tenant have now.
+/// Returns the number of GPUs currently allocated to each tenant.
 pub fn devices_of(state: &Machine) -> BTreeMap<&TenantId, u32> {
     let mut has = BTreeMap::new();
     for lease in state.live_leases() {
@@ -118,7 +118,7 @@ pub fn devices_of(state: &Machine) -> BTreeMap<&TenantId, u32> {
     has
 }
 
-/// The tenants that `caller` sees.
+/// Builds the views of the tenants visible to `caller`.
 pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
     let seen = state.tenants.iter().filter(|(name, _)| caller.sees_common(name));
     // One pass over all leases, however many tenants there are.

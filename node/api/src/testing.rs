@@ -1,4 +1,4 @@
-//! One node's interface over a machine in memory: what the log would do, without a log.
+//! A test fixture that serves the API over an in-memory state machine, without Raft.
 
 #![allow(clippy::unwrap_used)]
 
@@ -47,25 +47,25 @@ use crate::delivery::egress::Reach;
 use crate::delivery::outlet::HttpOutlet;
 use crate::{Api, Limits, Parts, dispatcher, forward, server};
 
-/// Devices of the one node.
+/// Number of GPUs on the node.
 pub const DEVICES: u8 = 8;
 
 type Written = (Vec<u8>, bool);
 
-/// A cluster of one node, behind its interface.
+/// A single-node cluster and its API server.
 pub struct World {
     machine: Mutex<Machine>,
     records: Mutex<Vec<Arc<EventRecord>>>,
     compacted: Mutex<Option<Cursor>>,
     telemetry_floor: OnceLock<Cursor>,
-    /// It was a snapshot that dropped them, not retention.
+    /// Events were dropped by a snapshot install rather than by retention.
     stepped_over: AtomicBool,
     applied: watch::Sender<u64>,
-    /// Nobody leads: writes end unknown, fresh reads fail.
+    /// Simulates having no leader: writes have an unknown outcome, and linearizable reads fail.
     pub leaderless: AtomicBool,
-    /// Acknowledged elsewhere; this replica has it once a fresh read waits for it.
+    /// Simulates replication lag: these commands are applied by the next linearizable read.
     pub lacks: Mutex<Vec<Command>>,
-    /// Commands take effect, but nobody is told.
+    /// Simulates a lost response: the next command is applied, but its outcome is reported as unknown.
     pub mute: AtomicBool,
     ahead_ms: AtomicU64,
     frozen_at: OnceLock<Timestamp>,
@@ -77,7 +77,7 @@ pub struct World {
     pub authority: CertificateDer<'static>,
     pub address: String,
     pub limits: Limits,
-    /// The process would be gone now.
+    /// Notified when a drill would kill the process.
     pub killed: Notify,
     api: OnceLock<Api>,
     _folder: tempfile::TempDir,
@@ -103,7 +103,7 @@ impl Propose for World {
             let outcome = self.apply(envelope);
             match self.mute.swap(false, Ordering::SeqCst) {
                 true => Outcome::Unknown {
-                    reason: "the leader fell silent".to_owned(),
+                    reason: "the leader is unreachable".to_owned(),
                 },
                 false => outcome,
             }
@@ -142,7 +142,7 @@ impl Standing for World {
     fn leadership(&self) -> Leadership {
         let leads = !self.leaderless.load(Ordering::SeqCst);
         Leadership {
-            // Without another election the last leader stays named.
+            // Raft remembers the last leader until the next election.
             leader: Some(self.node),
             term: 1,
             heard_ms_ago: Some(if leads { 0 } else { 7_000 }),
@@ -250,7 +250,7 @@ impl Signing for World {
 }
 
 impl World {
-    /// Starts the world and serves its interface on a free port.
+    /// Starts the cluster and serves its API on a free port.
     pub async fn start() -> Arc<Self> {
         Self::start_with(Limits::default()).await
     }
@@ -295,7 +295,7 @@ impl World {
         world
     }
 
-    /// The interface, for whoever serves it in another way.
+    /// Returns the API, for tests that serve it over another transport.
     pub fn api(&self) -> Api {
         self.api.get().unwrap().clone()
     }
@@ -314,7 +314,7 @@ impl World {
             logs: self.clone(),
             admit: self.clone(),
             signing: self.clone(),
-            // Receivers of tests listen on loopback, which no webhook reaches unless it is named.
+            // Test receivers listen on loopback, which the egress policy blocks by default.
             outlet: Arc::new(HttpOutlet::new(Reach {
                 networks: vec!["127.0.0.1/32".parse().unwrap()],
             })),
@@ -329,7 +329,7 @@ impl World {
         })
     }
 
-    /// Applies a command as the log would; the stamp is the time.
+    /// Applies a command as the next log entry, stamped with the current time.
     pub fn apply(&self, mut envelope: Envelope) -> Outcome {
         envelope.stamp = Timestamp(self.wall_ms());
         let mut machine = self.machine.lock().unwrap();
@@ -350,7 +350,7 @@ impl World {
         }
     }
 
-    /// Applies what the node itself says.
+    /// Applies a command as the node, and returns its index. Panics if it is rejected.
     pub fn say(&self, command: Command) -> u64 {
         let envelope = Envelope {
             stamp: Timestamp(0),
@@ -362,11 +362,11 @@ impl World {
         };
         match self.apply(envelope) {
             Outcome::Applied { index, .. } => index,
-            other => panic!("the world's own command came to {other:?}"),
+            other => panic!("node command was not applied: {other:?}"),
         }
     }
 
-    /// Makes the cluster and its one node.
+    /// Initializes the cluster and registers its node.
     fn found(&self, port: u16) {
         let address = NodeAddress {
             host: "127.0.0.1".to_owned(),
@@ -426,7 +426,7 @@ impl World {
         }
     }
 
-    /// Places a lease on the one node and runs it.
+    /// Places a lease on the node and reports it as started.
     pub fn run(&self, lease: LeaseId) -> Epoch {
         let state = self.state();
         let requested = state.leases.get(&lease).unwrap().requested.clone();
@@ -466,7 +466,7 @@ impl World {
         epoch
     }
 
-    /// Ends a running lease's work by itself.
+    /// Reports that a lease's workload exited with `code`.
     pub fn finish(&self, lease: LeaseId, code: i32) {
         let (node, epoch, attempt) = (self.node, Epoch(1), Attempt(1));
         self.write(lease, epoch, "", true);
@@ -479,7 +479,7 @@ impl World {
         });
     }
 
-    /// Writes output of a lease's work.
+    /// Appends to a workload's log.
     pub fn write(&self, lease: LeaseId, epoch: Epoch, text: &str, ended: bool) {
         let mut written = self.written.lock().unwrap();
         let entry = written.entry((lease, epoch)).or_default();
@@ -489,7 +489,7 @@ impl World {
         self.wrote.send_modify(|count| *count += 1);
     }
 
-    /// Makes a token as an operator would.
+    /// Creates an access token.
     pub fn token(&self, role: Role, tenant: Option<&str>, expires: Option<Timestamp>) -> Bearer {
         let bearer = Bearer::draw(&OsEntropy);
         let token = AccessToken {
@@ -505,7 +505,7 @@ impl World {
         bearer
     }
 
-    /// Applies what the operator says.
+    /// Applies a command as the operator. Panics if it is rejected.
     pub fn operate(&self, command: Command) {
         let principal = Principal::Bearer {
             token: self.operator.id,
@@ -523,7 +523,7 @@ impl World {
         assert!(matches!(self.apply(envelope), Outcome::Applied { .. }));
     }
 
-    /// Puts events into the history as they are, whatever the machine would have said.
+    /// Appends events to the event log, bypassing the state machine.
     pub fn tell(&self, records: impl IntoIterator<Item = EventRecord>) {
         self.records.lock().unwrap().extend(records.into_iter().map(Arc::new));
     }
@@ -542,13 +542,13 @@ impl World {
         self.records.lock().unwrap().retain(|record| record.cursor > through);
     }
 
-    /// Puts the telemetry floor behind the last event.
+    /// Moves the telemetry floor past the last event.
     pub fn expire_telemetry(&self) -> Cursor {
         let Cursor { index, sub } = self.state_cursor();
         *self.telemetry_floor.get_or_init(|| Cursor { index, sub: sub + 1 })
     }
 
-    /// Drops events up to a position as a snapshot would.
+    /// Drops events up to a position, as installing a snapshot would.
     pub fn step_over(&self, through: Cursor) {
         self.stepped_over.store(true, Ordering::SeqCst);
         self.compact(through);
@@ -559,19 +559,19 @@ impl World {
         self.state().cluster.cursor
     }
 
-    /// Streams that are open.
+    /// Returns the number of open streams.
     pub fn open_streams(&self) -> usize {
         let api = self.api.get().unwrap();
         self.limits.streams_max - api.streams.available_permits()
     }
 
-    /// Sets the wall clock ahead.
+    /// Advances the wall clock.
     pub fn jump(&self, span: Duration) {
         self.ahead_ms
             .fetch_add(u64::try_from(span.as_millis()).unwrap(), Ordering::SeqCst);
     }
 
-    /// Jumps ahead as if a leader had kept time throughout, which changes nothing but the last timestamp.
+    /// Advances the clock and the last entry's timestamp, as if a leader had written entries throughout.
     pub fn keep_time(&self, span: Duration) {
         self.jump(span);
         let mut state = State::clone(&self.state());
@@ -597,18 +597,18 @@ impl World {
         forward::peers(https_client(&self.authority, self.cluster).unwrap()).unwrap()
     }
 
-    /// The address of a path.
+    /// Returns the URL of a path.
     pub fn url(&self, path: &str) -> String {
         format!("https://{}{path}", self.address)
     }
 }
 
-/// A name.
+/// Parses a name, and panics if it is invalid.
 pub fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-/// The header of a token.
+/// Returns the `Authorization` header value for a token.
 pub fn shown(bearer: &Bearer) -> String {
     format!("Bearer {}", bearer.reveal().expose())
 }

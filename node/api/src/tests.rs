@@ -1,4 +1,4 @@
-//! The interface against a real machine, over real TLS.
+//! API tests against the real state machine, over TLS.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Follows the output of a lease over its members and places.
+//! Streams a lease's logs across its ranks and placements.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -26,48 +26,48 @@ use crate::forward::member_log;
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1_024;
-/// Wait before an answer without bytes is asked for again, and before a member that cannot be reached is.
+/// Delay before retrying an empty read or an unreachable node.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long members are followed after their lease has ended. What they have written is then read without a time limit.
+/// How long to keep following after the lease ends. The remaining output is then read without a time limit.
 const LAST_READ: Duration = Duration::from_secs(5);
 
-/// Time for a member's node to begin its answer. One that hangs takes the connection and never does.
+/// Timeout for a node's response headers. A hung node accepts the connection but never responds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Silence after which a member's node counts as hanging: it gives a sign of life every 5 s.
+/// Idle timeout of a remote stream. A healthy node sends a keepalive every 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// Most events read to find where a lease was before.
+/// Maximum events scanned for a lease's earlier placements.
 const EVENTS_MAX: usize = 10_000;
 /// Why a log ends in a gap. Eviction and failed writes both leave an empty segment.
 const EVICTED: &str = "output was deleted because the node was short of disk space";
 
-/// How far one member's output was read.
+/// A read position in one rank's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Place {
-    /// The placement that wrote it.
+    /// Epoch of the placement that wrote the log.
     pub epoch: Epoch,
     /// Bytes read.
     pub position: u64,
 }
 
-/// One client that reads the output of one lease.
+/// Streams one lease's logs to one client.
 pub struct Follow {
-    /// The interface.
+    /// Shared API state.
     pub api: Api,
     /// The lease.
     pub lease: LeaseId,
-    /// Only this member's.
+    /// Restricts the stream to this rank.
     pub rank: Option<u32>,
-    /// Go on until the lease has ended.
+    /// Keeps streaming until the lease ends.
     pub follow: bool,
-    /// What the client has, by rank.
+    /// The client's read position for each rank.
     pub places: Mutex<BTreeMap<u32, Place>>,
-    /// What the client showed, to show it to other nodes.
+    /// The client's credentials, exchanged for a grant when reading from another node.
     pub authorization: Option<HeaderValue>,
-    /// Where lines go.
+    /// Channel to the client.
     pub out: Sender<LogLine>,
 }
 
-/// What changes when there may be more to read.
+/// The parts of a lease whose change may bring new output.
 type Seen = (Epoch, Attempt, LeaseStatus);
 /// Ranks and their nodes.
 type Members = Vec<(u32, NodeId)>;
@@ -75,7 +75,7 @@ type Members = Vec<(u32, NodeId)>;
 type Starts = BTreeMap<(Epoch, u32), Result<Start, String>>;
 
 impl Follow {
-    /// Reads every member, place after place, from the first place on that the client does not know.
+    /// Streams all ranks one placement at a time, starting at the client's position.
     pub async fn run(&self) {
         self.read(LogOptions::default()).await;
     }
@@ -183,7 +183,7 @@ impl Follow {
             .ok_or_else(unreachable)
     }
 
-    /// Moves the members of a placement to their starts, once.
+    /// Seeks each rank of a placement to its start, consuming its entry in `starts`.
     async fn seek(&self, starts: &mut Starts, epoch: Epoch, members: &[(u32, NodeId)], raw: bool) {
         for &(rank, _) in members {
             match starts.remove(&(epoch, rank)) {
@@ -258,13 +258,13 @@ impl Follow {
         }
     }
 
-    /// The placement that the client has read last.
+    /// Returns the latest epoch that the client has read.
     fn known(&self) -> Option<Epoch> {
         let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
         places.values().map(|place| place.epoch).max()
     }
 
-    /// The placements from one that the client knows up to the present one, which is left out, with their members.
+    /// Returns the placements from epoch `known` up to but excluding `current`.
     async fn earlier(&self, known: Epoch, current: Epoch) -> Vec<(Epoch, Members)> {
         if current.0 <= 1 || known >= current {
             return Vec::new();
@@ -283,7 +283,7 @@ impl Follow {
         placed.collect()
     }
 
-    /// Says where what follows was written, once more than one placement is shown.
+    /// Sends a heading with the epoch and its nodes, unless the lease has had only one placement.
     async fn head(&self, shown: &mut Option<Epoch>, epoch: Epoch, members: &[(u32, NodeId)]) {
         let moved = shown
             .replace(epoch)
@@ -297,15 +297,15 @@ impl Follow {
         }
     }
 
-    /// Whether the lease has been placed again since.
+    /// Whether the lease has a placement after `epoch`.
     fn has_moved(&self, epoch: Epoch) -> bool {
         self.look().is_some_and(|(seen, _)| seen.0 > epoch)
     }
 
-    /// Tells the reader something that is no output.
+    /// Sends the client a status note, separate from the workload's output.
     async fn note(&self, rank: u32, epoch: Epoch, text: String) {
         let position = self.position(rank, epoch);
-        // A client that has gone is found out by the next line.
+        // A disconnect is detected when the next line is sent.
         let _ = self
             .out
             .send(LogLine {
@@ -319,7 +319,7 @@ impl Follow {
             .await;
     }
 
-    /// As [`Self::look`], and from its events once the lease is forgotten. How it ended makes no difference to its logs.
+    /// As [`Self::look`], but falls back to the event log for a pruned lease. The end reason is then a placeholder.
     pub(super) async fn last_placement(&self) -> Option<(Seen, Members)> {
         if let Some(found) = self.look() {
             return Some(found);
@@ -344,7 +344,7 @@ impl Follow {
         Some(((lease.epoch, attempt, lease.status), members))
     }
 
-    /// Waits until the lease is in another state than `seen`, or forgotten.
+    /// Waits until the lease's epoch, attempt or status changes, or the lease is pruned.
     async fn changed(&self, seen: Seen) {
         let committed = &self.api.parts().committed;
         loop {
@@ -356,7 +356,7 @@ impl Follow {
         }
     }
 
-    /// Waits until there is no point in reading this placement any more.
+    /// Waits until the placement is replaced or pruned, or until [`LAST_READ`] after the lease ends.
     async fn overtaken(&self, epoch: Epoch) {
         let committed = &self.api.parts().committed;
         loop {
@@ -404,7 +404,7 @@ impl Follow {
         }
     }
 
-    /// Reads a member's output from its node; says why when it was not read to its end.
+    /// Streams a rank's log from another node. The error names the node and explains why the stream is incomplete.
     async fn remote(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) -> Result<(), String> {
         let state = self.api.parts().committed.state();
         let label = label(&state, node);
@@ -427,7 +427,7 @@ impl Follow {
             let chunk = chunk.map_err(|_| why())?;
             for (_, text) in lines.push(&chunk) {
                 if text.trim_end().is_empty() {
-                    continue; // A sign of life.
+                    continue; // Keepalive.
                 }
                 let line = serde_json::from_str::<LogLine>(&text).map_err(|_| why())?;
                 if !self.give(line).await {
@@ -438,10 +438,10 @@ impl Follow {
         Ok(())
     }
 
-    /// Sends a log request to a member's node or, if that fails, to a node that has a copy from its drain.
+    /// Sends a log request to a rank's node, falling back to a node that received a copy during a drain.
     async fn ask(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
         let copy = || async move {
-            // A member that may still run has no copy, and its followers retry often.
+            // A rank that may still be running has no copy. Skip the search, because following clients retry often.
             if self.api.parts().committed.state().leases_on(node).contains(&self.lease) {
                 return None;
             }
@@ -449,7 +449,7 @@ impl Follow {
             let (holder, more) = (search.await?, format!("{more}&origin={node}"));
             self.send(rank, holder, epoch, false, &more).await
         };
-        // A node that is powered off would cost a timeout first.
+        // Try the copy first, to avoid waiting for a powered-off node to time out.
         let is_up = self.api.parts().committed.state().is_up(node);
         if !is_up && let Some(response) = copy().await {
             return Some(response);
@@ -494,7 +494,7 @@ impl Follow {
         }
     }
 
-    /// How far a member was read in a placement; a new placement's output begins anew.
+    /// Returns a rank's read position in `epoch`. Each placement's log starts at 0.
     fn position(&self, rank: u32, epoch: Epoch) -> u64 {
         let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
         places
@@ -503,7 +503,7 @@ impl Follow {
             .map_or(0, |place| place.position)
     }
 
-    /// Gives a line to the client; tells whether the client is still there.
+    /// Sends a line and advances the position. Returns false if the client has disconnected.
     async fn give(&self, line: LogLine) -> bool {
         let place = Place {
             epoch: Epoch(line.epoch),
@@ -525,7 +525,7 @@ impl Follow {
     }
 }
 
-/// A node's label; its id when it is no longer known.
+/// Returns a node's label, or its ID if the node is unknown.
 fn label(state: &Machine, node: NodeId) -> String {
     let known = state.nodes.get(&node);
     known.map_or_else(|| node.to_string(), |known| known.spec.label.to_string())

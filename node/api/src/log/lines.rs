@@ -1,9 +1,9 @@
-//! Cuts a log into lines with their positions.
+//! Splits a log into lines, tracking byte positions.
 
-/// Longest line; a longer one is cut, so that work without line ends cannot fill memory.
+/// Longer lines are split, so that output without newlines cannot exhaust memory.
 const LINE_BYTES_MAX: usize = 64 * 1_024;
 
-/// Bytes that arrive in any pieces, given out as lines.
+/// Buffers arbitrary chunks of bytes and splits them into lines.
 #[derive(Debug)]
 pub struct Lines {
     position: u64,
@@ -12,7 +12,7 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Begins at a position.
+    /// Starts at a byte position.
     pub fn from(position: u64) -> Self {
         Self {
             position,
@@ -21,7 +21,7 @@ impl Lines {
         }
     }
 
-    /// For the JSON form of lines, whose escapes make them longer.
+    /// Creates a splitter for JSON-encoded lines, with a higher limit to allow for escapes.
     pub fn of_json() -> Self {
         Self {
             bytes_max: 8 * LINE_BYTES_MAX,
@@ -29,18 +29,18 @@ impl Lines {
         }
     }
 
-    /// The position behind everything that was pushed.
+    /// Returns the position after the last byte pushed.
     pub fn end(&self) -> u64 {
         self.position.saturating_add(self.rest.len() as u64)
     }
 
-    /// Skips to a position behind what was rotated away.
+    /// Discards the buffer and skips over a gap left by log rotation.
     pub fn skip_to(&mut self, position: u64) {
         self.rest.clear();
         self.position = position;
     }
 
-    /// Takes bytes; gives each line that is whole now, with the position behind it.
+    /// Appends bytes, and returns each completed line with its end position.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<(u64, String)> {
         self.rest.extend_from_slice(bytes);
         let mut lines = Vec::new();
@@ -53,7 +53,8 @@ impl Lines {
         lines
     }
 
-    /// Takes bytes; returns them without waiting for a newline, up to the last whole character unless they are the `last`.
+    /// Appends bytes, and returns the buffer without waiting for a newline. Holds back an incomplete character unless
+    /// `last` is set.
     pub(super) fn push_raw(&mut self, bytes: &[u8], last: bool) -> Option<(u64, Vec<u8>)> {
         self.rest.extend_from_slice(bytes);
         let length = if last {
@@ -67,7 +68,7 @@ impl Lines {
         (length > 0).then_some((self.position, taken))
     }
 
-    /// Gives what is left, which has no line end.
+    /// Returns the final, unterminated line, if any.
     pub fn finish(&mut self) -> Option<(u64, String)> {
         let length = self.rest.len();
         let line = (length > 0).then(|| self.cut(0, length));
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_out_whole_however_the_bytes_arrive() {
+    fn lines_are_independent_of_chunk_boundaries() {
         let text = b"one\ntwo\n\nthr";
         for size in 1..text.len() {
             let mut lines = Lines::from(100);
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_an_end_is_cut_at_the_limit() {
+    fn long_line_is_split_at_the_limit() {
         let mut lines = Lines::from(0);
         let out = lines.push(&vec![b'x'; LINE_BYTES_MAX + 5]);
         assert_eq!(out.len(), 1);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_shown_as_such() {
+    fn invalid_utf8_is_replaced() {
         let mut lines = Lines::from(0);
         assert_eq!(lines.push(b"a\xffb\n"), [(4, "a\u{fffd}b\n".to_owned())]);
     }

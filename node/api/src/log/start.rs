@@ -1,4 +1,4 @@
-//! Resolves `tail` and `since` to a position in one member's log, on the node that holds it.
+//! Resolves `tail` and `since` to a position in one rank's log, on the node that holds it.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! Gives a text its headers. They depend only on the log and the settings, so a repeat from another leader is the same message.
+//! Builds email messages. Headers depend only on the log and the settings, so a resend by another leader is the same
+//! message.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -24,7 +25,7 @@ pub(super) fn of_mail(config: &Config, state: &State, id: &MailId, mail: &Mail) 
         .parse::<Address>()
         .map_err(|error| Fault::Recipient.error(&mail.to, error))?;
     let letter = Writer::new(state, mail.language).letter(&id.tenant, mail);
-    // Hashed, because a log position tells how busy the cluster is.
+    // Hashed, because a log position reveals how busy the cluster is.
     let key = blake3::hash(format!("{} {} {} {}", id.tenant, id.cursor, mail.created.0, mail.to).as_bytes());
     build(config, state, &key.to_hex()[..32], to, letter)
 }

@@ -7,7 +7,7 @@ use holdfast_proto::id::TenantId;
 
 use super::smtp::Fault;
 
-/// Messages for one connection, and so the most that a leader's death repeats.
+/// Messages per connection, which bounds the duplicates after a leader crash.
 const BATCH_MAX: usize = 20;
 const SERVER_BACKOFF_MS_MAX: u64 = 5 * 60_000;
 const MESSAGE_BACKOFF_MS_MAX: u64 = 30 * 60_000;
@@ -30,14 +30,14 @@ impl Backoff {
     }
 }
 
-/// One leader's memory of its attempts. Times are on the boot clock.
+/// The current leader's retry state. Times are on the boot clock.
 #[derive(Default)]
 pub(super) struct Schedule {
     server: Backoff,
     deferred: BTreeMap<MailId, Backoff>,
     last_tenant: Option<TenantId>,
     accepted_ms: u64,
-    /// Delivered or given up, but not yet recorded in the log.
+    /// Delivered or abandoned, but not yet recorded in the log.
     pub(super) done: BTreeSet<MailId>,
 }
 

@@ -14,7 +14,7 @@ use super::{Config, command, is_enabled, is_leader, message, outbox};
 use crate::Api;
 use crate::read::fresh;
 
-/// How often an idle node looks at its own copy of the outbox.
+/// How often an idle node polls its copy of the outbox.
 const POLL: Duration = Duration::from_secs(1);
 /// Time for each reply. A server may scan a message before accepting it, and a timeout then causes a duplicate.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn run(api: Api, config: Config) {
     let mut schedule = Schedule::default();
     loop {
-        // Any voter may record deliveries, so one that has lost the lead still does.
+        // Any voter may record deliveries, so a deposed leader still does.
         if record(&api, &mut schedule).await
             && is_due(&api, &mut schedule)
             && deliver(&api, &config, &mut schedule).await
@@ -99,7 +99,7 @@ async fn deliver(api: &Api, config: &Config, schedule: &mut Schedule) -> bool {
     true
 }
 
-/// Returns the results of the messages that it got to. Blocks.
+/// Returns the results of the messages that were attempted. Blocks.
 fn send_all(
     api: &Api,
     config: &Config,

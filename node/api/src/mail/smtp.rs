@@ -17,7 +17,7 @@ use super::config::{Config, Tls};
 /// Enhanced status codes (RFC 3463, RFC 7505) for an address that is unknown, malformed, moved or disabled.
 const BAD_RECIPIENT: [&str; 6] = ["5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", "5.2.1"];
 
-/// What a failure is due to.
+/// The cause of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The server or the settings, so any message would fail.
@@ -65,7 +65,7 @@ impl Fault {
     }
 }
 
-/// Runs `work` on a thread of its own. On the runtime's blocking pool, a silent server would delay the daemon's exit.
+/// Runs `work` on its own thread. On the runtime's blocking pool, a hung server would delay the daemon's exit.
 pub(super) async fn detached<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SendError> + Send + 'static,
 ) -> Result<T, SendError> {

@@ -244,7 +244,7 @@ impl<'a> Writer<'a> {
                 "Job {name} reached a spending limit",
                 "任务 {name} 已达到费用上限"
             ),
-            // A forgotten lease no longer shows whether a deadline was the cause.
+            // A pruned lease no longer shows whether a deadline was the cause.
             EndReason::NotStarted if failure.is_some() || !self.state.leases.contains_key(&lease) => {
                 say!(self, "Job {name} did not start", "任务 {name} 未能启动")
             }

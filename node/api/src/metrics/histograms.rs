@@ -24,7 +24,7 @@ const QUEUE_SECONDS: [f64; 11] = [
 ];
 const FAILOVER_SECONDS: [f64; 11] = [1.0, 2.5, 5.0, 7.5, 10.0, 15.0, 30.0, 60.0, 120.0, 600.0, 3_600.0];
 
-/// Pause between two comparisons of the state, so that a busy log is looked at in batches.
+/// Delay between state comparisons, which batches the updates of a busy log.
 const GATHER: Duration = Duration::from_millis(100);
 
 type Labelled<const N: usize> = Family<[(&'static str, String); N], Histogram, fn() -> Histogram>;
@@ -70,7 +70,7 @@ fn seconds(span: Span) -> f64 {
     Duration::from_millis(span.0).as_secs_f64()
 }
 
-/// A lease that ran and does not now.
+/// A lease whose workload was interrupted and has not resumed.
 #[derive(Debug, Clone, Copy)]
 struct Interruption {
     since: Timestamp,
@@ -131,7 +131,7 @@ fn interruption(before: &Lease, now: &Lease) -> Interruption {
 
 /// Observes leases for as long as the node runs.
 pub(crate) async fn follow(api: Api) {
-    // What a node replays at its start is history.
+    // Skip the entries that the node replays at startup.
     while fresh(&api).await.is_err() {
         tokio::time::sleep(GATHER).await;
     }

@@ -22,7 +22,7 @@ use crate::Api;
 use crate::body::Posted;
 use crate::problem::Failure;
 
-/// Bound the work for one request. The state machine rejects longer lists anyway.
+/// Bounds the cost of one request. The state machine rejects longer lists anyway.
 const MODELS_MAX: usize = holdfast_proto::limits::TENANT_LIMITS_MAX;
 const PRICES_MAX: usize = 1_024;
 

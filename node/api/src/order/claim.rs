@@ -17,7 +17,7 @@ pub(crate) fn billed_plan(state: &Machine, plan: Plan) -> Plan {
     }
 }
 
-/// Gives a `reserved` order a current reservation with room for it, if there is one. Otherwise it is on-demand overage.
+/// Assigns a `reserved` request to a current reservation with room for it, if any. Otherwise it is on-demand overage.
 pub(crate) fn claim(state: &Machine, tenant: &TenantId, order: &mut LeaseOrder, now: Timestamp) {
     if billed_plan(state, order.plan) == order.plan || order.reservation.is_some() {
         return;

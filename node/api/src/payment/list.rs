@@ -20,7 +20,7 @@ use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
 use crate::report::unreadable;
 
-/// Caches when each payment was credited, which only the ledger's records on disk say.
+/// Caches when each payment was credited, which is recorded only in the on-disk ledger.
 #[derive(Default)]
 pub(super) struct Dates(Mutex<BTreeMap<String, Option<u64>>>);
 

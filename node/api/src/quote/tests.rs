@@ -313,7 +313,7 @@ async fn floating_spot_is_quoted_up_to_the_list_price_or_the_ceiling() {
 }
 
 #[tokio::test]
-async fn a_new_spot_price_protects_no_work() {
+async fn spot_price_change_does_not_reset_progress_at_risk() {
     let shop = Shop::open(json!({ "spot_floating": true, "spot_notice": 10_000 })).await;
     let lease = shop.lease(&order(1, json!({ "plan": "spot" }))).await;
     shop.world.run(lease);

@@ -1,7 +1,7 @@
-//! The cluster as it was: its state after an earlier entry, folded from the event log.
+//! Historical reads (`?at=INDEX`), which rebuild the state by replaying the event log.
 //!
-//! Serves the reads that say `?at=INDEX`. What was folded last is kept, so that going on from there costs only what happened since. The
-//! one rule: a state of the past is the fold of every event up to its entry, or is not given at all.
+//! The last result is cached, so a read at a later index replays only the difference. A read fails if any event up to
+//! its index is missing.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::backend::HistoryError;
 use crate::problem::Failure;
 use crate::read::fresh;
 
-/// Events folded before other work gets its turn.
+/// Events replayed before yielding to other tasks.
 const PAGE: usize = 4_096;
 
-/// The state that was folded last.
+/// Caches the most recently rebuilt state.
 #[derive(Debug, Default)]
 pub struct Past(tokio::sync::Mutex<Option<Arc<State>>>);
 
-/// The state after entry `index`.
+/// Returns the state after entry `index`.
 pub async fn at(api: &Api, index: u64) -> Result<Arc<State>, Failure> {
     let committed = &api.parts().committed;
     let mut present = committed.state();
@@ -38,7 +38,7 @@ pub async fn at(api: &Api, index: u64) -> Result<Arc<State>, Failure> {
     if index == present.applied.index {
         return Ok(present);
     }
-    // One at a time: each may fold the whole history.
+    // Serialize these reads, because each may replay the whole log.
     let mut kept = api.past.0.lock().await;
     let start = kept.take().filter(|state| state.applied.index <= index);
     let state = fold(api, start.unwrap_or_default(), index).await?;

@@ -338,6 +338,8 @@ fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
 }
 
 /// Returns the command that prints the events of a line, from those of its first entry on.
+///
+/// It uses the `events` alias of `event list`, because the bytes of a closed invoice must not change.
 fn events_command(first: &Entry) -> String {
     let filter = match first.item.lease() {
         Some(lease) => format!("--lease {lease}"),

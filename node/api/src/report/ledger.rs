@@ -93,7 +93,7 @@ impl<'a> Ledger<'a> {
         let mut totals = books.statements();
         if !books.has_records(month) && totals.any(|(of, tenant, ..)| of == month && scope.has_tenant(tenant)) {
             let detail =
-                format!("the billing records of {month} have expired; `holdfast invoices` still lists its totals");
+                format!("the billing records of {month} have expired; `holdfast invoice list` still lists its totals");
             return Err(Failure::new(StatusCode::GONE, "records-expired", detail));
         }
         let mut offer = |record: Record| {

@@ -63,7 +63,7 @@ pub(super) fn csv(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<Str
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Starts CSV with a byte-order mark if the policy asks for one. Without it, Excel reads the system's code page.
+/// Prepends a byte-order mark if the policy requires one. Without it, Excel assumes the system's code page.
 pub(super) fn marked(mut csv: String, policy: &Policy) -> String {
     if policy.csv_bom || policy.language == Some(Language::Zh) {
         csv.insert(0, '\u{feff}');

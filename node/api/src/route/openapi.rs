@@ -1,4 +1,4 @@
-//! The OpenAPI document, made from the table of endpoints.
+//! Generates the OpenAPI document from the route table.
 
 use std::sync::LazyLock;
 
@@ -88,7 +88,7 @@ fn list_parameters(list: &List) -> impl Iterator<Item = Value> {
         .chain(paging)
 }
 
-/// Documents the members of [`Page`](holdfast_client::wire::page::Page). They are optional because older nodes omit them.
+/// Documents the fields of [`Page`](holdfast_client::wire::page::Page). They are optional because older nodes omit them.
 fn add_paging(list: &mut Value) {
     let members = &mut list["properties"];
     members["total"] = json!({ "type": "integer", "minimum": 0, "description": "Matching items on all pages." });
@@ -132,7 +132,7 @@ pub fn openapi() -> OpenApi {
         .build()
 }
 
-/// Adds what is the same for all endpoints: who may call, and how failures look.
+/// Adds the parts common to all operations: the ID, the error response and the security requirement.
 fn documented(route: Route) -> (String, HttpMethod, Operation) {
     let mut operation = route.operation;
     operation.operation_id = Some(name_of(&route.method, &route.path));
@@ -162,7 +162,7 @@ pub(super) fn verb(method: &HttpMethod) -> &'static str {
     }
 }
 
-/// The name that generated clients give an operation: its method and the words of its path.
+/// Derives an operation ID from the method and path. Generated clients use it as the function name.
 fn name_of(method: &HttpMethod, path: &str) -> String {
     let words = path
         .split(|c: char| !c.is_ascii_alphanumeric())

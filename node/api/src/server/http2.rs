@@ -1,7 +1,4 @@
-//! Serves one HTTP/2 connection within the limits that HTTP/1.1 has by itself.
-//!
-//! hyper has no header or idle timeout for HTTP/2, and one connection can hold many responses. So this counts the open
-//! requests: a connection without any is closed, and each further request of a client without a token takes a place.
+//! Serves an HTTP/2 connection under the same limits as HTTP/1.1.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};

@@ -12,7 +12,7 @@ use super::config::Rule;
 use super::error::SignInError;
 use super::identity::Identity;
 
-/// What the person asked for when the sign-in began.
+/// Options chosen at the start of a sign-in.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Intent {
@@ -21,7 +21,7 @@ pub(super) struct Intent {
     pub language: String,
 }
 
-/// A membership, with its tenant and the name by which that knows the person.
+/// A membership, with its tenant and user name.
 #[derive(Clone, Copy)]
 pub(crate) struct Seat<'a> {
     pub tenant: &'a TenantId,
@@ -60,7 +60,7 @@ pub(super) enum Choice<'a> {
     Seat(Seat<'a>),
 }
 
-/// Whether the person asks for a tenant of their own, and has neither a rule nor an earlier application.
+/// Whether the person requests a tenant of their own, and has neither a rule nor an earlier application.
 pub(super) fn must_apply(state: &State, who: &Identity, intent: &Intent) -> bool {
     intent.sign_up && intent.tenant.is_none() && who.rule.is_err() && status(state, who).is_none()
 }
@@ -71,7 +71,7 @@ pub(super) fn choose<'a>(state: &'a State, who: &'a Identity, intent: &Intent) -
     {
         return Ok(Choice::Rule(rule));
     }
-    // A founder keeps their tenant when their address changes or becomes verified.
+    // A tenant's creator keeps it when their address changes or becomes verified.
     let founded = Vec::from_iter(applications(state, who).map(|(person, own)| (&own.tenant, person)));
     let is_founder = |seat: &Seat<'_>| founded.contains(&(seat.tenant, seat.user));
     let mut own = Vec::from_iter(

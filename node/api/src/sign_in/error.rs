@@ -1,4 +1,4 @@
-//! Why a sign-in failed, in words for the person who tried.
+//! User-facing sign-in errors.
 
 use axum::http::StatusCode;
 use holdfast_base::error::chain;

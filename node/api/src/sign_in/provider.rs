@@ -246,7 +246,7 @@ impl Provider {
             Ok(user_info) if user_info["sub"] == claims["sub"] => {
                 claims::identify(&self.settings, &[&claims, &user_info])
             }
-            // It was asked only for an address to send email to.
+            // UserInfo was needed only for a contact address, so its failure is not fatal.
             _ if is_decided && self.settings.name_claim != "email" => identity,
             Ok(_) => Err(SignInError::Response("UserInfo describes another person".to_owned())),
             Err(error) => Err(error),
@@ -267,7 +267,7 @@ impl Provider {
         let token: CoreIdToken = text.parse().map_err(invalid)?;
         let payload = text.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
         let claims: Value = serde_json::from_slice(&payload.unwrap_or_default()).map_err(invalid)?;
-        // Zitadel adds its project and all sibling clients as audiences, and names the client that asked in `azp`.
+        // Zitadel adds its project and all sibling clients as audiences, and names the requesting client in `azp`.
         let (is_own, trusted) = (claims["azp"] == client.0, &self.settings.trusted_audiences);
         // A public client's verifier rejects `none` and HMAC whatever is allowed here.
         let verifier = CoreIdTokenVerifier::new_public_client(id, metadata.issuer().clone(), metadata.jwks().clone())

@@ -44,7 +44,8 @@ fn detail(failure: Failure) -> String {
     failure.problem().detail.clone()
 }
 
-/// Returns the tenant and the name of a working key. Without a tenant in the user name, any tenant's key gets far enough to be told so.
+/// Returns the tenant and name of a valid key. If the user name omits the tenant, any tenant's key matches, so that the
+/// login can report the omission.
 fn find_key(api: &Api, user: &str, key: &str) -> Option<(TenantId, Name)> {
     let (state, named) = (api.parts().committed.state(), user.split('+').nth(1));
     let working = state.ssh_keys().filter(|(tenant, _, stored)| {

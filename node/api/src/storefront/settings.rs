@@ -1,4 +1,4 @@
-//! Validates the storefront's settings, and brings them into the form that is stored.
+//! Validates and normalizes the storefront's settings.
 
 use holdfast_proto::customer::sign_up::Storefront;
 use holdfast_proto::rejection::Rejection;

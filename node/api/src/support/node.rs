@@ -1,4 +1,4 @@
-//! One node's part of a support bundle, and its way to the collecting node.
+//! Collects one node's part of a support bundle, and transfers it between nodes.
 
 use std::io::{self, BufReader, Read, Write};
 use std::time::Duration;
@@ -77,7 +77,7 @@ async fn collect(api: Api) -> Report {
     }
 }
 
-/// Responds to another node. The request arrives on the Raft thread, which must not do the work.
+/// Responds to another node. The request arrives on the Raft thread, so collection runs on another runtime.
 async fn respond(api: Api) -> Result<Bytes, Refusal> {
     let encoded = async {
         let runtime = &api.peers.support.get()?.runtime;

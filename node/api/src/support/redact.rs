@@ -1,9 +1,9 @@
-//! The allow-lists of a support bundle. A new member, event or metric label stays out until it is listed here.
+//! The allow-lists of a support bundle. A new field, event or metric label stays out until it is listed here.
 
 use holdfast_proto::event::{Event, EventRecord};
 use serde_json::{Value, json};
 
-/// Members of the cluster status. A warning's message may name a tenant's volume, so only its code is listed.
+/// Fields of the cluster status. A warning's message may name a tenant's volume, so only its code is listed.
 pub(super) const STATUS: &str = "id era machine_level leader term leader_heard_ms_ago voters nodes nodes_ready devices \
     devices_free leases leases_pending applied time_ms cursor preemption_run_ms currency served_by drills disk \
     raft_log_bytes event_log_bytes snapshot_bytes index_bytes reserve_bytes free_bytes raft_free_bytes warnings code backup interval_ms \

@@ -24,7 +24,7 @@ use crate::problem::Failure;
 use crate::read::read;
 use crate::{Api, peer};
 
-/// Most series of one response: what a chart can tell apart.
+/// Maximum series per response. More would make a chart unreadable.
 const SERIES_MAX: usize = 8;
 /// Time that one request may spend on reading rollups that are not cached.
 const READ_WITHIN: Duration = Duration::from_secs(5);
@@ -39,11 +39,11 @@ pub(crate) struct SeriesQuery {
 struct Subject {
     gpu: DeviceId,
     node: NodeId,
-    /// A measurement is shown only if it lies wholly within one of these. An open one ends at `u64::MAX`.
+    /// A measurement is shown only if it falls entirely within one of these. An open one ends at `u64::MAX`.
     periods: Vec<Range<u64>>,
 }
 
-/// Returns a GPU's utilisation, temperature, power and memory over time. Requires a token that sees every tenant.
+/// Returns a GPU's utilization, temperature, power and memory over time. Requires a token that sees every tenant.
 #[utoipa::path(get, path = "/v1/gpus/{gpu}/series", tag = "nodes",
     params(("gpu" = String, Path, description = "GPU UUID"),
         ("since_ms" = Option<u64>, Query, description = "Start of the series; by default and at most 24 hours ago"),
@@ -59,7 +59,7 @@ pub(crate) async fn of_gpu(
     caller.check(Needs::Everything)?;
     let (gpu, reading): (DeviceId, _) = (id.parse()?, read(&api, query.consistency.as_deref()).await?);
     let slot = reading.state.devices.get(&gpu).ok_or_else(|| {
-        let detail = format!("device {gpu} not found; list devices with `holdfast gpus`");
+        let detail = format!("device {gpu} not found; list devices with `holdfast gpu list`");
         Failure::new(StatusCode::NOT_FOUND, "device-unknown", detail)
     })?;
     let subject = Subject {
@@ -71,7 +71,7 @@ pub(crate) async fn of_gpu(
     Ok(reading.answer(&chart(&api, &reading.state, &[subject], period, None).await?))
 }
 
-/// Returns the utilisation, temperature, power and memory of a lease's GPUs while it held them.
+/// Returns the utilization, temperature, power and memory of a lease's GPUs while it held them.
 #[utoipa::path(get, path = "/v1/leases/{lease}/series", tag = "leases",
     params(("lease" = String, Path, description = "Lease ID"),
         ("since_ms" = Option<u64>, Query, description = "Start of the series; by default the first placement, and at most 24 hours before the end"),
@@ -176,7 +176,7 @@ async fn chart(
     })
 }
 
-/// Asks the nodes for samples: for all of a short period, and for the end of a long one, which no rollup covers yet.
+/// Fetches samples from the nodes: for all of a short period, or for the end of a long one, which no rollup covers yet.
 async fn samples(
     api: &Api,
     state: &Machine,

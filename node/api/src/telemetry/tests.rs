@@ -1,4 +1,4 @@
-//! Readings and series, and whose they are.
+//! Tests of GPU readings and series, including tenant isolation.
 
 #![allow(clippy::unwrap_used)]
 
@@ -83,7 +83,7 @@ async fn a_gpu_has_a_day_of_history_with_its_gaps_and_without_a_quorum() {
     let expected = [None, Some(200), None, Some(300), None];
     assert_eq!(distinct(&set.series[0].utilisation_permille), expected);
 
-    // The cached hour is read on, and survives the expiry of its events.
+    // The cached hour is extended, and survives the expiry of its events.
     roll_up(&world, 10 * MINUTE, 400);
     world.leaderless.store(true, Ordering::SeqCst);
     let path = format!("{path}?consistency=stale&since_ms={}", world.wall_ms() - 1_800_000);

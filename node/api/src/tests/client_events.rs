@@ -1,4 +1,4 @@
-//! Event streams over the client lane, both ends, over channels in memory and a machine without a log.
+//! Tests of event streams over the QUIC client lane, using in-memory channels and no Raft.
 
 #![allow(clippy::unwrap_used)]
 
@@ -52,16 +52,16 @@ fn text(told: &Told) -> String {
     }
 }
 
-/// Serves the far end of a channel.
+/// Serves the server end of a channel.
 type Serve = Box<dyn FnOnce(Channel) -> BoxFuture<'static, ()> + Send>;
 
-/// The node of the world, as it is.
+/// A server that behaves normally.
 fn honest(world: &Arc<World>) -> Serve {
     let service = Arc::new(LaneService::new(&world.api()));
     Box::new(|theirs| Door::serve(service, theirs, Arc::new(|| ())))
 }
 
-/// The same, which dies after some frames.
+/// A server that crashes after sending `frames` frames.
 fn dying(world: &Arc<World>, frames: usize) -> Serve {
     let serve = honest(world);
     Box::new(move |theirs| {
@@ -82,11 +82,11 @@ fn dying(world: &Arc<World>, frames: usize) -> Serve {
     })
 }
 
-/// A node that says these frames, whatever it is asked.
+/// A server that ignores the request and sends these frames.
 fn saying(frames: Vec<Bytes>) -> Serve {
     Box::new(move |mut theirs| {
         Box::pin(async move {
-            let _ask = theirs.source.next().await;
+            let _request = theirs.source.next().await;
             let welcome = Answered::Welcome {
                 node: holdfast_proto::id::NodeId(9),
                 leader: None,
@@ -105,7 +105,7 @@ fn saying(frames: Vec<Bytes>) -> Serve {
     })
 }
 
-/// A client of the world whose dials over the lane come to these, one after the other; then to nobody.
+/// Returns a client whose lane connects to each of `dials` in turn. Further dials fail.
 fn client(world: &Arc<World>, bearer: &Bearer, dials: Vec<Serve>) -> Client {
     let dials = Mutex::new(VecDeque::from(dials));
     let dial = move |_| -> BoxFuture<'static, Option<Channel>> {
@@ -132,7 +132,7 @@ async fn events_until(stream: &mut EventStream<'_>, last: &str) -> Vec<Told> {
 }
 
 #[tokio::test]
-async fn the_lane_tells_what_https_tells_and_each_event_once() {
+async fn lane_and_https_deliver_the_same_events_once() {
     let world = World::start().await;
     let over_lane = client(&world, &world.operator, vec![honest(&world)]);
     let over_https = world.client(Some(&world.operator));
@@ -145,7 +145,7 @@ async fn the_lane_tells_what_https_tells_and_each_event_once() {
     assert!(ours.on_lane() && !theirs.on_lane());
     let theirs_told = events_until(&mut theirs, "round 299").await;
     assert!(ours_told.windows(2).all(|pair| pair[0].id < pair[1].id));
-    // The lane's stream knows the cluster from the credentials, which the test made up.
+    // The lane takes the cluster ID from the credentials, which are fake here.
     let cluster = theirs_told[0].cluster;
     ours_told.iter_mut().for_each(|told| told.cluster = cluster);
     assert_eq!(ours_told, theirs_told);
@@ -153,7 +153,7 @@ async fn the_lane_tells_what_https_tells_and_each_event_once() {
 }
 
 #[tokio::test]
-async fn a_stream_goes_on_strictly_behind_its_last_event_however_often_nodes_die() {
+async fn stream_resumes_after_its_last_event_across_node_crashes() {
     let world = World::start().await;
     for round in 0..40 {
         note(&world, &format!("round {round}"));
@@ -178,9 +178,9 @@ async fn a_stream_goes_on_strictly_behind_its_last_event_however_often_nodes_die
     assert_eq!(told, all);
 }
 
-/// Seen in other systems: a network blocked UDP, and its clients saw nothing but time-outs.
+/// Some networks block UDP. Without a fallback, their clients would only see timeouts.
 #[tokio::test]
-async fn where_udp_does_not_come_through_the_stream_goes_over_https() {
+async fn stream_falls_back_to_https_when_udp_is_blocked() {
     let world = World::start().await;
     note(&world, "one");
     let client = client(&world, &world.operator, vec![dying(&world, 2)]);
@@ -213,7 +213,7 @@ fn delivered(records: &[EventRecord]) -> Bytes {
 }
 
 #[tokio::test]
-async fn what_a_node_tells_twice_or_out_of_order_is_given_out_once() {
+async fn duplicate_and_reordered_events_are_delivered_once() {
     let world = World::start().await;
     let first = [
         record(1_001, "a"),
@@ -238,7 +238,7 @@ async fn what_a_node_tells_twice_or_out_of_order_is_given_out_once() {
 }
 
 #[tokio::test]
-async fn an_interruption_is_told_with_where_to_go_on_and_rubbish_is_read_elsewhere() {
+async fn stream_reconnects_after_a_malformed_frame_and_reports_compaction() {
     let world = World::start().await;
     for at in 0..5 {
         note(&world, &format!("note {at}"));
@@ -247,8 +247,8 @@ async fn an_interruption_is_told_with_where_to_go_on_and_rubbish_is_read_elsewhe
     world.compact(through);
     note(&world, "after");
     let garbled = saying(vec![Bytes::from_static(b"rubbish")]);
-    let honest = || honest(&world);
-    let client = client(&world, &world.operator, vec![garbled, honest(), honest()]);
+    let healthy = || honest(&world);
+    let client = client(&world, &world.operator, vec![garbled, healthy(), healthy()]);
     let mut stream = client.events("", Some(Cursor::default()));
     let compacted = loop {
         match stream.next().await.unwrap() {
@@ -263,7 +263,7 @@ async fn an_interruption_is_told_with_where_to_go_on_and_rubbish_is_read_elsewhe
 }
 
 #[tokio::test]
-async fn a_tenant_sees_its_own_and_a_revoked_token_ends_the_stream_at_its_revocation() {
+async fn streams_are_scoped_to_the_tenant_and_end_on_revocation() {
     let world = World::start().await;
     let bearer = world.token(Role::Subscriber, None, None);
     let dials = vec![honest(&world), honest(&world)];
@@ -285,7 +285,7 @@ async fn a_tenant_sees_its_own_and_a_revoked_token_ends_the_stream_at_its_revoca
         }
     };
     assert_eq!(refused.problem().unwrap().code, "token-revoked");
-    // The tenant is told of no note, and its stream goes on.
+    // The tenant receives no notes, and its stream stays open until its own token is revoked.
     world.operate(Command::RevokeToken { token: tenant.id });
     let refused = loop {
         match few.next().await {
@@ -298,7 +298,7 @@ async fn a_tenant_sees_its_own_and_a_revoked_token_ends_the_stream_at_its_revoca
 }
 
 #[tokio::test]
-async fn what_is_asked_wrongly_is_refused_as_over_https() {
+async fn invalid_requests_are_rejected_as_over_https() {
     let world = World::start().await;
     let newest = world.state_cursor();
     let future = format!("after={}", at(newest.index + 100, 0));
@@ -336,14 +336,14 @@ async fn what_is_asked_wrongly_is_refused_as_over_https() {
 }
 
 #[tokio::test]
-async fn whoever_never_reads_is_told_where_it_ended_and_costs_a_queue() {
+async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
     const NOTES: u32 = 12_000;
     let limits = Limits {
         slow_after: Duration::from_millis(100),
         ..Limits::default()
     };
     let world = World::start_with(limits).await;
-    // More than the channel in memory, the queue and the batch on its way hold.
+    // More events than the channel, the queue and the in-flight batch can hold.
     for at in 0..NOTES {
         note(&world, &format!("note {at}"));
     }
@@ -386,9 +386,9 @@ async fn whoever_never_reads_is_told_where_it_ended_and_costs_a_queue() {
     assert!(events > 0 && events < NOTES, "{events}");
 }
 
-/// What a program that keeps a copy of its own relies on: no other source than the stream is needed.
+/// A client must be able to mirror the state from the stream alone.
 #[tokio::test]
-async fn folding_what_is_told_and_nothing_else_gives_the_state_to_the_last_bit() {
+async fn replaying_the_stream_reproduces_the_state_hash() {
     let world = World::start().await;
     for level in 2..=LEVEL_MAX {
         world.say(Command::RaiseMachineLevel { level });

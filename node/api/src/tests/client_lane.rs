@@ -1,4 +1,4 @@
-//! The lane, both ends of it, over channels in memory and a machine without a log.
+//! Tests of commands over the QUIC client lane, using in-memory channels and no Raft.
 
 #![allow(clippy::unwrap_used)]
 
@@ -27,7 +27,7 @@ use crate::testing::World;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// One direction of a channel in memory.
+/// One direction of an in-memory channel.
 struct Ends(mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>);
 
 struct Sending(Option<mpsc::Sender<Bytes>>);
@@ -61,12 +61,12 @@ fn cut() -> NetError {
     }
 }
 
-/// Both ends of a channel in memory, which holds 64 frames each way.
+/// Returns both ends of an in-memory channel that buffers 64 frames each way.
 pub(crate) fn pair() -> (Channel, Channel) {
     pair_of(64)
 }
 
-/// The same, which holds so many frames.
+/// As [`pair`], with a capacity of `frames`.
 pub(crate) fn pair_of(frames: usize) -> (Channel, Channel) {
     let [Ends(a_in, a_out), Ends(b_in, b_out)] = [(), ()].map(|()| mpsc::channel(frames)).map(|(i, o)| Ends(i, o));
     let channel = |into, from| Channel {
@@ -76,8 +76,8 @@ pub(crate) fn pair_of(frames: usize) -> (Channel, Channel) {
     (channel(a_in, b_out), channel(b_in, a_out))
 }
 
-/// Dials a world at `leader`, and a node that only says where the leader is at `follower`. The first `cuts` channels to the leader take
-/// one frame of commands to the world and never bring an outcome back.
+/// Connects the address `leader` to the test cluster, and `follower` to a stub that redirects there. The first `cuts`
+/// connections to the leader deliver one frame of commands and then close without a response.
 struct Wires {
     world: Arc<World>,
     cuts: AtomicUsize,
@@ -131,7 +131,7 @@ async fn point_to_leader(mut theirs: Channel) {
         nodes: vec!["leader".to_owned(), "follower".to_owned()],
     };
     theirs.sink.send(frame::encode(kind::ANSWERED, &welcome)).await.unwrap();
-    // It answers nothing else.
+    // Ignore all further frames.
     while let Ok(Some(_)) = theirs.source.next().await {}
 }
 
@@ -174,7 +174,7 @@ fn note(text: &str) -> Command {
 }
 
 #[tokio::test]
-async fn commands_in_flight_together_are_each_told_what_became_of_them() {
+async fn concurrent_commands_each_get_their_own_outcome() {
     let setup = Setup::new(Limits::default()).await;
     let lane = setup.lane(&setup.world.operator, &["leader"], 0, PATIENCE);
     let landed = join_all((0..300).map(|at| {
@@ -193,7 +193,7 @@ async fn commands_in_flight_together_are_each_told_what_became_of_them() {
 }
 
 #[tokio::test]
-async fn a_command_whose_connection_breaks_is_asked_again_and_executed_once() {
+async fn command_is_retried_after_a_disconnect_and_applied_once() {
     let setup = Setup::new(Limits::default()).await;
     let before = setup.world.api().parts().committed.state().applied.index;
     let lane = setup.lane(&setup.world.operator, &["leader"], 1, PATIENCE);
@@ -203,7 +203,7 @@ async fn a_command_whose_connection_breaks_is_asked_again_and_executed_once() {
 }
 
 #[tokio::test]
-async fn an_outcome_that_a_node_does_not_know_is_asked_for_again() {
+async fn unknown_outcome_is_retried() {
     let setup = Setup::new(Limits::default()).await;
     let before = setup.world.api().parts().committed.state().applied.index;
     setup.world.mute.store(true, Ordering::SeqCst);
@@ -212,7 +212,7 @@ async fn an_outcome_that_a_node_does_not_know_is_asked_for_again() {
 }
 
 #[tokio::test]
-async fn a_follower_points_to_the_leader_and_the_lane_moves_there() {
+async fn lane_follows_a_redirect_to_the_leader() {
     let setup = Setup::new(Limits::default()).await;
     let lane = setup.lane(&setup.world.operator, &["follower"], 0, PATIENCE);
     lane.issue(note("moved")).await.unwrap();
@@ -220,7 +220,7 @@ async fn a_follower_points_to_the_leader_and_the_lane_moves_there() {
 }
 
 #[tokio::test]
-async fn what_a_token_may_not_issue_is_refused_as_over_http() {
+async fn unauthorized_commands_are_rejected_as_over_http() {
     let setup = Setup::new(Limits::default()).await;
     let tenant = setup.world.token(Role::Tenant, Some("default"), None);
     let refused_with = async |bearer: &Bearer| {
@@ -236,7 +236,7 @@ async fn what_a_token_may_not_issue_is_refused_as_over_http() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_busy_is_asked_again() {
+async fn busy_node_is_retried() {
     let setup = Setup::new(Limits {
         in_flight_max: 2,
         ..Limits::default()
@@ -248,7 +248,7 @@ async fn a_node_that_is_busy_is_asked_again() {
 }
 
 #[tokio::test]
-async fn what_was_never_sent_is_unreachable_and_what_was_is_unknown() {
+async fn timeout_is_unreachable_if_unsent_and_unknown_if_sent() {
     let setup = Setup::new(Limits::default()).await;
     let short = Duration::from_millis(300);
     let nobody = setup.lane(&setup.world.operator, &["nowhere"], 0, short);

@@ -1,4 +1,4 @@
-//! The served document against the served answers.
+//! Checks the API's responses against its OpenAPI document.
 
 #![allow(clippy::unwrap_used)]
 
@@ -24,7 +24,7 @@ use crate::route::openapi::served;
 use crate::route::table;
 use crate::testing::{World, name, shown};
 
-/// Checks a value against a schema of the document; gives every mismatch.
+/// Validates a value against a schema of the document, and returns all mismatches.
 fn mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = document
@@ -95,7 +95,7 @@ fn mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> V
     wrong
 }
 
-/// What each operation is called with: the path filled in, and the body.
+/// Returns a sample path and body for an operation.
 fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, Option<Value>) {
     let order = serde_json::to_value(LeaseOrder::new(1, 60_000, vec!["true".to_owned()])).unwrap();
     let body = match (method, path) {
@@ -222,7 +222,7 @@ fn array(world: &World, is_ended: bool) -> LeaseId {
     lease
 }
 
-/// The last device of the one node, from tomorrow on.
+/// Builds a one-hour reservation of the node's last GPU, starting tomorrow.
 fn reserved(world: &World, lease: LeaseId) -> ReserveDevices {
     let state = world.state();
     let requested = &state.leases.get(&lease).unwrap().requested;
@@ -249,7 +249,7 @@ fn passed_check(world: &World) -> Command {
     Command::Set { setting }
 }
 
-/// A world in which each operation has something to answer, with a lease that runs and one to end.
+/// Starts a cluster with resources for every operation. Also returns a running lease and a lease to delete.
 pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
@@ -316,13 +316,13 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     (world, lease, ending)
 }
 
-/// Whether an operation cannot succeed in the furnished world.
+/// Whether an operation is expected to fail in this fixture.
 fn fails(method: &str, path: &str) -> bool {
-    // A token that does not exist cannot be revoked, and this world admits nobody.
+    // The token to revoke does not exist, and the fixture rejects all joins.
     matches!(
         (method, path),
         ("delete", "/v1/tokens/{token}" | "/v1/services/{service}/keys/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
-            // This world stores no checkpoints.
+            // It stores no checkpoints.
             | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
             | ("delete", "/v1/leases/{lease}/storage")
             // Nor snapshots; the workspaces suite covers these.
@@ -352,7 +352,7 @@ fn fails(method: &str, path: &str) -> bool {
 }
 
 #[tokio::test]
-async fn every_documented_operation_answers_as_it_is_documented() {
+async fn every_response_matches_the_openapi_document() {
     let (world, lease, ending) = furnished().await;
     let arrays = [array(&world, false), array(&world, true), array(&world, true)];
     let http = world.http();
@@ -414,7 +414,7 @@ async fn every_documented_operation_answers_as_it_is_documented() {
 }
 
 #[test]
-fn every_reference_of_the_document_resolves_and_operations_have_their_own_ids() {
+fn references_resolve_and_operation_ids_are_unique() {
     fn walk(value: &Value, found: &mut BTreeSet<String>) {
         match value {
             Value::Object(object) => {
@@ -449,7 +449,7 @@ fn every_reference_of_the_document_resolves_and_operations_have_their_own_ids() 
 }
 
 #[tokio::test]
-async fn what_is_no_endpoint_is_answered_as_a_problem() {
+async fn unknown_paths_and_methods_return_problem_documents() {
     let world = World::start().await;
     let http = world.http();
     for (method, path, status) in [

@@ -30,7 +30,7 @@ const COLUMNS: [Column<'static>; 45] = [
     Number("ContractedCost"), Number("ListCost"),
     // From `resource`.
     Text("SubAccountId"), Text("SubAccountName"), Text("ResourceId"), Text("ResourceName"), Text("ResourceType"),
-    // From `Priced::cells`.
+    // From `MeteredLine::cells`.
     Text("PricingCategory"), Number("PricingQuantity"), Text("PricingUnit"), Number("ConsumedQuantity"), Text("ConsumedUnit"),
     Number("ContractedUnitPrice"), Number("PricingCurrencyContractedUnitPrice"),
     Number("ListUnitPrice"), Number("PricingCurrencyListUnitPrice"), Text("SkuId"), Text("SkuPriceId"), Text("SkuMeter"),
