@@ -1,4 +1,6 @@
 //! Retry hints in a receiver's error response: 410 Gone and `Retry-After`.
+//!
+//! The hints are part of the failure reason that the log stores, so they survive failover at every cluster version.
 
 use holdfast_proto::time::Span;
 use jiff::fmt::rfc2822::DateTimeParser;
