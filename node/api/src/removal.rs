@@ -18,7 +18,7 @@ use crate::command::{Done, issue_again, rehearse};
 use crate::problem::Failure;
 use crate::{Api, node, voter, worker};
 
-/// Less than a client waits for one response.
+/// Shorter than a client's request timeout.
 const DEMOTED_WITHIN: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(50);
 

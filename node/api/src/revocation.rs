@@ -15,7 +15,7 @@ use crate::Api;
 use crate::auth::{Caller, holds_for, token_time};
 use crate::volume::kind_in;
 
-/// How often a silent stream checks its token. Waking every stream for every commit would cost more.
+/// How often an idle stream checks its token. Waking every stream for every commit would cost more.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The lease or volume that a member's request is about. The request ends when that is no longer shared.
@@ -55,7 +55,7 @@ fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static s
     }
 }
 
-/// Completes with the reason when the caller's token is no longer valid, or no longer admits to the subject.
+/// Completes with the reason when the caller's token becomes invalid or loses access to the subject.
 pub(crate) async fn ended(api: &Api, caller: &Caller, subject: &Subject) -> &'static str {
     loop {
         match check(api, caller, subject) {

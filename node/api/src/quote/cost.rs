@@ -1,4 +1,4 @@
-//! What a rate comes to with the policy's fees, in the lines that the ledger would have.
+//! Applies the policy's fees to a rate, itemized as in the ledger.
 
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::pricing::Fees;

@@ -1,4 +1,4 @@
-//! The ledger as reports read it: posted records, and for the open month what is still running.
+//! A read view of the ledger: posted records, plus accruals for the open month.
 
 use axum::http::StatusCode;
 use holdfast_client::wire::problem::code;
@@ -12,7 +12,7 @@ use holdfast_storage::machine::state::State;
 
 use crate::problem::Failure;
 
-/// Whose records a report covers; an unset member covers all.
+/// Selects the records that a report covers. An unset field matches all.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Scope {
     pub(super) tenant: Option<TenantId>,
@@ -42,7 +42,7 @@ impl Scope {
     }
 }
 
-/// The books of a state at one moment.
+/// The ledger at one point in time.
 pub(super) struct Ledger<'a> {
     pub(super) state: &'a State,
     /// The open month.
@@ -82,7 +82,7 @@ impl<'a> Ledger<'a> {
         Ok(month)
     }
 
-    /// Returns what is used and not posted yet.
+    /// Returns the usage that has accrued but is not posted yet.
     pub(super) fn accruals(&self, scope: &Scope) -> Vec<Entry> {
         self.state.accruals(self.now, &|tenant| scope.has_tenant(tenant))
     }

@@ -39,7 +39,7 @@ use utoipa::ToSchema;
 use crate::list::STATUSES;
 use crate::parameter::{Kind, POSITION};
 
-/// Schemas (space-separated), members (space-separated), and the keywords to add to each.
+/// Schemas (space-separated), properties (space-separated), and the keywords to add to each.
 type Rule = (&'static str, &'static str, Value);
 
 const ORDERS: &str = "LeaseOrder ReservationOrder";
@@ -329,7 +329,7 @@ pub(super) fn apply(schemas: &mut Value) {
     if let Some(required) = schemas["CloudEvent"]["required"].as_array_mut() {
         required.retain(|member| member != "timems");
     }
-    // `TokenRequest` adds it beside the order.
+    // `TokenRequest` adds it to the base request.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
         json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });
     add_all_options(schemas);
@@ -351,7 +351,7 @@ pub(super) fn apply(schemas: &mut Value) {
     add_workspace_orders(schemas);
 }
 
-/// Gives the requests that create and start a workspace the members of a lease request.
+/// Adds a lease request's properties to the requests that create and start a workspace.
 fn add_workspace_orders(schemas: &mut Value) {
     let mut members = schemas["LeaseOrder"]["properties"]
         .as_object()
@@ -371,7 +371,7 @@ fn add_workspace_orders(schemas: &mut Value) {
     }
 }
 
-/// Adds options beside the members of their order, as `WithOptions` does. Returns their names.
+/// Adds options to the properties of their base request, as `WithOptions` does. Returns their names.
 fn add_options<O: ToSchema>(schemas: &mut Value, order: &str) -> Vec<String> {
     let options = register::<O>(schemas)["properties"]
         .as_object()

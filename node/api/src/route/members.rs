@@ -60,7 +60,7 @@ pub(super) fn is_open(route: &Route) -> bool {
 }
 
 pub(super) async fn guard(State(is_open): State<bool>, request: Request, next: Next) -> Result<Response, Failure> {
-    // An old state would admit a member to what is no longer shared.
+    // A historical read would give a member access to resources that are no longer shared.
     let mut query = request.uri().query().unwrap_or_default().split('&');
     if !is_open || query.any(|pair| pair.starts_with("at=")) {
         request
