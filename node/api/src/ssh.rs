@@ -27,7 +27,7 @@ use crate::problem::Failure;
 use crate::read::{self, Reading};
 use crate::secret::ListQuery;
 
-/// The nodes that have the host key, the ready ones first. A worker that reports one is not believed.
+/// The nodes that have the host key, ready ones first. A worker's claim to have it is not trusted.
 fn servers(state: &Machine) -> Vec<(&Node, &SshServer)> {
     let trusted = state.nodes.iter().filter(|(id, _)| state.may_vote(**id));
     let servers = trusted.filter_map(|(id, node)| Some((&**node, state.host_of(*id)?.ssh.as_ref()?)));

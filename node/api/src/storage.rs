@@ -138,7 +138,7 @@ pub(crate) async fn delete_lease(
         .unwrap_or(lease);
     let done = issue(&api, &caller, request, Command::ChangeCheckpoints { lease, change }).await?;
     let state = fresh(&api).await?.state;
-    // No request can read the scratch of a lease that the state has forgotten.
+    // No request can read the scratch of a pruned lease.
     let is_task = |id| state.lease_fields(id).task.is_some_and(|task| task.array == array);
     let ended = state.ended.values().filter(|id| **id == lease || is_task(**id));
     let own = Vec::from_iter(ended.filter_map(|id| caller.lease(&before, &id.to_string()).ok()));

@@ -1,4 +1,7 @@
 //! Serves an HTTP/2 connection under the same limits as HTTP/1.1.
+//!
+//! hyper has no header or idle timeout for HTTP/2, and one connection can hold many responses. This module therefore counts
+//! open requests: an idle connection is closed, and each additional unauthenticated request takes a connection slot.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -113,7 +116,7 @@ fn use_http1_headers<B>(request: &mut Request<B>) {
 /// A request whose response is not yet written in full.
 struct Open {
     count: watch::Sender<usize>,
-    /// The only open request, for which the connection's own place counts.
+    /// This is the only open request, so it uses the connection's own slot.
     is_first: bool,
     place: Option<Place>,
 }

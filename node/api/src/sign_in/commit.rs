@@ -107,7 +107,7 @@ pub(super) fn require_version(state: &State, needed: u32) -> Result<(), Failure>
     Ok(())
 }
 
-/// Tries the command on a copy of the state first, so that strangers cannot fill the log with rejected attempts.
+/// Dry-runs the command first, so that outsiders cannot fill the log with rejected attempts.
 async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), Failure> {
     let (parts, command) = (
         api.parts(),

@@ -16,7 +16,7 @@ use super::http::Http;
 
 /// A key that the provider has withdrawn is trusted no longer than this.
 pub(super) const AGE_MS_MAX: u64 = 600_000;
-/// Least time between two fetches, whatever requests arrive.
+/// Minimum interval between fetches, regardless of request rate.
 pub(super) const AGE_MS_MIN: u64 = 2_000;
 
 #[derive(Debug, Clone, Deserialize, Serialize)]

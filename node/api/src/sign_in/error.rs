@@ -64,7 +64,7 @@ pub(super) enum SignInError {
 }
 
 impl SignInError {
-    /// Logs what an operator may have to fix. Strangers can provoke the rest at will.
+    /// Logs errors that an operator may have to fix. Unauthenticated clients can trigger the rest at will.
     pub(super) fn log(&self) {
         match self {
             Self::Rejected { .. } | Self::State | Self::Busy => {}

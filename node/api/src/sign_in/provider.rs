@@ -26,7 +26,7 @@ use super::error::SignInError;
 use super::identity::Identity;
 use crate::admission::Bucket;
 
-/// Strangers can start sign-ins, and a flood under the cluster's client ID would get it throttled by the provider.
+/// Anyone can start sign-ins, and a flood under the cluster's client ID would get it throttled by the provider.
 const CALLS_PER_SECOND: u64 = 10;
 
 /// How far a node's clock may be ahead of the provider's.

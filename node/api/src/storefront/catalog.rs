@@ -1,4 +1,4 @@
-//! What comes with each GPU model, and how many are free. Strangers can request it, so it is cached.
+//! Resources and free capacity per GPU model. Cached, because it is served without authentication.
 
 use std::collections::BTreeMap;
 

@@ -13,7 +13,7 @@ use super::wire::{CommitmentPrice, PublicModel, PublicPage};
 use crate::auth::{self, Caller, Needs, cookie};
 use crate::{Api, offer, read};
 
-/// Strangers learn whether a node's worth of GPUs is free, but not the fleet's size or utilization.
+/// Anonymous callers learn whether a node's worth of GPUs is free, but not the fleet's size or utilization.
 const FREE_SHOWN_MAX: u32 = 8;
 
 /// Returns the operator's name, who may sign up, and each GPU model's prices and availability.

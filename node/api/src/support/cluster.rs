@@ -42,7 +42,7 @@ async fn redacted(endpoint: impl Future<Output = Result<Response, Failure>>, all
     Ok(format!("{:#}\n", redact::json(value, allowed)))
 }
 
-/// The newest events that can be found in half of a file's time, oldest first.
+/// Returns the newest events that can be found in half the file timeout, oldest first.
 async fn events(api: Api) -> Content {
     let (log, clock) = (&*api.parts().committed, &api.parts().clock);
     let until_ms = clock.boot_ms() + FILE_TIMEOUT.as_secs() * 1_000 / 2;

@@ -37,7 +37,7 @@ pub(super) fn lists(list: &str, word: &str) -> bool {
     list.split_ascii_whitespace().any(|listed| listed == word)
 }
 
-/// Replaces the value of every member, at any depth, whose name is not allowed.
+/// Replaces the value of every field, at any depth, whose name is not allowed.
 pub(super) fn json(mut value: Value, allowed: &str) -> Value {
     match &mut value {
         Value::Array(items) => items.iter_mut().for_each(|item| *item = json(item.take(), allowed)),

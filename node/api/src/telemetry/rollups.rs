@@ -1,6 +1,6 @@
 //! Caches the event log's rollups by the hour, in 16 bytes each.
 //!
-//! An hour is read from the log when a request first needs it, and the current one is read on from where it stopped. With 1,000
+//! An hour is read from the log when a request first needs it, and the current one is extended incrementally. With 1,000
 //! GPUs an hour takes 1 MB.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -76,7 +76,7 @@ struct Hour {
 }
 
 impl Hour {
-    /// Reads on to the end of the hour or of the log. If cancelled, it keeps its progress.
+    /// Continues reading to the end of the hour or of the log. If cancelled, it keeps its progress.
     async fn catch_up(&mut self, log: &dyn Committed, hour: u64) -> Result<(), HistoryError> {
         let (start, floor) = (hour * HOUR_MS, log.floor());
         if floor < self.floor {
