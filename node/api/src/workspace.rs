@@ -26,7 +26,7 @@ use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 use crate::volume::{Defaults, act, find_for, kind_in, name_of, sync};
 
-/// What a request's path and `tenant` parameter name.
+/// The volume named by a request's path and `tenant` parameter.
 pub(crate) struct Target(pub(crate) VolumeName);
 
 impl FromRequestParts<Api> for Target {

@@ -187,7 +187,7 @@ impl Writer {
 pub struct Reader {
     fetcher: Fetcher,
     shard: Shard,
-    /// What it contains. Remove entries to skip their data.
+    /// The bundle's entries. Remove some to skip their data.
     pub entries: Vec<FileEntry>,
 }
 

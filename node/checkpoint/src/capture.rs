@@ -1,4 +1,4 @@
-//! Copies planned files from a workload's directory into the local store, from where they can be sent at leisure.
+//! Copies planned files from a workload's directory into the local store, from where they can be sent later.
 //!
 //! The workload keeps running. Files are held open, so it may replace or delete them meanwhile. A write to one voids the capture.
 

@@ -272,7 +272,7 @@ impl Context {
         self.peer_error(node, "unexpected response")
     }
 
-    /// Sends a message. Gives up as soon as the log says that the node is unreachable.
+    /// Sends a message. Fails as soon as the node is marked unreachable.
     pub(crate) async fn send(&self, to: NodeId, message: &Bytes, timeout_ms: u64) -> Result<Bytes> {
         let mut reason = String::new();
         for _ in 0..TRIES {

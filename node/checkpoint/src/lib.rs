@@ -1,6 +1,6 @@
 //! Finds a workload's checkpoints, replicates them to another zone, and restores them.
 //!
-//! Each `member` of a gang lists its checkpoint directory (`scan`). The `coordinator` on rank 0's node judges the union of those
+//! Each `member` of a gang lists its checkpoint directory (`scan`). The `coordinator` on rank 0's node evaluates the union of those
 //! listings as if it were one shared directory (`plan`). When something new is complete, every member copies its files into its
 //! chunk `store` (`capture`) and has another node `fetch` them (`replicate`). One log entry then commits all shards.
 //!

@@ -53,7 +53,7 @@ pub(crate) struct Maintenance {
 /// Rereads stored chunks, so that corruption is found while another replica can repair it.
 #[derive(Default)]
 struct Scrubber {
-    /// What is left of this pass: the roots of shards, and the chunks of the shard in progress.
+    /// The remainder of this pass: the roots of shards, and the chunks of the shard in progress.
     roots: BTreeSet<(TenantId, Chunk)>,
     chunks: Option<(Arc<Store>, Vec<Chunk>)>,
     /// Rounds between the end of this pass and the next.

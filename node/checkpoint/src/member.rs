@@ -48,7 +48,7 @@ pub(crate) struct Member {
     scanner: Mutex<Option<Scanner>>,
     captured: Mutex<Arc<Files>>,
     ahead: Arc<tokio::sync::Mutex<Ahead>>,
-    /// What the last capture holds, by path.
+    /// The stamps of the last capture's entries, by path.
     stamps: Mutex<Option<(Round, BTreeMap<String, u64>)>>,
     /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
     pub(crate) wake: Notify,

@@ -1,4 +1,4 @@
-//! What file names say: step numbers, temporary files, logs and pointers.
+//! Classifies file names: step numbers, temporary files, logs and pointers.
 
 /// Written into a directory by `holdfast checkpoint commit`.
 pub(crate) const COMMIT_MARKER: &str = ".holdfast-commit";

@@ -32,7 +32,7 @@ pub(crate) fn has_lost_steps(run: &Path) -> bool {
     run.join(DIR).join(LOST_FILE).exists()
 }
 
-/// What a placeholder stands for. This is a stored format, since runs outlive upgrades.
+/// The file that a placeholder stands for. This is a stored format, since runs outlive upgrades.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Description {
     pub(crate) lease: LeaseId,

@@ -81,7 +81,7 @@ struct Judged<'a> {
     problem: Option<Problem>,
     /// A later step of its series is complete.
     superseded: bool,
-    /// What became of it after it had been undecided, and why it was.
+    /// How it was resolved after being undecided, and why it was undecided.
     ruling: Option<(Ruling, String)>,
 }
 
@@ -197,7 +197,7 @@ impl Planner {
         (plan.filter(|_| !waits), self.warnings.update(problems, now_ms))
     }
 
-    /// A save that is stored but set aside is judged as if it had never been committed.
+    /// A save that is stored but set aside is treated as if it had never been committed.
     fn without_incomplete<'a>(&self, listings: &'a [Listing]) -> Cow<'a, [Listing]> {
         let mut listings = Cow::Borrowed(listings);
         if !self.incomplete.is_empty() {

@@ -1,4 +1,4 @@
-//! What checkpoints need from the operating system beyond reading and writing. The simulator has its own implementation.
+//! The OS operations that checkpoints need beyond reading and writing. The simulator has its own implementation.
 
 pub(crate) mod placeholder;
 
@@ -40,7 +40,7 @@ pub enum Kind {
     Deleted,
 }
 
-/// Who may use an entry. This is a stored format.
+/// An entry's mode and owner. This is a stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Access {
     pub(crate) mode: u32,

@@ -20,7 +20,7 @@ pub(crate) const READ_BYTES: u64 = 2 << 20;
 const LINKS_MAX: usize = 32;
 const LINK_IDLE_MS: u64 = 30_000;
 
-/// What a peer needs to connect to a queue pair and write into its buffer.
+/// The parameters for connecting to a queue pair and writing into its buffer.
 #[derive(Debug, Clone, Copy, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Address {
     gid: [u8; 16],
@@ -40,7 +40,7 @@ pub trait Verbs: Send + Sync + 'static {
 
 /// One end of a link. It must not be used again after an error.
 pub trait QueuePair: Send {
-    /// What the other end needs.
+    /// Returns the address for the peer to connect to.
     fn address(&self) -> Address;
     /// Connects to the other end.
     fn connect(&mut self, peer: Address) -> io::Result<()>;

@@ -51,7 +51,7 @@ pub struct Row {
     pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// What a [`Row`] is.
+/// A [`Row`]'s file type and content.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Content {
     /// A regular file's size, and its chunks with their offsets. The rest is holes.

@@ -74,7 +74,7 @@ impl Stage {
     }
 }
 
-/// What has arrived of a shard.
+/// A partially received shard.
 pub(crate) struct Arrival {
     pub(crate) fetcher: Arc<Fetcher>,
     pin: Pin,

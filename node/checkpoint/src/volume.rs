@@ -1,7 +1,8 @@
 //! Keeps this node's working copies of volumes in step with the log: restores one before its writer starts, and saves it
 //! periodically and after the writer's end.
 //!
-//! The log alone says whether a directory is dirty, clean or stale, so a restarted daemon carries on where the last one stopped.
+//! The Raft log alone determines whether a directory is dirty, clean or stale, so a restarted daemon resumes where it
+//! stopped.
 
 mod save;
 
@@ -56,7 +57,7 @@ pub struct Capture {
 pub struct Captured {
     /// May be unset if it equals the current snapshot.
     pub written: Option<Written>,
-    /// What it lacks.
+    /// Describes anything that was left out.
     pub warning: Option<String>,
 }
 
@@ -261,7 +262,7 @@ impl Volumes {
             .map(Some)
     }
 
-    /// Waits for the final snapshots of a run whose processes have ended. False if one failed, which the log then says.
+    /// Waits for the final snapshots of a run whose processes have ended. False if one failed, which the log records.
     pub async fn finish(self: &Arc<Self>, run: RunKey) -> bool {
         let context = &self.engine.context;
         let began_ms = context.clock.boot_ms();

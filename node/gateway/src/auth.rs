@@ -18,7 +18,7 @@ use crate::error::Error;
 /// Where Anthropic's clients send their key.
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
-/// What a caller may call.
+/// The services that a caller may call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Scope {
     Service(ServiceName),

@@ -27,7 +27,7 @@ use crate::upstream::Connect;
 /// Without a leader, a proposal would wait for ever.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a gateway is built over.
+/// A gateway's dependencies.
 pub struct Parts {
     /// This node.
     pub node: NodeId,
@@ -35,7 +35,7 @@ pub struct Parts {
     pub config: Config,
     /// The replica's state.
     pub source: Arc<dyn CommittedSource>,
-    /// Who leads.
+    /// Identifies the Raft leader.
     pub lead: Arc<dyn Lead>,
     /// Catches up, for a key or a service that is too new to be known here.
     pub linearize: Arc<dyn Linearize>,

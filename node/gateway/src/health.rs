@@ -73,7 +73,7 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
     }
 }
 
-/// Returns what the log says of the instance, and its health path; `None` once this start is no longer routed.
+/// Returns the instance's phase, health path and last reported health; `None` once this start is no longer routed.
 fn look(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>, Option<InstanceHealth>)> {
     context
         .routes()
@@ -87,7 +87,7 @@ fn look(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>,
     Some((member.phase(), path, member.health().cloned()))
 }
 
-/// Returns what recent requests say about an instance on probation, if that is news.
+/// Evaluates the recent requests of an instance on probation. Returns only new findings.
 fn probation(context: &Context, local: &Local) -> Option<Finding> {
     let finding = crate::lock(&local.outcomes).judge(OsClock.boot_ms())?;
     let state = context.parts.source.state();

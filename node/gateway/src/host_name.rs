@@ -1,7 +1,7 @@
 //! The host names of links, `PORT-NAME-INDEX-CHECK.DOMAIN`, and of services, `NAME-HASH.DOMAIN`.
 //!
 //! The log index of the lease, or of its workspace, makes the label unique, even against a deleted workspace of the same name. The
-//! name is only for people. The check keeps strangers from finding links by counting.
+//! name is only for people. The check prevents enumeration of links.
 
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::service::ServiceName;
@@ -67,7 +67,7 @@ fn parse(label: &str) -> Option<(u16, u64)> {
     Some((parts.next()?.parse().ok()?, parts.next_back()?.parse().ok()?))
 }
 
-/// What a host name belongs to: a workspace, or a lease that is no start of one.
+/// The owner of a host name: a workspace, or a lease without one.
 pub struct Owner<'a> {
     pub(crate) tenant: &'a TenantId,
     name: &'a str,

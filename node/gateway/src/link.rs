@@ -1,6 +1,6 @@
 //! Links: a host name for each of a lease's ports, served by every gateway.
 //!
-//! `host_name` finds the lease in this replica's state, `ticket` says who the visitor is, and `browser` keeps other pages out. Each
+//! `host_name` finds the lease in this replica's state, `ticket` authenticates the visitor, and `browser` keeps other pages out. Each
 //! request then gets a connection of its own to the port, through the lease's node. [`Loopback`] does the same on a user's machine.
 
 pub(crate) mod browser;

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::endpoint::{Endpoint, Totals};
 use crate::lock;
 
-/// What a crash of this node can leave unmetered.
+/// Bounds the usage that a crash of this node can leave unmetered.
 const ROLLUP_EVERY: Duration = Duration::from_secs(10);
 /// Keys in one rollup, so that it fits in a command. The rest go into the next.
 const KEYS_MAX: usize = 1_000;

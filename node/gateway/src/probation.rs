@@ -1,4 +1,4 @@
-//! Judges an instance by its real requests, in windows that are long enough to ignore a blip or one bad client.
+//! Evaluates an instance by its real requests, in windows that are long enough to ignore a blip or one bad client.
 
 use std::sync::Mutex;
 
@@ -43,7 +43,7 @@ impl<'a> Pending<'a> {
             status.is_some_and(|status| status.as_u16() < 400),
         );
         outcomes.has_served[self.class] |= succeeded;
-        // A stranger who finds one broken path must not undo a release that works.
+        // An anonymous client that finds one broken path must not roll back a working release.
         if succeeded || !(self.is_anonymous && outcomes.has_served[self.class]) {
             outcomes.count(status);
         }

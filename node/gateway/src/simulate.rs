@@ -16,7 +16,7 @@ use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
 const CHUNK_TOKENS: u64 = 1_024;
 /// Requests in one batch.
 const BATCH_MAX: usize = 64;
-/// What each request in the batch adds to an iteration.
+/// Time that each request in the batch adds to an iteration.
 const SEQUENCE_US: u64 = 300;
 const PERIOD_US: u64 = PERIOD_MS * 1_000;
 /// The defaults of the Kubernetes Horizontal Pod Autoscaler.
@@ -50,7 +50,7 @@ pub struct Model {
     pub per_token_us: u64,
 }
 
-/// What decides the number of instances.
+/// A scaling policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
     /// [`Autoscaler`].

@@ -77,7 +77,7 @@ async fn pump(Channel { mut sink, mut source }: Channel, stream: DuplexStream) {
                 },
             };
             if sink.send(frame).await.is_err() {
-                // What the other side has sent is still to be delivered.
+                // The other side's data must still be delivered.
                 std::future::pending::<()>().await;
             }
         }

@@ -35,7 +35,7 @@ const LINGER: Duration = Duration::from_millis(200);
 /// Time for a client's first message.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 
-/// What clients have open beside this node's workloads.
+/// The commands and listeners that clients have open in this node's workloads.
 #[derive(Default)]
 pub(crate) struct Commands {
     /// Counts each lease's commands by the clones of an `Arc`.

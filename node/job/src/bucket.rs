@@ -37,7 +37,7 @@ const PROBE: &str = ".holdfast-check-";
 const TRANSFER_TRIES: u64 = 5;
 /// Most files that one warning names.
 const NAMED_MAX: usize = 3;
-/// Longest silence of a server.
+/// Idle timeout for a server.
 const STALL: Duration = Duration::from_secs(120);
 /// Longest upload of a part, or listing.
 const REQUEST_MAX: Duration = Duration::from_secs(600);

@@ -27,7 +27,7 @@ struct Device {
     container_edits: Edits,
 }
 
-/// What to add to a container.
+/// Additions to a container's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Edits {

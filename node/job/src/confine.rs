@@ -31,14 +31,14 @@ pub(crate) const DIRECTORY: &str = "/staging";
 const PROGRAM: &str = "/program";
 const PROGRAMS: &str = "/usr /bin /sbin /lib /lib64 /etc/ld.so.cache /dev/null /dev/urandom \
     /etc/containers /etc/pki/rpm-gpg /etc/pki/sigstore";
-/// What name resolution and TLS read.
+/// Paths that name resolution and TLS read.
 const NETWORK: &str = "/etc/hosts /etc/resolv.conf /etc/nsswitch.conf /etc/gai.conf /etc/ssl/certs /etc/ssl/cert.pem \
     /etc/ca-certificates /etc/crypto-policies /etc/pki/ca-trust /etc/pki/tls/certs /etc/docker/certs.d /etc/containers/certs.d";
 /// skopeo and umoci stream layers, and need a few hundred MiB.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const NOBODY: u32 = 65_534;
 
-/// What a program may do beyond writing its directory.
+/// A program's permissions beyond writing its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Nothing.

@@ -61,7 +61,7 @@ impl Default for Config {
     }
 }
 
-/// What [`crate::Jobs`] runs on.
+/// The dependencies of [`crate::Jobs`].
 pub struct Parts {
     /// This node.
     pub node: NodeId,

@@ -57,7 +57,7 @@ pub(crate) fn explain(operators: io::Error, own: io::Error, failure: Option<&str
     }
 }
 
-/// What a generated spec depends on.
+/// The inputs of a generated spec.
 #[derive(Default, PartialEq)]
 struct Layout {
     driver: Option<String>,
@@ -72,7 +72,7 @@ struct Generation {
     layout: Layout,
     ended_ms: u64,
     failure: Option<String>,
-    /// What was still wrong with the spec afterwards.
+    /// Any problem that remained in the spec afterwards.
     problem: Option<String>,
 }
 

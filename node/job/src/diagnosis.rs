@@ -18,7 +18,7 @@ use crate::{failed, tool};
 
 const STATUS_FILE: &str = "containers.json";
 
-/// What the daemon's probe last found.
+/// The result of the daemon's last probe.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {

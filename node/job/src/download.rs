@@ -155,7 +155,7 @@ struct Download<'a, S> {
     name: &'a str,
     key: Key,
     source: &'a S,
-    /// Bytes moved, by which other nodes judge this one.
+    /// Bytes transferred, which other nodes watch for progress.
     progress: Arc<AtomicU64>,
     /// Nodes whose copies could not be read.
     bad_holders: RefCell<Vec<NodeId>>,

@@ -61,7 +61,7 @@ pub(crate) struct Cached {
     pub(crate) chunks: Cache,
 }
 
-/// What a node has of a download.
+/// A download's status on one node.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Status {
     Absent,

@@ -268,7 +268,7 @@ fn check_layer(staging: &Staging<'_>, blob: &Path, attributes: &mut Attributes) 
     };
     crate::archive::members(staging.watch(reader), |member| {
         let mut member = match member {
-            // umoci judges whether it is a valid layer, as Docker would.
+            // umoci decides whether it is a valid layer, as Docker would.
             Err(error) if error.kind() != io::ErrorKind::FileTooLarge => return staging.check(),
             member => member?,
         };

@@ -70,7 +70,7 @@ pub(crate) fn clear(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: 
         .try_for_each(|input| clear_one(preparation, input, into).map_err(|error| blame(preparation, input, &error)))
 }
 
-/// Puts every input in place, or says what is lacking. Blocks.
+/// Puts every input in place, or fails with the missing ones. Blocks.
 pub(crate) fn fetch(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: &Dir) -> io::Result<()> {
     let mut used_bytes = 0;
     for input in inputs {

@@ -31,7 +31,7 @@ const CACHE_MS: u64 = 15 * 60_000;
 /// Copies that run at once on a node, and for one tenant.
 const RUNNING_MAX: (usize, usize) = (8, 2);
 
-/// What a node remembers between two copies of a volume.
+/// State kept between two copies of a volume.
 #[derive(Default)]
 struct History {
     tables: Tables,

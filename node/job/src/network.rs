@@ -147,7 +147,8 @@ fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::R
     Ok(())
 }
 
-/// A packet to the host shows who sent it but not who listens, so a connection is judged by the listener's SYN-ACK.
+/// A packet to the host identifies its sender but not the listener, so connections are filtered on the listener's
+/// SYN-ACK.
 fn host_rules(ids: IdMap, others: &[SocketAddr]) -> String {
     let ranges = ids
         .ranges()

@@ -41,7 +41,7 @@ pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:
 /// Ample for ldconfig on a large image. Without it, a hook that hangs would hold the GPUs until the lease expires.
 const HOOK_TIMEOUT_S: u32 = 120;
 
-/// What root has, as in Docker. In a sandbox they count only within its user namespace.
+/// Docker's default capabilities. In a sandbox they apply only within its user namespace.
 const ROOT_CAPABILITIES: [&str; 14] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
@@ -96,7 +96,7 @@ impl Bind {
     }
 }
 
-/// What a container is made of.
+/// The inputs of a container's OCI configuration.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// The run's directory.

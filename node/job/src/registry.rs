@@ -125,7 +125,7 @@ struct Source {
     verify_tls: bool,
     /// A sandboxed tenant chose it, so the egress policy applies.
     restricted: bool,
-    /// It is a mirror that a sandboxed tenant uses. Its manifests are strangers' and can name URLs, so the policy applies to those.
+    /// It is a mirror that a sandboxed tenant uses. Its manifests are untrusted and can name URLs, so the policy applies to those.
     restricted_beyond: bool,
 }
 
@@ -240,7 +240,7 @@ impl<'a> Registry<'a> {
     /// Copies the image into the OCI layout `layout` in `directory`, which must be empty.
     pub(crate) fn copy(&self, directory: &Path, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
         self.first(|source| {
-            // What an earlier source left is as untrusted as its input.
+            // Files left by an earlier source are as untrusted as its input.
             scratch::children(directory)
                 .iter()
                 .for_each(|path| scratch::discard(self.parts, path));

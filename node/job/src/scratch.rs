@@ -42,10 +42,11 @@ const IDLE_TICK: Duration = Duration::from_millis(500);
 const TIDY_EVERY_MS: u64 = 5_000;
 /// Ended runs that one `du` measures. A process for each would cost a short job more than its own command.
 const RUNS_PER_DU: usize = 32;
-/// What a workload writes in its run's directory, least valuable first.
+/// The directories that a workload writes in its run, least valuable first.
 const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 
-/// What stored logs, downloads and ended runs take of the disk, as of the last housekeeping. It is counted only as far as a run could need it.
+/// Disk usage of stored logs, downloads and ended runs, as of the last housekeeping. It is counted only as far as a run
+/// could need it.
 static EVICTABLE: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +78,7 @@ impl Disk {
         })
     }
 
-    /// What a directory takes of whichever runs out first.
+    /// A directory's usage of bytes or inodes, whichever runs out first, scaled to bytes.
     pub(crate) fn usage(self, directory: &Path) -> u64 {
         match self.inode_bytes {
             0 => usage(directory),
@@ -441,7 +442,7 @@ pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Res
 pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     if Disk::of(parts).is_under_pressure() && (parts.state)().sandbox_uid(tenant).is_some() {
         evict(parts, 0);
-        // What is left of the disk is for running workloads and for tenants that store little.
+        // The remaining space is for running workloads and for tenants that store little.
         let (disk, stored) = (Disk::of(parts), parts.engine.stored_bytes(tenant));
         if disk.is_under_pressure() && stored > disk.free {
             let stored = size(stored);

@@ -11,7 +11,7 @@ use crate::context::Parts;
 use crate::preparation::Preparation;
 use crate::{image, lock, voter};
 
-/// The leases that this node stood by for at the last look.
+/// The leases for which this node was a standby at the last check.
 #[derive(Default)]
 pub(crate) struct Standby(Mutex<Vec<LeaseId>>);
 

@@ -47,7 +47,7 @@ pub enum Kind {
 #[derive(Debug)]
 pub struct Dir {
     fd: OwnedFd,
-    /// Who gets what is created below it.
+    /// The owner of entries created below it.
     owner: Option<u32>,
 }
 

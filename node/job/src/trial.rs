@@ -40,7 +40,7 @@ const NOBODY: IdMap = IdMap {
     base: Some((1 << 31) - IdMap::COUNT),
 };
 
-/// What a trial container has.
+/// The kind of trial container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trial {
     /// A sandbox on the host's files.

@@ -58,7 +58,7 @@ pub(crate) enum Request {
         from_catalog: bool,
         #[serde(default)]
         in_full: bool,
-        /// Whose login is used.
+        /// The user whose login is used.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         user: Option<String>,
     },

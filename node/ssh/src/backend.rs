@@ -1,4 +1,4 @@
-//! What the server needs from the cluster.
+//! The SSH server's interface to the cluster.
 
 use std::sync::Arc;
 

@@ -21,7 +21,7 @@ const QUEUED: usize = 4;
 const FRAME_BYTES_MAX: usize = 64 << 10;
 /// `SSH_EXTENDED_DATA_STDERR`.
 const STDERR: u32 = 1;
-/// What `ssh` exits with when the failure is not the command's.
+/// The exit code of `ssh` when the failure is not the command's.
 const FAILED: u8 = 255;
 /// Time for a port to take the last data of a closed channel.
 const FLUSH_WITHIN: Duration = Duration::from_secs(10);

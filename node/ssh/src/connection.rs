@@ -19,7 +19,7 @@ use crate::key::text_of;
 /// Remote forwards of one connection.
 const LISTENERS_MAX: usize = 16;
 
-/// What the requests of one session may take while they wait behind its input. Linux limits a command line to 128 KiB.
+/// Buffer limit for a session's requests while they wait behind its input. Linux limits a command line to 128 KiB.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 type Authenticated = oneshot::Sender<(Arc<dyn Login>, Handle)>;

@@ -33,7 +33,7 @@ const AUTH_ATTEMPTS_MAX: usize = 20;
 /// Messages that wait behind input which a command has not read. The library queues every window adjustment, and stops the whole
 /// connection when the queue is full. This lasts for over a gigabyte of output.
 const QUEUED_MESSAGES_MAX: usize = 16_384;
-/// A silent client is probed this often, and dropped after three probes.
+/// An idle client is probed this often, and dropped after three probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Time for a client to receive why it is disconnected.
 const DISCONNECT_WITHIN: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! What a member gets through the client lane. `test_customers_members.py` covers the HTTP routes.
+//! Members' permissions on the client lane. `test_customers_members.py` covers the HTTP routes.
 
 use holdfast_base::env::Clock;
 use holdfast_client::wire::lease::LeaseOrder;

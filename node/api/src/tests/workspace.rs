@@ -1,4 +1,4 @@
-//! What a workspace remembers between starts.
+//! Workspace settings that persist between starts.
 
 use holdfast_client::wire::workspace::WorkspaceStart;
 use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName};

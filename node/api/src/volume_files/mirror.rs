@@ -1,4 +1,4 @@
-//! Sets a volume's mirror, and restores a volume from one. Nothing that a bucket says is trusted.
+//! Sets a volume's mirror, and restores a volume from one. Bucket contents are untrusted.
 
 use axum::Json;
 use axum::extract::State;

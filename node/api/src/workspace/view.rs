@@ -24,7 +24,7 @@ use crate::read::Reading;
 use crate::volume::{Defaults, age, node_name, unsaved};
 use crate::{Api, archive, body, lease, link};
 
-/// What takes a pass over the whole state, and is therefore gathered once for a list.
+/// Data that takes a pass over the whole state, and is therefore gathered once per list.
 struct Usage<'a> {
     readers: BTreeMap<LeaseId, Vec<LeaseId>>,
     over_quota: BTreeSet<&'a TenantId>,

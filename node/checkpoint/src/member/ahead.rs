@@ -16,7 +16,7 @@ use crate::tree::LARGE_FILE_BYTES;
 use crate::wire::Staging;
 use crate::{lock, metadata, replicate};
 
-/// What has been stored since the last capture.
+/// Files stored ahead of the next capture.
 #[derive(Default)]
 pub(super) struct Ahead {
     /// Each path is tried once, so a file that keeps changing costs one copy.

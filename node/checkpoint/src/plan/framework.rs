@@ -12,7 +12,7 @@ use crate::scan::{Age, Saved};
 
 const MEGATRON_POINTER: &str = "latest_checkpointed_iteration.txt";
 
-/// What shows that a group is complete.
+/// The evidence that a group is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Proof {
     /// Nothing but time.

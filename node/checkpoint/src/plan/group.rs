@@ -45,7 +45,7 @@ pub(super) type Order = Option<(Option<u64>, u64)>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
-    /// What the groups of successive steps have in common.
+    /// The name shared by the groups of successive steps.
     pub(super) series: String,
     /// Some jobs count steps within each epoch.
     epoch: Option<u64>,

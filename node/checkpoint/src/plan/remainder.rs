@@ -115,7 +115,7 @@ impl Remainder<'_, '_> {
         kept.fold(false, |is_new, item| push(files, item, item.saved) | is_new)
     }
 
-    /// What a restore has put under [`names::INCOMPLETE`] stays until the job deletes it.
+    /// Files that a restore has put under [`names::INCOMPLETE`] stay until the job deletes them.
     fn add_set_aside(&self, files: &mut Files) -> bool {
         let kept = self.items.iter().filter(|item| {
             let is_closed = item.stat.kind == Kind::File && item.age == Age::Settled;

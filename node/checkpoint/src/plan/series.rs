@@ -1,4 +1,4 @@
-//! Judges whether a group is complete, using what earlier steps of its series looked like.
+//! Decides whether a group is complete, by comparing it with earlier steps of its series.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Overrules the rules for completion, which can be wrong about a job, once they have held closed files back for a minute.
+//! Overrides the completion heuristics, which can be wrong about a job, once they have held closed files back for a minute.
 //!
 //! Such a save is either finished in an unknown way, or torn by a hung process. It is accepted if it displaces no complete save, or
 //! if the job has saved that way twice. Otherwise it is stored where a restarted job does not resume from it.

@@ -42,7 +42,7 @@ pub(super) fn choose(layout: &Layout, place: (u32, u32)) -> BTreeSet<String> {
     let is_older = |merged: &Merged| {
         layout.rows[&merged.file.path].1.superseded || (step(merged).is_some() && step(merged) < last)
     };
-    // What a single rank has saved, all will load, and a fetch before the start is not billed.
+    // All ranks load a save that a single rank wrote, and a fetch before the start is not billed.
     let writers: BTreeSet<_> = large
         .iter()
         .filter(|merged| !is_older(merged))

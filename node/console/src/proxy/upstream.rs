@@ -51,7 +51,7 @@ impl Upstream {
                 () = self.hangs(address) => None,
             };
             match result {
-                // One node may be cut off from its quorum. When a second one says the same, it is the cluster's state.
+                // One node may be partitioned from the quorum. A second 503 means that the cluster is unavailable.
                 Some(Ok(response)) if response.status() == StatusCode::SERVICE_UNAVAILABLE && may_repeat => {
                     if unavailable.replace(response).is_some() {
                         break;

@@ -76,7 +76,7 @@ struct Capacity {
     periods: f64,
 }
 
-/// What is known about the instances of one service.
+/// Estimates the capacity and idle latency of one service's instances.
 #[derive(Debug, Default)]
 pub(super) struct Estimator {
     /// Oldest first.
@@ -179,7 +179,7 @@ impl Estimator {
         })
     }
 
-    /// What looked like queueing under a much lower goal may have been slow responses.
+    /// Ignores a capacity learned under a much lower goal, where slow responses may have looked like queueing.
     fn capacity(&self) -> Option<Capacity> {
         self.capacity
             .filter(|known| self.goal_ms <= GOAL_RISE_MAX * known.goal_ms)
@@ -448,7 +448,7 @@ impl Estimator {
             let work = load.arrived * period_s;
             // Requests stay open longer on fewer instances.
             let is_crowded = load.concurrency * (f64::from(*ready) / size).max(1.0) > room;
-            // What fewer instances did serve in time needs no more, even if they have slowed down since.
+            // A load that fewer instances served in time needs no more, even if they have slowed down since.
             let was_served = f64::from(*ready) < size
                 && timing.all.responses >= timing.pending.max(1)
                 && timing.all.slowest_ms <= MEAN_SHARE * self.goal_ms;

@@ -1,4 +1,4 @@
-//! What a gateway measures for the autoscaler in one period.
+//! A gateway's measurements for the autoscaler in one period.
 
 use serde::{Deserialize, Serialize};
 

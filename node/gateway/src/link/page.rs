@@ -1,4 +1,5 @@
-//! What a link shows in place of its workload. The pages are constant, so they reveal and repeat nothing.
+//! The status pages that a link shows in place of its workload. They are constant, so they leak no data and reflect no
+//! input.
 
 use http_body_util::{BodyExt, Full};
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, REFRESH, RETRY_AFTER, SET_COOKIE};

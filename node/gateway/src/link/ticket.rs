@@ -11,7 +11,7 @@ use holdfast_base::identity::secret::same;
 use holdfast_proto::id::{Digest, TokenId};
 use rustls::pki_types::CertificateDer;
 
-/// What precedes a ticket in a URL's path.
+/// The path prefix of a ticket URL.
 pub const PATH: &str = "/.holdfast/sign-in/";
 /// Enough to copy a link from a terminal.
 pub const LIFE_MS: u64 = 5 * 60_000;

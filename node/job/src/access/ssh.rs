@@ -92,7 +92,7 @@ pub(super) async fn serve(
         SshRequest::Listen(port) => return listen(parts, commands, run, port, output).await,
         SshRequest::Accept(port) => {
             let backlog = lock(&commands.listeners).get(&(run, port)).and_then(Weak::upgrade);
-            // The newest, so that one which nobody took does not hold up all later ones.
+            // Take the newest, so that an unclaimed connection does not block later ones.
             let socket = backlog.and_then(|backlog| lock(&backlog).pop());
             return forward(socket.ok_or(io::ErrorKind::NotConnected)?, input, output).await;
         }

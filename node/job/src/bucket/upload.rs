@@ -25,7 +25,7 @@ pub(super) const PARTS_MAX: u64 = 10_000;
 /// Most bytes of one file in memory, unless a single part is larger.
 const WINDOW_BYTES: u64 = 64 << 20;
 
-/// What stops a superseded attempt's delayed write.
+/// The mechanism that fences a superseded attempt's delayed write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Fencing {
     /// `If-Match` and `If-None-Match`.

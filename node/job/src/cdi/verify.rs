@@ -18,7 +18,7 @@ const CONTROL: &str = "/dev/nvidiactl";
 const UVM: &str = "/dev/nvidia-uvm";
 const MIG_MINORS: &str = "/proc/driver/nvidia-caps/mig-minors";
 
-/// What a device node opens that belongs to one lease.
+/// The per-lease resource that a device node grants access to.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Access {
     /// By its minor.
@@ -38,7 +38,7 @@ fn access(node: &Node) -> Option<Access> {
     (is_capability || node.path.starts_with("/dev/nvidia-caps")).then_some(Access::MigInstance(minor))
 }
 
-/// What a GPU or MIG instance consists of, according to the driver.
+/// Returns the resources that make up a GPU or MIG instance, according to the driver.
 fn required(gpu: &GpuDetails) -> Option<BTreeSet<Access>> {
     let minor = gpu.minor?;
     let mut all = BTreeSet::from([Access::Gpu(minor)]);

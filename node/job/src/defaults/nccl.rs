@@ -13,7 +13,7 @@ use crate::oci::WORKSPACE;
 use crate::secret::Values;
 use crate::tree::{Dir, normal};
 
-/// What NCCL loads unless `NCCL_NET_PLUGIN` is set.
+/// The plugin that NCCL loads unless `NCCL_NET_PLUGIN` is set.
 const PLUGIN: &str = "libnccl-net.so";
 /// Several times the linker cache of a large image.
 const FILE_BYTES_MAX: u64 = 1 << 20;

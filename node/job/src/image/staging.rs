@@ -24,7 +24,7 @@ const STALL: (u64, u64) = (1 << 20, 120_000);
 pub(super) struct Staging<'a> {
     preparation: &'a Preparation<'a>,
     root: PathBuf,
-    /// What confined programs see. It may hold anything, so the daemon reads it only through [`Self::open`].
+    /// The directory that confined programs see. It is untrusted, so the daemon reads it only through [`Self::open`].
     pub(super) work: PathBuf,
     /// The layers came from a cached copy rather than from the registry.
     pub(super) is_copied: Cell<bool>,
@@ -33,7 +33,7 @@ pub(super) struct Staging<'a> {
     next_ms: Cell<u64>,
     /// Bytes that [`Self::watch`] has passed on.
     scanned: Cell<u64>,
-    /// The size at the last look at the download's rate, and when that was.
+    /// The size and time at the last check of the download rate.
     downloaded: Cell<(u64, u64)>,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Staging<'a> {
         Ok(())
     }
 
-    /// What an image of this size leaves of the limit.
+    /// Returns the bytes left under the image size limit.
     pub(super) fn left(&self, used: u64) -> io::Result<u64> {
         let parts = self.preparation.parts;
         let limit = Disk::of(parts).image_limit(parts);

@@ -81,7 +81,7 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Fails if required outputs are missing. The reader's gate has already judged the outcomes.
+    /// Fails if required outputs are missing. The reader's gate has already checked the outcomes.
     pub(super) fn of(state: &State, reader: LeaseId, lease: LeaseId) -> io::Result<Self> {
         let (mut sources, mut missing) = (Self::default(), Vec::new());
         for source in sources.list(state, reader, lease) {

@@ -76,7 +76,7 @@ fn packs_of(remote: &Remote, name: ManifestName, owner: Owner) -> io::Result<Vec
     }
 }
 
-/// What a copy consists of.
+/// The snapshot to copy.
 struct Source<'a> {
     parts: &'a Parts,
     volume: VolumeRef<'a>,

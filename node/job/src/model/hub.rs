@@ -19,7 +19,7 @@ use crate::secret::Values;
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 const REDIRECTS_MAX: usize = 5;
-/// Longest silence of the hub, and longest API request.
+/// Idle timeout for downloads, and total timeout for API requests.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// More than a page of a listing, which has 1,000 files.
 const JSON_BYTES_MAX: usize = 4 << 20;
@@ -209,7 +209,7 @@ impl<'a> Hub<'a> {
     }
 }
 
-/// What the parallel downloads of one model share.
+/// State shared by the parallel downloads of one model.
 #[derive(Default)]
 pub(super) struct Transfer {
     pub(super) bytes: AtomicU64,

@@ -1,4 +1,4 @@
-//! What an image says about how it is run.
+//! An image's runtime configuration.
 
 use std::io::{self, Read};
 use std::path::Path;

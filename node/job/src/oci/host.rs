@@ -1,4 +1,4 @@
-//! What a sandbox without an image sees of the host.
+//! The host files that are visible in a sandbox without an image.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

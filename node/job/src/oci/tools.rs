@@ -1,4 +1,4 @@
-//! What SSH sessions need in an image.
+//! The tools that SSH sessions need in an image.
 //!
 //! `holdfast` serves their file transfers, but an image may have musl, an old glibc or no C library. So the container gets the host's
 //! dynamic loader and libraries, read-only and outside its search path.

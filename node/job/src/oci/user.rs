@@ -21,7 +21,7 @@ pub(crate) fn ids_of(uid: u32) -> IdMap {
     }
 }
 
-/// Who a workload runs as, by the container's own ids.
+/// The user that a workload runs as, in the container's own ids.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) uid: u32,

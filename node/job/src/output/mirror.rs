@@ -127,7 +127,7 @@ impl Mirror<'_> {
         let files = self.files(id, &entries)?;
         exceptions.differing = contents.differing();
         files.keys().for_each(|path| drop(exceptions.name(path.as_ref())));
-        // What the server cannot copy is uploaded.
+        // Files that the server cannot copy are uploaded.
         let _ = self.copy_unchanged(&files);
         self.upload_rest(&files, contents)?;
         self.put(&format!("{id}/{}", manifest::NAME), &manifest::encode(&entries)?)?;

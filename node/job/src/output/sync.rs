@@ -20,7 +20,7 @@ use crate::lock;
 use crate::secret::Values;
 use crate::tree::{Kind, top_name};
 
-/// Who wrote an object.
+/// The writer of an object.
 #[derive(Serialize, Deserialize)]
 struct Author {
     attempt: String,

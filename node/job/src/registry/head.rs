@@ -16,7 +16,7 @@ const TOKEN_BYTES_MAX: usize = 64 << 10;
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
-/// What a registry says of a tag.
+/// The result of a `HEAD` request for a tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Head {
     /// It names this digest.
@@ -25,7 +25,7 @@ pub(super) enum Head {
     Denied,
     /// It is over its limit or has failed, with this status.
     Failing(StatusCode),
-    /// It is unreachable, or does not say.
+    /// The registry is unreachable, or returns no digest.
     Unknown,
 }
 

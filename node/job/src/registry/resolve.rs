@@ -86,7 +86,7 @@ impl Registry<'_> {
             (Head::Digest(digest), Some(known)) if known.reference.ends_with(&format!("@{digest}")) => {
                 match known.is_stale {
                     false => Ok(known.clone()),
-                    // It may be from a lease, which does not record all that the image says.
+                    // It may be from a lease, which does not record all of the image's metadata.
                     true => look_up().or_else(|_| Ok(known.clone())),
                 }
             }
@@ -103,7 +103,7 @@ impl Registry<'_> {
         Ok((head, pinned))
     }
 
-    /// What the owner's newest lease of this reference got, perhaps from another voter.
+    /// Returns the pin of the owner's newest lease of this reference, which another voter may have resolved.
     fn pinned_by_a_lease(&self, owner: Owner<'_>) -> Option<Pinned> {
         let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
         let login = |user: Option<&str>| state.credential_for(owner.tenant, user, REGISTRY_AUTH);

@@ -1,4 +1,5 @@
-//! Stops workloads for the disk's sake: at their own limits, and under pressure those of the tenant that is furthest over its share.
+//! Stops workloads that exceed their disk limits and, under disk pressure, those of the tenant that is furthest over
+//! its share.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +34,7 @@ const WHOLE: u64 = 1_000_000;
 /// The tenant whose workload was last killed for being over its allowance, and when.
 static STOPPED: Mutex<Option<(TenantId, u64)>> = Mutex::new(None);
 
-/// What one tenant's running workloads have on this node.
+/// The disk usage of one tenant's running workloads on this node.
 #[derive(Debug, Default)]
 struct Usage {
     /// Each run's own files, with its volumes.
@@ -261,7 +262,7 @@ struct Meter {
     baseline: BTreeMap<RunKey, u64>,
     /// The least that each run's volumes have had.
     volume_bytes: BTreeMap<RunKey, u64>,
-    /// What could still be written before any limit, at the last measurement.
+    /// Bytes that could still be written before any limit, at the last measurement.
     headroom: u64,
     /// No run can be over its limit while more than this is free.
     safe_above: u64,
@@ -357,7 +358,7 @@ impl Meter {
     }
 
     /// Stops a writer while its volumes can still be saved: an unsaved one can be neither moved nor evicted. Returns how much
-    /// may be written before the next look.
+    /// may be written before the next check.
     fn reserve_snapshots(&mut self, parts: &Arc<Parts>, disk: Disk, tenants: &Tenants) -> u64 {
         let all = tenants.values().flat_map(|usage| &usage.volumes);
         let least =
@@ -426,7 +427,7 @@ impl Meter {
         measured: &BTreeMap<RunKey, u64>,
         all: bool,
     ) -> Vec<(RunKey, String)> {
-        // What eviction is about to free counts as free.
+        // Evictable space counts as free.
         let evictable = super::EVICTABLE.load(Ordering::Relaxed);
         let over = furthest_over(tenants, other_space(parts, disk), disk.floor());
         let over = over.filter(|_| disk.free < disk.floor() || evictable < disk.margin());
@@ -444,7 +445,7 @@ impl Meter {
             .collect()
     }
 
-    /// The run to kill for the sake of the Raft log, and why.
+    /// The run to kill to keep space for the Raft log, and why.
     fn culprit(
         &self,
         parts: &Parts,
@@ -492,7 +493,7 @@ fn empty_cache(cache: &Path) {
 /// Ordinary eviction waits for the run's end to be committed, and a neighbour that writes meanwhile would be killed too.
 fn evict_cache(parts: &Parts, cache: PathBuf) {
     let emptying = parts.runtime.spawn_blocking(move || empty_cache(&cache));
-    // The next look would find the disk as full as before. The last of its space is not risked for that.
+    // The next check would find the disk as full as before. The last of its space is not risked for that.
     let (deadline_ms, disk) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts));
     while (disk.floor() / 16..disk.margin()).contains(&Disk::of(parts).free)
         && !emptying.is_finished()

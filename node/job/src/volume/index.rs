@@ -1,4 +1,4 @@
-//! What the last capture of a working copy found, so that the next reads only what has changed. A damaged index counts as empty.
+//! The index of a working copy's last capture, which makes the next one incremental. A damaged index counts as empty.
 
 use std::collections::HashMap;
 use std::fs;

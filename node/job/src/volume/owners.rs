@@ -31,7 +31,7 @@ impl Owners {
         }
     }
 
-    /// What the runtime created becomes root's.
+    /// Maps a host id to the container's. Files that the runtime created become root's.
     pub(super) fn inside(self, id: u32) -> u32 {
         match self {
             Self::Sandbox(ids) => ids

@@ -83,7 +83,7 @@ impl Layout {
                     else {
                         return None;
                     };
-                    // What an absolute target means depends on where the volume is mounted.
+                    // An absolute target depends on where the volume is mounted.
                     let target = Some(path_of(target)).filter(|target| self != Self::Volume || target.is_relative())?;
                     Some(normal(
                         &link.parent()?.join(target).join(wanted.strip_prefix(link).ok()?),

@@ -24,7 +24,7 @@ use crate::context::Parts;
 use crate::tree::{self, Kind};
 use crate::volume::into_io;
 
-/// Longest silence of a client.
+/// Idle timeout for a client.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 /// New data between two checks of the quota and the disk.
 const CHECK_BYTES: u64 = 64 << 20;

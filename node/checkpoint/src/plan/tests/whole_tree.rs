@@ -1,4 +1,4 @@
-//! What a checkpoint holds beside its newest step.
+//! A checkpoint's contents besides its newest step.
 
 use super::*;
 
