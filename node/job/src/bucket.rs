@@ -164,12 +164,9 @@ impl Bucket {
         if virtual_host {
             endpoint = endpoint.replacen("://", &format!("://{bucket}."), 1);
         }
-        let endpoint = egress.judge(&endpoint).map_err(|why| {
-            io::Error::other(format!(
-                "the egress policy forbids the endpoint: {}",
-                why.replace("a webhook's URL", "an allowed URL")
-            ))
-        })?;
+        let endpoint = egress
+            .parse_url(&endpoint)
+            .map_err(|error| io::Error::other(format!("the egress policy forbids the endpoint: {error}")))?;
         let signer = Arc::new(credential(variables));
         let words = [&region, &signer.key_id].into_iter().chain(&signer.token);
         if !words.flat_map(|word| word.bytes()).all(|byte| byte.is_ascii_graphic()) {

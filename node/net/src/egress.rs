@@ -52,6 +52,28 @@ const fn v6(first: u16, second: u16, bits: u8) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::new(first, second, 0, 0, 0, 0, 0, 0), bits)
 }
 
+const SCHEME_REQUIREMENT: &str = "must start with https://; http:// works only for networks that the operator allows";
+
+/// Why the egress policy rejects a URL.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum UrlError {
+    /// The URL cannot be parsed.
+    #[error("invalid URL: {0}")]
+    Malformed(String),
+    /// Its scheme is not allowed.
+    #[error("an allowed URL {}", SCHEME_REQUIREMENT)]
+    Scheme,
+    /// It contains credentials.
+    #[error("the URL must not contain a user name or password, because events would expose it")]
+    Credentials,
+    /// Its host is a forbidden IP address.
+    #[error(
+        "{0} is not an allowed destination; use a public https:// URL, or ask an operator to add its network to `networks` in [webhooks] of the nodes' configuration"
+    )]
+    Address(IpAddr),
+}
+
 /// The destinations allowed for tenants' URLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reach {
@@ -68,31 +90,37 @@ impl Reach {
 
     /// The error message for a forbidden address.
     pub fn refusal(address: IpAddr) -> String {
-        format!(
-            "{address} is not an allowed destination; use a public https:// URL, or ask an operator to add its network to `networks` in [webhooks] of the nodes' configuration"
-        )
+        UrlError::Address(address).to_string()
+    }
+
+    /// Like [`Self::parse_url`], with errors worded for a webhook.
+    ///
+    /// # Errors
+    /// A user-facing message if the URL is invalid or forbidden.
+    pub fn judge(&self, url: &str) -> Result<Url, String> {
+        self.parse_url(url).map_err(|error| match error {
+            UrlError::Scheme => format!("a webhook's URL {SCHEME_REQUIREMENT}"),
+            other => other.to_string(),
+        })
     }
 
     /// Parses a URL and applies the checks that need no DNS lookup.
     ///
     /// # Errors
-    /// A user-facing message if the URL is invalid or forbidden.
-    pub fn judge(&self, url: &str) -> Result<Url, String> {
-        let url = Url::parse(url).map_err(|error| format!("invalid URL: {error}"))?;
+    /// If the URL is invalid or forbidden.
+    pub fn parse_url(&self, url: &str) -> Result<Url, UrlError> {
+        let url = Url::parse(url).map_err(|error| UrlError::Malformed(error.to_string()))?;
         let encrypted = url.scheme() == "https";
         if !encrypted && (url.scheme() != "http" || self.networks.is_empty()) {
-            return Err(
-                "a webhook's URL must start with https://; http:// works only for networks that the operator allows"
-                    .to_owned(),
-            );
+            return Err(UrlError::Scheme);
         }
         if !url.username().is_empty() || url.password().is_some() {
-            return Err("the URL must not contain a user name or password, because events would expose it".to_owned());
+            return Err(UrlError::Credentials);
         }
         // The parser has normalized other notations, such as `0x7f.1`.
         let host = url.host_str().unwrap_or_default();
         match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-            Ok(address) if !self.permits(address, encrypted) => Err(Self::refusal(address)),
+            Ok(address) if !self.permits(address, encrypted) => Err(UrlError::Address(address)),
             _ => Ok(url),
         }
     }
@@ -149,6 +177,15 @@ mod tests {
         ] {
             assert!(reach.judge(url).is_ok(), "{url}");
         }
+    }
+
+    #[test]
+    fn scheme_error_mentions_webhooks_only_for_webhooks() {
+        let (policy, url) = (Reach::default(), "file:///hook");
+        let error = policy.parse_url(url).unwrap_err();
+        assert_eq!(error, UrlError::Scheme);
+        assert!(error.to_string().starts_with("an allowed URL must start"));
+        assert!(policy.judge(url).unwrap_err().starts_with("a webhook's URL must start"));
     }
 
     #[test]

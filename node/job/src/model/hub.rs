@@ -51,8 +51,7 @@ fn text(error: reqwest::Error) -> io::Error {
     io::Error::other(chain(&error.without_url()))
 }
 
-fn forbidden(why: String) -> io::Error {
-    let why = why.replace("a webhook's URL", "an allowed URL");
+fn forbidden(why: impl std::fmt::Display) -> io::Error {
     io::Error::new(LEFT_TO_WORKLOAD, format!("the egress policy forbids it: {why}"))
 }
 
@@ -85,7 +84,7 @@ impl<'a> Hub<'a> {
             parts,
             endpoint: parts
                 .egress
-                .judge(get("HF_ENDPOINT").unwrap_or(DEFAULT_ENDPOINT))
+                .parse_url(get("HF_ENDPOINT").unwrap_or(DEFAULT_ENDPOINT))
                 .map_err(forbidden)?,
             token: get("HF_TOKEN").or(get("HUGGING_FACE_HUB_TOKEN")),
             has_other_route: ROUTE_VARIABLES
@@ -132,7 +131,7 @@ impl<'a> Hub<'a> {
     /// Follows redirects. Each is held to the policy, and only the endpoint itself gets the token.
     async fn get(&self, mut url: Url, offset: u64) -> io::Result<Response> {
         for _ in 0..=REDIRECTS_MAX {
-            self.parts.egress.judge(url.as_str()).map_err(forbidden)?;
+            self.parts.egress.parse_url(url.as_str()).map_err(forbidden)?;
             permit(&self.parts.egress, self.proxy.as_ref(), &url)
                 .await
                 .map_err(forbidden)?;

@@ -70,7 +70,7 @@ impl Request {
     }
 
     async fn client(&self, url: &str) -> Option<(Client, Url)> {
-        let (url, proxy) = (self.reach.judge(url).ok()?, Proxy::for_pulls());
+        let (url, proxy) = (self.reach.parse_url(url).ok()?, Proxy::for_pulls());
         permit(&self.reach, proxy.as_ref(), &url).await.ok()?;
         let client = guarded(self.reach.clone(), proxy.as_ref(), url.scheme() == "https");
         Some((client.ok()?.build().ok()?, url))
