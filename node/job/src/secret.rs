@@ -31,12 +31,13 @@ pub(crate) const BUCKET_VARIABLES: [&str; 7] = [
 
 /// The current CA key, and that of the cluster whose backup was restored, if the operator has put it there.
 const KEY_FILES: [&str; 2] = ["ca.key", "previous-ca.key"];
-/// Voters of every release report a missing previous key in these words.
-const UNKNOWN_KEY: &str = "was encrypted by the cluster that this one was restored from";
+/// Marks the error for a missing previous key. This is a wire format: errors cross nodes as text, and released nodes
+/// send these exact words.
+const UNKNOWN_KEY_WIRE_MARKER: &str = "was encrypted by the cluster that this one was restored from";
 
 /// Whether another voter may be able to decrypt the secret.
 pub(crate) fn is_unknown_key(error: &JobError) -> bool {
-    matches!(error, JobError::Invalid(why) if why.contains(UNKNOWN_KEY))
+    matches!(error, JobError::Invalid(why) if why.contains(UNKNOWN_KEY_WIRE_MARKER))
 }
 
 pub(crate) type Values = BTreeMap<String, String>;
@@ -102,7 +103,7 @@ impl Keys {
     pub(crate) fn open(&self, tenant: &TenantId, name: &str, sealed: &Sealed) -> Result<String, JobError> {
         let invalid = |why| JobError::Invalid(format!("secret {name} {why}; set it again with `holdfast secret set`"));
         let key = self.0.iter().find(|key| key.id == sealed.key);
-        let key = key.ok_or_else(|| invalid(UNKNOWN_KEY))?;
+        let key = key.ok_or_else(|| invalid(UNKNOWN_KEY_WIRE_MARKER))?;
         let opened = BASE64_STANDARD.decode(&sealed.data).ok().and_then(|mut data| {
             let (nonce, rest) = data.split_first_chunk_mut()?;
             let plain = key
@@ -183,6 +184,14 @@ impl<'a> Owner<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_key_wire_marker_is_stable() {
+        assert_eq!(
+            UNKNOWN_KEY_WIRE_MARKER,
+            "was encrypted by the cluster that this one was restored from"
+        );
+    }
 
     #[test]
     fn a_secret_opens_only_in_its_place_and_with_its_key() {
