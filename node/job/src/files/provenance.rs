@@ -98,7 +98,8 @@ pub(crate) fn version_of(entry: &Entry, file: &RunFile<'_>, provenance: Provenan
     })
 }
 
-/// The bits that a bundle adds to an entry's mode. Earlier releases ignore these bits, but would reject a new field. This is a stored format.
+/// The bits that a bundle adds to an entry's mode. Earlier releases ignore these bits, but would reject a new field.
+/// This is a stored format.
 pub(crate) fn mode_flag(provenance: Provenance) -> u32 {
     match provenance {
         Provenance::Written => 0,
