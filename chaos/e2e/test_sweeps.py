@@ -81,7 +81,7 @@ def test_a_failure_ends_dependents_and_only_failed_tasks_are_rerun(user):
     code.write_text("[ $X = bad ] && exit 3; mkdir out; printf old > out/v")
     said = user.do(f"{RUN} --name lr --matrix X=good,bad --output out", "sh job.sh", code=1)
     for text in [said, user.do("show lr"), user.do("why lr")]:
-        assert "Task 1 failed (exit code 3) X=bad" in text and "holdfast rerun" in text
+        assert "Task 1 failed (exit code 3) X=bad" in text and "holdfast lease rerun" in text
     assert "lacks task 1" in user.do("cp lr:out runs", code=69)
     assert user.files("runs") == {"0/v": "old"} and not (user.project / "runs/1").exists()
     user.do("wait lr_0 lr_1", code=3)
@@ -92,7 +92,7 @@ def test_a_failure_ends_dependents_and_only_failed_tasks_are_rerun(user):
     user.do(f"{RUN} --after-any lr,next", "true")
     assert "cannot start, because its dependency lr" in user.do(f"{RUN} -d --name all --array 0 --after lr", "true")
     assert "rerun it first" in user.do("wait all", code=66)
-    assert f"`holdfast rerun {user.data('show lr')['id']}` first" in user.do("rerun all --yes", code=65)
+    assert f"`holdfast lease rerun {user.data('show lr')['id']}` first" in user.do("rerun all --yes", code=65)
     user.do(f"{RUN} --name never --array 0 --after next", "true", code=66)
     assert "submit both again" in user.do("rerun never --yes", code=65)
     assert "also in --after-any" in user.do(f"{RUN} -d --input lr:out", "true")

@@ -53,7 +53,7 @@ fn linearizability_violation_prints_the_trace_up_to_the_stale_read() {
         told.starts_with("violation: linearizable").then_some(told)
     });
     let told = told.expect("no seed produced a stale read");
-    let shown = told.lines().take_while(|line| !line.starts_with("make it smaller"));
+    let shown = told.lines().take_while(|line| !line.starts_with("shrink: "));
     let last_ms = shown.last().unwrap().split_whitespace().next().unwrap();
     // Truncate to microseconds, the precision of the violation's timestamps.
     let answered = format!("to {}", &last_ms[..last_ms.len() - 3]);

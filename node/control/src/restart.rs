@@ -1,4 +1,7 @@
 //! Keeps workloads running through a planned restart of their own daemon, or of the voters that renew the node lease.
+//!
+//! A node takes a quiet period through the log, and only then extends its supervisors' deadlines. Afterwards it shortens the
+//! deadlines, and only then ends the quiet period. So leaders always wait for at least as long as a workload may run.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! `--service`: initializes a node and installs it as a systemd unit.
+//!
+//! The node first runs as the service. Running it here and restarting it there could cost a small cluster its quorum.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

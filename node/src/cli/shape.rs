@@ -39,7 +39,7 @@ pub struct PlaceArgs {
     #[arg(long, conflicts_with = "single_node")]
     pub spread: bool,
     /// Minimum memory per device, such as 80GB.
-    #[arg(long, value_parser = amount::card_memory)]
+    #[arg(long, value_parser = amount::gpu_memory)]
     pub gpu_memory: Option<u32>,
     /// Minimum CUDA compute capability, such as 9.0.
     #[arg(long, value_name = "VERSION", value_parser = capability)]

@@ -493,7 +493,7 @@ async fn a_reservation_is_quoted_claimed_and_cancelled() {
     let refused = person.run("reserve 8xh100 --from 3h --for 1h --yes").await;
     assert_eq!(refused.code, code::REFUSED, "{refused:?}");
     assert!(
-        refused.err.contains("at most 6 are; all of them from"),
+        refused.err.contains("6 available; all are available from"),
         "the error should report what would fit: {refused:?}"
     );
     let claim = format!("lease 2xh100 --reservation {id} --for 1h --yes --detach -- true");

@@ -257,13 +257,13 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
             "true",
             Some("/no/such"),
             126,
-            "the working folder /no/such cannot be entered",
+            "the working directory /no/such cannot be entered",
         ),
         (
             "true",
             Some("/etc/passwd"),
             126,
-            "the working folder /etc/passwd cannot be entered",
+            "the working directory /etc/passwd cannot be entered",
         ),
     ];
     for (number, (program, cwd, code, expected)) in cases.into_iter().enumerate() {

@@ -317,9 +317,9 @@ async fn unsatisfiable_request_names_the_blocking_constraint() {
     let mut cpu = order(8);
     cpu.cpu_milli_per_device = 64_000;
     for (order, told) in [
-        (zone, "without \"zone elsewhere\" 8"),
-        (memory, "without \"512001 MiB of memory for each device\" 8"),
-        (cpu, "without \"64000m CPU for each device\" 8"),
+        (zone, "8 would fit without \"zone elsewhere\""),
+        (memory, "8 would fit without \"512001 MiB of memory per GPU\""),
+        (cpu, "8 would fit without \"64000m CPU per GPU\""),
     ] {
         for path in ["/v1/leases", "/v1/quotes", "/v1/previews"] {
             let refused = match path {

@@ -26,7 +26,7 @@ const CLUSTER_MODULES: &[(&str, &str)] = &[
     ("holdfast_net::tls", "custom"),
     (
         "holdfast_node::boot",
-        "device disk isolation link node raft_directory recover shutdown ssh storage",
+        "device disk isolation network node raft_directory recover shutdown ssh storage",
     ),
     ("holdfast_storage", "journal"),
     ("holdfast_storage::raft_log", "writer"),

@@ -91,7 +91,7 @@ async fn leases_select_nodes_by_label() {
         let tail = if line.starts_with("lease") { " -- true" } else { "" };
         let refused = person.run(&format!("{line} --label cooling=air{tail}")).await;
         assert_eq!(refused.code, code::REFUSED, "{refused:?}");
-        let would_fit = "there would fit without \"only on nodes with cooling=air\" 8 (1 node has cooling=liquid)";
+        let would_fit = "8 would fit without \"only on nodes with cooling=air\" (1 node has cooling=liquid)";
         assert!(refused.err.contains(would_fit), "{refused:?}");
     }
     let both = "lease 1xh100 --for 1h --label cooling=air --label cooling=liquid --yes -- true";
@@ -148,7 +148,7 @@ async fn a_reservation_accepts_the_placement_flags_of_a_lease() {
     let (_world, person) = operator_of_today().await;
     let never = "reserve 2xh100 --for 4h --yes --label cooling=liquid";
     let refused = person.run(never).await;
-    assert!(refused.err.contains("at most 0 are"), "{refused:?}");
+    assert!(refused.err.contains(": 0 available"), "{refused:?}");
     let made = person.run("reserve 2xh100 --for 4h --yes --gpu-memory 60GB").await;
     assert_eq!(made.code, code::DONE, "{made:?}");
     let listed = person.run("--json reservations").await.json();
@@ -204,11 +204,11 @@ async fn plan_and_lease_reject_infeasible_requests_identically() {
             "1xany --label cooling=liquid --label cooling=air",
             "label cooling is air and liquid; it must be one value",
         ),
-        ("1xany --kind-of-device fpga", "there is no fpga here"),
+        ("1xany --kind-of-device fpga", "the cluster has no fpga"),
         ("900xh100", "can ever fit"),
         (
             "1xa100 --zone nowhere --compute-capability 9.0",
-            "nothing here meets \"model a100\" and \"only devices with compute capability 9.0\"",
+            "no node satisfies \"model a100\" and \"only devices with compute capability 9.0\"",
         ),
     ] {
         let planned = person.run(&format!("plan {never}")).await;

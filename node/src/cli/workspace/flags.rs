@@ -48,7 +48,7 @@ pub(super) struct StartFlags {
     #[arg(long, value_parser = amount::memory)]
     memory: Option<u32>,
     /// Minimum memory per GPU, such as 80GB.
-    #[arg(long, value_parser = amount::card_memory)]
+    #[arg(long, value_parser = amount::gpu_memory)]
     gpu_memory: Option<u32>,
     /// Pricing plan; on-demand at first.
     #[arg(long, value_enum, default_value_if("spot", "true", "spot"))]

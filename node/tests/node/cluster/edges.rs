@@ -211,7 +211,7 @@ async fn data_directories_and_ports_are_exclusive() {
     told(
         machine.start(&["serve"], &data).await,
         65,
-        &["no data", "holdfast node remove", "holdfast join"],
+        &["no data", "holdfast node delete", "holdfast join"],
     );
 
     if !rustix::process::geteuid().is_root() {

@@ -277,7 +277,7 @@ async fn configured_labels_survive_a_restart_and_a_missed_start_deadline_is_free
     let refused = run(&cluster, &order("cooling=air", ["sleep", "600"])).await;
     let error = text(&refused.stderr);
     assert!(
-        error.contains("without \"only on nodes with cooling=air\" 2 (1 node has cooling=liquid)"),
+        error.contains("2 would fit without \"only on nodes with cooling=air\" (1 node has cooling=liquid)"),
         "{error}"
     );
 

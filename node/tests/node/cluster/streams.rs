@@ -304,7 +304,7 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
     let told = sent.told().await;
     send(node, Signal::CONT);
     assert!(
-        told.contains("the lease may have been created") && told.contains("holdfast leases"),
+        told.contains("the lease may have been created") && told.contains("holdfast lease list"),
         "{told}"
     );
 }

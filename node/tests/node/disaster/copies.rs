@@ -147,7 +147,7 @@ async fn a_stale_copy_of_a_stopped_node_is_stopped_each_time_and_the_original_re
     }
     cluster.kill_daemon(follower).await;
     for _ in 0..2 {
-        exits(&cluster, &copy, "this disk remembers less than it promised").await;
+        exits(&cluster, &copy, "this disk has lost acknowledged writes").await;
     }
     cluster.restart(follower).await.unwrap();
     participates(&cluster, &cluster.nodes()[follower].address).await;

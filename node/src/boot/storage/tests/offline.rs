@@ -1,4 +1,6 @@
 //! Runs a node's read paths on a stored state, with a frozen clock and no reachable peers.
+//!
+//! A daemon cannot do this: it would expire the certificates, sessions and checkpoints of an archive as that ages.
 
 use std::io;
 use std::net::TcpListener;

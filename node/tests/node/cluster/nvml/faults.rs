@@ -177,7 +177,7 @@ async fn a_frozen_workload_with_a_cuda_context_is_killed_when_utilization_is_unk
     host.cluster.kill_daemon(1).await;
     host.cluster.kill_daemon(2).await;
     eventually("the kill", async || {
-        host.log().contains("went on computing") && host.workload().is_none()
+        host.log().contains("is still running kernels") && host.workload().is_none()
     })
     .await;
 }
