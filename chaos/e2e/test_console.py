@@ -103,7 +103,7 @@ def test_a_recipe_fills_the_launch_form(page):
     page.get_by_role("navigation").get_by_role("link", name="Launch").click()
     page.get_by_role("combobox", name="Recipe").select_option("lammps")
     expect(
-        page.get_by_text(re.compile(r"^holdfast lease 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))
+        page.get_by_text(re.compile(r"^holdfast lease create 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))
     ).to_be_visible()
     expect(page.get_by_text("Would start now")).to_be_visible()
     assert inspect(page, "recipe") == []

@@ -62,7 +62,7 @@ test("a shell reads the equivalent command back unchanged", () => {
   );
   const printed = execFileSync("sh", ["-c", `holdfast() { printf '%s\\0' "$@"; }; ${web.commandLine(order)}`]);
   const flags = ["--for", "1h", "--env", "A=b c", "--output=-o", "--detach"];
-  assert.deepEqual(String(printed).split("\0"), ["lease", "1xany", ...flags, "--", "sh", "-c", command, ""]);
+  assert.deepEqual(String(printed).split("\0"), ["lease", "create", "1xany", ...flags, "--", "sh", "-c", command, ""]);
 });
 
 function shown(chunks) {

@@ -18,7 +18,7 @@ function Console(): JSX.Element {
     return () => document.removeEventListener("visibilitychange", note);
   }, []);
   useEffect(() => {
-    // Over HTTP/1.1 all tabs share six connections, so a hidden one gives up its stream.
+    // Over HTTP/1.1 all tabs share six connections, so a hidden one closes its stream.
     if (hidden) return;
     const stop = new AbortController();
     follow(stop.signal);

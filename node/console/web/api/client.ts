@@ -23,7 +23,7 @@ export class ApiError extends Error {
   }
 }
 
-/** Whether the last read had to be answered from this node's own copy, because no leader confirmed it. */
+/** Whether the last read had to be served from this node's own copy, because no leader confirmed it. */
 export const noQuorum = signal(false);
 /** The last rejection of the session itself. */
 export const rejected = signal<ApiError | null>(null);

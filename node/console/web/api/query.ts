@@ -69,7 +69,7 @@ export function useQuery<T>(key: unknown, load: () => Promise<T>, refresh: Refre
 export interface Action {
   busy: boolean;
   error?: Error;
-  /** Resolves to whether the work succeeded. */
+  /** Resolves to whether the action succeeded. */
   run: (work: () => Promise<unknown>) => Promise<boolean>;
 }
 

@@ -58,7 +58,7 @@ function Cancel(props: Props): JSX.Element {
   };
   return (
     <DialogButton label={t("End early")} title={label ?? id} look="small danger" submit={submit}>
-      <p>{t("This gives up its GPUs and cannot be undone. Release its leases first.")}</p>
+      <p>{t("This frees its GPUs and cannot be undone. Release its leases first.")}</p>
       <Fee {...props} />
     </DialogButton>
   );

@@ -9,7 +9,7 @@ type Named<T> = {
 
 type Once<T> = <R>(key: unknown, body: T, post: (request: Named<T>) => Promise<R>) => Promise<R>;
 
-/** Returns a function that sends an order. While an outcome is unknown, the same key repeats the same request. */
+/** Returns a function that sends a request. While an outcome is unknown, the same key repeats the same request. */
 export function useOnce<T>(): Once<T> {
   const open = useRef<{ key: string; request: Named<T> }>();
   return async (given, body, post) => {

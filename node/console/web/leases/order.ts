@@ -1,4 +1,4 @@
-// Turns the launch form into a lease order, and an order into the command that requests the same lease.
+// Turns the launch form into a lease request, and a request into the equivalent CLI command.
 import type { Schemas } from "../api/client";
 import { t } from "../text";
 import { parseAmount, parseCount, parseDuration, spellDuration } from "./parse";
@@ -168,7 +168,8 @@ export function commandLine(order: Order, verb: "lease" | "run" = "lease"): stri
     });
   const { job, kind } = order;
   return shellWords([
-    ...["holdfast", verb, `${order.devices}x${order.models?.[0] ?? "any"}`],
+    ...(verb === "lease" ? ["holdfast", "lease", "create"] : ["holdfast", verb]),
+    `${order.devices}x${order.models?.[0] ?? "any"}`,
     ...flag("for", spellDuration(order.duration_ms)),
     ...flag("plan", order.plan !== "on-demand" && order.plan),
     ...flag("cap", order.cap_micros && order.cap_micros / 1e6),

@@ -1,4 +1,4 @@
-// The live price of an order, with every fee.
+// The live price of a lease request, with every fee.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { duration, money, number, rate } from "../format";

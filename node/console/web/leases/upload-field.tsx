@@ -12,7 +12,7 @@ export interface Upload {
   choose: (files: Chosen) => void;
   /** Set while it runs. */
   progress?: number;
-  /** Uploads the files, and returns the order with them. */
+  /** Uploads the files, and returns the request that refers to them. */
   attach: (order: Order) => Promise<Order>;
 }
 

@@ -13,13 +13,13 @@ import { AddNode } from "./add-node";
 import { HeatMap, type Inventory } from "./heat-map";
 import { type GpuView, gpuName, isDown, useDrains, useGpus, useNodes, useReadings } from "./inventory";
 import { RecentEvents } from "./log";
-import { type Measure, measured, POWER, UTILISATION } from "./measures";
+import { type Measure, measured, POWER, UTILIZATION } from "./measures";
 import { Health, Warnings } from "./parts";
 
 function Totals({ nodes, gpus, readings, cluster }: Inventory & { cluster?: Schemas["ClusterStatus"] }): JSX.Element {
   const values = (measure: Measure): number[] => [...readings.values()].flatMap((one) => measured(measure, one) ?? []);
   const sum = (all: number[]): number => all.reduce((total, value) => total + value, 0);
-  const [busy, watts] = [values(UTILISATION), values(POWER)];
+  const [busy, watts] = [values(UTILIZATION), values(POWER)];
   const part = (count: number, total: number): JSX.Element => (
     <>
       {number(count)} <span class="muted">/ {number(total)}</span>

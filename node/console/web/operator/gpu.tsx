@@ -11,7 +11,7 @@ import { DialogButton } from "../ui/form";
 import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
 import { type GpuView, gpuName, holders, useGpus, useReadings } from "./inventory";
-import { MEASURES, MEMORY, type Measure, shown, UTILISATION } from "./measures";
+import { MEASURES, MEMORY, type Measure, shown, UTILIZATION } from "./measures";
 import { Health, LeaseLinks, ReasonField } from "./parts";
 import { READING_RANGES, timeRange } from "./range";
 
@@ -33,7 +33,7 @@ function History({ gpu }: { gpu: GpuView }): JSX.Element {
   const load = (): Promise<Series> => loadHistory(gpu.id, Date.now() - rangeMs);
   const history = useQuery(rangeMs, load, { everyMs: HISTORY_POLL_MS, keep: true });
   const top = (measure: Measure): number | undefined =>
-    measure === UTILISATION ? 100 : measure === MEMORY ? gpu.memory_mib / MEMORY.scale : undefined;
+    measure === UTILIZATION ? 100 : measure === MEMORY ? gpu.memory_mib / MEMORY.scale : undefined;
   return (
     <Card title={t("History")} actions={range}>
       <Loaded query={history}>

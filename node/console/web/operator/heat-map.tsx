@@ -7,7 +7,7 @@ import { link, parameter, setParameters } from "../location";
 import { t, word } from "../text";
 import { Card, Facts } from "../ui/layout";
 import { type Drain, type GpuView, gpuName, holders, isDown, type NodeView, type Reading } from "./inventory";
-import { MEASURES, type Measure, measured, POWER, shown, TEMPERATURE, UTILISATION } from "./measures";
+import { MEASURES, type Measure, measured, POWER, shown, TEMPERATURE, UTILIZATION } from "./measures";
 import { GRADES, Health, NodeState, Switch } from "./parts";
 import { useRoving } from "./roving";
 import "./heat-map.css";
@@ -16,7 +16,7 @@ import "./heat-map.css";
 const ROOMY_GPUS = 96;
 /** The top of the power scale for a GPU that reports no limit: an H100's. */
 const DEFAULT_LIMIT_MW = 700_000;
-const COLOURINGS: Record<string, Measure> = { utilisation: UTILISATION, temperature: TEMPERATURE, power: POWER };
+const COLOURINGS: Record<string, Measure> = { utilisation: UTILIZATION, temperature: TEMPERATURE, power: POWER };
 const SIGNS: Record<string, string> = { good: "✓", warn: "!", bad: "✕" };
 
 export interface Inventory {
@@ -33,7 +33,7 @@ interface Scale {
 }
 
 function scaleOf(measure: Measure, gpus: GpuView[]): Scale {
-  if (measure === UTILISATION) return { measure, bounds: [20, 40, 60, 80] };
+  if (measure === UTILIZATION) return { measure, bounds: [20, 40, 60, 80] };
   if (measure === TEMPERATURE) return { measure, bounds: [45, 60, 70, 80] };
   const top = gpus.reduce((top, gpu) => Math.max(top, gpu.details?.power_limit_mw ?? DEFAULT_LIMIT_MW), 0);
   return { measure, bounds: [1, 2, 3, 4].map((fifths) => Math.round((top * fifths) / 5 / POWER.scale)) };
@@ -56,7 +56,7 @@ function Cell({ gpu, reading, scale, roomy, down }: CellProps): JSX.Element {
   const value = scale && measured(scale.measure, reading);
   const level =
     value === undefined ? "unread" : `level-${scale?.bounds.filter((at) => Math.round(value) >= at).length}`;
-  // A silent node cannot report a fault, so its last "healthy" says nothing.
+  // An unreachable node cannot report a fault, so its last "healthy" is stale.
   const graded = !scale && !(down && tone === "good");
   const text = graded ? word(gpu.grade) : scale ? shown(scale.measure, reading) : "–";
   const brief = graded ? SIGNS[tone] : value === undefined ? "–" : Math.round(value);

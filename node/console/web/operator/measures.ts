@@ -11,11 +11,11 @@ export interface Measure {
   scale: number;
 }
 
-export const UTILISATION: Measure = { title: "Utilization", unit: "%", field: "utilisation_permille", scale: 10 };
+export const UTILIZATION: Measure = { title: "Utilization", unit: "%", field: "utilisation_permille", scale: 10 };
 export const TEMPERATURE: Measure = { title: "Temperature", unit: "°C", field: "temperature_c", scale: 1 };
 export const POWER: Measure = { title: "Power", unit: "W", field: "power_mw", scale: 1_000 };
 export const MEMORY: Measure = { title: "Memory used", unit: "GiB", field: "memory_used_mib", scale: 1_024 };
-export const MEASURES = [UTILISATION, TEMPERATURE, POWER, MEMORY];
+export const MEASURES = [UTILIZATION, TEMPERATURE, POWER, MEMORY];
 
 export function measured({ field, scale }: Measure, reading: Reading | undefined): number | undefined {
   const raw = reading?.[field];

@@ -31,7 +31,7 @@ function readStart(value: Values): Start {
   return { duration_ms, devices: parseCount(value("count").trim(), GPUS_MAX), models: [model] };
 }
 
-/** The order to quote: a start, and the members with a price that it inherits, as in `WorkspaceStart::merged`. */
+/** The request to quote: a start, and the priced fields that it inherits, as in `WorkspaceStart::merged`. */
 function priced(start: Start, tenant?: string, last?: View["request"]): Order {
   const inherits = (name: string): boolean =>
     /^(cap_micros|grace_ms)$/.test(name) ||

@@ -388,7 +388,7 @@ export const billing = {
   Commitments: "包年包月",
   "Waive the fee": "免收取消费用",
   "End early": "提前终止",
-  "This gives up its GPUs and cannot be undone. Release its leases first.":
+  "This frees its GPUs and cannot be undone. Release its leases first.":
     "将放弃这些 GPU，且无法撤销。请先释放其上的租约。",
   "in force": "生效中",
   upcoming: "待生效",
