@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds holdfast as it is shipped: twice, the second time for what the first build was seen doing under load (profile-guided).
-# Against `cargo build --release`, 1,000 clients write a tenth more a second, for an eighth less CPU each. It takes twice as long.
+# Builds the release binary with profile-guided optimization: an instrumented build, benchmarks, then the final build.
+# Compared with `cargo build --release`, at 1,000 clients: about 10 % more writes/s and 12 % less CPU per write. The build takes twice as long.
 # usage: deploy/release.sh   (needs cmake, libclang, npm and `rustup component add llvm-tools`; the last line is the program's path)
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -13,16 +13,16 @@ merge=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")/shipped
 export HOLDFAST_REQUIRE_CONSOLE=1 CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 program=$CARGO_TARGET_DIR/$host/release/holdfast
-seen=$CARGO_TARGET_DIR/seen
+profiles=$CARGO_TARGET_DIR/profiles
 
-# With a target named, build scripts are compiled without these flags.
+# With an explicit --target, build scripts are compiled without these flags.
 build() { CARGO_ENCODED_RUSTFLAGS=$1 cargo build --release --locked --target "$host" -p holdfast-node --bin holdfast --features rdma >&2; }
 
-rm -rf "$seen"
-build "-Cprofile-generate=$seen"
+rm -rf "$profiles"
+build "-Cprofile-generate=$profiles"
 for clients in 1000 64 1; do "$program" bench log --clients "$clients" >&2; done
 "$program" bench lease >&2
 "$program" bench events >&2
-"$merge" merge -o "$seen/profile" "$seen"/*.profraw
-build "-Cprofile-use=$seen/profile"
+"$merge" merge -o "$profiles/profile" "$profiles"/*.profraw
+build "-Cprofile-use=$profiles/profile"
 echo "$program"

@@ -39,7 +39,7 @@ step mypy --strict deploy/recipes
 step mypy --strict --python-version 3.10 node/client/python/src
 step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings
-# Private items are documented too, so links to them hold.
+# Private items are documented too, so links to them resolve.
 RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" step cargo doc --workspace --no-deps --locked --document-private-items
 if [[ ${1-} == --tests-ran ]]; then
     echo "== linters passed"

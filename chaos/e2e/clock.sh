@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Daemons that start with a wrong clock, and the way back.
+# Daemons that start with a wrong clock, and their recovery.
 
 need_apt libfaketime
 need_venv failover pytest

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Seeded scenarios on real daemons, judged by what workloads and marker servers saw. Needs root.
+# Seeded scenarios on real daemons, checked against what workloads and marker servers recorded. Needs root.
 # HOLDFAST_PROMISES names the seeds: a count, or FIRST-LAST.
 
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3 libfaketime

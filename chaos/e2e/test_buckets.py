@@ -170,7 +170,10 @@ def test_the_nodes_credentials_and_network_are_not_the_tenants(endpoint, image):
                 sign_in(tenant, endpoint)
                 assert "is not public" in tenant.fails(*run_args("true", "--image", image))[1]
                 by_name = f"AWS_ENDPOINT_URL={endpoint.replace(f'http://{HOST}', 'https://localhost')}"
-                assert "is not an allowed destination" in tenant.fails(*run_args("true", "--input", f"{bucket.url}/key", "-e", by_name))[1]
+                assert (
+                    "is not an allowed destination"
+                    in tenant.fails(*run_args("true", "--input", f"{bucket.url}/key", "-e", by_name))[1]
+                )
             code, error = tenant.fails(*fetch)
             assert code == 126 and expected in error
 

@@ -35,7 +35,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value }} nodes are lost. See `holdfast nodes`.'
+          summary: '{{ $value }} nodes are lost. See `holdfast node list`.'
           runbook_url: file:///usr/share/doc/holdfast/docs/troubleshooting.md#holdfastnodelost
       - alert: HoldfastDiskLow
         expr: holdfast_disk_free_bytes / holdfast_disk_size_bytes < 0.1 or holdfast_disk_free_inodes / holdfast_disk_inodes < 0.05
@@ -124,14 +124,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.UUID }} on {{ $labels.Hostname }} is {{ $labels.grade }}. See `holdfast gpus`.'
+          summary: '{{ $labels.UUID }} on {{ $labels.Hostname }} is {{ $labels.grade }}. See `holdfast gpu list`.'
           runbook_url: file:///usr/share/doc/holdfast/docs/troubleshooting.md#holdfastgpuunhealthy
       - alert: HoldfastGpuOutOfService
         expr: holdfast_device_grade{grade=~"suspect|dirty"} == 1
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.UUID }} on {{ $labels.Hostname }} has been {{ $labels.grade }} for 30 minutes. See `holdfast gpus`.'
+          summary: '{{ $labels.UUID }} on {{ $labels.Hostname }} has been {{ $labels.grade }} for 30 minutes. See `holdfast gpu list`.'
           runbook_url: file:///usr/share/doc/holdfast/docs/troubleshooting.md#holdfastgpuoutofservice
       - alert: HoldfastGpuCheckFailing
         expr: max by (job, outcome) (holdfast_gpu_checks) > 0
@@ -193,7 +193,7 @@ groups:
         expr: max by (job) (holdfast_risk_warnings) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value }} GPUs are on course to cross a limit within 48 hours. See `holdfast health`.'
+          summary: '{{ $value }} GPUs are projected to cross a limit within 48 hours. See `holdfast health`.'
           runbook_url: file:///usr/share/doc/holdfast/docs/troubleshooting.md#holdfastgpuatrisk
       - alert: HoldfastIdleLeases
         expr: max by (job) (holdfast_idle_leases) > 0
@@ -213,7 +213,7 @@ groups:
         expr: max by (job) (holdfast_maintenance_nodes{phase="failed"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'Rolling maintenance has stopped at a node. See `holdfast maintenance status`.'
+          summary: 'Rolling maintenance has stopped at a node. See `holdfast maintenance show`.'
           runbook_url: file:///usr/share/doc/holdfast/docs/troubleshooting.md#holdfastmaintenancefailed
       - alert: HoldfastBackupFailing
         expr: increase(holdfast_backup_failures_total[1h]) > 0

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Delivery of events to many subscribers: Holdfast against NATS JetStream, three local processes each, on the same disk in the same minutes.
+# Event fan-out: Holdfast against NATS JetStream, three local processes each, on the same disk.
 #
 #   node/benches/versus_nats.sh [--pairs 3] [--subscribers 100] [--rate 500] [--seconds 10] [--json]
 #
-# Both sides are measured in turn (A/B/A/B …), each time with a fresh cluster; medians over the pairs are printed. Messages are 256 bytes,
-# stored by a quorum before they are acknowledged; all subscribers are on one server, each on a connection of its own. Ours: TLS, JSON,
-# rights judged for each event, and the fsync that an acknowledgement waits for. NATS: a file stream with three replicas, a push consumer
-# without acknowledgements for each subscriber, plain TCP, and the fsync of its default, which is every two minutes.
+# Runs alternate (A/B/A/B …), each with a fresh cluster; medians over the pairs are printed. Messages are 256 bytes,
+# stored by a quorum before they are acknowledged; all subscribers are on one server, each on its own connection. Holdfast: TLS, JSON,
+# per-event authorization, and fsync before acknowledgement. NATS: a file stream with three replicas, a push consumer
+# without acknowledgements for each subscriber, plain TCP, and its default fsync interval of two minutes.
 #
-# The last line is JSON: cpu_us_per_delivery is what the subscribers cost the serving node on top of the same writes without them,
-# cluster_cpu_us_per_delivery all that the three processes used meanwhile; ratio is events delivered by CPU second of the whole cluster,
-# ours to theirs, and delivery_ratio the same of what the subscribers cost on top.
+# The last line is JSON. cpu_us_per_delivery is the serving node's marginal CPU time, relative to the same writes without subscribers.
+# cluster_cpu_us_per_delivery is the total CPU time of the three processes. ratio compares deliveries per cluster CPU second,
+# Holdfast over NATS, and delivery_ratio compares deliveries per marginal CPU second.
 #
 # Needs nats-server (Debian: apt-get install nats-server; its service need not run), cargo, awk.
 set -euo pipefail
@@ -33,10 +33,10 @@ die() { echo "versus_nats.sh: $*" >&2; exit 1; }
 say() { [ "$json" = 1 ] || echo "$@"; }
 
 nats=${NATS:-$(command -v nats-server || true)}
-[ -n "$nats" ] || die "nats-server is missing: apt-get install nats-server (its service need not run), or name the program in NATS"
+[ -n "$nats" ] || die "nats-server is missing: apt-get install nats-server (its service need not run), or set NATS to its path"
 root=$(cd "$(dirname "$0")/../.." && pwd)
 if [ -z "${HOLDFAST:-}" ] || [ -z "${NATS_FAN:-}" ]; then
-  command -v cargo > /dev/null || die "cargo is missing, and HOLDFAST and NATS_FAN name no built programs"
+  command -v cargo > /dev/null || die "cargo is missing; install it, or set HOLDFAST and NATS_FAN to prebuilt binaries"
   (cd "$root" && cargo build --release --bin holdfast && cargo build --release -p holdfast-node --example nats_fan) >&2
 fi
 holdfast=${HOLDFAST:-$root/target/release/holdfast}
@@ -54,12 +54,12 @@ stop_nats() {
 trap 'stop_nats; rm -rf "$scratch"' EXIT
 trap 'exit 130' INT TERM
 
-# free_ports COUNT: sets ports to as many different TCP ports that nobody listens on.
+# free_ports COUNT: sets ports to COUNT distinct unused TCP ports.
 free_ports() {
   local port
   ports=()
   while [ ${#ports[@]} -lt "$1" ]; do
-    # Below those that the kernel gives to outgoing connections.
+    # Below the ephemeral port range.
     port=$((20000 + RANDOM % 12000))
     [[ " ${ports[*]} " == *" $port "* ]] || (exec 3<> "/dev/tcp/127.0.0.1/$port") 2> /dev/null || ports+=("$port")
   done
@@ -80,17 +80,17 @@ start_nats() {
     (exec 3<> "/dev/tcp/127.0.0.1/${clients[1]}") 2> /dev/null && return
     sleep 0.1
   done
-  die "nats-server does not get ready; see: $(tail -n 3 "$scratch/n1.log")"
+  die "nats-server did not become ready; see: $(tail -n 3 "$scratch/n1.log")"
 }
 
 value() { sed -n "s/.*\"$2\":\([0-9.truefals]*\).*/\1/p" <<< "$1"; }
 
-# note SIDE LINE: keeps and shows a result.
+# note SIDE LINE: records and prints a result.
 note() {
   local side=$1 line=$2
   [ "$(value "$line" complete)" = true ] || whole=false
   echo "$side $(value "$line" cpu_us_per_delivery) $(value "$line" cluster_cpu_us_per_delivery) $(value "$line" p99_ms)" >> "$scratch/cells"
-  say "$(tail -n 1 "$scratch/cells" | awk '{ printf "%-8s %6.2f us of CPU per delivered event on top, %6.2f with the writes, p99 %8.2f ms", $1, $2, $3, $4 }')"
+  say "$(tail -n 1 "$scratch/cells" | awk '{ printf "%-8s %6.2f us of marginal CPU per delivery, %6.2f with the writes, p99 %8.2f ms", $1, $2, $3, $4 }')"
 }
 
 : > "$scratch/cells"

@@ -3,13 +3,13 @@
 #
 #   storage/benches/versus_etcd.sh [--pairs 5] [--seconds 60] [--clients "1 64 256 1000"] [--json]
 #
-# Both sides are measured in turn (A/B/A/B …), each time with a fresh cluster; medians over the pairs are printed, and the ratio of the
-# medians. The last line is JSON. Ours: separate client processes over the client lane, through authentication, deduplication, decide,
+# Runs alternate (A/B/A/B …), each with a fresh cluster; medians over the pairs are printed, and the ratio of the
+# medians. The last line is JSON. Holdfast: separate client processes over the client lane, through authentication, deduplication, decide,
 # events and state hash. etcd: eight persistent HTTP/2 connections to its leader from a compiled client. A run is void when that client
 # used 15 % of the CPU of the run or more, or when the machine was more than 30 % idle in etcd's 256-client cell.
 #
-# Needs etcd (Debian: apt-get install etcd-server), awk and cargo. Our side is a plain release build; HOLDFAST names another
-# build instead. TMPDIR says which disk is measured; a memory file system is refused.
+# Needs etcd (Debian: apt-get install etcd-server), awk and cargo. Holdfast is a plain release build, unless HOLDFAST names another
+# binary. TMPDIR selects the disk to measure; an in-memory file system is rejected.
 set -euo pipefail
 export LC_ALL=C
 
@@ -29,10 +29,10 @@ die() { echo "versus_etcd.sh: $*" >&2; exit 1; }
 say() { [ "$json" = 1 ] || echo "$@"; }
 
 etcd=${ETCD:-$(command -v etcd || true)}
-[ -n "$etcd" ] || die "etcd is missing: apt-get install etcd-server (its service need not run), or name the program in ETCD"
+[ -n "$etcd" ] || die "etcd is missing: apt-get install etcd-server (its service need not run), or set ETCD to its path"
 root=$(cd "$(dirname "$0")/../.." && pwd)
 if [ -z "${HOLDFAST:-}" ] || [ -z "${ETCD_LOAD:-}" ]; then
-  command -v cargo > /dev/null || die "cargo is missing, and HOLDFAST and ETCD_LOAD name no built programs"
+  command -v cargo > /dev/null || die "cargo is missing; install it, or set HOLDFAST and ETCD_LOAD to prebuilt binaries"
   (cd "$root" && cargo build --release --bin holdfast --example etcd_load) >&2
 fi
 holdfast=${HOLDFAST:-$root/target/release/holdfast}
@@ -40,7 +40,7 @@ load=${ETCD_LOAD:-$root/target/release/examples/etcd_load}
 
 scratch=$(mktemp -d "${TMPDIR:-/tmp}/versus-etcd-XXXXXX")
 case $(stat -f -c %T "$scratch") in
-  tmpfs | ramfs) rmdir "$scratch"; die "${TMPDIR:-/tmp} is in memory, where fsync costs nothing: set TMPDIR to a folder on a disk" ;;
+  tmpfs | ramfs) rmdir "$scratch"; die "${TMPDIR:-/tmp} is in memory, where fsync costs nothing: set TMPDIR to a directory on a disk" ;;
 esac
 export TMPDIR=$scratch
 members=()
@@ -53,12 +53,12 @@ stop_etcd() {
 trap 'stop_etcd; rm -rf "$scratch"' EXIT
 trap 'exit 130' INT TERM
 
-# free_ports COUNT: sets ports to as many different TCP ports that nobody listens on.
+# free_ports COUNT: sets ports to COUNT distinct unused TCP ports.
 free_ports() {
   local port
   ports=()
   while [ ${#ports[@]} -lt "$1" ]; do
-    # Below those that the kernel gives to outgoing connections.
+    # Below the ephemeral port range.
     port=$((20000 + RANDOM % 12000))
     [[ " ${ports[*]} " == *" $port "* ]] || (exec 3<> "/dev/tcp/127.0.0.1/$port") 2> /dev/null || ports+=("$port")
   done
@@ -82,9 +82,9 @@ start_etcd() {
   done
 }
 
-# Hundredths of a second that processes have used.
+# CPU time of the given processes, in 10 ms ticks.
 ticks() { cat "${@/%//stat}" 2> /dev/null | sed 's/.*) //' | awk '{ sum += $12 + $13 } END { print sum + 0 }'; }
-# Total and idle hundredths of a second of the machine.
+# Total and idle CPU time of the host, in 10 ms ticks.
 machine() { awk '/^cpu / { idle = $5 + $6; for (i = 2; i <= NF; i++) all += $i; print all, idle }' /proc/stat; }
 value() { sed -n "s/.*\"$2\":\([0-9.]*\).*/\1/p" <<< "$1"; }
 
@@ -94,9 +94,9 @@ run_etcd() {
   [ "$side" != gateway ] || way=(json)
   shift 2
   start_etcd "$@"
-  # A member that is not ready yet may take a connection and say nothing.
+  # A member that is not ready yet may accept a connection and never respond.
   until timeout 6 "$load" "$endpoints" 1 1 > /dev/null 2>&1; do
-    tries=$((tries + 1)); [ $tries -lt 30 ] || die "etcd does not get ready; see: $(tail -n 3 "$scratch/m0.log")"
+    tries=$((tries + 1)); [ $tries -lt 30 ] || die "etcd did not become ready; see: $(tail -n 3 "$scratch/m0.log")"
     sleep 0.5
   done
   before=$(ticks "${members[@]/#//proc/}"); read -r all idle <<< "$(machine)"
@@ -135,7 +135,7 @@ for pair in $(seq "$pairs"); do
   done
   case " $cells " in
     *" 256 "*)
-      # With its fsync switched off, against ours with fsync on; and JSON over HTTP on both sides, over TLS on ours.
+      # etcd without fsync against Holdfast with it; then JSON over HTTP on both, with TLS only on Holdfast.
       run_etcd nofsync 256 --unsafe-no-fsync
       run_etcd gateway 256
       run_ours https 256 --http

@@ -30,7 +30,7 @@ check_user_without_manager() {
     start_daemon init setpriv --reuid bob --regid bob --clear-groups sh -c
     start_job "${behind_shell[@]}"
     eventually is 'memory swap cpu pids' unenforced
-    holdfast nodes | grep 'memory swap cpu pids'
+    holdfast node list | grep 'memory swap cpu pids'
     grep 'WARN.*enable-linger' "$HOME/daemon.log"
     release_job
     stop_daemon

@@ -59,7 +59,7 @@ check_rdma() {
     eventually is 'lab true' fabrics
     start_rdma_node b 7510 join 127.0.0.1:7500 --token "$(holdfast --json token create | jq -r .token)"
     eventually is 'lab true lab true' fabrics
-    holdfast nodes
+    holdfast node list
     is '=rxe0:1' run --rdma -- printenv NCCL_IB_HCA
 
     save 6

@@ -149,7 +149,7 @@ def _same(value: object) -> object:
     return value
 
 
-# Each option's member of the order, and its conversion. The cluster validates the values.
+# Each option's field in the lease request, and its conversion. The cluster validates the values.
 MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "name": ("label", _same),
     "tenant": ("tenant", _same),
@@ -230,7 +230,7 @@ def rerun(duration: Duration | None, *, fresh: bool = False, **options: object) 
 
 
 def resolve(order: dict[str, Any], lease_id: Callable[[Which], str]) -> None:
-    """Replaces each lease that an order depends on with its ID."""
+    """Replaces each lease that a request depends on with its ID."""
     for member in ("after", "after_any"):
         if leases := order.pop(member, None):
             order[member] = list(map(lease_id, leases))

@@ -194,7 +194,7 @@ class Transport:
         named = []
         with suppress(ConfigError):
             named = [parse_address(text) for text in response.headers.get("holdfast-nodes", "").split(",")]
-        # The node that answered stays first: an upload's chunks must all reach one node.
+        # The node that responded stays first: an upload's chunks must all reach one node.
         self.addresses = list(dict.fromkeys([address, *self.addresses, *named]))
         response.extensions["address"] = address
         return response
@@ -204,7 +204,7 @@ class Transport:
         problems = [error for error in failures.values() if isinstance(error, ProblemError)]
         pause = max([PAUSE, *(problem.retry_after or 0 for problem in problems)])
         untrusted = all(map(_is_untrusted, failures.values()))
-        # If nobody has ever listened at the only address, it is probably wrong.
+        # If the only address has never accepted a connection, it is probably wrong.
         refused = not self._has_connected and [type(error) for error in failures.values()] == [httpx.ConnectError]
         if time.monotonic() + pause < deadline and (pending or not (untrusted or refused)):
             time.sleep(pause)

@@ -125,7 +125,7 @@ def _send(transport: Transport, params: Params, missing: list[dict[str, Any]], p
 def upload(
     transport: Transport, directory: str | os.PathLike[str], tenant: str | None, job: dict[str, Any] | None = None
 ) -> Any:
-    """Returns the `job.upload` of an order once it is replicated, or `None` for an empty directory."""
+    """Returns the `job.upload` of a request once it is replicated, or `None` for an empty directory."""
     notes: list[str] = []
     entries, places = _scan(Path(directory).expanduser().resolve(), job or {}, notes)
     if len(notes) > WARNINGS_MAX:

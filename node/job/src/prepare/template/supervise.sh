@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Sets a template's program up and runs it, again and again.
+# Sets up a template's program, runs it and restarts it when it exits.
 _name=$HOLDFAST_TEMPLATE _setup=$HOLDFAST_SETUP _command=$HOLDFAST_COMMAND _pause=1
 unset HOLDFAST_SUPERVISOR HOLDFAST_TEMPLATE HOLDFAST_SETUP HOLDFAST_COMMAND
 # Outside a container, an ordinary lease has the home of the node's user, where nothing may be installed.
