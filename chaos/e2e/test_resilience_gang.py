@@ -145,7 +145,7 @@ def test_a_frozen_job_whose_gpu_stays_busy_is_spared_for_its_wait(tmp_path):
             cluster.reaches(lease, "active")
         driver.inject("gpu0 utilization 100", "gpu1 utilization 100")
         voter.stop(signal.SIGKILL)
-        host.daemon.expect("went on computing")
+        host.daemon.expect("is still running kernels")
         voter.start()
         wait(lambda: (shown := cluster.json("show", hasty))["epoch"] + shown["attempt"] > 2, "the restart")
         shown = cluster.reaches(patient, "active")
