@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# The big counts of the disasters: kills, losses of power, full disks, seeds. Each part is kept in a file when it has
-# passed, so that a run that was stopped goes on where it was; remove the folder to begin anew.
-# usage: chaos/nightly.sh [FOLDER]
-# A shorter one: KILLS=20 POWER_LOSSES=5 FULL_DISKS=3 STRIKES=5 SEEDS=50 TWICE=20 PROFILE=dev chaos/nightly.sh FOLDER
-# It also runs the promises, isolation, clock, downloads, workspaces, resilience and soak suites of chaos/e2e.sh, and upgrade and api, which build each release once.
-# STRIKES is how often each profile of `holdfast-chaos real` strikes; those need root and network namespaces.
-# Losses of power and full disks need root, a loop device and mkfs.ext4; where one is missing they say so and are skipped.
+# Long runs of the fault tests: kills, power losses, full disks and simulator seeds. Each part leaves a marker file when it
+# passes, so an interrupted run resumes; delete the directory to start over.
+# usage: chaos/nightly.sh [DIRECTORY]
+# A shorter run: KILLS=20 POWER_LOSSES=5 FULL_DISKS=3 STRIKES=5 SEEDS=50 TWICE=20 PROFILE=dev chaos/nightly.sh DIRECTORY
+# It also runs the tutorials, promises, isolation, clock, downloads, workspaces, resilience and soak suites of chaos/e2e.sh,
+# and upgrade and api, which build each release once.
+# STRIKES is the number of faults that each profile of `holdfast-chaos real` injects; those need root and network namespaces.
+# TWICE is the number of seeds in the determinism check.
+# The power-loss and full-disk tests need root, a loop device and mkfs.ext4, and are reported as skipped without them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 done_in="${1:-target/nightly}"
@@ -26,25 +28,30 @@ part() {
     fi
     echo "== $name"
     "$@" >"$done_in/$name.log" 2>&1 || { tail -40 "$done_in/$name.log"; echo "== $name failed; see $done_in/$name.log" >&2; exit 1; }
-    # What a test counted, and why a part of it was skipped.
-    grep -hE '^(skipped|[0-9]+ kills|loss |round |\{"double_runs")' "$done_in/$name.log" | tail -3 || true
+    # Print the test's totals and the reasons for any skips.
+    grep -hE '^(skipped|[0-9]+ kills|power loss |round |\{"double_runs")' "$done_in/$name.log" | tail -3 || true
     touch "$done_in/$name"
 }
 
-test_of() { cargo test --profile "$PROFILE" --workspace --test node --test chaos -- --nocapture "$1::$2"; }
+# Fails if the filter matches no test, which cargo reports as success.
+test_of() {
+    cargo test --profile "$PROFILE" --workspace --test node --test chaos -- --nocapture "$1::$2" |
+        awk '{ print } /^running [1-9]/ { ran = 1 } END { if (!ran) { print "no test ran"; exit 1 } }'
+}
 
 for ((at = 0; at < KILLS; at += BATCH)); do
-    HOLDFAST_KILLS=$(least $BATCH $((KILLS - at))) part "kills-$at" test_of disaster nothing_acknowledged
+    HOLDFAST_KILLS=$(least $BATCH $((KILLS - at))) part "kills-$at" test_of disaster kills_under_load
 done
 for ((at = 0; at < POWER_LOSSES; at += BATCH)); do
-    HOLDFAST_POWER_LOSSES=$(least $BATCH $((POWER_LOSSES - at))) part "power-$at" test_of power nothing_acknowledged
+    HOLDFAST_POWER_LOSSES=$(least $BATCH $((POWER_LOSSES - at))) part "power-$at" test_of power power_loss_keeps
 done
-HOLDFAST_FULL_DISKS=$FULL_DISKS part full-disks test_of power a_full_file_system
+HOLDFAST_FULL_DISKS=$FULL_DISKS part full-disks test_of power log_stops_on_a_full_disk
 part damage test_of damage ""
 programs="${CARGO_TARGET_DIR:-target}/$([ "$PROFILE" = dev ] && echo debug || echo "$PROFILE")"
 cargo build --quiet --profile "$PROFILE" --bin holdfast
 HOLDFAST=$programs/holdfast part upgrade chaos/e2e.sh upgrade
 HOLDFAST=$programs/holdfast part api chaos/e2e.sh api
+HOLDFAST=$programs/holdfast part tutorials chaos/e2e.sh tutorials
 HOLDFAST=$programs/holdfast part promises chaos/e2e.sh promises isolation clock downloads workspaces resilience soak
 if ((EUID == 0)); then
     cargo build --quiet --profile "$PROFILE" --bins
@@ -58,7 +65,7 @@ fi
 for ((at = 1; at <= SEEDS; at += BATCH)); do
     part "seeds-$at" cargo run --profile "$PROFILE" --bin holdfast-chaos -- sweep --from "$at" --count "$BATCH"
 done
-# Failures, which planted bugs make, must shrink to what a person can read: at most ten faults and three replicas.
+# At least 90 % of the failures that mutants cause must shrink to a readable case: at most ten faults and three replicas.
 shrinks() {
     local small=0 all=0 bug faults case
     for bug in late-sync vote-forgotten truncate-ignored apply-swaps dedup-forgotten stale-read gang-torn charge-lost \
@@ -78,7 +85,7 @@ chaos=$programs/holdfast-chaos
 cargo build --quiet --profile "$PROFILE" --bin holdfast-chaos
 part shrinks shrinks
 
-# The same seeds in two processes. Where a trace differs, a run depends on more than its seed, and no case means anything.
+# Determinism check: runs the same seeds in two processes. If their traces differ, saved cases are not reproducible.
 twice() {
     for process in first second; do
         cargo run --profile "$PROFILE" --bin holdfast-chaos -- sweep --from 1000000 --count "$TWICE" --jobs 2 \
