@@ -199,7 +199,7 @@ pub fn find(name: &str) -> Result<&'static GpuModel, UnknownModel> {
         return Ok(&MODELS[at]);
     }
     let wanted = plain(name);
-    let is_it = |model: &&GpuModel| {
+    let is_match = |model: &&GpuModel| {
         plain(model.name) == wanted || plain(model.driver_name) == wanted || model.aliases.contains(&wanted.as_str())
     };
     let stripped = wanted.strip_prefix("nvidia").unwrap_or(&wanted).to_owned();
@@ -208,7 +208,7 @@ pub fn find(name: &str) -> Result<&'static GpuModel, UnknownModel> {
             || model.aliases.contains(&stripped.as_str())
             || plain(model.driver_name).strip_prefix("nvidia") == Some(&stripped)
     };
-    let found = MODELS.iter().find(is_it).or_else(|| MODELS.iter().find(by_stripped));
+    let found = MODELS.iter().find(is_match).or_else(|| MODELS.iter().find(by_stripped));
     found.ok_or_else(|| UnknownModel { asked: printable(name) })
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::command::Envelope;
 use crate::event::EventRecord;
-use crate::frame::{ALIGNMENT, FrameError, decode_payload, encode, encode_behind, kind, open};
+use crate::frame::{ALIGNMENT, FrameError, decode_payload, encode, encode_into, kind, open};
 
 impl Envelope {
     /// Encodes the envelope; the frame's kind is the command's tag.
@@ -16,10 +16,10 @@ impl Envelope {
     }
 
     /// Appends the encoded envelope to `out`, aligned for zero-copy reads, and returns its range.
-    pub fn encode_behind(&self, out: &mut Vec<u8>) -> Range<usize> {
+    pub fn encode_into(&self, out: &mut Vec<u8>) -> Range<usize> {
         out.resize(out.len().next_multiple_of(ALIGNMENT), 0);
         let begin = out.len();
-        encode_behind(kind::COMMAND + self.command.tag(), self, out);
+        encode_into(kind::COMMAND + self.command.tag(), self, out);
         begin..out.len()
     }
 
@@ -50,8 +50,8 @@ impl EventRecord {
     }
 
     /// Appends the encoded record to `out`.
-    pub fn encode_behind(&self, out: &mut Vec<u8>) {
-        encode_behind(kind::EVENT + self.event.tag(), self, out);
+    pub fn encode_into(&self, out: &mut Vec<u8>) {
+        encode_into(kind::EVENT + self.event.tag(), self, out);
     }
 
     /// Decodes a record whose frame carries the tag of the event inside.
@@ -69,3 +69,5 @@ impl EventRecord {
         }
     }
 }
+
+released_names!(codec);

@@ -854,8 +854,8 @@ impl Event {
     #[must_use]
     pub fn subscription(&self) -> Option<&SubscriptionKey> {
         match self {
-            Self::SubscriptionCreated(made) => Some(&made.key),
-            Self::WebhookCreated(made) | Self::WebhookRotated(made) => Some(&made.key),
+            Self::SubscriptionCreated(created) => Some(&created.key),
+            Self::WebhookCreated(created) | Self::WebhookRotated(created) => Some(&created.key),
             Self::EventsAcknowledged { key, .. }
             | Self::SubscriptionRemoved { key }
             | Self::DeliveryFailed { key, .. }
@@ -871,7 +871,7 @@ impl Event {
     #[must_use]
     pub fn reservation(&self) -> Option<(ReservationId, &TenantId)> {
         match self {
-            Self::ReservationMade(made) => Some((made.reservation, &made.tenant)),
+            Self::ReservationMade(created) => Some((created.reservation, &created.tenant)),
             Self::ReservationCharged(charge) => Some((charge.reservation, &charge.tenant)),
             Self::ReservationMoved {
                 reservation, tenant, ..

@@ -27,11 +27,11 @@ pub(crate) const ALIGNMENT: usize = 16;
 
 /// Frames up to this length are built in the scratch buffer and copied out, which is cheaper than an aligned
 /// allocation.
-const DESK_BYTES_MAX: usize = 64 << 10;
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 thread_local! {
     /// An aligned scratch buffer, for encoding and for decoding unaligned frames.
-    static DESK: RefCell<AlignedVec> = RefCell::default();
+    static SCRATCH: RefCell<AlignedVec> = RefCell::default();
 }
 
 const MAGIC: u16 = 0x4648;
@@ -98,14 +98,14 @@ pub fn encode<T>(kind: u16, value: &T) -> Bytes
 where
     T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, ArchiveError>>,
 {
-    let mut desk = DESK.take();
-    desk.clear();
-    let framed = archive(kind, value, desk);
-    if framed.len() > DESK_BYTES_MAX {
+    let mut scratch = SCRATCH.take();
+    scratch.clear();
+    let framed = archive(kind, value, scratch);
+    if framed.len() > SCRATCH_BYTES_MAX {
         return Bytes::from_owner(framed);
     }
     let bytes = Bytes::copy_from_slice(&framed);
-    DESK.set(framed);
+    SCRATCH.set(framed);
     bytes
 }
 
@@ -113,16 +113,16 @@ where
 ///
 /// # Panics
 /// As [`encode`].
-pub fn encode_behind<T>(kind: u16, value: &T, out: &mut Vec<u8>)
+pub fn encode_into<T>(kind: u16, value: &T, out: &mut Vec<u8>)
 where
     T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, ArchiveError>>,
 {
-    let mut desk = DESK.take();
-    desk.clear();
-    let framed = archive(kind, value, desk);
+    let mut scratch = SCRATCH.take();
+    scratch.clear();
+    let framed = archive(kind, value, scratch);
     out.extend_from_slice(&framed);
-    if framed.len() <= DESK_BYTES_MAX {
-        DESK.set(framed);
+    if framed.len() <= SCRATCH_BYTES_MAX {
+        SCRATCH.set(framed);
     }
 }
 
@@ -243,7 +243,7 @@ pub fn trimmed(frame: &[u8]) -> &[u8] {
     {
         rest = before;
     }
-    match frame.len() <= DESK_BYTES_MAX && rest.len() >= HEADER_BYTES {
+    match frame.len() <= SCRATCH_BYTES_MAX && rest.len() >= HEADER_BYTES {
         true => rest,
         false => frame,
     }
@@ -255,15 +255,15 @@ pub fn restored<R>(frame: &[u8], read: impl FnOnce(&[u8]) -> R) -> R {
         HEADER_BYTES.saturating_add(u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize)
     });
     // Large frames are never trimmed, so a forged length cannot force a large allocation.
-    if whole <= frame.len() || whole > DESK_BYTES_MAX {
+    if whole <= frame.len() || whole > SCRATCH_BYTES_MAX {
         return read(frame);
     }
-    let mut desk = DESK.take();
-    desk.clear();
-    desk.extend_from_slice(frame);
-    desk.resize(whole, 0);
-    let read = read(&desk);
-    DESK.set(desk);
+    let mut scratch = SCRATCH.take();
+    scratch.clear();
+    scratch.extend_from_slice(frame);
+    scratch.resize(whole, 0);
+    let read = read(&scratch);
+    SCRATCH.set(scratch);
     read
 }
 
@@ -289,7 +289,7 @@ where
 ///
 /// # Errors
 /// As [`decode`], except `Payload`.
-pub fn hold(kind: u16, frame: &Bytes) -> Result<Bytes, FrameError> {
+pub fn aligned_payload(kind: u16, frame: &Bytes) -> Result<Bytes, FrameError> {
     let (got, payload) = open(frame)?;
     if got != kind {
         return Err(FrameError::Kind { got, expected: kind });
@@ -297,9 +297,9 @@ pub fn hold(kind: u16, frame: &Bytes) -> Result<Bytes, FrameError> {
     if is_aligned(payload) {
         return Ok(frame.slice_ref(payload));
     }
-    let mut held = AlignedVec::<ALIGNMENT>::with_capacity(payload.len());
-    held.extend_from_slice(payload);
-    Ok(Bytes::from_owner(held))
+    let mut aligned = AlignedVec::<ALIGNMENT>::with_capacity(payload.len());
+    aligned.extend_from_slice(payload);
+    Ok(Bytes::from_owner(aligned))
 }
 
 /// Validates a payload and accesses it in place.
@@ -311,7 +311,7 @@ where
     T: rkyv::Archive,
     T::Archived: for<'a> CheckBytes<HighValidator<'a, ArchiveError>>,
 {
-    rkyv::access::<T::Archived, ArchiveError>(payload).map_err(|error| unfit(&error))
+    rkyv::access::<T::Archived, ArchiveError>(payload).map_err(|error| payload_error(&error))
 }
 
 /// Deserializes an archive into an owned value.
@@ -323,7 +323,7 @@ where
     T: rkyv::Archive,
     T::Archived: rkyv::Deserialize<T, HighDeserializer<ArchiveError>>,
 {
-    rkyv::deserialize::<T, ArchiveError>(archived).map_err(|error| unfit(&error))
+    rkyv::deserialize::<T, ArchiveError>(archived).map_err(|error| payload_error(&error))
 }
 
 /// Decodes a payload returned by [`open`].
@@ -339,16 +339,16 @@ where
     let decoded = if is_aligned(payload) {
         rkyv::from_bytes::<T, ArchiveError>(payload)
     } else {
-        let mut desk = DESK.take();
-        desk.clear();
-        desk.extend_from_slice(payload);
-        let decoded = rkyv::from_bytes::<T, ArchiveError>(&desk);
-        if desk.len() <= DESK_BYTES_MAX {
-            DESK.set(desk);
+        let mut scratch = SCRATCH.take();
+        scratch.clear();
+        scratch.extend_from_slice(payload);
+        let decoded = rkyv::from_bytes::<T, ArchiveError>(&scratch);
+        if scratch.len() <= SCRATCH_BYTES_MAX {
+            SCRATCH.set(scratch);
         }
         decoded
     };
-    decoded.map_err(|error| unfit(&error))
+    decoded.map_err(|error| payload_error(&error))
 }
 
 /// Whether an archive can be read in place. With most allocators, network and disk buffers are aligned.
@@ -356,7 +356,7 @@ fn is_aligned(payload: &[u8]) -> bool {
     payload.as_ptr().align_offset(ALIGNMENT) == 0
 }
 
-fn unfit(error: &ArchiveError) -> FrameError {
+fn payload_error(error: &ArchiveError) -> FrameError {
     FrameError::Payload {
         reason: error.to_string(),
     }
@@ -377,3 +377,5 @@ pub mod kind {
     /// Records on disk start here; `holdfast-storage` and `holdfast-node` number them.
     pub const DISK: u16 = 0xc000;
 }
+
+released_names!(frame);

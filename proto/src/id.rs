@@ -98,18 +98,18 @@ impl FromStr for LeaseId {
 
     /// Reads `lease-12`, `lease-3.12`, or the bare number.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let wrong = || ParseIdError {
+        let invalid = || ParseIdError {
             what: "a lease id such as lease-12",
             text: text.chars().take(64).collect(),
         };
         let number = |digits: &str| match digits.bytes().all(|byte| byte.is_ascii_digit()) {
-            true => digits.parse::<u64>().map_err(|_| wrong()),
-            false => Err(wrong()),
+            true => digits.parse::<u64>().map_err(|_| invalid()),
+            false => Err(invalid()),
         };
         let rest = text.strip_prefix("lease-").unwrap_or(text);
         match rest.split_once('.') {
             Some((cell, index)) => Ok(Self {
-                cell: u32::try_from(number(cell)?).map_err(|_| wrong())?,
+                cell: u32::try_from(number(cell)?).map_err(|_| invalid())?,
                 index: number(index)?,
             }),
             None => Ok(Self {
@@ -169,14 +169,14 @@ impl FromStr for FencingToken {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let wrong = || ParseIdError {
+        let invalid = || ParseIdError {
             what: "a fencing token such as 0.42",
             text: text.chars().take(64).collect(),
         };
-        let (era, index) = text.split_once('.').ok_or_else(wrong)?;
+        let (era, index) = text.split_once('.').ok_or_else(invalid)?;
         Ok(Self {
-            era: Era(era.parse().map_err(|_| wrong())?),
-            index: index.parse().map_err(|_| wrong())?,
+            era: Era(era.parse().map_err(|_| invalid())?),
+            index: index.parse().map_err(|_| invalid())?,
         })
     }
 }
@@ -231,17 +231,17 @@ impl FromStr for Cursor {
 
     /// Reads `12.0`; a bare `12` is the last position of entry 12, so that reading after it starts at entry 13.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let wrong = || ParseIdError {
+        let invalid = || ParseIdError {
             what: "an event position such as 12.0",
             text: text.chars().take(64).collect(),
         };
         match text.split_once('.') {
             Some((index, sub)) => Ok(Self {
-                index: index.parse().map_err(|_| wrong())?,
-                sub: sub.parse().map_err(|_| wrong())?,
+                index: index.parse().map_err(|_| invalid())?,
+                sub: sub.parse().map_err(|_| invalid())?,
             }),
             None => Ok(Self {
-                index: text.parse().map_err(|_| wrong())?,
+                index: text.parse().map_err(|_| invalid())?,
                 sub: u32::MAX,
             }),
         }
@@ -274,14 +274,14 @@ impl FromStr for DeviceId {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let wrong = || ParseIdError {
+        let invalid = || ParseIdError {
             what: "a device UUID such as GPU-2f1c…",
             text: text.chars().take(64).collect(),
         };
         let bare = text.strip_prefix("GPU-").or_else(|| text.strip_prefix("MIG-"));
         let digits: String = bare.unwrap_or(text).split('-').collect();
         let mut bytes = [0; 16];
-        hex::decode_to_slice(digits, &mut bytes).map_err(|_| wrong())?;
+        hex::decode_to_slice(digits, &mut bytes).map_err(|_| invalid())?;
         Ok(Self(bytes))
     }
 }
@@ -308,14 +308,14 @@ impl FromStr for RequestId {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let wrong = || ParseIdError {
+        let invalid = || ParseIdError {
             what: "a request id",
             text: text.chars().take(64).collect(),
         };
-        let (ms, random) = text.split_once('-').ok_or_else(wrong)?;
-        let random = u64::from_str_radix(random, 16).map_err(|_| wrong())?;
+        let (ms, random) = text.split_once('-').ok_or_else(invalid)?;
+        let random = u64::from_str_radix(random, 16).map_err(|_| invalid())?;
         Ok(Self {
-            client_ms: ms.parse().map_err(|_| wrong())?,
+            client_ms: ms.parse().map_err(|_| invalid())?,
             random,
         })
     }

@@ -34,14 +34,14 @@ impl FromStr for Label {
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let plain = |c: char| if c.is_control() { '\u{fffd}' } else { c };
-        let wrong = || ParseIdError {
+        let invalid = || ParseIdError {
             what: "a label such as cooling=liquid: two names of letters, digits, `_`, `-` and `.`",
             text: text.chars().take(64).map(plain).collect(),
         };
-        let (key, value) = text.split_once('=').ok_or_else(wrong)?;
+        let (key, value) = text.split_once('=').ok_or_else(invalid)?;
         Ok(Self {
-            key: key.parse().map_err(|_| wrong())?,
-            value: value.parse().map_err(|_| wrong())?,
+            key: key.parse().map_err(|_| invalid())?,
+            value: value.parse().map_err(|_| invalid())?,
         })
     }
 }
@@ -49,8 +49,8 @@ text_serde!(Label);
 
 /// Whether a node's labels include all the required ones.
 #[must_use]
-pub fn has_all(has: &[Label], asked: &[Label]) -> bool {
-    asked.iter().all(|label| has.contains(label))
+pub fn has_all(labels: &[Label], required: &[Label]) -> bool {
+    required.iter().all(|label| labels.contains(label))
 }
 
 #[cfg(test)]

@@ -11,6 +11,9 @@
 //! [`fields`], and [`version`] lists the cluster version that each addition requires.
 
 #[macro_use]
+mod compat;
+
+#[macro_use]
 mod macros;
 
 pub mod array;

@@ -89,7 +89,7 @@ pub const FREEZE_MS_MAX: u64 = 600_000;
 pub const JOIN_TOKEN_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Maximum lifetime of a join token that states its number of uses, 90 days.
-pub const FLEET_TOKEN_MS_MAX: u64 = 90 * 24 * 3_600_000;
+pub const REUSABLE_JOIN_TOKEN_MS_MAX: u64 = 90 * 24 * 3_600_000;
 
 /// Maximum nodes that one join token admits.
 pub const JOIN_TOKEN_USES_MAX: u32 = 10_000;
@@ -112,3 +112,5 @@ pub const STORAGE_BYTES_MAX: u64 = (1 << 53) - 1;
 
 /// The host's uid of the first sandboxed tenant: above the ranges that `useradd` and systemd hand out, and below 2^31.
 pub const FIRST_SANDBOX_UID: u32 = 1_900_000_000;
+
+released_names!(limits);

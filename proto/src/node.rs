@@ -128,13 +128,13 @@ impl Inventory {
     /// Returns the highest cluster version that the node's build supports, from the `+rules.N` suffix of its version.
     /// Defaults to 1.
     #[must_use]
-    pub fn rules(&self) -> u32 {
-        let said = self
+    pub fn max_cluster_version(&self) -> u32 {
+        let suffix = self
             .version
             .split(['+', '.'])
             .skip_while(|word| *word != "rules")
             .nth(1);
-        said.and_then(|level| level.parse().ok()).unwrap_or(1)
+        suffix.and_then(|level| level.parse().ok()).unwrap_or(1)
     }
 }
 
@@ -192,3 +192,5 @@ pub enum NodeStatus {
     /// Removed by an operator. Its certificate is rejected.
     Removed,
 }
+
+released_names!(node);

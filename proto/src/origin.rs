@@ -64,8 +64,8 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         Command::Billing { .. } => Allowed::Operator,
         Command::CreateLease(create) => Allowed::TenantOf(&create.tenant),
         Command::CreateLeaseWith(create) => Allowed::TenantOf(&create.lease.tenant),
-        Command::ReserveDevices(asked) => Allowed::TenantOf(&asked.tenant),
-        Command::ReserveDevicesWith(asked) => Allowed::TenantOf(&asked.reserve.tenant),
+        Command::ReserveDevices(request) => Allowed::TenantOf(&request.tenant),
+        Command::ReserveDevicesWith(request) => Allowed::TenantOf(&request.reserve.tenant),
         // Reservation ownership is checked like lease ownership.
         Command::ReleaseLease { .. }
         | Command::RenewLease { .. }
@@ -74,7 +74,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::CancelReservation { .. } => Allowed::LeaseOwner,
         Command::CreateSubscription(made) => Allowed::SubscriberOf(made.key.tenant.as_ref()),
         Command::CreateWebhook(made) => Allowed::SubscriberOf(made.subscription.key.tenant.as_ref()),
-        Command::RotateWebhook(asked) => Allowed::SubscriberOf(asked.key.tenant.as_ref()),
+        Command::RotateWebhook(request) => Allowed::SubscriberOf(request.key.tenant.as_ref()),
         Command::AcknowledgeEvents { key, .. }
         | Command::RemoveSubscription { key }
         | Command::TestWebhook { key }
@@ -176,7 +176,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
 }
 
 /// Whether the command is restricted to nodes that run the lease or hold its checkpoints.
-fn is_of_member(command: &Command) -> bool {
+fn is_node_only(command: &Command) -> bool {
     match command.split().0 {
         Command::ChangeCheckpoints { change, .. } => {
             !matches!(**change, CheckpointChange::Delete { .. } | CheckpointChange::Purge)
@@ -220,13 +220,13 @@ pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_vote
                 tenant: Some(_),
                 ..
             },
-        ) => !is_of_member(command),
-        (Allowed::LeaseOwner, Principal::Node(node)) => *node == origin && is_of_member(command),
+        ) => !is_node_only(command),
+        (Allowed::LeaseOwner, Principal::Node(node)) => *node == origin && is_node_only(command),
         (Allowed::SubscriberOf(of), Principal::Bearer { role, tenant, .. }) => {
             operator || (matches!(role, Role::Tenant | Role::Subscriber) && tenant.as_ref() == of)
         }
         (Allowed::TenantOf(_), Principal::Bearer { .. }) => operator,
-        (Allowed::LeaseOwner, Principal::Bearer { .. }) => operator && !is_of_member(command),
+        (Allowed::LeaseOwner, Principal::Bearer { .. }) => operator && !is_node_only(command),
         (Allowed::Node(of), Principal::Node(node)) => *node == of && *node == origin,
         (Allowed::Voter, Principal::Node(node)) => *node == origin && is_voter(*node),
         _ => false,

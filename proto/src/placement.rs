@@ -52,7 +52,7 @@ impl Exit {
 
     /// Whether this exit implies that a process ran.
     #[must_use]
-    pub fn needs_a_start(&self) -> bool {
+    pub fn implies_started(&self) -> bool {
         matches!(self, Self::Code(_) | Self::Signal(_) | Self::OutOfMemory)
     }
 }
@@ -68,3 +68,5 @@ pub fn master_port(lease: LeaseId, leader: NodeId, collisions: u16) -> u16 {
     let offset = (lease.index % count + leader.0 % count + u64::from(collisions)) % count;
     MASTER_PORTS.start + offset as u16
 }
+
+released_names!(placement);

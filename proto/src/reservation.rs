@@ -33,7 +33,7 @@ pub const WINDOW_MS_MIN: u64 = 60_000;
 pub const WINDOW_MS_MAX: u64 = 31 * 24 * 3_600_000;
 
 /// The minimum cancellation charge is the price of the whole window divided by this.
-pub const CANCELLED_PART: u64 = 10;
+pub const CANCELLATION_DIVISOR: u64 = 10;
 
 /// A half-open time interval.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -137,8 +137,8 @@ pub struct Reservation {
 impl Reservation {
     /// Returns the price of holding the devices for a duration, or `None` on overflow.
     #[must_use]
-    pub fn price_micros(&self, had: Span) -> Option<u64> {
-        amount_micros(had, self.micros_per_hour)
+    pub fn price_micros(&self, duration: Span) -> Option<u64> {
+        amount_micros(duration, self.micros_per_hour)
     }
 
     /// Returns the minimum cancellation charge, or `None` on overflow. It is 0 while the reservation has no devices.
@@ -146,7 +146,7 @@ impl Reservation {
     pub fn cancelled_micros(&self) -> Option<u64> {
         match self.allocations.is_empty() {
             true => Some(0),
-            false => Some(self.price_micros(self.window.length())? / CANCELLED_PART),
+            false => Some(self.price_micros(self.window.length())? / CANCELLATION_DIVISOR),
         }
     }
 }
@@ -181,6 +181,8 @@ pub struct ReservationCharge {
     /// The price of that time, rounded half up once. If it was cancelled, at least the minimum cancellation charge.
     pub amount_micros: u64,
 }
+
+released_names!(reservation);
 
 #[cfg(test)]
 mod tests {

@@ -109,7 +109,7 @@ impl Limit {
 
     /// Whether both limit the same quantity, so that setting one replaces the other.
     #[must_use]
-    pub fn is_about_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_target(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Model(one), Self::Model(other)) => one.model == other.model,
             (Self::Spend(_), Self::Spend(_)) | (Self::Priority(_), Self::Priority(_)) => true,
@@ -119,7 +119,7 @@ impl Limit {
 
     /// Whether the limit is finite.
     #[must_use]
-    pub fn binds(&self) -> bool {
+    pub fn is_bounded(&self) -> bool {
         match self {
             Self::Model(limit) => limit.devices_max != u32::MAX,
             Self::Spend(limit) => limit.micros_per_hour_max.is_some(),
@@ -217,3 +217,5 @@ pub struct JoinToken {
     /// Its expiry.
     pub expires: Timestamp,
 }
+
+released_names!(tenant);

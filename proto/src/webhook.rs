@@ -14,7 +14,7 @@ pub const LEVEL: u32 = crate::version::RESERVATIONS;
 pub const URL_BYTES_MAX: usize = 2048;
 
 /// Maximum dead letters per webhook. At the limit, delivery blocks on a failing event instead of skipping it.
-pub const LETTERS_MAX: usize = 100;
+pub const DEAD_LETTERS_MAX: usize = 100;
 
 /// Longest time for which a replaced secret keeps signing.
 pub const OVERLAP_MAX: Span = Span::seconds(30 * 86_400);
@@ -109,3 +109,5 @@ pub struct Undelivered {
     /// Why the last attempt failed.
     pub reason: String,
 }
+
+released_names!(webhook);

@@ -89,12 +89,12 @@ fn events_match_golden_bytes() {
 /// Raw telemetry would fill the Raft log, so only one rollup per minute is replicated.
 #[test]
 fn an_hour_of_rollups_for_1000_gpus_fits_in_64_mib() {
-    let cards = 1_000;
+    let gpus = 1_000;
     let command = Command::ReportRollup {
         node: values::NODE,
         rollups: vec![values::rollup(); 8],
     };
-    let minute = values::envelope(command).encode().len() * cards / 8;
+    let minute = values::envelope(command).encode().len() * gpus / 8;
     assert!(minute * 60 < 64 << 20, "{minute} bytes a minute");
 }
 
@@ -160,7 +160,7 @@ fn json_round_trips_with_its_type_tag() {
 }
 
 /// A linear congruential generator, which keeps the tests deterministic.
-fn step(seed: &mut u64) -> usize {
+fn next_random(seed: &mut u64) -> usize {
     *seed = seed
         .wrapping_mul(6_364_136_223_846_793_005)
         .wrapping_add(1_442_695_040_888_963_407);
@@ -169,18 +169,18 @@ fn step(seed: &mut u64) -> usize {
 
 /// Applies one random corruption: a truncation, extension, splice, overwrite, deletion or bit flip.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], seed: &mut u64) {
-    let at = step(seed) % bytes.len().max(1);
-    match step(seed) % 6 {
+    let at = next_random(seed) % bytes.len().max(1);
+    match next_random(seed) % 6 {
         0 => bytes.truncate(at),
-        1 => bytes.extend_from_slice(&other[..step(seed) % other.len()]),
+        1 => bytes.extend_from_slice(&other[..next_random(seed) % other.len()]),
         2 => {
-            let from = step(seed) % other.len();
-            let length = (step(seed) % 16).min(other.len() - from).min(bytes.len() - at);
+            let from = next_random(seed) % other.len();
+            let length = (next_random(seed) % 16).min(other.len() - from).min(bytes.len() - at);
             bytes[at..at + length].copy_from_slice(&other[from..from + length]);
         }
-        3 if !bytes.is_empty() => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][step(seed) % 5],
-        4 => drop(bytes.drain(at..(at + step(seed) % 9).min(bytes.len()))),
-        _ if !bytes.is_empty() => bytes[at] ^= 1 << (step(seed) % 8),
+        3 if !bytes.is_empty() => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][next_random(seed) % 5],
+        4 => drop(bytes.drain(at..(at + next_random(seed) % 9).min(bytes.len()))),
+        _ if !bytes.is_empty() => bytes[at] ^= 1 << (next_random(seed) % 8),
         _ => {}
     }
 }
@@ -194,7 +194,7 @@ fn corrupt_frames_are_rejected_without_panic() {
     for frame in &frames {
         for _ in 0..MUTANTS {
             let mut damaged = frame.clone();
-            let other = &frames[step(&mut seed) % frames.len()];
+            let other = &frames[next_random(&mut seed) % frames.len()];
             mutate(&mut damaged, other, &mut seed);
             if damaged != *frame {
                 // The checksum covers the header and the payload, so any change is detected.
@@ -209,23 +209,23 @@ fn corrupt_frames_are_rejected_without_panic() {
 fn corrupt_payloads_with_valid_checksums_never_panic() {
     let commands: Vec<Vec<u8>> = envelopes().iter().map(|one| one.encode().to_vec()).collect();
     let events: Vec<Vec<u8>> = records().iter().map(|one| one.encode().to_vec()).collect();
-    let (mut seed, mut believed) = (2, 0);
+    let (mut seed, mut accepted) = (2, 0);
     for frames in [&commands, &events] {
         for frame in frames {
             let (kind, payload) = frame::open(frame).unwrap();
             for _ in 0..MUTANTS {
                 let mut damaged = payload.to_vec();
-                let other = &frames[step(&mut seed) % frames.len()][HEADER_BYTES..];
+                let other = &frames[next_random(&mut seed) % frames.len()][HEADER_BYTES..];
                 mutate(&mut damaged, other, &mut seed);
                 let forged = frame::encode_payload(kind, &damaged);
                 // Any value that decodes must also format and round-trip.
                 if let Ok(envelope) = Envelope::decode(&forged) {
-                    believed += 1;
+                    accepted += 1;
                     let _ = format!("{envelope:?}");
                     assert_eq!(Envelope::decode(&envelope.encode()).unwrap(), envelope);
                 }
                 if let Ok(record) = EventRecord::decode(&forged) {
-                    believed += 1;
+                    accepted += 1;
                     let _ = serde_json::to_string(&record);
                     assert_eq!(EventRecord::decode(&record.encode()).unwrap(), record);
                 }
@@ -233,8 +233,8 @@ fn corrupt_payloads_with_valid_checksums_never_panic() {
         }
     }
     assert!(
-        believed > 1000,
-        "only {believed} forged frames passed validation, too few for a meaningful test"
+        accepted > 1000,
+        "only {accepted} forged frames passed validation, too few for a meaningful test"
     );
 }
 

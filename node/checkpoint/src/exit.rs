@@ -62,7 +62,7 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     // Without one of the other nodes no step can be whole, and the log blames the node for any failure.
     let is_whole = |state: &State| member.is_whole(state);
     context.during(is_whole, flush(&member)).await;
-    if exit.needs_a_start() && !exit.is_success() && member.nodes.len() > 1 {
+    if exit.implies_started() && !exit.is_success() && member.nodes.len() > 1 {
         context
             .during(
                 |state| is_whole(state) && !member.is_stopping(state),

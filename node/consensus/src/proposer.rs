@@ -206,7 +206,7 @@ fn encode<RT: AsyncRuntime>(
             if is_rewind(&envelope) {
                 stamp = UNSTAMPED;
             }
-            let range = envelope.encode_behind(&mut page);
+            let range = envelope.encode_into(&mut page);
             if range.len() > COMMAND_BYTES_MAX {
                 page.truncate(range.start);
             } else if trims {

@@ -352,7 +352,7 @@ const APPEND_ENTRY_BYTES: usize = 128;
 
 /// Decodes entries to append.
 pub fn read_append<RT: AsyncRuntime>(bytes: &Bytes) -> Result<AppendEntriesRequest<Types<RT>>, WireError> {
-    let held = frame::hold(kind::APPEND, bytes)?;
+    let held = frame::aligned_payload(kind::APPEND, bytes)?;
     let append = frame::view::<Append>(&held)?;
     let prev = append.prev.as_ref().map(log_id);
     let first = prev.map_or(0, |prev| prev.index.saturating_add(1));

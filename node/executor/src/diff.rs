@@ -166,7 +166,7 @@ impl Member<'_> {
             (Some(Actual::Ended(exit)), MemberRun::Accepted(_))
                 if self.duty.standing == Standing::Current
                     && self.picture.ran.contains(&last)
-                    && exit.needs_a_start() =>
+                    && exit.implies_started() =>
             {
                 steps.push(Step::ReportStarted(last));
             }

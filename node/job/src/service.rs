@@ -188,7 +188,7 @@ impl Jobs {
                 if matches!(exit, Exit::LaunchFailed(_)) {
                     launch_failed.notify_one();
                 }
-                if let Some(member) = member.filter(|_| exit.needs_a_start() || *exit == Exit::Stopped)
+                if let Some(member) = member.filter(|_| exit.implies_started() || *exit == Exit::Stopped)
                     && !member.finish().await
                     && exit.is_success()
                 {

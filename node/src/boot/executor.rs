@@ -57,7 +57,7 @@ impl ExecutorSurroundings {
     /// Delays a crash report until this node's GPU faults are committed, because they decide whether the workload or
     /// the hardware is at fault.
     fn grades_before(&self, command: &Command) -> impl Future<Output = ()> + use<> {
-        let crashed = matches!(command.split().0, Command::ReportExited { exit, .. } if exit.needs_a_start() && !exit.is_success());
+        let crashed = matches!(command.split().0, Command::ReportExited { exit, .. } if exit.implies_started() && !exit.is_success());
         let gpus = self.gpus.clone().filter(|_| crashed);
         let (me, state, telemetry) = (self.me, self.state.clone(), self.telemetry.clone());
         async move {

@@ -209,15 +209,15 @@ fn labels() -> Vec<Command> {
 }
 
 fn reservations() -> Vec<Command> {
-    let made = reservation();
-    let reservation = made.reservation;
+    let sample = reservation();
+    let reservation = sample.reservation;
     let reserve = ReserveDevices {
-        tenant: made.tenant,
-        label: made.label,
-        request: made.request,
-        from: made.window.from,
+        tenant: sample.tenant,
+        label: sample.label,
+        request: sample.request,
+        from: sample.window.from,
         span: Span(7_200_000),
-        allocations: made.allocations,
+        allocations: sample.allocations,
     };
     vec![
         Command::ReserveDevices(Box::new(reserve.clone())),

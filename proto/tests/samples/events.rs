@@ -283,10 +283,10 @@ fn subscriptions() -> Vec<Event> {
 }
 
 fn reservations() -> Vec<Event> {
-    let made = reservation();
-    let (id, tenant) = (made.reservation, made.tenant.clone());
+    let sample = reservation();
+    let (id, tenant) = (sample.reservation, sample.tenant.clone());
     vec![
-        Event::ReservationMade(Box::new(made)),
+        Event::ReservationMade(Box::new(sample)),
         Event::ReservationConditioned {
             reservation: id,
             tenant: tenant.clone(),

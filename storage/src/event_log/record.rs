@@ -62,7 +62,7 @@ pub(super) fn from_events<'p>(
     for event in events {
         let head = payload.len();
         payload.extend_from_slice(&[0; 4]);
-        event.borrow().encode_behind(payload);
+        event.borrow().encode_into(payload);
         if trims {
             let trimmed = frame::trimmed(&payload[head + 4..]).len();
             payload.truncate(head + 4 + trimmed);

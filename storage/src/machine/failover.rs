@@ -65,7 +65,7 @@ impl State {
         let (Some(tab), Some(lease), Some(outage)) = (running, lease, outages.last()) else {
             return false;
         };
-        exit.needs_a_start()
+        exit.implies_started()
             && !exit.is_success()
             && self.failover_after(lease) > Span(0)
             && matches!(outage.cause, OutageCause::Unreachable(_) | OutageCause::NoQuorum)

@@ -21,7 +21,7 @@ use holdfast_proto::subscription::SUBSCRIPTIONS_MAX;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
-use holdfast_proto::webhook::LETTERS_MAX;
+use holdfast_proto::webhook::DEAD_LETTERS_MAX;
 
 use super::state::{Holder, Lease, Placement, Refused, Run, State};
 
@@ -465,7 +465,7 @@ fn webhooks(state: &State, found: &mut Found) {
             && !hook.failing.as_ref().is_some_and(behind)
             && hook.letters.iter().all(behind)
             && ordered
-            && hook.letters.len() <= LETTERS_MAX;
+            && hook.letters.len() <= DEAD_LETTERS_MAX;
         found.unless(sound, 5, || {
             format!(
                 "webhook {} is inconsistent with its position {position:?}: {hook:?}",

@@ -192,7 +192,11 @@ impl State {
     /// Returns the highest cluster version that every node supports. It is 1 until all have reported their inventory.
     #[must_use]
     pub fn rules_known(&self) -> u32 {
-        let known = |node: &Arc<Node>| node.inventory.as_ref().map_or(1, |inventory| inventory.rules());
+        let known = |node: &Arc<Node>| {
+            node.inventory
+                .as_ref()
+                .map_or(1, |inventory| inventory.max_cluster_version())
+        };
         self.present_nodes().map(known).min().unwrap_or(1).min(super::LEVEL_MAX)
     }
 

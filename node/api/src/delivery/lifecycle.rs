@@ -6,7 +6,7 @@
 
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::webhook::{Delivery, LETTERS_MAX, Undelivered};
+use holdfast_proto::webhook::{DEAD_LETTERS_MAX, Delivery, Undelivered};
 use holdfast_storage::machine::state::{Hooked, Refused, Subscribed};
 
 use super::advice;
@@ -147,7 +147,7 @@ impl Course {
                 });
                 // If the dead-letter queue is full, keep retrying.
                 let exhausted = attempts >= ATTEMPTS_MAX && !advice::is_gone(&reason);
-                let gives_up = is_letter || (exhausted && hook.letters.len() < LETTERS_MAX);
+                let gives_up = is_letter || (exhausted && hook.letters.len() < DEAD_LETTERS_MAX);
                 self.untold = Some(match gives_up {
                     true => Delivery::GivenUp(undelivered),
                     false => Delivery::Failed(undelivered),
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn full_dead_letter_queue_drops_no_event() {
         let mut log = Log::new();
-        for index in 0..LETTERS_MAX as u64 {
+        for index in 0..DEAD_LETTERS_MAX as u64 {
             let event = Cursor {
                 index: 1,
                 sub: index as u32,
@@ -385,7 +385,10 @@ mod tests {
             due: true,
         });
         log.run(&mut Course::default(), &[11], false, |_| false);
-        assert_eq!((log.hook.letters.len(), log.logged.acknowledged), (LETTERS_MAX, at(10)));
+        assert_eq!(
+            (log.hook.letters.len(), log.logged.acknowledged),
+            (DEAD_LETTERS_MAX, at(10))
+        );
     }
 
     #[test]

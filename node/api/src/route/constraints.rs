@@ -17,8 +17,8 @@ use holdfast_proto::image::VARIANTS_MAX;
 use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, PATHS_MAX};
 use holdfast_proto::label::{LABELS_MAX, Label};
 use holdfast_proto::limits::{
-    CAP_MICROS_MAX, DEVICE_MILLI, DRAIN_MS_MAX, FLEET_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, LEASE_DEVICES_MAX,
-    LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN, NAME_BYTES_MAX, REQUEST_MODELS_MAX, STORAGE_BYTES_MAX,
+    CAP_MICROS_MAX, DEVICE_MILLI, DRAIN_MS_MAX, JOIN_TOKEN_USES_MAX, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX,
+    LEASE_DURATION_MS_MIN, NAME_BYTES_MAX, REQUEST_MODELS_MAX, REUSABLE_JOIN_TOKEN_MS_MAX, STORAGE_BYTES_MAX,
     TENANT_LIMITS_MAX, TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
 };
 use holdfast_proto::link::{DEFAULT_IMAGES_MAX, PORTS_MAX};
@@ -259,7 +259,7 @@ fn cluster_rules() -> Vec<Rule> {
         ("TransactionOrder", "reference note", text()),
         ("TransactionOrder", "reference", json!({ "minLength": 1, "maxLength": REFERENCE_BYTES_MAX })),
         ("TokenOrder/oneOf/0", "role", named("NodeRole")),
-        ("TokenOrder/oneOf/0", "life_ms", range(1, FLEET_TOKEN_MS_MAX)),
+        ("TokenOrder/oneOf/0", "life_ms", range(1, REUSABLE_JOIN_TOKEN_MS_MAX)),
         ("TokenOrder/oneOf/0", "uses", range(1, JOIN_TOKEN_USES_MAX)),
         ("TokenOrder/oneOf/1", "role", named("Role")),
         ("TokenOrder/oneOf/1", "tenant project", named("Name")),

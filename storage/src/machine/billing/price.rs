@@ -12,7 +12,7 @@ use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::reservation::CANCELLED_PART;
+use holdfast_proto::reservation::CANCELLATION_DIVISOR;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
@@ -135,7 +135,7 @@ impl State {
         }
         let remaining = made.window.until.since(now.max(made.window.from));
         let total = made.price_micros(Span(self.served(reserved, now).0 + remaining.0));
-        total.unwrap_or(u64::MAX) / if is_commitment { 1 } else { CANCELLED_PART }
+        total.unwrap_or(u64::MAX) / if is_commitment { 1 } else { CANCELLATION_DIVISOR }
     }
 
     /// Returns the currency in which a reservation was booked.

@@ -264,7 +264,7 @@ fn exited(
         _ if member.released => return Ok(()),
         Run::Exited(_) if attempt <= placement.attempt => return Ok(()),
         Run::Accepted(_) | Run::Started(_) if attempt == placement.attempt => {}
-        Run::Idle | Run::Exited(_) if unaccepted && !exit.needs_a_start() => {}
+        Run::Idle | Run::Exited(_) if unaccepted && !exit.implies_started() => {}
         _ => {
             let present = placement.attempt;
             return Err(Rejection::AttemptStale {
@@ -359,7 +359,7 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
         .iter()
         .filter(|peer| peer.allocation.node != node)
         .all(|peer| peer.lost.is_none() && hears(draft, peer.allocation.node));
-    if exit.needs_a_start() && peers_heard && !interrupted && !take_retry(draft, id) {
+    if exit.implies_started() && peers_heard && !interrupted && !take_retry(draft, id) {
         return end(draft, id, EndReason::Failed);
     }
     if !end_attempt(draft, id) {

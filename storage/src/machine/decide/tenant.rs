@@ -68,7 +68,7 @@ fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<
     shape::within("number of limits", limits.len(), 1..=TENANT_LIMITS_MAX)?;
     for (place, limit) in limits.iter().enumerate() {
         shape::level(draft.state().cluster.level, limit.level(), "this limit")?;
-        if limits[..place].iter().any(|other| other.is_about_the_same(limit)) {
+        if limits[..place].iter().any(|other| other.has_same_target(limit)) {
             return Err(shape::out_of_range("limits", "the same one twice", "each named once"));
         }
         match limit {
@@ -81,8 +81,8 @@ fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<
         }
     }
     let mut all = draft.state().limits_of(tenant).to_vec();
-    all.retain(|old| !limits.iter().any(|new| new.is_about_the_same(old)));
-    all.extend(limits.iter().filter(|limit| limit.binds()).cloned());
+    all.retain(|old| !limits.iter().any(|new| new.has_same_target(old)));
+    all.extend(limits.iter().filter(|limit| limit.is_bounded()).cloned());
     all.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
     shape::within("number of limits in all", all.len(), 0..=TENANT_LIMITS_MAX)?;
     draft.emit(Event::LimitsSet {

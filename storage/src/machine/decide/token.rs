@@ -3,7 +3,7 @@
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Digest, TokenId};
-use holdfast_proto::limits::{FLEET_TOKEN_MS_MAX, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX};
+use holdfast_proto::limits::{JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, REUSABLE_JOIN_TOKEN_MS_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::PERSONAL_TOKEN_LIFE_MAX;
@@ -45,7 +45,7 @@ pub(super) fn create_join_token(
     is_new(draft, token)?;
     if let Some(uses) = uses {
         shape::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
-        shape::within("life", life, Span(1)..=Span(FLEET_TOKEN_MS_MAX))?;
+        shape::within("life", life, Span(1)..=Span(REUSABLE_JOIN_TOKEN_MS_MAX))?;
     } else if life == Span(0) || life > Span(JOIN_TOKEN_MS_MAX) {
         return Err(shape::out_of_range("life", life, "more than 0s and at most 24h"));
     }

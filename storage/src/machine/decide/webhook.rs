@@ -14,7 +14,7 @@ use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::tenant::Principal;
 use holdfast_proto::time::Span;
 use holdfast_proto::webhook::{
-    CreateWebhook, Delivery, LETTERS_MAX, LEVEL, OVERLAP_MAX, RETIRED_SECRETS_MAX, RetiredSecret, RotateWebhook,
+    CreateWebhook, DEAD_LETTERS_MAX, Delivery, LEVEL, OVERLAP_MAX, RETIRED_SECRETS_MAX, RetiredSecret, RotateWebhook,
     URL_BYTES_MAX, Undelivered, Webhook,
 };
 
@@ -128,11 +128,11 @@ fn report(draft: &mut Draft, key: &SubscriptionKey, delivery: &Delivery) -> Resu
         }
         Delivery::GivenUp(undelivered) if undelivered.event > acknowledged || is_letter(undelivered.event) => {
             let (event, attempts, reason) = checked(draft, undelivered)?;
-            if hook.letters.len() >= LETTERS_MAX && !is_letter(event) {
+            if hook.letters.len() >= DEAD_LETTERS_MAX && !is_letter(event) {
                 return Err(shape::out_of_range(
                     "number of dead letters",
-                    LETTERS_MAX + 1,
-                    &format!("at most {LETTERS_MAX}"),
+                    DEAD_LETTERS_MAX + 1,
+                    &format!("at most {DEAD_LETTERS_MAX}"),
                 ));
             }
             let key = key.clone();
