@@ -42,10 +42,10 @@ fn main() -> ExitCode {
 /// bug.
 #[cfg(feature = "planted")]
 fn plant() {
-    use holdfast_storage::planted::{Plant, VARIABLE, plant};
+    use holdfast_storage::planted::{PlantedBug, VARIABLE, plant};
 
     if let Ok(name) = std::env::var(VARIABLE) {
-        let Some(named) = Plant::named(&name) else {
+        let Some(named) = PlantedBug::named(&name) else {
             eprintln!("holdfast: {VARIABLE}={name} is not a known injected bug");
             std::process::exit(64);
         };

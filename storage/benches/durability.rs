@@ -21,11 +21,11 @@ use holdfast_proto::id::{Cursor, LeaseId, RequestId};
 use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, Plan, ResourceRequest, Spread, Terms};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::workload::Workload;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::event_log;
 use holdfast_storage::machine::{Machine, State};
-use holdfast_storage::raft_log::{Opened, Options, RaftLog};
+use holdfast_storage::raft_log::{OpenedLog, Options, RaftLog};
 use holdfast_storage::snapshot::{Header, SnapshotStore};
 use holdfast_storage::types::stored::{EntryId, MembersAt};
 use holdfast_storage::types::{Entry, LeaderId, LogId, Payload, Proposal, Types};
@@ -38,14 +38,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Proposal size, typical of a small command.
 const PROPOSAL_BYTES: usize = 256;
-const GROUP: u64 = 1_000;
+const BATCH_ENTRIES: u64 = 1_000;
 
 fn main() {
-    let asked: Vec<String> = std::env::args()
+    let selected: Vec<String> = std::env::args()
         .skip(1)
         .filter(|word| !word.starts_with("--"))
         .collect();
-    let wanted = |name: &str| asked.is_empty() || asked.iter().any(|word| word == name);
+    let wanted = |name: &str| selected.is_empty() || selected.iter().any(|word| word == name);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -103,7 +103,7 @@ fn normal(index: u64, bytes: bytes::Bytes) -> Entry {
 async fn fill(log: &mut RaftLog<TokioRuntime>, range: std::ops::Range<u64>, bytes: impl Fn(u64) -> bytes::Bytes) {
     let mut next = range.start;
     while next < range.end {
-        let end = (next + GROUP).min(range.end);
+        let end = (next + BATCH_ENTRIES).min(range.end);
         let entries: Vec<Entry> = (next..end).map(|index| normal(index, bytes(index))).collect();
         log.append(entries, IOFlushed::<Types<TokioRuntime>>::noop())
             .await
@@ -114,7 +114,7 @@ async fn fill(log: &mut RaftLog<TokioRuntime>, range: std::ops::Range<u64>, byte
 }
 
 fn open_log(dir: &Path) -> (RaftLog<TokioRuntime>, holdfast_storage::raft_log::LogThread) {
-    let opened = Opened::open(Arc::new(RealDisk), dir, Options::default()).unwrap();
+    let opened = OpenedLog::open(Arc::new(RealDisk), dir, Options::default()).unwrap();
     opened.start_thread(None).unwrap()
 }
 
@@ -260,7 +260,7 @@ fn header(state: &State) -> Header {
     }
 }
 
-fn put(state: &State, data: &Path) -> u64 {
+fn write_snapshot(state: &State, data: &Path) -> u64 {
     let store = SnapshotStore::open(Arc::new(RealDisk), &data.join("snapshots")).unwrap();
     let file = store
         .write(header(state), None, |body| state.encode_into(|frame| body.put(frame)))
@@ -270,7 +270,7 @@ fn put(state: &State, data: &Path) -> u64 {
 
 fn open_adapter(data: &Path) -> Adapter<TokioRuntime> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let (adapter, _) = Adapter::open(&disk, &Folders::in_data(data), event_log::Options::default()).unwrap();
+    let (adapter, _) = Adapter::open(&disk, &StateDirs::in_data(data), event_log::Options::default()).unwrap();
     adapter
 }
 
@@ -283,7 +283,7 @@ async fn start(live: u64, behind: u64) {
     let data = tempfile::tempdir().unwrap();
     let state = state(live, live);
     let first = state.applied.index + 1;
-    let snapshot_bytes = put(&state, data.path());
+    let snapshot_bytes = write_snapshot(&state, data.path());
     let (mut log, thread) = open_log(&data.path().join("raft"));
     log.purge(id(first - 1)).await.unwrap();
     fill(&mut log, first..first + behind, note).await;
@@ -324,7 +324,7 @@ async fn pause(leases: u64) {
     let data = tempfile::tempdir().unwrap();
     let state = state(leases, leases - leases / 10);
     let first = state.applied.index + 1;
-    put(&state, data.path());
+    write_snapshot(&state, data.path());
     drop(state);
     let mut adapter = open_adapter(data.path());
     adapter.pace_snapshots(Arc::new(|bytes| {
@@ -333,7 +333,7 @@ async fn pause(leases: u64) {
     let mut index = first;
     // Warm up: the first entry after a load hashes the state's maps.
     apply_one(&mut adapter, &mut index).await;
-    let (quiet_wall, quiet_cpu) = longest(&mut adapter, &mut index, Duration::from_secs(3), None).await;
+    let (quiet_wall, quiet_cpu) = max_apply_latency(&mut adapter, &mut index, Duration::from_secs(3), None).await;
 
     let captured = (Instant::now(), thread_cpu());
     let mut builder = adapter.try_create_snapshot_builder(true).await.unwrap();
@@ -345,7 +345,7 @@ async fn pause(leases: u64) {
         builder.build_snapshot().await.unwrap();
         finished.store(true, Ordering::SeqCst);
     });
-    let (wall, cpu) = longest(&mut adapter, &mut index, Duration::from_secs(600), Some(&done)).await;
+    let (wall, cpu) = max_apply_latency(&mut adapter, &mut index, Duration::from_secs(600), Some(&done)).await;
     let built = began.elapsed();
     building.await.unwrap();
     println!(
@@ -368,15 +368,15 @@ async fn apply_one(adapter: &mut Adapter<TokioRuntime>, index: &mut u64) {
 }
 
 /// Applies entries one at a time and returns the maximum wall and CPU time per entry.
-async fn longest(
+async fn max_apply_latency(
     adapter: &mut Adapter<TokioRuntime>,
     index: &mut u64,
-    most: Duration,
+    timeout: Duration,
     until: Option<&AtomicBool>,
 ) -> (Duration, Duration) {
     let began = Instant::now();
     let mut longest = (Duration::ZERO, Duration::ZERO);
-    while began.elapsed() < most && !until.is_some_and(|done| done.load(Ordering::SeqCst)) {
+    while began.elapsed() < timeout && !until.is_some_and(|done| done.load(Ordering::SeqCst)) {
         let (wall, cpu) = (Instant::now(), thread_cpu());
         apply_one(adapter, index).await;
         longest = (longest.0.max(wall.elapsed()), longest.1.max(thread_cpu() - cpu));
@@ -392,15 +392,15 @@ fn memory(leases: u64, live: u64) {
     machine.apply(1, &commands::init());
     let mut state = machine.state().clone();
     drop(machine);
-    let mut living = std::collections::VecDeque::new();
+    let mut live_ids = std::collections::VecDeque::new();
     let mut index = 2;
     for _ in 0..leases {
         state.fold(&requested(index));
-        living.push_back(index);
+        live_ids.push_back(index);
         index += 1;
-        if living.len() as u64 > live {
+        if live_ids.len() as u64 > live {
             let ended = Event::LeaseEnded {
-                lease: LeaseId::from_index(living.pop_front().unwrap()),
+                lease: LeaseId::from_index(live_ids.pop_front().unwrap()),
                 reason: EndReason::Released,
                 exit_code: Some(0),
             };

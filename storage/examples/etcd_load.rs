@@ -104,7 +104,9 @@ enum Writer {
 impl Writer {
     async fn write(&mut self, key: u64) -> Result<(), Failure> {
         match self {
-            Self::Grpc(connection) => call(connection, "/etcdserverpb.KV/Put", put(key)).await.map(drop),
+            Self::Grpc(connection) => call(connection, "/etcdserverpb.KV/Put", write_snapshot(key))
+                .await
+                .map(drop),
             Self::Json(gateway) => gateway.put(key).await,
         }
     }
@@ -113,7 +115,7 @@ impl Writer {
 /// A connection to the JSON gateway.
 struct Gateway {
     stream: TcpStream,
-    answer: Vec<u8>,
+    response: Vec<u8>,
 }
 
 impl Gateway {
@@ -122,7 +124,7 @@ impl Gateway {
         stream.set_nodelay(true)?;
         Ok(Self {
             stream,
-            answer: Vec::new(),
+            response: Vec::new(),
         })
     }
 
@@ -133,12 +135,12 @@ impl Gateway {
         let head = "POST /v3/kv/put HTTP/1.1\r\nhost: etcd\r\ncontent-type: application/json\r\ncontent-length:";
         let request = format!("{head} {}\r\n\r\n{body}", body.len());
         self.stream.write_all(request.as_bytes()).await?;
-        self.answer.clear();
+        self.response.clear();
         loop {
-            if self.stream.read_buf(&mut self.answer).await? == 0 {
+            if self.stream.read_buf(&mut self.response).await? == 0 {
                 return Err("etcd has closed the connection".into());
             }
-            let text = std::str::from_utf8(&self.answer)?;
+            let text = std::str::from_utf8(&self.response)?;
             let Some((head, body)) = text.split_once("\r\n\r\n") else {
                 continue;
             };
@@ -158,17 +160,17 @@ async fn write_until(mut writer: Writer, client: u64, begins: Instant, ends: Ins
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
     let mut key = client;
     loop {
-        let asked = Instant::now();
-        if asked >= ends {
+        let sent_at = Instant::now();
+        if sent_at >= ends {
             return (latencies, writes, failures);
         }
         key = (key + 997) % KEYS;
         match writer.write(key).await {
             Ok(()) => {
                 writes += 1;
-                let told = Instant::now();
-                if asked >= begins && told < ends {
-                    latencies.push(told.duration_since(asked).as_micros() as u64);
+                let acked_at = Instant::now();
+                if sent_at >= begins && acked_at < ends {
+                    latencies.push(acked_at.duration_since(sent_at).as_micros() as u64);
                 }
             }
             Err(error) => {
@@ -225,24 +227,24 @@ async fn call(connection: &SendRequest<Bytes>, path: &'static str, message: Byte
     frame.put_slice(&message);
     send.send_data(frame.freeze(), true)?;
     let response = response.await?;
-    let at_once = response.headers().get("grpc-status").cloned();
+    let header_status = response.headers().get("grpc-status").cloned();
     let mut body = response.into_body();
-    let mut answer = BytesMut::new();
+    let mut payload = BytesMut::new();
     while let Some(chunk) = body.data().await {
         let chunk = chunk?;
         body.flow_control().release_capacity(chunk.len())?;
-        answer.extend_from_slice(&chunk);
+        payload.extend_from_slice(&chunk);
     }
-    let (trailers, length) = (body.trailers().await?, answer.len());
-    let status = at_once.or_else(|| trailers.and_then(|trailers| trailers.get("grpc-status").cloned()));
+    let (trailers, length) = (body.trailers().await?, payload.len());
+    let status = header_status.or_else(|| trailers.and_then(|trailers| trailers.get("grpc-status").cloned()));
     match status {
-        Some(status) if status == "0" => Ok(answer.freeze().slice(PREFIX_BYTES.min(length)..)),
+        Some(status) if status == "0" => Ok(payload.freeze().slice(PREFIX_BYTES.min(length)..)),
         other => Err(format!("etcd returned gRPC status {other:?}").into()),
     }
 }
 
 /// `PutRequest`: 1 is the key, 2 the value.
-fn put(key: u64) -> BytesMut {
+fn write_snapshot(key: u64) -> BytesMut {
     let key = format!("bench/{key:08}");
     let mut message = BytesMut::with_capacity(key.len() + VALUE_BYTES + 8);
     message.put_u8(0x0a);

@@ -28,32 +28,32 @@ use openraft::{AsyncRuntime, OptionalSend};
 
 use crate::Reply;
 use crate::disk::Disk;
-use crate::event_log::{self, EventLog, Found};
+use crate::event_log::{self, EventLog, EventLogRecovery};
 pub use crate::hashes::StateClaim;
 use crate::journal::{WriteError, describe};
-use crate::machine::{Applied, DecodeError, LEVEL_MAX, Machine, State};
+use crate::machine::{ApplyOutcome, DecodeError, LEVEL_MAX, Machine, State};
 use crate::snapshot::{Pause, SnapshotError, SnapshotFile, SnapshotStore};
-use crate::source::{CommittedSource, Published};
+use crate::source::{CommittedSource, PublishedState};
 use crate::types::stored::MembersError;
-use crate::types::{Entry, LeaderId, LogId, Payload, Peer, SnapshotMeta, StoredMembership, Told, Types};
+use crate::types::{Entry, LeaderId, LogId, Payload, Peer, ReplyEvents, SnapshotMeta, StoredMembership, Types};
 
 /// Maximum entries applied per publication of the state. The adapter yields between batches, so that clients can send
 /// their next requests while the remaining entries are applied.
-const ANSWERED_TOGETHER_MAX: usize = 256;
+const REPLY_BATCH_MAX: usize = 256;
 
 /// A snapshot as passed between openraft and the network layer.
 pub type StateSnapshot = Snapshot<LeaderId, u64, Peer, SnapshotFile>;
 
 /// The adapter's directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Folders {
+pub struct StateDirs {
     /// The event log.
     pub events: PathBuf,
     /// The snapshots.
     pub snapshots: PathBuf,
 }
 
-impl Folders {
+impl StateDirs {
     /// Returns the standard layout under a data directory.
     pub fn in_data(data: &Path) -> Self {
         Self {
@@ -151,9 +151,9 @@ pub struct Adapter<RT> {
     events: EventLog,
     snapshots: SnapshotStore,
     current: Arc<Mutex<Option<SnapshotFile>>>,
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
     /// Whether state that affects workloads may have changed since the last publication.
-    arranged: bool,
+    workloads_affected: bool,
     building: Arc<AtomicBool>,
     pause: Option<Pause>,
     runtime: PhantomData<fn() -> RT>,
@@ -161,15 +161,15 @@ pub struct Adapter<RT> {
 
 /// Recovery results from [`Adapter::open`].
 #[derive(Debug)]
-pub struct Opening {
+pub struct OpenReport {
     /// Result of event log recovery.
-    pub events: Found,
+    pub events: EventLogRecovery,
     /// Errors of the corrupt snapshots that were skipped.
     pub damaged: Vec<SnapshotError>,
 }
 
 /// An entry's reply, and its responder if the entry was proposed on this node.
-type Answer<RT> = (Reply, Option<ApplyResponder<Types<RT>>>);
+type PendingReply<RT> = (Reply, Option<ApplyResponder<Types<RT>>>);
 
 impl<RT: AsyncRuntime> Adapter<RT> {
     /// Loads the newest intact snapshot and advances the event log to it if necessary.
@@ -177,18 +177,18 @@ impl<RT: AsyncRuntime> Adapter<RT> {
     /// openraft then replays the log entries after the snapshot.
     pub fn open(
         disk: &Arc<dyn Disk>,
-        folders: &Folders,
+        dirs: &StateDirs,
         options: event_log::Options,
-    ) -> Result<(Self, Opening), OpenError> {
-        let (events, found) = EventLog::open(disk.clone(), &folders.events, options)?;
-        let snapshots = SnapshotStore::open(disk.clone(), &folders.snapshots)?;
+    ) -> Result<(Self, OpenReport), OpenError> {
+        let (events, recovery) = EventLog::open(disk.clone(), &dirs.events, options)?;
+        let snapshots = SnapshotStore::open(disk.clone(), &dirs.snapshots)?;
         let (newest, damaged) = snapshots.newest()?;
         let mut adapter = Self {
             machine: Machine::default(),
             last: None,
             members: StoredMembership::default(),
-            published: Arc::new(Published::new(Arc::default(), events.clone())),
-            arranged: false,
+            published: Arc::new(PublishedState::new(Arc::default(), events.clone())),
+            workloads_affected: false,
             events,
             snapshots,
             current: Arc::default(),
@@ -198,9 +198,15 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         };
         if let Some(file) = newest {
             let state = load(&file)?;
-            adapter.take_over(file, state)?;
+            adapter.restore(file, state)?;
         }
-        Ok((adapter, Opening { events: found, damaged }))
+        Ok((
+            adapter,
+            OpenReport {
+                events: recovery,
+                damaged,
+            },
+        ))
     }
 
     /// Returns a read handle for the committed state and events.
@@ -224,7 +230,7 @@ impl<RT: AsyncRuntime> Adapter<RT> {
     }
 
     /// Replaces the current state with a snapshot's.
-    fn take_over(&mut self, file: SnapshotFile, state: State) -> Result<(), OpenError> {
+    fn restore(&mut self, file: SnapshotFile, state: State) -> Result<(), OpenError> {
         let meta = file.header.meta().map_err(LoadError::from)?;
         // Local snapshots sync the events first, so a snapshot ahead of the event log came from another replica. The
         // gap can be backfilled later.
@@ -237,13 +243,13 @@ impl<RT: AsyncRuntime> Adapter<RT> {
         self.machine = Machine::new(state);
         self.last = meta.last_log_id;
         self.members = meta.last_membership;
-        *held(&self.current) = Some(file);
+        *lock(&self.current) = Some(file);
         self.published.publish((&self.machine).into(), true);
         Ok(())
     }
 
     /// Applies one entry. The reply includes its event records only if a responder is waiting.
-    fn apply_entry(&mut self, entry: Entry, heard: bool) -> Result<Reply, ApplyError> {
+    fn apply_entry(&mut self, entry: Entry, has_responder: bool) -> Result<Reply, ApplyError> {
         let index = entry.log_id.index;
         let reply = match entry.payload {
             Payload::Normal(proposal) => {
@@ -251,30 +257,34 @@ impl<RT: AsyncRuntime> Adapter<RT> {
                 self.apply_envelope(
                     index,
                     &envelope.map_err(|source| ApplyError::Undecodable { index, source })?,
-                    heard,
+                    has_responder,
                 )?
             }
-            Payload::Blank => self.pass(index),
+            Payload::Blank => self.skip(index),
             Payload::Membership(members) => {
                 self.members = StoredMembership::new(Some(entry.log_id), members);
-                self.pass(index)
+                self.skip(index)
             }
         };
         self.last = Some(entry.log_id);
-        self.published.hashes.passed(index, self.machine.state());
+        self.published.hashes.on_applied(index, self.machine.state());
         Ok(reply)
     }
 
-    fn apply_envelope(&mut self, index: u64, envelope: &Envelope, heard: bool) -> Result<Reply, ApplyError> {
+    fn apply_envelope(&mut self, index: u64, envelope: &Envelope, has_responder: bool) -> Result<Reply, ApplyError> {
         if let Command::RecordStateHash { at, hash } = envelope.command {
             let claim = StateClaim { at, hash };
             self.published.hashes.claim(claim, self.machine.state());
         }
-        let applied = self.machine.apply_unheard(index, envelope);
-        self.arranged |= !applied.records.iter().all(|record| is_told_alone(&record.event));
+        let applied = self.machine.apply_without_response(index, envelope);
+        self.workloads_affected |= !applied.records.iter().all(|record| is_informational(&record.event));
         let records = applied.records;
-        let outcome = applied.outcome.map(|repeated| Told {
-            records: if heard { answer_of(&records) } else { Vec::new() },
+        let outcome = applied.outcome.map(|repeated| ReplyEvents {
+            records: if has_responder {
+                reply_records(&records)
+            } else {
+                Vec::new()
+            },
             repeated,
         });
         if self.machine.state().trims_frames() {
@@ -294,26 +304,26 @@ impl<RT: AsyncRuntime> Adapter<RT> {
     }
 
     /// Skips a blank or membership entry. State machine indexes start at 1; entry 0 is always the initial membership.
-    fn pass(&mut self, index: u64) -> Reply {
+    fn skip(&mut self, index: u64) -> Reply {
         if index > 0 {
             self.machine.skip(index);
         }
-        self.arranged = true;
+        self.workloads_affected = true;
         Reply {
             index,
-            outcome: Ok(Told::default()),
+            outcome: Ok(ReplyEvents::default()),
         }
     }
 
     /// Publishes the applied state to readers, then sends the pending replies.
-    fn publish(&mut self, answers: &mut Vec<Answer<RT>>) -> io::Result<()> {
+    fn publish(&mut self, replies: &mut Vec<PendingReply<RT>>) -> io::Result<()> {
         let index = self.machine.state().applied.index;
         self.events
             .write()
             .map_err(|source| fatal(&ApplyError::Events { index, source }))?;
-        let arranged = std::mem::take(&mut self.arranged);
-        self.published.publish((&self.machine).into(), arranged);
-        for (reply, responder) in answers.drain(..) {
+        let workloads_affected = std::mem::take(&mut self.workloads_affected);
+        self.published.publish((&self.machine).into(), workloads_affected);
+        for (reply, responder) in replies.drain(..) {
             if let Some(responder) = responder {
                 responder.send(reply);
             }
@@ -336,13 +346,15 @@ impl<RT: AsyncRuntime> Adapter<RT> {
 }
 
 /// Selects the records that belong in the reply to the proposer.
-fn answer_of(records: &[Arc<EventRecord>]) -> Vec<Arc<EventRecord>> {
-    let own = records.iter().filter(|record| Applied::is_answer(&record.event));
+fn reply_records(records: &[Arc<EventRecord>]) -> Vec<Arc<EventRecord>> {
+    let own = records
+        .iter()
+        .filter(|record| ApplyOutcome::is_response_event(&record.event));
     own.cloned().collect()
 }
 
 /// Whether an event matters only to subscribers and cannot affect workloads.
-fn is_told_alone(event: &Event) -> bool {
+fn is_informational(event: &Event) -> bool {
     matches!(
         event,
         Event::Annotated { .. }
@@ -370,9 +382,9 @@ impl<RT> std::fmt::Debug for Adapter<RT> {
 }
 
 /// Yields to the thread's other tasks, on any runtime.
-async fn give_way() {
-    let mut given = false;
-    poll_fn(|context| match std::mem::replace(&mut given, true) {
+async fn yield_now() {
+    let mut yielded = false;
+    poll_fn(|context| match std::mem::replace(&mut yielded, true) {
         true => Poll::Ready(()),
         false => {
             context.waker().wake_by_ref();
@@ -382,7 +394,7 @@ async fn give_way() {
     .await;
 }
 
-fn held<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -411,22 +423,22 @@ impl<RT: AsyncRuntime> RaftStateMachine<Types<RT>> for Adapter<RT> {
     where
         S: Stream<Item = io::Result<EntryResponder<Types<RT>>>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             match self.apply_entry(entry, responder.is_some()) {
-                Ok(reply) => answers.push((reply, responder)),
+                Ok(reply) => replies.push((reply, responder)),
                 Err(error) => {
                     // Reply to the entries already applied before the replica stops.
-                    self.publish(&mut answers)?;
+                    self.publish(&mut replies)?;
                     return Err(fatal(&error));
                 }
             }
-            if answers.len() >= ANSWERED_TOGETHER_MAX {
-                self.publish(&mut answers)?;
-                give_way().await;
+            if replies.len() >= REPLY_BATCH_MAX {
+                self.publish(&mut replies)?;
+                yield_now().await;
             }
         }
-        self.publish(&mut answers)
+        self.publish(&mut replies)
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder<RT>> {
@@ -450,21 +462,23 @@ impl<RT: AsyncRuntime> RaftStateMachine<Types<RT>> for Adapter<RT> {
             }));
         }
         let (store, events) = (self.snapshots.clone(), self.events.clone());
-        let work = RT::spawn_blocking(move || {
+        let task = RT::spawn_blocking(move || {
             let state = load(&snapshot)?;
             // Once the snapshot is adopted, earlier entries are never replayed, so their events must be durable.
             events.sync()?;
             Ok((store.adopt(&snapshot)?, state))
         });
-        let (file, state) = work.await?.map_err(|error: LoadError| fatal(&error))?;
-        self.take_over(file, state).map_err(|error| fatal(&error))
+        let (file, state) = task.await?.map_err(|error: LoadError| fatal(&error))?;
+        self.restore(file, state).map_err(|error| fatal(&error))
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<StateSnapshot>> {
-        let Some(snapshot) = held(&self.current).clone() else {
+        let Some(snapshot) = lock(&self.current).clone() else {
             return Ok(None);
         };
         let meta = snapshot.header.meta().map_err(|error| fatal(&error))?;
         Ok(Some(Snapshot { meta, snapshot }))
     }
 }
+
+released_names!(adapter);

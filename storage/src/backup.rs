@@ -36,7 +36,7 @@ pub struct BackupHeader {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-struct Seal {
+struct Trailer {
     bytes: u64,
     digest: [u8; 32],
 }
@@ -108,23 +108,23 @@ pub fn write<E: From<BackupError>>(
         made_by: made_by.to_owned(),
     };
     let (mut hasher, mut bytes) = (blake3::Hasher::new(), 0);
-    let mut sealed = |frame: &[u8]| {
+    let mut write_hashed = |frame: &[u8]| {
         hasher.update(frame);
         bytes += frame.len() as u64;
         out(frame)
     };
-    sealed(&frame::encode(kind::BACKUP, &header))?;
-    state.try_encode_into(&mut sealed)?.map_err(|error| {
+    write_hashed(&frame::encode(kind::BACKUP, &header))?;
+    state.try_encode_into(&mut write_hashed)?.map_err(|error| {
         tracing::error!(%error, "cannot read billing records for a backup");
         BackupError::Incomplete {
             what: "this node cannot read its billing records",
         }
     })?;
-    let seal = Seal {
+    let trailer = Trailer {
         bytes,
         digest: *hasher.finalize().as_bytes(),
     };
-    out(&frame::encode(kind::BACKUP_SEAL, &seal))?;
+    out(&frame::encode(kind::BACKUP_SEAL, &trailer))?;
     Ok(header)
 }
 
@@ -134,14 +134,14 @@ pub fn write<E: From<BackupError>>(
 /// Fails if the backup is incomplete, corrupt or from a newer build.
 pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
     // The trailer has a fixed size, so a dummy one gives its offset from the end.
-    let seal_frame = frame::encode(
+    let trailer_frame = frame::encode(
         kind::BACKUP_SEAL,
-        &Seal {
+        &Trailer {
             bytes: 0,
             digest: [0; 32],
         },
     );
-    let Some(end) = bytes.len().checked_sub(seal_frame.len()) else {
+    let Some(end) = bytes.len().checked_sub(trailer_frame.len()) else {
         return Err(BackupError::Incomplete {
             what: "file is too short",
         });
@@ -158,16 +158,16 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
         },
         error => BackupError::Header(error),
     })?;
-    let seal: Seal = frame::decode(kind::BACKUP_SEAL, &bytes[end..]).map_err(|_| BackupError::Incomplete {
+    let trailer: Trailer = frame::decode(kind::BACKUP_SEAL, &bytes[end..]).map_err(|_| BackupError::Incomplete {
         what: "trailer is missing",
     })?;
-    if seal.bytes != end as u64 {
+    if trailer.bytes != end as u64 {
         return Err(BackupError::Incomplete {
             what: "length does not match the trailer",
         });
     }
     let digest = *blake3::hash(&bytes[..end]).as_bytes();
-    if digest != seal.digest {
+    if digest != trailer.digest {
         return Err(BackupError::Digest);
     }
     if header.level > LEVEL_MAX {

@@ -42,8 +42,8 @@ pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
 
     /// Opens a file read-only beneath an untrusted directory. Rejects symlinks and anything but a regular file.
-    fn open_beneath(&self, folder: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open(&folder.join(name), Open::Read)
+    fn open_beneath(&self, dir: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.open(&dir.join(name), Open::Read)
     }
 
     /// Creates a hard link at `to`, which must not exist. Durable after [`Disk::sync_dir`].

@@ -7,8 +7,8 @@
 //! Only retention removes events. A reader gets either every event after its cursor, in order, or an error with the
 //! cursor to resume from. Telemetry may expire earlier, so its readers also check the telemetry floor.
 
-mod chapter;
-mod fill;
+mod backfill;
+mod extent;
 mod record;
 mod telemetry;
 
@@ -22,8 +22,8 @@ use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::Timestamp;
 
-use self::chapter::Chapter;
-pub use self::fill::{FillError, Gap};
+pub use self::backfill::{FillError, Gap};
+use self::extent::Extent;
 use crate::disk::Disk;
 use crate::journal::{self, ReadError, Repair, SpareJob, WriteError};
 
@@ -93,7 +93,7 @@ pub struct RawEvent {
 
 /// Recovery results from [`EventLog::open`].
 #[derive(Debug)]
-pub struct Found {
+pub struct EventLogRecovery {
     /// The torn write that was discarded, if any.
     pub repair: Option<Repair>,
     /// Cursor of the last recovered event.
@@ -132,16 +132,16 @@ pub enum OpenError {
 /// The event log; clones share it.
 #[derive(Debug, Clone)]
 pub struct EventLog {
-    book: Arc<Book>,
+    shared: Arc<Shared>,
 }
 
 #[derive(Debug)]
-struct Book {
+struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: Options,
     /// Sorted by base cursor and never empty. Appends go to the last one.
-    chapters: RwLock<Vec<Bound>>,
+    extents: RwLock<Vec<ExtentSlot>>,
     /// See [`EventLog::trim`].
     trims: AtomicBool,
     telemetry_floor: Mutex<Cursor>,
@@ -151,34 +151,34 @@ struct Book {
 
 /// An extent and its relation to its predecessor.
 #[derive(Debug, Clone)]
-struct Bound {
+struct ExtentSlot {
     /// The cursor just before the extent's first event.
     base: Cursor,
     dir: Arc<Path>,
-    chapter: Arc<Chapter>,
+    extent: Arc<Extent>,
     /// No replica has the events in the preceding gap. Not persisted: backfill rediscovers it after a restart.
-    is_torn: bool,
+    is_gap_permanent: bool,
     /// The preceding gap held only expired telemetry, so it counts as closed.
     is_joined: bool,
 }
 
-impl Bound {
+impl ExtentSlot {
     /// Whether this extent follows `before` without a gap.
     fn follows(&self, before: &Self) -> bool {
-        self.is_joined || before.chapter.last() >= self.base
+        self.is_joined || before.extent.last() >= self.base
     }
 }
 
 /// Directory name prefix for an extent that follows a gap. The rest of the name is its base cursor.
-const CHAPTER: &str = "after-";
-/// Empty marker file that persists [`Bound::is_joined`] in an extent's directory.
+const EXTENT_PREFIX: &str = "after-";
+/// Empty marker file that persists [`ExtentSlot::is_joined`] in an extent's directory.
 const JOINED: &str = "joined";
 
-fn chapter_dir(dir: &Path, base: Cursor) -> PathBuf {
-    dir.join(format!("{CHAPTER}{}-{}", base.index, base.sub))
+fn extent_dir(dir: &Path, base: Cursor) -> PathBuf {
+    dir.join(format!("{EXTENT_PREFIX}{}-{}", base.index, base.sub))
 }
 
-fn position_in(name: &str, prefix: &str) -> Option<Cursor> {
+fn parse_cursor(name: &str, prefix: &str) -> Option<Cursor> {
     let (index, sub) = name.strip_prefix(prefix)?.split_once('-')?;
     Some(Cursor {
         index: index.parse().ok()?,
@@ -192,55 +192,56 @@ fn is_segment(name: &str) -> bool {
 
 impl EventLog {
     /// Opens or creates the log in `dir`.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Self, Found), OpenError> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Self, EventLogRecovery), OpenError> {
         let failed = |source| journal::OpenError::Folder {
             dir: dir.to_owned(),
             source,
         };
-        let mut places = find_chapters(&*disk, dir).map_err(failed)?;
-        places.sort_unstable();
-        let mut chapters = Vec::with_capacity(places.len());
+        let mut locations = find_extents(&*disk, dir).map_err(failed)?;
+        locations.sort_unstable();
+        let mut extents = Vec::with_capacity(locations.len());
         let mut newest = None;
-        for (base, dir) in places {
-            let (chapter, found) = Chapter::open(disk.clone(), &dir, options, (base, Timestamp(0)))?;
-            newest = Some(found);
-            chapters.push(Bound {
+        for (base, dir) in locations {
+            let (extent, recovery) = Extent::open(disk.clone(), &dir, options, (base, Timestamp(0)))?;
+            newest = Some(recovery);
+            extents.push(ExtentSlot {
                 is_joined: disk.list(&dir).map_err(failed)?.iter().any(|name| name == JOINED),
                 base,
                 dir: dir.into(),
-                chapter: Arc::new(chapter),
-                is_torn: false,
+                extent: Arc::new(extent),
+                is_gap_permanent: false,
             });
         }
-        let found = newest.expect("the log has at least one extent");
-        let book = Book {
+        let recovery = newest.expect("the log has at least one extent");
+        let shared = Shared {
             telemetry_floor: Mutex::new(telemetry::find_floor(&disk.list(dir).map_err(failed)?)),
             expiring: Mutex::default(),
             disk,
             dir: dir.to_owned(),
             options,
-            chapters: RwLock::new(chapters),
+            extents: RwLock::new(extents),
             trims: AtomicBool::new(false),
         };
-        Ok((Self { book: Arc::new(book) }, found))
+        Ok((
+            Self {
+                shared: Arc::new(shared),
+            },
+            recovery,
+        ))
     }
 
-    fn chapters(&self) -> RwLockReadGuard<'_, Vec<Bound>> {
-        self.book.chapters.read().unwrap_or_else(PoisonError::into_inner)
+    fn extents(&self) -> RwLockReadGuard<'_, Vec<ExtentSlot>> {
+        self.shared.extents.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn chapters_mut(&self) -> RwLockWriteGuard<'_, Vec<Bound>> {
-        self.book.chapters.write().unwrap_or_else(PoisonError::into_inner)
+    fn extents_mut(&self) -> RwLockWriteGuard<'_, Vec<ExtentSlot>> {
+        self.shared.extents.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the extent that receives appends.
-    fn newest(&self) -> Arc<Chapter> {
-        let chapters = self.chapters();
-        chapters
-            .last()
-            .expect("the log has at least one extent")
-            .chapter
-            .clone()
+    fn newest(&self) -> Arc<Extent> {
+        let extents = self.extents();
+        extents.last().expect("the log has at least one extent").extent.clone()
     }
 
     /// Appends one entry's events, which are readable immediately. Ignores an entry that is already stored.
@@ -248,7 +249,7 @@ impl EventLog {
         if events.is_empty() {
             return Ok(());
         }
-        let trims = self.book.trims.load(Ordering::Relaxed);
+        let trims = self.shared.trims.load(Ordering::Relaxed);
         self.newest()
             .append(events.into_iter().map(Into::into).collect(), trims)
     }
@@ -256,7 +257,7 @@ impl EventLog {
     /// Enables writing [trimmed](holdfast_proto::frame::trimmed) frames. Call only when no build that lacks support for
     /// them will open this log again.
     pub fn trim(&self) {
-        self.book.trims.store(true, Ordering::Relaxed);
+        self.shared.trims.store(true, Ordering::Relaxed);
     }
 
     /// Writes buffered events to the file once enough have accumulated, and evicts old events from the cache.
@@ -290,42 +291,42 @@ impl EventLog {
         );
         // Entries covered by the snapshot are never replayed, so their events must be durable.
         newest.close().map_err(OpenError::Close)?;
-        let bound = self.begin_chapter(last, stamp)?;
-        self.chapters_mut().push(bound);
+        let slot = self.create_extent(last, stamp)?;
+        self.extents_mut().push(slot);
         Ok(())
     }
 
-    fn begin_chapter(&self, base: Cursor, stamp: Timestamp) -> Result<Bound, OpenError> {
-        let Book { disk, dir, options, .. } = &*self.book;
-        let dir = chapter_dir(dir, base);
-        let (chapter, _) = Chapter::open(disk.clone(), &dir, *options, (base, stamp))?;
-        Ok(Bound {
+    fn create_extent(&self, base: Cursor, stamp: Timestamp) -> Result<ExtentSlot, OpenError> {
+        let Shared { disk, dir, options, .. } = &*self.shared;
+        let dir = extent_dir(dir, base);
+        let (extent, _) = Extent::open(disk.clone(), &dir, *options, (base, stamp))?;
+        Ok(ExtentSlot {
             base,
             dir: dir.into(),
-            chapter: Arc::new(chapter),
-            is_torn: false,
+            extent: Arc::new(extent),
+            is_gap_permanent: false,
             is_joined: false,
         })
     }
 
     /// Enforces retention by deleting the oldest sealed segments and fully expired extents.
     pub fn retain(&self, retention: Retention) -> Result<(), WriteError> {
-        let _expiring = self.book.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        let _expiring = self.shared.expiring.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
-            let chapters = self.chapters().clone();
-            let [oldest, rest @ ..] = &chapters[..] else {
+            let extents = self.extents().clone();
+            let [oldest, rest @ ..] = &extents[..] else {
                 return Ok(());
             };
-            let others = rest.iter().map(|bound| bound.chapter.disk_bytes()).sum();
-            oldest.chapter.retain(retention, others)?;
+            let others = rest.iter().map(|slot| slot.extent.disk_bytes()).sum();
+            oldest.extent.retain(retention, others)?;
             let Some(next) = rest.first() else { return Ok(()) };
             // Backfill may still add newer events to this extent, so use its successor's age while the gap is open.
-            let youngest = match next.follows(oldest) || next.is_torn {
-                true => &oldest.chapter,
-                false => &next.chapter,
+            let youngest = match next.follows(oldest) || next.is_gap_permanent {
+                true => &oldest.extent,
+                false => &next.extent,
             };
             let is_expired = youngest.last_stamp() < retention.since;
-            if !is_expired && oldest.chapter.disk_bytes() + others <= retention.bytes_max {
+            if !is_expired && oldest.extent.disk_bytes() + others <= retention.bytes_max {
                 return Ok(());
             }
             self.remove_oldest()?;
@@ -334,8 +335,8 @@ impl EventLog {
 
     /// Deletes the oldest extent. Reads in progress continue on their open files.
     fn remove_oldest(&self) -> Result<(), WriteError> {
-        let oldest = self.chapters_mut().remove(0);
-        let disk = &*self.book.disk;
+        let oldest = self.extents_mut().remove(0);
+        let disk = &*self.shared.disk;
         let failed = |file: &Path, source| WriteError::Remove {
             file: file.to_owned(),
             source,
@@ -347,7 +348,7 @@ impl EventLog {
         }
         disk.sync_dir(&oldest.dir)
             .map_err(|source| failed(&oldest.dir, source))?;
-        if *oldest.dir != *self.book.dir {
+        if *oldest.dir != *self.shared.dir {
             // Best effort: an empty directory is ignored on open.
             let _ = disk.remove_dir(&oldest.dir);
         }
@@ -356,7 +357,7 @@ impl EventLog {
 
     /// Returns the total size of the log's segments.
     pub fn disk_bytes(&self) -> u64 {
-        self.chapters().iter().map(|bound| bound.chapter.disk_bytes()).sum()
+        self.extents().iter().map(|slot| slot.extent.disk_bytes()).sum()
     }
 
     /// Returns the cursor of the last event.
@@ -366,17 +367,17 @@ impl EventLog {
 
     /// Returns the cursor after which the log has no gaps. Older events may exist before a gap.
     pub fn floor(&self) -> Cursor {
-        let chapters = self.chapters();
-        let mut whole = chapters.len() - 1;
-        while whole > 0 && chapters[whole].follows(&chapters[whole - 1]) {
-            whole -= 1;
+        let extents = self.extents();
+        let mut first = extents.len() - 1;
+        while first > 0 && extents[first].follows(&extents[first - 1]) {
+            first -= 1;
         }
-        chapters[whole].chapter.floor()
+        extents[first].extent.floor()
     }
 
     /// Returns the cursor up to which all events have been deleted and none will be backfilled.
     pub(crate) fn expired(&self) -> Cursor {
-        self.chapters()[0].chapter.floor()
+        self.extents()[0].extent.floor()
     }
 
     /// Returns up to `limit` events after a cursor from the cache, or `None` if the cache does not go back that far.
@@ -388,14 +389,14 @@ impl EventLog {
     pub fn after(&self, mut after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
         let mut events: Vec<Arc<EventRecord>> = Vec::new();
         loop {
-            let (here, next) = self.at(after);
-            events.extend(here.chapter.after(after, limit - events.len())?);
+            let (current, next) = self.locate(after);
+            events.extend(current.extent.after(after, limit - events.len())?);
             after = events.last().map_or(after, |event| event.cursor);
             match next {
-                Some(next) if events.len() < limit => match self.step(&here, &next, after) {
+                Some(next) if events.len() < limit => match self.advance(&current, &next, after) {
                     // Deliver the events before the gap. The next read reports it.
                     Err(_) if !events.is_empty() => return Ok(events),
-                    on => after = on?,
+                    resume_after => after = resume_after?,
                 },
                 _ => return Ok(events),
             }
@@ -406,33 +407,33 @@ impl EventLog {
     /// end of the log.
     pub fn raw_after(&self, mut after: Cursor, bytes: usize) -> Result<Option<Vec<RawEvent>>, EventsError> {
         loop {
-            let (here, next) = self.at(after);
-            let events = here.chapter.raw_after(after, bytes)?;
+            let (current, next) = self.locate(after);
+            let events = current.extent.raw_after(after, bytes)?;
             let Some(next) = next.filter(|_| events.is_none()) else {
                 return Ok(events);
             };
-            match self.step(&here, &next, after)? {
+            match self.advance(&current, &next, after)? {
                 same if same == after => return Ok(None),
-                on => after = on,
+                resume_after => after = resume_after,
             }
         }
     }
 
     /// Returns the extent that holds the events after a cursor, and its successor.
-    fn at(&self, after: Cursor) -> (Bound, Option<Bound>) {
-        let chapters = self.chapters();
-        let at = chapters.partition_point(|bound| bound.base <= after).saturating_sub(1);
-        (chapters[at].clone(), chapters.get(at + 1).cloned())
+    fn locate(&self, after: Cursor) -> (ExtentSlot, Option<ExtentSlot>) {
+        let extents = self.extents();
+        let at = extents.partition_point(|slot| slot.base <= after).saturating_sub(1);
+        (extents[at].clone(), extents.get(at + 1).cloned())
     }
 
     /// Returns the next cursor for a reader that has exhausted an extent, or an error if a gap follows.
-    fn step(&self, here: &Bound, next: &Bound, after: Cursor) -> Result<Cursor, EventsError> {
+    fn advance(&self, current: &ExtentSlot, next: &ExtentSlot, after: Cursor) -> Result<Cursor, EventsError> {
         let gone = next.base;
-        match here.chapter.last() {
+        match current.extent.last() {
             // Backfill has added events since the read.
             last if last > after => Ok(after),
             last if last >= gone || next.is_joined => Ok(gone),
-            _ if next.is_torn => Err(EventsError::Compacted { gone }),
+            _ if next.is_gap_permanent => Err(EventsError::Compacted { gone }),
             _ => Err(EventsError::Reset { gone }),
         }
     }
@@ -440,18 +441,20 @@ impl EventLog {
 
 /// Lists the base cursor and directory of each extent. The first extent is in `dir` itself, unless it has expired.
 /// Later ones are in subdirectories.
-fn find_chapters(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(Cursor, PathBuf)>> {
+fn find_extents(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(Cursor, PathBuf)>> {
     disk.create_dir(dir)?;
     let names = disk.list(dir)?;
-    let mut chapters = Vec::new();
-    for base in names.iter().filter_map(|name| position_in(name, CHAPTER)) {
-        let folder = chapter_dir(dir, base);
-        if disk.list(&folder)?.iter().any(|name| is_segment(name)) {
-            chapters.push((base, folder));
+    let mut extents = Vec::new();
+    for base in names.iter().filter_map(|name| parse_cursor(name, EXTENT_PREFIX)) {
+        let subdir = extent_dir(dir, base);
+        if disk.list(&subdir)?.iter().any(|name| is_segment(name)) {
+            extents.push((base, subdir));
         }
     }
-    if chapters.is_empty() || names.iter().any(|name| is_segment(name)) {
-        chapters.push((Cursor::default(), dir.to_owned()));
+    if extents.is_empty() || names.iter().any(|name| is_segment(name)) {
+        extents.push((Cursor::default(), dir.to_owned()));
     }
-    Ok(chapters)
+    Ok(extents)
 }
+
+released_names!(event_log);

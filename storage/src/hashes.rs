@@ -14,7 +14,7 @@ use crate::machine::State;
 const HASH_EVERY: u64 = 1_024;
 
 /// Enough points to outlast a proposal in flight.
-const KEPT: usize = 16;
+const POINTS_MAX: usize = 16;
 
 /// A state hash that the leader replicated through the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct StateClaim {
 }
 
 #[derive(Debug)]
-enum Kept {
+enum LazyHash {
     State(Box<State>),
     Hash(Digest),
 }
@@ -34,7 +34,7 @@ enum Kept {
 #[derive(Debug)]
 struct Point {
     at: Cursor,
-    kept: Mutex<Kept>,
+    lazy_hash: Mutex<LazyHash>,
 }
 
 /// This replica's recent hash points and the leader's latest claim.
@@ -51,7 +51,7 @@ struct Inner {
     claimed: Option<Arc<Point>>,
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -59,38 +59,38 @@ impl Point {
     fn new(state: &State) -> Arc<Self> {
         Arc::new(Self {
             at: state.cluster.cursor,
-            kept: Mutex::new(Kept::State(Box::new(state.clone()))),
+            lazy_hash: Mutex::new(LazyHash::State(Box::new(state.clone()))),
         })
     }
 
     /// Computes the hash on first use, then drops the state.
     fn hash(&self) -> Digest {
-        let mut kept = held(&self.kept);
-        let hash = match &*kept {
-            Kept::State(state) => state.hash(),
-            Kept::Hash(hash) => *hash,
+        let mut lazy_hash = lock(&self.lazy_hash);
+        let hash = match &*lazy_hash {
+            LazyHash::State(state) => state.hash(),
+            LazyHash::Hash(hash) => *hash,
         };
-        *kept = Kept::Hash(hash);
+        *lazy_hash = LazyHash::Hash(hash);
         hash
     }
 }
 
 impl HashPoints {
     /// Retains the state if `index` is a hash point.
-    pub(crate) fn passed(&self, index: u64, state: &State) {
+    pub(crate) fn on_applied(&self, index: u64, state: &State) {
         if !index.is_multiple_of(HASH_EVERY) {
             return;
         }
-        let mut inner = held(&self.inner);
+        let mut inner = lock(&self.inner);
         inner.recent.push_back(Point::new(state));
-        if inner.recent.len() > KEPT {
+        if inner.recent.len() > POINTS_MAX {
             inner.recent.pop_front();
         }
     }
 
     /// Records the leader's claim. `state` is the state just before the claim's entry.
     pub(crate) fn claim(&self, claim: StateClaim, state: &State) {
-        let mut inner = held(&self.inner);
+        let mut inner = lock(&self.inner);
         let known = inner.recent.iter().find(|point| point.at == claim.at).cloned();
         let present = || (state.cluster.cursor == claim.at).then(|| Point::new(state));
         inner.claimed = known.or_else(present);
@@ -99,18 +99,18 @@ impl HashPoints {
 
     /// The last claim.
     pub(crate) fn claimed(&self) -> Option<StateClaim> {
-        held(&self.inner).claim
+        lock(&self.inner).claim
     }
 
     /// Returns the cursor of the newest hash point.
     pub(crate) fn newest(&self) -> Option<Cursor> {
-        held(&self.inner).recent.back().map(|point| point.at)
+        lock(&self.inner).recent.back().map(|point| point.at)
     }
 
     /// Returns this replica's state hash at a cursor, if that point is retained.
     pub(crate) fn hash_at(&self, at: Cursor) -> Option<Digest> {
         let point = {
-            let inner = held(&self.inner);
+            let inner = lock(&self.inner);
             let mut points = inner.claimed.iter().chain(&inner.recent);
             points.find(|point| point.at == at).cloned()
         };

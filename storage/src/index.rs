@@ -58,7 +58,7 @@ pub enum IndexError {
 
 /// The result of one [`Index::catch_up`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CaughtUp {
+pub struct IndexProgress {
     /// Number of events indexed.
     pub events: usize,
     /// Whether the batch was full, so that more events may be waiting.
@@ -106,8 +106,8 @@ impl Index {
     }
 
     /// Indexes up to one batch of new events, first opening or rebuilding the store if necessary.
-    pub fn catch_up(&self) -> Result<CaughtUp, IndexError> {
-        let mut slot = self.held();
+    pub fn catch_up(&self) -> Result<IndexProgress, IndexError> {
+        let mut slot = self.lock();
         let mut rebuilt = false;
         // Any early return leaves `Damaged` in place, so the next call rebuilds the store.
         let store = match std::mem::replace(&mut *slot, Slot::Damaged) {
@@ -115,9 +115,9 @@ impl Index {
             Slot::Closed => self.open_or_rebuild(&mut rebuilt)?,
             Slot::Damaged => self.rebuild(&mut rebuilt)?,
         };
-        let (store, caught_up) = self.fold(store, rebuilt)?;
+        let (store, progress) = self.fold(store, rebuilt)?;
         *slot = Slot::Open(Box::new(store));
-        Ok(caught_up)
+        Ok(progress)
     }
 
     /// Makes the index durable, which avoids reindexing after a crash.
@@ -153,13 +153,13 @@ impl Index {
         self.with(|store| Ok((store.fold.position.at, store.fold.position.missing_upto)))
     }
 
-    fn held(&self) -> MutexGuard<'_, Slot> {
+    fn lock(&self) -> MutexGuard<'_, Slot> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes buffered updates, then runs an operation on the store. An error or panic marks the store for rebuilding.
-    fn with<T>(&self, work: impl FnOnce(&Store) -> sled::Result<T>) -> Result<T, IndexError> {
-        let mut slot = self.held();
+    fn with<T>(&self, operation: impl FnOnce(&Store) -> sled::Result<T>) -> Result<T, IndexError> {
+        let mut slot = self.lock();
         let Slot::Open(store) = &mut *slot else {
             return Err(IndexError::Damaged {
                 reason: "index is not open".into(),
@@ -167,7 +167,7 @@ impl Index {
         };
         let result = guarded(|| {
             store.fold.write(&store.db)?;
-            work(store)
+            operation(store)
         });
         if result.is_err() {
             *slot = Slot::Damaged;
@@ -175,11 +175,11 @@ impl Index {
         result
     }
 
-    fn fold(&self, mut store: Store, mut rebuilt: bool) -> Result<(Store, CaughtUp), IndexError> {
+    fn fold(&self, mut store: Store, mut rebuilt: bool) -> Result<(Store, IndexProgress), IndexError> {
         // Skipped events may since have been backfilled.
-        let are_back = |missing: Cursor| self.events.floor() < missing;
+        let is_backfilled = |missing: Cursor| self.events.floor() < missing;
         let position = store.fold.position;
-        if position.at > self.events.last() || position.missing_upto.is_some_and(are_back) {
+        if position.at > self.events.last() || position.missing_upto.is_some_and(is_backfilled) {
             drop(store);
             store = self.rebuild(&mut rebuilt)?;
         }
@@ -193,8 +193,8 @@ impl Index {
             other => other?,
         };
         guarded(|| {
-            events.iter().try_for_each(|event| store.fold.take(&store.db, event))?;
-            match store.fold.taken < UNWRITTEN_MAX {
+            events.iter().try_for_each(|event| store.fold.apply(&store.db, event))?;
+            match store.fold.buffered < UNWRITTEN_MAX {
                 true => Ok(()),
                 false => store.fold.write(&store.db),
             }
@@ -205,13 +205,13 @@ impl Index {
         {
             guarded(|| store.fold.prune(&store.db, expired, newest.at))?;
         }
-        let caught_up = CaughtUp {
+        let progress = IndexProgress {
             events: events.len(),
             full: events.len() == BATCH_EVENTS,
             at: store.fold.position.at,
             rebuilt,
         };
-        Ok((store, caught_up))
+        Ok((store, progress))
     }
 
     fn open_or_rebuild(&self, rebuilt: &mut bool) -> Result<Store, IndexError> {
@@ -277,8 +277,8 @@ impl Index {
 }
 
 /// Converts both sled errors and sled panics to [`IndexError::Damaged`].
-fn guarded<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
-    match catch_unwind(AssertUnwindSafe(work)) {
+fn guarded<T>(operation: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
+    match catch_unwind(AssertUnwindSafe(operation)) {
         Ok(result) => result.map_err(|error| IndexError::Damaged {
             reason: error.to_string(),
         }),
@@ -287,3 +287,5 @@ fn guarded<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
         }),
     }
 }
+
+released_names!(index);

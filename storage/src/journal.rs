@@ -28,7 +28,7 @@ pub(crate) use error::describe;
 pub use error::{OpenError, ReadError, WriteError};
 pub use reader::Reader;
 pub use record::{Record, RecordRef};
-pub use recover::{Objection, Recovered, Repair, Scan};
+pub use recover::{JournalRecovery, Repair, ReplayError, Scan};
 pub use segment::Summary;
 
 /// Maximum segment size. Offsets are 32 bits wide, and repair reads a segment into memory.
@@ -82,7 +82,7 @@ pub struct Journal {
     active: Active,
     spare: Arc<Mutex<SpareSlot>>,
     /// The highest segment for which a [`SpareJob`] was issued.
-    spare_asked: u32,
+    spare_requested: u32,
     /// Whether the previous segment's syncs averaged at least [`LARGE_SYNC_BYTES`].
     syncs_large: bool,
     files: Files,
@@ -110,7 +110,7 @@ struct Active {
 #[derive(Debug)]
 struct SpareSlot {
     /// The highest segment created so far. Prevents a late job from overwriting it.
-    made: u32,
+    last_created: u32,
     ready: Option<Spare>,
 }
 
@@ -131,8 +131,8 @@ impl Journal {
         dir: &Path,
         options: Options,
         scan: Scan,
-        visit: impl FnMut(Position, RecordRef<'_>) -> Result<(), Objection>,
-    ) -> Result<(Self, Recovered), OpenError> {
+        visit: impl FnMut(Position, RecordRef<'_>) -> Result<(), ReplayError>,
+    ) -> Result<(Self, JournalRecovery), OpenError> {
         assert!(
             (4096..=SEGMENT_BYTES_MAX).contains(&options.segment_bytes),
             "{options:?}"
@@ -186,7 +186,7 @@ impl Journal {
 
     /// Writes all staged records in one call. They become readable, but not durable.
     pub fn write(&mut self) -> Result<(), WriteError> {
-        self.running()?;
+        self.check_running()?;
         let active = &mut self.active;
         if active.staged.is_empty() {
             return Ok(());
@@ -235,8 +235,8 @@ impl Journal {
     }
 
     /// Records the result of a [`SyncJob`].
-    pub fn note_synced(&mut self, synced: Synced) -> Result<(), WriteError> {
-        self.running()?;
+    pub fn note_synced(&mut self, synced: SyncOutcome) -> Result<(), WriteError> {
+        self.check_running()?;
         if let Err(source) = synced.result {
             let file = segment::path(&self.dir, synced.segment);
             return Err(self.stop(WriteError::Sync { file, source }));
@@ -250,7 +250,7 @@ impl Journal {
 
     /// Seals and syncs the active segment, then switches to the next, creating it if no spare is ready.
     pub fn rotate(&mut self) -> Result<(), WriteError> {
-        self.running()?;
+        self.check_running()?;
         let next = self.take_spare()?;
         self.write()?;
         let active = &mut self.active;
@@ -266,7 +266,7 @@ impl Journal {
         }
         self.syncs_large = active.written / (active.syncs + 1) >= LARGE_SYNC_BYTES;
         self.sealed.insert(active.summary.segment, active.summary);
-        held_files(&self.files).insert(next.segment, next.file.clone());
+        lock_files(&self.files).insert(next.segment, next.file.clone());
         self.active = Active::new(next);
         Ok(())
     }
@@ -276,10 +276,10 @@ impl Journal {
     /// Run it off the write path. It is only an optimization.
     pub fn spare_job(&mut self) -> Option<SpareJob> {
         let segment = self.active.summary.segment + 1;
-        if self.spare_asked >= segment || self.stopped.is_some() {
+        if self.spare_requested >= segment || self.stopped.is_some() {
             return None;
         }
-        self.spare_asked = segment;
+        self.spare_requested = segment;
         Some(SpareJob {
             disk: self.disk.clone(),
             dir: self.dir.clone(),
@@ -292,9 +292,9 @@ impl Journal {
     /// Deletes the sealed segments before `segment`, oldest first. Syncs the directory after each, because a power loss
     /// can undo any subset of unsynced removals and leave a hole.
     pub fn remove_before(&mut self, segment: u32) -> Result<(), WriteError> {
-        self.running()?;
-        let doomed: Vec<u32> = self.sealed.range(..segment).map(|(number, _)| *number).collect();
-        for number in doomed {
+        self.check_running()?;
+        let obsolete: Vec<u32> = self.sealed.range(..segment).map(|(number, _)| *number).collect();
+        for number in obsolete {
             let file = segment::path(&self.dir, number);
             let removed = self.disk.remove(&file).and_then(|()| self.disk.sync_dir(&self.dir));
             if let Err(source) = removed {
@@ -302,7 +302,7 @@ impl Journal {
             }
             self.sealed.remove(&number);
             self.compacted.remove(&number);
-            held_files(&self.files).remove(&number);
+            lock_files(&self.files).remove(&number);
         }
         Ok(())
     }
@@ -360,7 +360,7 @@ impl Journal {
         self.active.written + self.active.staged.len() as u32
     }
 
-    fn running(&self) -> Result<(), WriteError> {
+    fn check_running(&self) -> Result<(), WriteError> {
         match &self.stopped {
             Some(first) => Err(WriteError::Stopped {
                 dir: self.dir.clone(),
@@ -379,16 +379,16 @@ impl Journal {
     fn take_spare(&mut self) -> Result<Spare, WriteError> {
         let segment = self.active.summary.segment + 1;
         let bytes = self.options.segment_bytes;
-        let mut slot = held_spare(&self.spare);
+        let mut slot = lock_spare(&self.spare);
         if let Some(spare) = slot.ready.take_if(|spare| spare.segment == segment) {
             return Ok(spare);
         }
-        let made = segment::prepare(&*self.disk, &self.dir, segment, self.next_layout());
-        if made.is_ok() {
-            slot.made = segment;
+        let created = segment::prepare(&*self.disk, &self.dir, segment, self.next_layout());
+        if created.is_ok() {
+            slot.last_created = segment;
         }
         drop(slot);
-        made.map(|file| Spare { segment, bytes, file }).map_err(|source| {
+        created.map(|file| Spare { segment, bytes, file }).map_err(|source| {
             let error = if source.kind() == io::ErrorKind::StorageFull {
                 WriteError::NoSpace {
                     dir: self.dir.clone(),
@@ -436,7 +436,7 @@ pub struct SyncJob {
 
 /// The result of a [`SyncJob`].
 #[derive(Debug)]
-pub struct Synced {
+pub struct SyncOutcome {
     result: io::Result<()>,
     segment: u32,
     end: u32,
@@ -444,8 +444,8 @@ pub struct Synced {
 
 impl SyncJob {
     /// Runs the fsync, blocking the thread.
-    pub fn run(self) -> Synced {
-        Synced {
+    pub fn run(self) -> SyncOutcome {
+        SyncOutcome {
             result: self.file.sync_data(),
             segment: self.segment,
             end: self.end,
@@ -467,13 +467,13 @@ impl SpareJob {
     /// Creates the spare segment. Errors are only logged: the journal retries when it rotates, and reports a failure
     /// then.
     pub fn run(self) {
-        let mut slot = held_spare(&self.spare);
-        if slot.made >= self.segment {
+        let mut slot = lock_spare(&self.spare);
+        if slot.last_created >= self.segment {
             return;
         }
         match segment::prepare(&*self.disk, &self.dir, self.segment, self.layout) {
             Ok(file) => {
-                slot.made = self.segment;
+                slot.last_created = self.segment;
                 slot.ready = Some(Spare {
                     segment: self.segment,
                     bytes: self.layout.segment_bytes,
@@ -488,10 +488,12 @@ impl SpareJob {
     }
 }
 
-fn held_files(files: &Files) -> std::sync::RwLockWriteGuard<'_, BTreeMap<u32, Arc<dyn DiskFile>>> {
+fn lock_files(files: &Files) -> std::sync::RwLockWriteGuard<'_, BTreeMap<u32, Arc<dyn DiskFile>>> {
     files.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn held_spare(spare: &Mutex<SpareSlot>) -> MutexGuard<'_, SpareSlot> {
+fn lock_spare(spare: &Mutex<SpareSlot>) -> MutexGuard<'_, SpareSlot> {
     spare.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+released_names!(journal);

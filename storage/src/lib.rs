@@ -15,6 +15,9 @@
 //!
 //! Networking, clocks, processes and authentication belong to the node crates.
 
+#[macro_use]
+mod compat;
+
 pub mod adapter;
 pub mod backup;
 pub mod disk;

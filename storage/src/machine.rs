@@ -28,11 +28,11 @@ pub mod map;
 pub mod meter;
 mod node_lease;
 pub mod owner;
+mod precedence;
 pub mod queue;
 pub mod quota;
 mod replicas;
 mod restore;
-mod right;
 pub mod service;
 mod share;
 mod ssh;
@@ -57,9 +57,9 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 #[doc(hidden)]
 pub use job::{HostNeeds, Unfit};
-pub use right::Right;
+pub use precedence::Precedence;
 pub use state::State;
-use state::{Answer, RequestName};
+use state::{RequestName, RequestOutcome};
 
 /// The highest cluster version ([`state::ClusterState::level`]) that this build supports. A replica that reaches a
 /// higher one must stop, or it would diverge.
@@ -73,7 +73,7 @@ pub struct Machine {
 
 /// The result of applying one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyOutcome {
     /// Index of the entry that decided the command. For a retried request, this is the original entry. It is also the
     /// ID of any lease that the command created.
     pub index: u64,
@@ -84,10 +84,10 @@ pub struct Applied {
     pub records: Vec<Arc<EventRecord>>,
 }
 
-impl Applied {
+impl ApplyOutcome {
     /// Whether an event belongs in the response to the client.
     #[must_use]
-    pub fn is_answer(event: &Event) -> bool {
+    pub fn is_response_event(event: &Event) -> bool {
         !matches!(event, Event::SilenceEnded { .. } | Event::RequestUnchanged { .. })
     }
 }
@@ -118,13 +118,13 @@ impl Machine {
     ///
     /// # Panics
     /// When `index` is not after the last applied one. No command that can be decoded panics.
-    pub fn apply(&mut self, index: u64, envelope: &Envelope) -> Applied {
-        let mut applied = self.apply_unheard(index, envelope);
-        if let Ok(told) = &mut applied.outcome
-            && told.is_empty()
+    pub fn apply(&mut self, index: u64, envelope: &Envelope) -> ApplyOutcome {
+        let mut applied = self.apply_without_response(index, envelope);
+        if let Ok(response) = &mut applied.outcome
+            && response.is_empty()
         {
             let events = applied.records.iter().map(|record| &record.event);
-            told.extend(events.filter(|event| Applied::is_answer(event)).cloned());
+            response.extend(events.filter(|event| ApplyOutcome::is_response_event(event)).cloned());
         }
         applied
     }
@@ -133,7 +133,7 @@ impl Machine {
     ///
     /// # Panics
     /// As [`Self::apply`].
-    pub fn apply_unheard(&mut self, index: u64, envelope: &Envelope) -> Applied {
+    pub fn apply_without_response(&mut self, index: u64, envelope: &Envelope) -> ApplyOutcome {
         self.skip(index);
         // Cluster time is monotonic, even if a new leader's clock is behind.
         let at = envelope
@@ -141,23 +141,23 @@ impl Machine {
             .max(self.state.applied.stamp)
             .max(self.state.cluster.time_floor);
         let since = std::mem::replace(&mut self.state.applied.stamp, at);
-        let silence = self.end_silence(index, since, at);
+        let outage = self.detect_quorum_outage(index, since, at);
         if let Some(id) = envelope.request {
             let name = RequestName::of(&envelope.principal, id);
-            if let Some(answer) = self.state.requests.get(&name) {
-                return self.repeat(answer, silence);
+            if let Some(cached) = self.state.requests.get(&name) {
+                return self.replay_response(cached, outage);
             }
-            if let Err(rejection) = self.in_time(name, at) {
+            if let Err(rejection) = self.check_dedup_window(name, at) {
                 // Do not cache this rejection: an old request stays too old, and a future one has no usable expiry.
-                return refused(index, rejection, silence);
+                return rejected(index, rejection, outage);
             }
         }
-        self.decide(index, at, envelope, silence)
+        self.decide(index, at, envelope, outage)
     }
 
     /// Emits [`Event::SilenceEnded`] if the time since the last entry implies a quorum outage. A leader with a quorum
     /// commits regularly while anything is metered.
-    fn end_silence(&mut self, index: u64, since: Timestamp, at: Timestamp) -> Vec<Arc<EventRecord>> {
+    fn detect_quorum_outage(&mut self, index: u64, since: Timestamp, at: Timestamp) -> Vec<Arc<EventRecord>> {
         let state = &mut self.state;
         if !state.is_silence(since, at) {
             return Vec::new();
@@ -167,26 +167,32 @@ impl Machine {
         draft.finish()
     }
 
-    fn decide(&mut self, index: u64, at: Timestamp, envelope: &Envelope, silence: Vec<Arc<EventRecord>>) -> Applied {
+    fn decide(
+        &mut self,
+        index: u64,
+        at: Timestamp,
+        envelope: &Envelope,
+        outage: Vec<Arc<EventRecord>>,
+    ) -> ApplyOutcome {
         let request = envelope.request.map(|id| RequestKey::new(&envelope.principal, id));
-        let mut draft = Draft::new(&mut self.state, index, at, request, silence);
+        let mut draft = Draft::new(&mut self.state, index, at, request, outage);
         if let Err(rejection) = decide::decide(&mut draft, envelope) {
-            let silence = draft.drop();
+            let outage = draft.abort();
             if request.is_none() {
-                return refused(index, rejection, silence);
+                return rejected(index, rejection, outage);
             }
-            let mut draft = Draft::new(&mut self.state, index, at, request, silence);
+            let mut draft = Draft::new(&mut self.state, index, at, request, outage);
             draft.emit(Event::RequestRefused {
                 rejection: rejection.clone(),
             });
-            return refused(index, rejection, draft.finish());
+            return rejected(index, rejection, draft.finish());
         }
         // Requests enter the deduplication table through events, so a no-op needs one too.
         if request.is_some() && draft.is_empty() && draft.level() >= version::SIGN_IN {
             let command = envelope.command.split().0.name().to_owned();
             draft.emit(Event::RequestUnchanged { command });
         }
-        Applied {
+        ApplyOutcome {
             index,
             outcome: Ok(Vec::new()),
             records: draft.finish(),
@@ -194,15 +200,15 @@ impl Machine {
     }
 
     /// Rebuilds the response to a retried request.
-    fn repeat(&self, answer: &Answer, silence: Vec<Arc<EventRecord>>) -> Applied {
-        let outcome = match &answer.refused {
+    fn replay_response(&self, cached: &RequestOutcome, outage: Vec<Arc<EventRecord>>) -> ApplyOutcome {
+        let outcome = match &cached.refused {
             Some(rejection) => Err((**rejection).clone()),
-            None => Ok(self.requested(answer.index)),
+            None => Ok(self.requested(cached.index)),
         };
-        Applied {
-            index: answer.index,
+        ApplyOutcome {
+            index: cached.index,
             outcome,
-            records: silence,
+            records: outage,
         }
     }
 
@@ -217,7 +223,7 @@ impl Machine {
     }
 
     /// Checks that a request's timestamp is within the deduplication window, so that a retry would be recognized.
-    fn in_time(&self, RequestName { id, principal }: RequestName, at: Timestamp) -> Result<(), Rejection> {
+    fn check_dedup_window(&self, RequestName { id, principal }: RequestName, at: Timestamp) -> Result<(), Rejection> {
         let floor_ms = self.state.requests_floor_ms(principal);
         let oldest = at.0.saturating_sub(REQUEST_MEMORY_MS).max(floor_ms);
         // Early eviction raises the floor, and also evicts requests exactly at the floor.
@@ -235,8 +241,8 @@ impl Machine {
     }
 }
 
-fn refused(index: u64, rejection: Rejection, records: Vec<Arc<EventRecord>>) -> Applied {
-    Applied {
+fn rejected(index: u64, rejection: Rejection, records: Vec<Arc<EventRecord>>) -> ApplyOutcome {
+    ApplyOutcome {
         index,
         outcome: Err(rejection),
         records,
@@ -249,3 +255,5 @@ impl From<&Machine> for Arc<State> {
         Self::new(machine.state.clone())
     }
 }
+
+released_names!(machine);

@@ -7,12 +7,12 @@
 /// A bug that can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Plant {
+pub enum PlantedBug {
     /// Supervisors keep workloads running after the node lease expires.
     DeadlineIgnored = 1,
 }
 
-impl Plant {
+impl PlantedBug {
     /// All injectable bugs.
     pub const ALL: [Self; 1] = [Self::DeadlineIgnored];
 
@@ -38,25 +38,25 @@ pub const VARIABLE: &str = "HOLDFAST_PLANTED";
 mod chosen {
     use std::sync::atomic::{AtomicU8, Ordering};
 
-    use super::Plant;
+    use super::PlantedBug;
 
     static CHOSEN: AtomicU8 = AtomicU8::new(0);
 
     /// Enables one bug, or none.
-    pub fn plant(plant: Option<Plant>) {
+    pub fn plant(plant: Option<PlantedBug>) {
         CHOSEN.store(plant.map_or(0, |plant| plant as u8), Ordering::Relaxed);
     }
 
     /// Whether this bug is enabled.
     #[must_use]
-    pub fn has(plant: Plant) -> bool {
+    pub fn has(plant: PlantedBug) -> bool {
         CHOSEN.load(Ordering::Relaxed) == plant as u8
     }
 
     /// Returns the enabled bug.
     #[must_use]
-    pub fn chosen() -> Option<Plant> {
-        Plant::ALL.into_iter().find(|plant| has(*plant))
+    pub fn chosen() -> Option<PlantedBug> {
+        PlantedBug::ALL.into_iter().find(|plant| has(*plant))
     }
 }
 
@@ -66,13 +66,15 @@ pub use chosen::{chosen, has, plant};
 /// Whether this bug is enabled; always false in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
-pub const fn has(_: Plant) -> bool {
+pub const fn has(_: PlantedBug) -> bool {
     false
 }
 
 /// Returns the enabled bug; always `None` in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
-pub const fn chosen() -> Option<Plant> {
+pub const fn chosen() -> Option<PlantedBug> {
     None
 }
+
+released_names!(planted);

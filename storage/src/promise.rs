@@ -17,7 +17,7 @@ use crate::disk::{Disk, Open};
 use crate::types::stored::kind;
 
 /// The highest committed index that each node has acknowledged, by node id.
-pub type Promised = BTreeMap<u64, u64>;
+pub type AckedIndexes = BTreeMap<u64, u64>;
 
 /// An error loading or saving acknowledged indexes.
 #[derive(Debug, thiserror::Error)]
@@ -62,14 +62,14 @@ impl PromiseFile {
     ///
     /// # Errors
     /// [`PromiseError`] if the file exists but cannot be read.
-    pub fn load(&self) -> Result<Promised, PromiseError> {
+    pub fn load(&self) -> Result<AckedIndexes, PromiseError> {
         let file = match self.disk.open(&self.path, Open::Read) {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Promised::new()),
-            Err(error) => return Err(self.failed(error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(AckedIndexes::new()),
+            Err(error) => return Err(self.io_error(error)),
         };
-        let mut bytes = vec![0; file.size().map_err(|error| self.failed(error))? as usize];
-        file.read_at(&mut bytes, 0).map_err(|error| self.failed(error))?;
+        let mut bytes = vec![0; file.size().map_err(|error| self.io_error(error))? as usize];
+        file.read_at(&mut bytes, 0).map_err(|error| self.io_error(error))?;
         let pairs = frame::decode::<Vec<(u64, u64)>>(kind::PROMISES, &bytes);
         let pairs = pairs.map_err(|source| PromiseError::Content {
             file: self.path.clone(),
@@ -82,27 +82,29 @@ impl PromiseFile {
     ///
     /// # Errors
     /// [`PromiseError`] on an I/O error. The file is never left partly written.
-    pub fn save(&self, promised: &Promised) -> Result<(), PromiseError> {
-        self.write(promised).map_err(|error| self.failed(error))
+    pub fn save(&self, promised: &AckedIndexes) -> Result<(), PromiseError> {
+        self.write(promised).map_err(|error| self.io_error(error))
     }
 
-    fn write(&self, promised: &Promised) -> io::Result<()> {
+    fn write(&self, promised: &AckedIndexes) -> io::Result<()> {
         let pairs: Vec<(u64, u64)> = promised.iter().map(|(node, index)| (*node, *index)).collect();
-        let unfinished = self.path.with_extension("new");
-        let file = self.disk.open(&unfinished, Open::Create)?;
+        let temporary = self.path.with_extension("new");
+        let file = self.disk.open(&temporary, Open::Create)?;
         file.write_at(&frame::encode(kind::PROMISES, &pairs), 0)?;
         file.sync_data()?;
-        self.disk.rename(&unfinished, &self.path)?;
+        self.disk.rename(&temporary, &self.path)?;
         self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/")))
     }
 
-    fn failed(&self, source: io::Error) -> PromiseError {
+    fn io_error(&self, source: io::Error) -> PromiseError {
         PromiseError::Files {
             file: self.path.clone(),
             source,
         }
     }
 }
+
+released_names!(promise);
 
 #[cfg(test)]
 mod tests {
@@ -112,12 +114,12 @@ mod tests {
 
     #[test]
     fn save_is_atomic_under_crashes() {
-        let (old, new) = (Promised::from([(1, 5)]), Promised::from([(1, 9), (2, 7)]));
+        let (old, new) = (AckedIndexes::from([(1, 5)]), AckedIndexes::from([(1, 9), (2, 7)]));
         for call in 0..6 {
             let disk = MemoryDisk::new(call);
             disk.create_dir(Path::new("/data")).unwrap();
             let file = PromiseFile::in_data(Arc::new(disk.clone()), Path::new("/data"));
-            assert_eq!(file.load().unwrap(), Promised::new());
+            assert_eq!(file.load().unwrap(), AckedIndexes::new());
             file.save(&old).unwrap();
             disk.set_faults(Faults {
                 power_off_after: Some(call),

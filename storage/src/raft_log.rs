@@ -36,8 +36,8 @@ pub use flush::{LogThread, SyncObserver};
 pub use writer::{Group, Job, SyncStats, Writer};
 
 use flush::Queue;
-use index::{Index, Run};
-use writer::Work;
+use index::{Index, ReadPlan};
+use writer::Operation;
 
 /// Size limits of the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,12 +100,12 @@ impl Shared {
 }
 
 /// Ignores poisoning: the index is consistent between statements, and a panic elsewhere must not lock readers out.
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A Raft log that has been replayed from disk, but whose writer has not started.
-pub struct Opened {
+pub struct OpenedLog {
     /// The torn write that recovery truncated, if any.
     pub repair: Option<Repair>,
     writer: Writer,
@@ -113,7 +113,7 @@ pub struct Opened {
     options: Options,
 }
 
-impl Opened {
+impl OpenedLog {
     /// Opens or creates the log in `dir`.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Self, OpenError> {
         let (writer, shared, repair) = Writer::open(disk, dir, &options)?;
@@ -158,7 +158,7 @@ impl Opened {
     }
 }
 
-impl Debug for Opened {
+impl Debug for OpenedLog {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("OpenedLog")
             .field("repair", &self.repair)
@@ -186,7 +186,7 @@ impl<RT: AsyncRuntime> Clone for RaftLog<RT> {
 impl<RT: AsyncRuntime> Debug for RaftLog<RT> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("RaftLog")
-            .field("last", &held(&self.shared.index).last)
+            .field("last", &lock(&self.shared.index).last)
             .finish_non_exhaustive()
     }
 }
@@ -194,7 +194,7 @@ impl<RT: AsyncRuntime> Debug for RaftLog<RT> {
 impl<RT: AsyncRuntime> RaftLog<RT> {
     /// Returns the number of fsyncs and of the entries that they covered.
     pub fn sync_stats(&self) -> SyncStats {
-        *held(&self.shared.stats)
+        *lock(&self.shared.stats)
     }
 
     /// Returns the size of the log's segments on disk.
@@ -204,23 +204,23 @@ impl<RT: AsyncRuntime> RaftLog<RT> {
 
     /// Waits until all queued writes are durable.
     pub async fn settle(&self) -> io::Result<()> {
-        self.queue_and_wait(|_| {}, |done| Work::Settle { done })
+        self.queue_and_wait(|_| {}, |done| Operation::Barrier { done })
             .await
             .map(drop)
     }
 
     /// Updates the index and queues the job that persists the change. Returns the job number.
-    fn queue(&self, change: impl FnOnce(&mut Index, u64), work: Work<RT>) -> io::Result<u64> {
+    fn queue(&self, change: impl FnOnce(&mut Index, u64), operation: Operation<RT>) -> io::Result<u64> {
         let number = {
-            let mut index = held(&self.shared.index);
+            let mut index = lock(&self.shared.index);
             if let Some(failed) = &index.failed {
                 return Err(stopped(failed));
             }
-            let number = index.number_job();
+            let number = index.next_job_number();
             change(&mut index, number);
             number
         };
-        if self.queue.push(Job { number, work }) {
+        if self.queue.push(Job { number, operation }) {
             Ok(number)
         } else {
             Err(stopped("writer exited"))
@@ -230,39 +230,39 @@ impl<RT: AsyncRuntime> RaftLog<RT> {
     async fn queue_and_wait(
         &self,
         change: impl FnOnce(&mut Index),
-        work: impl FnOnce(openraft::type_config::alias::OneshotSenderOf<Types<RT>, io::Result<()>>) -> Work<RT>,
+        operation: impl FnOnce(openraft::type_config::alias::OneshotSenderOf<Types<RT>, io::Result<()>>) -> Operation<RT>,
     ) -> io::Result<u64> {
-        let (done, answer) = Types::<RT>::oneshot();
-        let number = self.queue(|index, _| change(index), work(done))?;
-        answer.await.map_err(|_| stopped("writer failed"))??;
+        let (done, completion) = Types::<RT>::oneshot();
+        let number = self.queue(|index, _| change(index), operation(done))?;
+        completion.await.map_err(|_| stopped("writer failed"))??;
         Ok(number)
     }
 
     /// Reads entries from memory and disk until `bytes_max` is reached. The last entry may exceed the limit.
     fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         loop {
-            let run = held(&self.shared.index).run(range.clone(), bytes_max);
-            match self.read_run(run) {
+            let plan = lock(&self.shared.index).plan_read(range.clone(), bytes_max);
+            match self.read_planned(plan) {
                 // A purge raced with the read. Retry with the updated index.
-                Err(ReadRunError::Read(ReadError::Removed { .. })) => {}
+                Err(ReadEntryError::Read(ReadError::Removed { .. })) => {}
                 Err(error) => return Err(io::Error::other(describe(&error))),
                 Ok(entries) => return Ok(entries),
             }
         }
     }
 
-    fn read_run(&self, run: Run) -> Result<Vec<Entry>, ReadRunError> {
-        let mut entries = Vec::with_capacity(run.places.len() + run.entries.len());
-        for position in run.places {
+    fn read_planned(&self, plan: ReadPlan) -> Result<Vec<Entry>, ReadEntryError> {
+        let mut entries = Vec::with_capacity(plan.positions.len() + plan.entries.len());
+        for position in plan.positions {
             entries.push(entry::to_entry(self.shared.reader.read(position)?)?);
         }
-        entries.extend(run.entries);
+        entries.extend(plan.entries);
         Ok(entries)
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ReadRunError {
+enum ReadEntryError {
     #[error("read an entry of the raft log")]
     Read(#[from] ReadError),
     #[error("decode an entry of the raft log")]
@@ -293,25 +293,25 @@ impl<RT: AsyncRuntime> RaftLogReader<Types<RT>> for RaftLog<RT> {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (log, range) = (self.clone(), half_open(&range));
-        let pieces = stream::unfold(Some(range), move |left| {
+        let batches = stream::unfold(Some(range), move |left| {
             let log = log.clone();
             async move {
                 let range = left?;
-                let piece = log.read(range.clone(), log.options.read_bytes_max);
-                let next = piece
+                let batch = log.read(range.clone(), log.options.read_bytes_max);
+                let next = batch
                     .as_ref()
                     .ok()
                     .and_then(|entries| entries.last())
                     .map(|entry| entry.log_id.index + 1);
                 let left = next.filter(|next| *next < range.end).map(|next| next..range.end);
-                let items: Vec<io::Result<Entry>> = match piece {
+                let items: Vec<io::Result<Entry>> = match batch {
                     Ok(entries) => entries.into_iter().map(Ok).collect(),
                     Err(error) => vec![Err(error)],
                 };
                 (!items.is_empty()).then(|| (stream::iter(items), left))
             }
         });
-        Box::pin(futures_util::StreamExt::flatten(pieces))
+        Box::pin(futures_util::StreamExt::flatten(batches))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
@@ -332,7 +332,7 @@ impl<RT: AsyncRuntime> RaftLogReader<Types<RT>> for RaftLog<RT> {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(held(&self.shared.index).vote)
+        Ok(lock(&self.shared.index).vote)
     }
 }
 
@@ -340,7 +340,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types<RT>>> {
-        let index = held(&self.shared.index);
+        let index = lock(&self.shared.index);
         Ok(LogState {
             last_purged_log_id: index.purged,
             last_log_id: index.last,
@@ -353,8 +353,10 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
-        let number = self.queue_and_wait(|_| {}, |done| Work::Vote { vote, done }).await?;
-        let durable = held(&self.shared.index).durable;
+        let number = self
+            .queue_and_wait(|_| {}, |done| Operation::Vote { vote, done })
+            .await?;
+        let durable = lock(&self.shared.index).durable;
         assert!(
             durable >= number,
             "vote {vote} was reported durable before the appends ahead of it (#2118)"
@@ -363,7 +365,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let mut index = held(&self.shared.index);
+        let mut index = lock(&self.shared.index);
         if let Some(failed) = &index.failed {
             return Err(stopped(failed));
         }
@@ -374,7 +376,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        let index = held(&self.shared.index);
+        let index = lock(&self.shared.index);
         let end = index.last.map_or(0, |last| last.index + 1);
         // The saved commit index may be ahead of the entries that survived on this disk.
         Ok(index.committed.filter(|committed| committed.index < end))
@@ -386,22 +388,24 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let held_entries = entries.clone();
-        let work = Work::Append {
+        let cached = entries.clone();
+        let operation = Operation::Append {
             entries,
             done: callback,
         };
-        let change = |index: &mut Index, job| held_entries.into_iter().for_each(|entry| index.append(entry, job));
-        self.queue(change, work).map(drop)
+        let change = |index: &mut Index, job| cached.into_iter().for_each(|entry| index.append(entry, job));
+        self.queue(change, operation).map(drop)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        self.queue(|index, _| index.truncate(last_log_id), Work::Truncate(last_log_id))
+        self.queue(|index, _| index.truncate(last_log_id), Operation::Truncate(last_log_id))
             .map(drop)
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.queue(|index, _| index.purge(log_id), Work::Purge(log_id))
+        self.queue(|index, _| index.purge(log_id), Operation::Purge(log_id))
             .map(drop)
     }
 }
+
+released_names!(raft_log);

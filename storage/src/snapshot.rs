@@ -20,13 +20,13 @@ pub use body::{Body, Pause};
 pub use file::{Header, SnapshotFile};
 
 /// Chunk size for writing, reading and verifying.
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The newest snapshot and one fallback.
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 
 /// File name given to the most recent corrupt snapshot.
-const DAMAGED: &str = "last.damaged";
+const QUARANTINE_FILE: &str = "last.damaged";
 
 /// Width of the index that starts a file name.
 const INDEX_DIGITS: usize = 20;
@@ -82,11 +82,11 @@ pub enum SnapshotError {
 /// A replica's snapshot directory. Clones share it.
 #[derive(Debug, Clone)]
 pub struct SnapshotStore {
-    folder: Arc<Folder>,
+    shared: Arc<SnapshotDir>,
 }
 
 #[derive(Debug)]
-struct Folder {
+struct SnapshotDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// Counter that keeps temporary file names unique.
@@ -104,7 +104,7 @@ pub struct Incoming {
 impl SnapshotStore {
     /// Opens or creates the directory, and deletes leftover temporary files.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, SnapshotError> {
-        let folder = Folder {
+        let shared = SnapshotDir {
             disk,
             dir: dir.to_owned(),
             next: AtomicU64::new(0),
@@ -113,17 +113,17 @@ impl SnapshotStore {
             dir: dir.to_owned(),
             source,
         };
-        folder.disk.create_dir(dir).map_err(failed)?;
-        for name in folder.disk.list(dir).map_err(failed)? {
+        shared.disk.create_dir(dir).map_err(failed)?;
+        for name in shared.disk.list(dir).map_err(failed)? {
             if name.ends_with(".tmp") {
-                folder.disk.remove(&dir.join(name)).map_err(failed)?;
+                shared.disk.remove(&dir.join(name)).map_err(failed)?;
             }
         }
         if let Some(parent) = dir.parent() {
-            folder.disk.sync_dir(parent).map_err(failed)?;
+            shared.disk.sync_dir(parent).map_err(failed)?;
         }
         Ok(Self {
-            folder: Arc::new(folder),
+            shared: Arc::new(shared),
         })
     }
 
@@ -133,10 +133,10 @@ impl SnapshotStore {
     pub fn newest(&self) -> Result<(Option<SnapshotFile>, Vec<SnapshotError>), SnapshotError> {
         let mut damaged = Vec::new();
         for name in self.names()?.into_iter().rev() {
-            match self.read(&self.folder.dir.join(&name)) {
+            match self.read(&self.shared.dir.join(&name)) {
                 Ok(file) => return Ok((Some(file), damaged)),
                 Err(error @ SnapshotError::Damaged { .. }) => {
-                    self.set_aside(&name)?;
+                    self.quarantine(&name)?;
                     damaged.push(error);
                 }
                 Err(error) => return Err(error),
@@ -149,16 +149,16 @@ impl SnapshotStore {
     /// no entries up to that index, even if one snapshot is corrupt.
     pub fn covered(&self) -> Result<Option<u64>, SnapshotError> {
         let names = self.names()?;
-        if names.len() < KEPT {
+        if names.len() < RETAINED_SNAPSHOTS {
             return Ok(None);
         }
-        let oldest = &names[names.len() - KEPT];
+        let oldest = &names[names.len() - RETAINED_SNAPSHOTS];
         Ok(oldest.get(..INDEX_DIGITS).and_then(|digits| digits.parse().ok()))
     }
 
     /// Returns the total size of the directory's files.
     pub fn disk_bytes(&self) -> Result<u64, SnapshotError> {
-        let Folder { disk, dir, .. } = &*self.folder;
+        let SnapshotDir { disk, dir, .. } = &*self.shared;
         let failed = |source| SnapshotError::Folder {
             dir: dir.clone(),
             source,
@@ -174,13 +174,14 @@ impl SnapshotStore {
     }
 
     /// Keeps a corrupt file for inspection, replacing the previous one.
-    fn set_aside(&self, name: &str) -> Result<(), SnapshotError> {
-        let Folder { disk, dir, .. } = &*self.folder;
+    fn quarantine(&self, name: &str) -> Result<(), SnapshotError> {
+        let SnapshotDir { disk, dir, .. } = &*self.shared;
         let failed = |source| SnapshotError::Folder {
             dir: dir.clone(),
             source,
         };
-        disk.rename(&dir.join(name), &dir.join(DAMAGED)).map_err(failed)?;
+        disk.rename(&dir.join(name), &dir.join(QUARANTINE_FILE))
+            .map_err(failed)?;
         disk.sync_dir(dir).map_err(failed)
     }
 
@@ -210,9 +211,9 @@ impl SnapshotStore {
 
     /// Starts receiving a snapshot. Write its bytes in any order, then call [`Incoming::finish`].
     pub fn receive(&self) -> Result<Incoming, SnapshotError> {
-        let number = self.folder.next.fetch_add(1, Ordering::Relaxed);
-        let path = self.folder.dir.join(format!("incoming-{number}.tmp"));
-        let opened = self.folder.disk.open(&path, Open::Create);
+        let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
+        let path = self.shared.dir.join(format!("incoming-{number}.tmp"));
+        let opened = self.shared.disk.open(&path, Open::Create);
         let file = opened.map_err(|source| SnapshotError::Write {
             file: path.clone(),
             source,
@@ -228,14 +229,14 @@ impl SnapshotStore {
     ///
     /// A snapshot from another store is copied, which lets replicas in one process exchange them.
     pub fn adopt(&self, snapshot: &SnapshotFile) -> Result<SnapshotFile, SnapshotError> {
-        let Folder { disk, dir, .. } = &*self.folder;
+        let SnapshotDir { disk, dir, .. } = &*self.shared;
         let path = dir.join(name(snapshot.header.last));
-        if snapshot.path == path && snapshot.folder_is(&self.folder) {
+        if snapshot.path == path && snapshot.is_in(&self.shared) {
             return Ok(snapshot.clone());
         }
-        if !snapshot.folder_is(&self.folder) {
+        if !snapshot.is_in(&self.shared) {
             let incoming = self.receive()?;
-            snapshot.read_pieces(|offset, piece| incoming.write_at(piece, offset))?;
+            snapshot.read_chunks(|offset, chunk| incoming.write_at(chunk, offset))?;
             return self.adopt(&incoming.finish()?);
         }
         let failed = |source| SnapshotError::Write {
@@ -249,7 +250,7 @@ impl SnapshotStore {
     }
 
     fn names(&self) -> Result<Vec<String>, SnapshotError> {
-        let Folder { disk, dir, .. } = &*self.folder;
+        let SnapshotDir { disk, dir, .. } = &*self.shared;
         let names = disk.list(dir).map_err(|source| SnapshotError::Folder {
             dir: dir.clone(),
             source,
@@ -258,22 +259,22 @@ impl SnapshotStore {
     }
 
     fn read(&self, path: &Path) -> Result<SnapshotFile, SnapshotError> {
-        let opened = self.folder.disk.open(path, Open::Read);
+        let opened = self.shared.disk.open(path, Open::Read);
         let file = opened.map_err(|source| SnapshotError::Read {
             file: path.to_owned(),
             source,
         })?;
-        SnapshotFile::prove(self.folder.clone(), path.to_owned(), file)
+        SnapshotFile::verify(self.shared.clone(), path.to_owned(), file)
     }
 
     fn remove_old(&self) -> Result<(), SnapshotError> {
-        let Folder { disk, dir, .. } = &*self.folder;
+        let SnapshotDir { disk, dir, .. } = &*self.shared;
         let failed = |source| SnapshotError::Folder {
             dir: dir.clone(),
             source,
         };
         let names = self.names()?;
-        for old in names.iter().rev().skip(KEPT) {
+        for old in names.iter().rev().skip(RETAINED_SNAPSHOTS) {
             disk.remove(&dir.join(old)).map_err(failed)?;
         }
         disk.sync_dir(dir).map_err(failed)
@@ -292,24 +293,24 @@ impl Incoming {
 
     /// Fsyncs and verifies the file. It keeps its temporary name until [`SnapshotStore::adopt`].
     pub fn finish(self) -> Result<SnapshotFile, SnapshotError> {
-        let (folder, path) = (self.store.folder.clone(), self.path.clone());
+        let (shared, path) = (self.store.shared.clone(), self.path.clone());
         let synced = self.file.sync_data();
-        let proven = synced
+        let verified = synced
             .map_err(|source| SnapshotError::Write {
                 file: path.clone(),
                 source,
             })
-            .and_then(|()| SnapshotFile::prove(folder, path, self.file.clone()));
-        if proven.is_err() {
+            .and_then(|()| SnapshotFile::verify(shared, path, self.file.clone()));
+        if verified.is_err() {
             self.discard();
         }
-        proven
+        verified
     }
 
     /// Deletes the partial file.
     pub fn discard(self) {
         // If this fails, the file is deleted when the store is next opened.
-        let _ = self.store.folder.disk.remove(&self.path);
+        let _ = self.store.shared.disk.remove(&self.path);
     }
 }
 

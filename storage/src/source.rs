@@ -92,47 +92,47 @@ pub trait CommittedSource: Send + Sync + 'static {
 
 /// The [`CommittedSource`] that the adapter publishes to, and closes when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Published {
+pub(crate) struct PublishedState {
     state: RwLock<Arc<State>>,
     events: EventLog,
     progress: Arc<Progress>,
     /// Like `progress`, but advanced only by entries that may affect workloads.
-    arranged: Arc<Progress>,
+    workload_progress: Arc<Progress>,
     pub(crate) hashes: HashPoints,
 }
 
-impl Published {
+impl PublishedState {
     pub(crate) fn new(state: Arc<State>, events: EventLog) -> Self {
-        let (progress, arranged) = (Arc::new(Progress::default()), Arc::new(Progress::default()));
+        let (progress, workload_progress) = (Arc::new(Progress::default()), Arc::new(Progress::default()));
         progress.advance(state.applied.index);
-        arranged.advance(state.applied.index);
+        workload_progress.advance(state.applied.index);
         Self {
             state: RwLock::new(state),
             events,
             progress,
-            arranged,
+            workload_progress,
             hashes: HashPoints::default(),
         }
     }
 
     /// Publishes a new state and wakes subscribers.
-    pub(crate) fn publish(&self, state: Arc<State>, arranged: bool) {
+    pub(crate) fn publish(&self, state: Arc<State>, affects_workloads: bool) {
         let index = state.applied.index;
         // Store the state first, so that a woken subscriber sees at least this index.
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
         self.progress.advance(index);
-        if arranged {
-            self.arranged.advance(index);
+        if affects_workloads {
+            self.workload_progress.advance(index);
         }
     }
 
     pub(crate) fn close(&self) {
         self.progress.close();
-        self.arranged.close();
+        self.workload_progress.close();
     }
 }
 
-impl CommittedSource for Published {
+impl CommittedSource for PublishedState {
     fn state(&self) -> Arc<State> {
         self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -142,7 +142,7 @@ impl CommittedSource for Published {
     }
 
     fn arranged(&self) -> Subscription {
-        Subscription::new(self.arranged.clone())
+        Subscription::new(self.workload_progress.clone())
     }
 
     fn events(&self, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
@@ -180,10 +180,10 @@ impl CommittedSource for Published {
 
 /// A runtime-independent watch on the applied index. Waiters are woken in subscription order.
 #[derive(Debug, Default)]
-struct Progress(Mutex<Reached>);
+struct Progress(Mutex<ProgressState>);
 
 #[derive(Debug, Default)]
-struct Reached {
+struct ProgressState {
     index: u64,
     closed: bool,
     waiting: BTreeMap<u64, Waker>,
@@ -191,7 +191,7 @@ struct Reached {
 }
 
 impl Progress {
-    fn held(&self) -> MutexGuard<'_, Reached> {
+    fn lock(&self) -> MutexGuard<'_, ProgressState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -204,9 +204,9 @@ impl Progress {
     }
 
     /// Wakes outside the lock, because a waker can run arbitrary code.
-    fn wake(&self, change: impl FnOnce(&mut Reached)) {
+    fn wake(&self, change: impl FnOnce(&mut ProgressState)) {
         let waiting = {
-            let mut reached = self.held();
+            let mut reached = self.lock();
             change(&mut reached);
             std::mem::take(&mut reached.waiting)
         };
@@ -225,7 +225,7 @@ pub struct Subscription {
 impl Subscription {
     fn new(progress: Arc<Progress>) -> Self {
         let (id, seen) = {
-            let mut reached = progress.held();
+            let mut reached = progress.lock();
             reached.next_id += 1;
             (reached.next_id, reached.index)
         };
@@ -234,7 +234,7 @@ impl Subscription {
 
     /// Returns the applied index without waiting.
     pub fn index(&self) -> u64 {
-        self.progress.held().index
+        self.progress.lock().index
     }
 
     /// Waits until `index` is applied and returns the applied index, or `None` if the replica stops first.
@@ -249,7 +249,7 @@ impl Subscription {
     }
 
     fn poll_reached(&mut self, index: u64, cx: &mut Context<'_>) -> Poll<Option<u64>> {
-        let mut reached = self.progress.held();
+        let mut reached = self.progress.lock();
         if reached.index >= index {
             self.seen = reached.index;
             return Poll::Ready(Some(reached.index));
@@ -273,7 +273,7 @@ impl Clone for Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.progress.held().waiting.remove(&self.id);
+        self.progress.lock().waiting.remove(&self.id);
     }
 }
 
@@ -308,6 +308,6 @@ mod tests {
         let mut watch = Subscription::new(progress.clone());
         assert_eq!(polled(watch.changed()), Poll::Pending);
         drop(watch);
-        assert!(progress.held().waiting.is_empty());
+        assert!(progress.lock().waiting.is_empty());
     }
 }

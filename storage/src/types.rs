@@ -95,20 +95,20 @@ pub struct Reply {
     /// The entry's index.
     pub index: u64,
     /// The emitted events, or the rejection. No-op and membership entries emit no events.
-    pub outcome: Result<Told, Rejection>,
+    pub outcome: Result<ReplyEvents, Rejection>,
 }
 
 /// The events in a reply. They are shared with the event log and cloned only on demand, since most high-volume writers
 /// ignore them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct ReplyEvents {
     /// The events that this entry emitted.
     pub records: Vec<Arc<EventRecord>>,
     /// For a duplicate request, the retained events of the original.
     pub repeated: Vec<Event>,
 }
 
-impl Told {
+impl ReplyEvents {
     /// Returns the events.
     pub fn into_events(self) -> Vec<Event> {
         let Self { records, mut repeated } = self;
@@ -179,6 +179,8 @@ impl<RT> Ord for Types<RT> {
         Ordering::Equal
     }
 }
+
+released_names!(types);
 
 #[cfg(test)]
 mod tests {

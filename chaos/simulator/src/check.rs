@@ -33,7 +33,7 @@ use std::sync::Arc;
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, Digest, Generation, LeaseId, NodeId};
-use holdfast_storage::machine::Applied;
+use holdfast_storage::machine::ApplyOutcome;
 
 use self::registers::{Ended, Register};
 
@@ -95,7 +95,9 @@ impl Decision {
     /// Classifies an entry by its events.
     #[must_use]
     pub fn of(events: &[EventRecord]) -> Self {
-        let mut answers = events.iter().filter(|record| Applied::is_answer(&record.event));
+        let mut answers = events
+            .iter()
+            .filter(|record| ApplyOutcome::is_response_event(&record.event));
         match answers.next().map(|record| &record.event) {
             None => Self::Nothing,
             Some(Event::RequestRefused { .. }) => Self::Refused,

@@ -165,7 +165,7 @@ impl SimulatedDisk {
 
     /// Restores an image. The host must be down.
     pub fn put_back(&self, image: &Image) {
-        self.memory.put_back(image);
+        self.memory.restore_image(image);
         runtime::note(self.shared.host, Kind::Lose, [0, self.memory.trace(), 1]);
     }
 

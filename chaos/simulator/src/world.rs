@@ -347,7 +347,10 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
     let give_up_ns = runtime::true_now_ns() + FOUND_MS * 1_000_000;
     let joined = || {
         let state = first.state();
-        let ready = state.nodes.values().filter(|node| !waits_for_work || node.takes_work());
+        let ready = state
+            .nodes
+            .values()
+            .filter(|node| !waits_for_work || node.is_schedulable());
         let members = cluster.members().count();
         state.cluster.voters.len()
             == cluster

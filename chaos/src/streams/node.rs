@@ -36,12 +36,12 @@ use holdfast_proto::id::{ClusterId, Cursor, Digest, NodeId};
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::CommittedSource;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::event_log::{self, EventLog, Retention};
 use holdfast_storage::index::Index;
 use holdfast_storage::promise::PromiseFile;
-use holdfast_storage::raft_log::{self, LogThread, Opened};
+use holdfast_storage::raft_log::{self, LogThread, OpenedLog};
 use holdfast_storage::types::Peer;
 use openraft::{Config, SnapshotPolicy};
 use openraft_rt_tokio::TokioRuntime;
@@ -296,7 +296,7 @@ impl Cluster {
         &self,
         me: NodeId,
         folder: &Path,
-        opened: Opened,
+        opened: OpenedLog,
         machine: Adapter<TokioRuntime>,
     ) -> Result<LifeParts, ProofError> {
         let (log, thread) = opened.start_thread::<TokioRuntime>(None).map_err(ProofError::of)?;
@@ -351,19 +351,19 @@ impl Cluster {
 }
 
 /// Opens a node's Raft log and state machine.
-fn open(folder: &Path) -> Result<(Opened, Adapter<TokioRuntime>), ProofError> {
+fn open(folder: &Path) -> Result<(OpenedLog, Adapter<TokioRuntime>), ProofError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let options = raft_log::Options {
         segment_bytes: 4 * SEGMENT_BYTES,
         ..raft_log::Options::default()
     };
     std::fs::create_dir_all(folder).map_err(ProofError::of)?;
-    let opened = Opened::open(disk.clone(), &folder.join("raft"), options).map_err(ProofError::of)?;
+    let opened = OpenedLog::open(disk.clone(), &folder.join("raft"), options).map_err(ProofError::of)?;
     let options = event_log::Options {
         segment_bytes: SEGMENT_BYTES,
         ..event_log::Options::default()
     };
-    let machine = Adapter::open(&disk, &Folders::in_data(folder), options);
+    let machine = Adapter::open(&disk, &StateDirs::in_data(folder), options);
     Ok((opened, machine.map_err(ProofError::of)?.0))
 }
 

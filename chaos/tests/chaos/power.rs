@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_chaos::real::volume::Volume;
 use holdfast_storage::disk::RealDisk;
-use holdfast_storage::raft_log::{Opened, Options, RaftLog};
+use holdfast_storage::raft_log::{OpenedLog, Options, RaftLog};
 use holdfast_storage::types::{Entry, LeaderId, LogId, Payload, Proposal, Types};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -71,7 +71,7 @@ async fn write(log: &mut Log, mut next: u64, acked: &AtomicU64) {
 }
 
 async fn life(volume: &Volume, dir: &Path, life: u64, acked: &Arc<AtomicU64>) -> u64 {
-    let opened = Opened::open(Arc::new(RealDisk), dir, OPTIONS).unwrap();
+    let opened = OpenedLog::open(Arc::new(RealDisk), dir, OPTIONS).unwrap();
     let (mut log, thread) = opened.start_thread::<TokioRuntime>(None).unwrap();
     let state = log.get_log_state().await.unwrap();
     let next = state.last_log_id.map_or(0, |last| last.index + 1);
@@ -119,7 +119,7 @@ async fn power_loss_keeps_acknowledged_entries() {
             acked.store(0, Ordering::SeqCst);
         }
     }
-    let opened = Opened::open(Arc::new(RealDisk), &volume.at().join("raft"), OPTIONS);
+    let opened = OpenedLog::open(Arc::new(RealDisk), &volume.at().join("raft"), OPTIONS);
     assert!(opened.is_ok(), "{:?}", opened.err());
     drop(opened);
 }
@@ -148,7 +148,7 @@ async fn log_stops_on_a_full_disk_and_reopens_once_space_is_freed() {
             room.saturating_sub(leave).max(1),
         )
         .unwrap();
-        let opened = Opened::open(Arc::new(RealDisk), &dir, OPTIONS).unwrap();
+        let opened = OpenedLog::open(Arc::new(RealDisk), &dir, OPTIONS).unwrap();
         let (mut log, thread) = opened.start_thread::<TokioRuntime>(None).unwrap();
         let next = log
             .get_log_state()
@@ -161,7 +161,7 @@ async fn log_stops_on_a_full_disk_and_reopens_once_space_is_freed() {
         thread.join();
         fs::remove_file(&ballast).unwrap();
 
-        let opened = Opened::open(Arc::new(RealDisk), &dir, OPTIONS).unwrap();
+        let opened = OpenedLog::open(Arc::new(RealDisk), &dir, OPTIONS).unwrap();
         let (mut log, thread) = opened.start_thread::<TokioRuntime>(None).unwrap();
         let end = log
             .get_log_state()

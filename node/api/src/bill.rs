@@ -14,7 +14,7 @@ use holdfast_proto::id::{Cursor, Epoch, LeaseId, TenantId};
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::array::Array;
-use holdfast_storage::machine::state::{Lease, Stretch};
+use holdfast_storage::machine::state::{BillingInterval, Lease};
 use serde::Deserialize;
 
 #[doc(hidden)]
@@ -227,7 +227,7 @@ async fn charges(api: &Api, lease: LeaseId) -> Result<BTreeMap<Key, Cursor>, His
 }
 
 /// Describes the open billing interval and its cost so far.
-fn running(stretch: &Stretch, so_far_micros: u64) -> OpenStretch {
+fn running(stretch: &BillingInterval, so_far_micros: u64) -> OpenStretch {
     OpenStretch {
         from_ms: stretch.from.0,
         unpaid_ms: stretch.unpaid.0,

@@ -98,7 +98,7 @@ async fn rewind(api: &Api, state: Arc<Machine>, wall: Timestamp) -> Result<Comma
 }
 
 fn check_no_restart(state: &Machine, time: Timestamp) -> Result<(), Failure> {
-    state.restarting_with_work(time).map_or(Ok(()), |node| {
+    state.restarting_with_workloads(time).map_or(Ok(()), |node| {
         let detail = format!(
             "node {} is restarting; start it, or retry in two minutes",
             node.spec.label

@@ -239,7 +239,7 @@ pub async fn view(api: &Api, state: &Machine) -> ClusterView {
         devices_free: count(
             state
                 .present_nodes()
-                .map(|node| state.heard_free(node.spec.node).count())
+                .map(|node| state.idle_devices(node.spec.node).count())
                 .sum(),
         ),
         leases: count(live().count()),

@@ -57,7 +57,10 @@ pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Comma
     let mut envelope = envelope(api, caller, None, command)?;
     envelope.stamp = state.applied.stamp;
     let mut machine = Machine::new(state.clone());
-    let refused = machine.apply_unheard(state.applied.index + 1, &envelope).outcome.err();
+    let refused = machine
+        .apply_without_response(state.applied.index + 1, &envelope)
+        .outcome
+        .err();
     refused.map_or(Ok(machine), |rejection| Err(Failure::refused(rejection, None)))
 }
 

@@ -17,7 +17,7 @@ use holdfast_proto::id::{Cursor, Digest};
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::state::{Hooked, State, Subscribed};
+use holdfast_storage::machine::state::{State, SubscriptionState, WebhookState};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -47,7 +47,7 @@ pub enum Hindrance {
 }
 
 /// Returns why a webhook is blocked, if it is.
-pub fn hindrance(parts: &Parts, state: &State, hook: &Hooked) -> Option<Hindrance> {
+pub fn hindrance(parts: &Parts, state: &State, hook: &WebhookState) -> Option<Hindrance> {
     if !token_holds(state, hook, parts.standing.time()) {
         return Some(Hindrance::TokenEnded);
     }
@@ -57,7 +57,7 @@ pub fn hindrance(parts: &Parts, state: &State, hook: &Hooked) -> Option<Hindranc
         .then_some(Hindrance::SecretLost)
 }
 
-fn token_holds(state: &State, hook: &Hooked, now: Timestamp) -> bool {
+fn token_holds(state: &State, hook: &WebhookState, now: Timestamp) -> bool {
     let access = state.access_tokens.get(&hook.token);
     access.is_some_and(|access| !access.revoked && access.token.expires.is_none_or(|expires| expires > now))
 }
@@ -145,7 +145,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    async fn step(&mut self, logged: &Subscribed, hook: &Hooked, applied: u64) {
+    async fn step(&mut self, logged: &SubscriptionState, hook: &WebhookState, applied: u64) {
         let now = self.parts.standing.time();
         match self.course.step(logged, hook, now) {
             Step::Find(after) => self.find(after, logged, hook, now).await,
@@ -174,7 +174,7 @@ impl Round<'_> {
     }
 
     /// Scans the next batch for a matching event.
-    async fn find(&mut self, after: Cursor, logged: &Subscribed, hook: &Hooked, now: Timestamp) {
+    async fn find(&mut self, after: Cursor, logged: &SubscriptionState, hook: &WebhookState, now: Timestamp) {
         let records = match self.parts.committed.events(after, PAGE).await {
             Ok(records) => records,
             Err(error @ HistoryError::Compacted { through }) => {
@@ -209,14 +209,14 @@ impl Round<'_> {
 
     /// Whether an event is visible to the owner and matches the filter. Of a webhook's own events only tests are
     /// delivered, or each failure would produce another event to deliver.
-    fn wants(&mut self, state: &State, record: &EventRecord, logged: &Subscribed, hook: &Hooked) -> bool {
+    fn wants(&mut self, state: &State, record: &EventRecord, logged: &SubscriptionState, hook: &WebhookState) -> bool {
         if record.event.subscription() == Some(&self.key) {
             return matches!(record.event, Event::WebhookTested { .. });
         }
         self.filter(logged, hook).passes(state, record)
     }
 
-    fn filter(&mut self, logged: &Subscribed, hook: &Hooked) -> &mut Filter {
+    fn filter(&mut self, logged: &SubscriptionState, hook: &WebhookState) -> &mut Filter {
         self.filter.get_or_insert_with(|| {
             let caller = Caller {
                 token: hook.token,
@@ -241,7 +241,7 @@ impl Round<'_> {
         Vec::from_iter(secrets.map(|secret| secret.sign(id, at_s, body))).join(" ")
     }
 
-    async fn post(&self, event: Cursor, hook: &Hooked) -> Result<(), String> {
+    async fn post(&self, event: Cursor, hook: &WebhookState) -> Result<(), String> {
         let found = self.parts.committed.events(before(event), 1).await;
         let found = found.map_err(|error| error.to_string())?;
         let record: &Arc<EventRecord> = found

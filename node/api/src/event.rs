@@ -24,7 +24,7 @@ use holdfast_client::wire::event::{CloudEvent, CloudEventRef, EventPage, source}
 use holdfast_client::wire::problem::code;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
-use holdfast_storage::machine::state::{State as Machine, Subscribed};
+use holdfast_storage::machine::state::{State as Machine, SubscriptionState};
 use serde::{Deserialize, Serialize};
 
 use self::filter::{Filter, Wishes};
@@ -155,7 +155,7 @@ async fn subscribed(
     name: &str,
     query: &EventQuery,
     wishes: &Wishes,
-) -> Result<Subscribed, Failure> {
+) -> Result<SubscriptionState, Failure> {
     caller.reject_member()?;
     if *wishes != Wishes::default() {
         let detail = format!("subscription {name} has its own filter; omit the filter parameters");

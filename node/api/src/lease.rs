@@ -396,7 +396,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         goodput: None,
         gpus_checked_ms: state
             .checks_passed(devices(lease))
-            .filter(|_| lease.stays())
+            .filter(|_| lease.keeps_placement())
             .map(|at| at.0),
     };
     array::view::with_totals(state, fields, now, view)

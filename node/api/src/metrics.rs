@@ -208,7 +208,7 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     );
     let mut devices: BTreeMap<(&str, bool), u64> = BTreeMap::new();
     for node in state.present_nodes() {
-        let takes = node.takes_work();
+        let takes = node.is_schedulable();
         for slot in state.devices_of(node.spec.node) {
             let free = takes && state.is_free(slot);
             *devices.entry((slot.device.model.as_str(), free)).or_default() += 1;

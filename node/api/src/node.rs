@@ -189,7 +189,7 @@ pub fn view(state: &Machine, node: &Node, leader: Option<NodeId>) -> NodeView {
         leader: leader == Some(id),
         cordoned: node.cordoned.clone(),
         devices: count(state.devices_of(id).count()),
-        devices_free: count(state.heard_free(id).count()),
+        devices_free: count(state.idle_devices(id).count()),
         cpu_milli: inventory.map_or(0, |inventory| inventory.cpu_milli),
         memory_mib: inventory.map_or(0, |inventory| inventory.memory_mib),
         isolation: inventory.map(|inventory| inventory.isolation),

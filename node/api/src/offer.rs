@@ -62,7 +62,7 @@ pub(crate) fn offers(state: &Machine, tenant: Option<&TenantId>, now: Timestamp)
         for slot in state.devices_of(id).filter(|slot| slot.device.kind == DeviceKind::Gpu) {
             let gpu = &slot.device;
             let is_reserved = state.reserved_on(id, soon).any(|one| one.has_any(id, &[gpu.id]));
-            let free = u32::from(node.takes_work() && state.is_free(slot) && !is_reserved);
+            let free = u32::from(node.is_schedulable() && state.is_free(slot) && !is_reserved);
             let offer = offers.entry(&gpu.model).or_insert_with(|| priced(state, tenant, gpu));
             offer.memory_mib = offer.memory_mib.min(gpu.memory_mib);
             offer.compute_capability = offer.compute_capability.min(gpu.compute_capability);

@@ -15,7 +15,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
 use holdfast_scheduler::explain::{Explanation, models_of};
 use holdfast_scheduler::{explain, forecast, gates};
-use holdfast_storage::machine::Right;
+use holdfast_storage::machine::Precedence;
 use holdfast_storage::machine::gate::{Room, Step, Wait};
 use holdfast_storage::machine::state::{Lease, State as Machine};
 
@@ -59,7 +59,7 @@ pub(crate) async fn preview_with_options(
     )?;
     claim_with(&reading.state, &tenant, &mut order, &optional, reading.now);
     let (plan, priority) = (billed_plan(&reading.state, order.plan), order.priority);
-    let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
+    let (right, length) = (Precedence { plan, priority }, Span(order.duration_ms));
     let (wanted, conditions) = (resources(order.clone()), conditions(&order));
     let mut fields = fields(&order);
     fields.merge(&optional);
@@ -139,7 +139,7 @@ fn of_gated(state: &Machine, lease: &Lease) -> Preview {
         state,
         &requested.tenant,
         request,
-        Right { plan, priority },
+        Precedence { plan, priority },
         lease.duration,
     );
     let mut preview = told(state, explanation);

@@ -110,7 +110,7 @@ fn tenants(state: &Machine, caller: &Caller, waits: &BTreeMap<&TenantId, u32>) -
         tenant: tenant.clone(),
         waiting: waits.get(tenant).copied().unwrap_or(0),
         devices: has.get(tenant).copied().unwrap_or(0),
-        had_device_ms: u64::try_from(state.usage_of(tenant).had(now)).unwrap_or(u64::MAX),
+        had_device_ms: u64::try_from(state.usage_of(tenant).decayed(now)).unwrap_or(u64::MAX),
     };
     all.map(row)
         .filter(|row| row.waiting > 0 || row.devices > 0 || row.had_device_ms > 0)

@@ -450,7 +450,7 @@ fn offer(
     let affordable = cap.and_then(|cap| affordable(cap, micros_per_hour));
     let free = state
         .present_nodes()
-        .filter(|node| node.takes_work())
+        .filter(|node| node.is_schedulable())
         .flat_map(|node| state.devices_of(node.spec.node))
         .filter(|slot| slot.grade == Grade::Healthy && slot.device.model == *model)
         .filter(|slot| state.milli_free(slot, NOBODY) >= milli)

@@ -24,7 +24,7 @@ use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWit
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_scheduler::calendar::{Instead, book};
-use holdfast_storage::machine::calendar::Reserved;
+use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{RequestName, State as Machine};
 
 use crate::Api;
@@ -226,7 +226,7 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
     Ok(reading.answer(&ReservationList { reservations }))
 }
 
-fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
+fn view(state: &Machine, one: &ReservationRecord, now: Timestamp) -> ReservationView {
     let made = &one.made;
     let price = |span| made.price_micros(span).unwrap_or(u64::MAX);
     let (had, remaining) = (

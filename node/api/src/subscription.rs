@@ -12,7 +12,7 @@ use holdfast_client::wire::subscription::{Acknowledgement, SubscriptionList, Sub
 use holdfast_proto::command::Command;
 use holdfast_proto::id::RequestId;
 use holdfast_proto::subscription::{Subscription, SubscriptionKey};
-use holdfast_storage::machine::state::{State as Machine, Subscribed};
+use holdfast_storage::machine::state::{State as Machine, SubscriptionState};
 
 use crate::Api;
 use crate::auth::Caller;
@@ -172,7 +172,7 @@ pub async fn remove(order: Order) -> Result<Response, Failure> {
     Ok(done.applied())
 }
 
-fn view(state: &Machine, key: &SubscriptionKey, one: &Subscribed) -> SubscriptionView {
+fn view(state: &Machine, key: &SubscriptionKey, one: &SubscriptionState) -> SubscriptionView {
     SubscriptionView {
         name: key.subscription.clone(),
         owner: key.tenant.clone(),
@@ -185,6 +185,6 @@ fn view(state: &Machine, key: &SubscriptionKey, one: &Subscribed) -> Subscriptio
 }
 
 /// Returns the number of log entries after a subscription's acknowledged cursor.
-pub fn behind(state: &Machine, one: &Subscribed) -> u64 {
+pub fn behind(state: &Machine, one: &SubscriptionState) -> u64 {
     state.cluster.cursor.index.saturating_sub(one.acknowledged.index)
 }

@@ -12,7 +12,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::tenant::{Limit, ModelLimit, PriorityLimit, Quota, SpendLimit};
 use holdfast_proto::version;
-use holdfast_storage::machine::quota::Used;
+use holdfast_storage::machine::quota::LimitUsage;
 use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
@@ -122,7 +122,7 @@ pub fn devices_of(state: &Machine) -> BTreeMap<&TenantId, u32> {
 pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
     let seen = state.tenants.iter().filter(|(name, _)| caller.sees_common(name));
     // One pass over all leases, however many tenants there are.
-    let mut used: BTreeMap<&TenantId, Used> = BTreeMap::new();
+    let mut used: BTreeMap<&TenantId, LimitUsage> = BTreeMap::new();
     let has = devices_of(state);
     for lease in state.live_leases() {
         let tenant = &lease.requested.tenant;

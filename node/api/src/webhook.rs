@@ -20,7 +20,7 @@ use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::time::Span;
 use holdfast_proto::version;
 use holdfast_proto::webhook::{CreateWebhook, RotateWebhook};
-use holdfast_storage::machine::state::{Hooked, Refused, State as Machine};
+use holdfast_storage::machine::state::{FailedDelivery, State as Machine, WebhookState};
 
 use crate::Api;
 use crate::auth::Caller;
@@ -192,7 +192,7 @@ pub async fn retry(order: Order) -> Result<Response, Failure> {
     Ok(order.issue(|key| Command::RetryDeliveries { key }).await?.applied())
 }
 
-fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a Hooked, Failure> {
+fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a WebhookState, Failure> {
     state.webhooks.get(key).map(AsRef::as_ref).ok_or_else(|| unknown(key))
 }
 
@@ -201,7 +201,7 @@ fn unknown(key: &SubscriptionKey) -> Failure {
     Failure::refused(Rejection::WebhookUnknown { webhook }, None)
 }
 
-fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &Hooked) -> Option<WebhookView> {
+fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &WebhookState) -> Option<WebhookView> {
     let subscribed = state.subscriptions.get(key)?;
     let status = match hindrance(api.parts(), state, hook) {
         Some(Hindrance::TokenEnded) => "token-ended",
@@ -229,7 +229,7 @@ fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &Hooked) -> Opt
     })
 }
 
-fn undelivered(refused: &Refused) -> UndeliveredView {
+fn undelivered(refused: &FailedDelivery) -> UndeliveredView {
     UndeliveredView {
         event: refused.event,
         attempts: refused.attempts,

@@ -118,7 +118,7 @@ fn is_next(state: &State, run: RunKey) -> bool {
     let placement = state
         .leases
         .get(&run.lease)
-        .filter(|lease| lease.stays())
+        .filter(|lease| lease.keeps_placement())
         .and_then(|lease| lease.placement.as_ref());
     placement.is_some_and(|placement| (placement.epoch, placement.attempt.next()) == (run.epoch, run.attempt))
 }
@@ -281,7 +281,12 @@ impl Volumes {
             if failures.iter().all(|count| *count >= save::FINAL_TRIES) || waited_ms > EXIT_WAIT_MS {
                 return failures.is_empty();
             }
-            if waited_ms > STOP_WAIT_MS && !state.leases.get(&run.lease).is_some_and(|lease| lease.stays()) {
+            if waited_ms > STOP_WAIT_MS
+                && !state
+                    .leases
+                    .get(&run.lease)
+                    .is_some_and(|lease| lease.keeps_placement())
+            {
                 return true;
             }
             context.runtime.sleep(poll_ms).await;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use holdfast_proto::id::NodeId;
-use holdfast_storage::promise::{PromiseFile, Promised};
+use holdfast_storage::promise::{AckedIndexes, PromiseFile};
 use holdfast_storage::types::{LeaderId, LogId, Types};
 use openraft::AsyncRuntime;
 use openraft::raft::{StreamAppendError, StreamAppendResult};
@@ -41,7 +41,7 @@ struct Inner {
     /// Match index by node, recorded while this replica is leader.
     led: BTreeMap<u64, Led>,
     /// Highest committed index that each node has acknowledged. Valid under every leader.
-    lasting: Promised,
+    lasting: AckedIndexes,
     broken: BTreeMap<u64, Missing>,
     /// This replica's last log ID at process start.
     started_with: Option<LogId>,
@@ -64,7 +64,7 @@ struct Led {
 
 impl Promises {
     /// Restores the tracker from persisted indexes.
-    pub fn from_kept(lasting: Promised) -> Self {
+    pub fn from_kept(lasting: AckedIndexes) -> Self {
         let inner = Inner {
             lasting,
             ..Inner::default()
@@ -156,7 +156,7 @@ impl Promises {
     }
 
     /// Returns the highest committed index that each node has acknowledged.
-    pub fn lasting(&self) -> Promised {
+    pub fn lasting(&self) -> AckedIndexes {
         self.held().lasting.clone()
     }
 
@@ -173,7 +173,7 @@ impl Promises {
 
 /// Periodically saves the indexes if they have changed.
 async fn keep<RT: AsyncRuntime>(promises: std::sync::Weak<Promises>, file: PromiseFile) {
-    let mut kept = Promised::new();
+    let mut kept = AckedIndexes::new();
     loop {
         RT::sleep(TOLD_EVERY).await;
         let Some(promises) = promises.upgrade() else { return };
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn vote_from_a_rolled_back_log_is_ignored() {
-        let promises = Promises::from_kept(Promised::from([(2, 8)]));
+        let promises = Promises::from_kept(AckedIndexes::from([(2, 8)]));
         assert!(promises.judge_end(2, Some(8), Some(id(8))));
         assert!(promises.judge_end(3, None, None));
         assert!(!promises.judge_end(2, Some(8), Some(id(7))));
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn delayed_response_does_not_exclude_its_sender() {
-        let promises = Promises::from_kept(Promised::from([(2, 8)]));
+        let promises = Promises::from_kept(AckedIndexes::from([(2, 8)]));
         let before = promises.of(NodeId(2));
         // While the response is in flight, another leader reports a newer acknowledgement.
         promises.note([(2, 12)]);
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn delayed_request_is_rejected_without_excluding_its_sender() {
-        let promises = Promises::from_kept(Promised::from([(2, 12)]));
+        let promises = Promises::from_kept(AckedIndexes::from([(2, 12)]));
         assert!(!promises.suffices(2, Some(id(9))));
         assert!(promises.suffices(2, Some(id(12))));
         assert!(promises.suffices(3, None));

@@ -281,7 +281,7 @@ where
     async fn give_up(&self, gap: Gap, through: Cursor) -> bool {
         tracing::info!(after = %gap.after, %through, "no member retains these events");
         let events = self.past.events.clone();
-        match RT::spawn_blocking(move || events.give_up(gap, through)).await {
+        match RT::spawn_blocking(move || events.abandon_gap(gap, through)).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cannot fill a gap in the event log");

@@ -19,7 +19,7 @@ use holdfast_proto::tenant::Principal;
 use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
-use holdfast_storage::types::{Reply, Told};
+use holdfast_storage::types::{Reply, ReplyEvents};
 use openraft::{AsyncRuntime, Instant as _};
 use openraft_rt::mpsc::{Mpsc, MpscSender};
 use openraft_rt::oneshot::Oneshot;
@@ -146,7 +146,7 @@ impl<RT: AsyncRuntime> Batch<RT> {
 
 /// Omits the events, or each rank would receive those of every rank.
 fn applied(index: u64) -> Submitted {
-    let outcome = Ok(Told::default());
+    let outcome = Ok(ReplyEvents::default());
     Submitted::Decided(Reply { index, outcome })
 }
 

@@ -15,7 +15,7 @@ use holdfast_proto::id::{NodeId, ZoneId};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::tenant::Principal;
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::promise::Promised;
+use holdfast_storage::promise::AckedIndexes;
 use holdfast_storage::types::{LeaderId, Peer, Types};
 use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, ChangeMembers, RaftMetrics};
@@ -92,7 +92,7 @@ where
     walls_at: RT::Instant,
     suspects: BTreeSet<NodeId>,
     /// The acknowledged indexes last sent to the voters, and when.
-    told: (Promised, RT::Instant),
+    told: (AckedIndexes, RT::Instant),
 }
 
 /// One membership change.
@@ -125,7 +125,7 @@ where
             led: None,
             walls_at: RT::Instant::now(),
             suspects: BTreeSet::new(),
-            told: (Promised::new(), RT::Instant::now()),
+            told: (AckedIndexes::new(), RT::Instant::now()),
         }
     }
 

@@ -25,7 +25,7 @@ use holdfast_storage::adapter::StateClaim;
 use holdfast_storage::disk::memory::MemoryDisk;
 use holdfast_storage::event_log::{self, EventLog};
 use holdfast_storage::promise::PromiseFile;
-use holdfast_storage::raft_log::{LogThread, Opened, Options, RaftLog};
+use holdfast_storage::raft_log::{LogThread, OpenedLog, Options, RaftLog};
 use holdfast_storage::snapshot::SnapshotStore;
 use holdfast_storage::types::{Payload, Peer};
 use openraft::storage::RaftLogReader as _;
@@ -176,7 +176,7 @@ impl Cluster {
             segment_bytes: 1 << 20,
             ..Options::default()
         };
-        let (log, thread) = Opened::open(disk.clone(), Path::new("/raft"), options)
+        let (log, thread) = OpenedLog::open(disk.clone(), Path::new("/raft"), options)
             .unwrap()
             .start_thread::<Rt>(None)
             .unwrap();

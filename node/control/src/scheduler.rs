@@ -99,7 +99,7 @@ impl LeaderDuty {
         let (settled, mut unplaced) = mpsc::unbounded_channel();
         loop {
             let leadership = self.lead.leadership();
-            clock.defer_jump(self.source.state().restarting_with_work(clock.time()).is_some());
+            clock.defer_jump(self.source.state().restarting_with_workloads(clock.time()).is_some());
             if !leadership.own_term_applied {
                 term = None;
                 // Sleep until leadership or the state changes.

@@ -98,7 +98,7 @@ impl Visit {
         let placement = lease
             .placement
             .as_ref()
-            .filter(|placement| placement.attempt_runs() && lease.stays());
+            .filter(|placement| placement.attempt_runs() && lease.keeps_placement());
         let node = placement.and_then(|placement| Some(placement.members.first()?.allocation.node));
         let (node, fence) = node.zip(lease.checkpoint_fence()).ok_or(Page::Waiting)?;
         let (tenant, lease) = (owner.tenant.clone(), lease.id());

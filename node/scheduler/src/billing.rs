@@ -62,7 +62,7 @@ pub(crate) fn is_billed(state: &State, lease: LeaseId) -> bool {
 
 fn announcements(state: &State) -> impl Iterator<Item = Action> {
     let mut models: BTreeMap<&ModelName, (u64, u64)> = BTreeMap::new();
-    let heard = state.present_nodes().filter(|node| node.takes_work());
+    let heard = state.present_nodes().filter(|node| node.is_schedulable());
     for slot in heard
         .flat_map(|node| state.devices_of(node.spec.node))
         .filter(|slot| !slot.grade.ends_work())

@@ -98,7 +98,7 @@ impl Board {
         // A lease that lost its placement ignores the hold, because it was admitted earlier. The exceptions are spot
         // leases and those that the hold's owner may preempt.
         let first = state.leases.get(&kept.place.lease);
-        let yields = first.is_some_and(|first| state.yields_after(lease, first.right()).is_some());
+        let yields = first.is_some_and(|first| state.yields_after(lease, first.precedence()).is_some());
         if state.had_place(lease) && lease.requested.terms.plan != Plan::Spot && !yields {
             return place(state, &mut self.current.side, &mut self.limits, lease, stamp);
         }

@@ -14,7 +14,7 @@ use holdfast_proto::reservation::{MoveReservation, Reservation, Window};
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::State;
-use holdfast_storage::machine::calendar::Reserved;
+use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{Lease, Slot};
 
 use crate::calendar::book;
@@ -65,25 +65,25 @@ impl Bookings {
 }
 
 /// Returns the leases that must be evicted now to free a reservation's devices in time.
-fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> {
+fn in_the_way(state: &State, one: &ReservationRecord, now: Timestamp) -> Vec<Arc<Lease>> {
     let devices = one.made.allocations.iter().flat_map(|part| &part.devices);
     let holders = devices.flat_map(|device| state.holders(*device));
     let leases = holders.filter_map(|holder| state.leases.get(&holder.lease));
     let (claimed, from) = (Some(one.made.reservation), one.made.window.from);
-    let stay = leases.filter(|lease| lease.stays() && state.must_leave(lease, from, now));
+    let stay = leases.filter(|lease| lease.keeps_placement() && state.must_leave(lease, from, now));
     stay.filter(|lease| state.claim_of(lease.id()) != claimed)
         .cloned()
         .collect()
 }
 
 /// Moves a reservation whose devices are unusable, unless a lease still runs on them or waits for its node.
-fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> {
+fn relocation(state: &State, one: &ReservationRecord, now: Timestamp) -> Option<Command> {
     let made = &one.made;
     let unable = state.unable_to_start(made.reservation);
     let broken: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
     let reason = trouble(state, made, &broken)?;
     let mut claimants = state.claimants(made.reservation);
-    if claimants.any(|lease| lease.stays() || state.failover_wait(lease, now).is_some()) {
+    if claimants.any(|lease| lease.keeps_placement() || state.failover_wait(lease, now).is_some()) {
         return None;
     }
     let mut others = state.clone();

@@ -13,7 +13,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::Window;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
-use holdfast_storage::machine::calendar::Reserved;
+use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{Lease, Node};
 
 use crate::cluster_view::{Hold, Machine, Picture, SOMEBODY};
@@ -70,7 +70,7 @@ pub(crate) fn enter(picture: &mut Picture, state: &State, within: Window, now: T
 }
 
 /// Restricts the view to a reservation's resources and the leases that claim it.
-pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &Reserved) {
+pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &ReservationRecord) {
     let claimed = Some(reserved.made.reservation);
     picture.nodes.retain(|node, _| reserved.on(*node).is_some());
     for (id, node) in &mut picture.nodes {

@@ -59,7 +59,7 @@ pub(crate) fn search(
         ("lack a required label", &|node| {
             has_all(state.labels_of(node.spec.node), ask.labels)
         }),
-        ("are unreachable, cordoned or starting", &Node::takes_work),
+        ("are unreachable, cordoned or starting", &Node::is_schedulable),
         ("have too little CPU or memory to spare", &|node| {
             left(node).holds(request)
         }),

@@ -15,7 +15,7 @@ use holdfast_proto::reservation::Window;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::calendar::START_MS;
 use holdfast_storage::machine::state::Lease;
-use holdfast_storage::machine::{Right, State};
+use holdfast_storage::machine::{Precedence, State};
 
 use crate::cluster_view::{NodePicture, Picture, Takes};
 use crate::demand::Demand;
@@ -59,7 +59,7 @@ pub fn order(
     tenant: &TenantId,
     request: &ResourceRequest,
     conditions: &[Condition],
-    right: Right,
+    right: Precedence,
     length: Span,
 ) -> Explanation {
     extended_order(state, tenant, (request, conditions, Fields::NONE), right, length)
@@ -71,7 +71,7 @@ pub fn extended_order(
     state: &State,
     tenant: &TenantId,
     (request, conditions, fields): (&ResourceRequest, &[Condition], &Fields),
-    right: Right,
+    right: Precedence,
     length: Span,
 ) -> Explanation {
     let before = state.queue_before(state.applied.stamp, tenant, right.plan, right.priority);
@@ -127,7 +127,7 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         length: lease.duration,
         until: lease.lasts_until(now),
     };
-    explain(state, &ask, (lease.right(), limited), claim, &turn)
+    explain(state, &ask, (lease.precedence(), limited), claim, &turn)
 }
 
 fn without_gpus(
@@ -176,7 +176,7 @@ fn kept(state: &State, picture: &Picture, turn: &Turn<'_>, now: Timestamp) -> Op
 fn explain(
     state: &State,
     ask: &Demand<'_>,
-    (right, limited): (Right, Option<Reason>),
+    (right, limited): (Precedence, Option<Reason>),
     claim: Option<ReservationId>,
     turn: &Turn<'_>,
 ) -> Explanation {
@@ -264,7 +264,7 @@ fn competes(state: &State, lease: &Lease, ask: &Demand<'_>, claim: Option<Reserv
 }
 
 /// Counts the leases that a request would preempt: only spot leases, if those suffice.
-fn give_way(state: &State, picture: &Picture, ask: &Demand<'_>, right: Right, now: Timestamp) -> u32 {
+fn give_way(state: &State, picture: &Picture, ask: &Demand<'_>, right: Precedence, now: Timestamp) -> u32 {
     if state.cluster.level < LEVEL {
         return 0;
     }

@@ -51,7 +51,7 @@ impl Scheduler {
         let left = until.since(stamp);
         self.look_again(now_ms + left.0);
         // A hold cannot be preempted, so it would give a spot lease more protection than running does.
-        if lease.right().plan == Plan::Spot {
+        if lease.precedence().plan == Plan::Spot {
             return true;
         }
         if left > STANDBY {

@@ -54,7 +54,7 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::{self, Window};
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::calendar::Reserved as Booked;
+use holdfast_storage::machine::calendar::ReservationRecord as Booked;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
@@ -217,7 +217,7 @@ impl Scheduler {
             .raised
             .is_some_and(|(proposed, at)| proposed == level && now_ms < at + FLIGHT_MS);
         // Check the nodes' versions last, because that visits every node.
-        if level > LEVEL_MAX || flying || level > state.rules_known() {
+        if level > LEVEL_MAX || flying || level > state.supported_version() {
             return None;
         }
         self.raised = Some((level, now_ms));
@@ -499,13 +499,13 @@ impl Scheduler {
         ask: &Demand<'_>,
         first: bool,
     ) -> Vec<Command> {
-        let Some(right) = state.leases.get(&ask.lease).map(|lease| lease.right()) else {
+        let Some(right) = state.leases.get(&ask.lease).map(|lease| lease.precedence()) else {
             return Vec::new();
         };
         let moves = first && state.cluster.level >= reservation::LEVEL;
         let may = |lease: &Arc<Lease>| {
-            let yields = state.yields_after(lease, right).is_some() && (first || lease.right().plan == Plan::Spot);
-            lease.stays() && (yields || (moves && !lease.checkpoints.is_empty()))
+            let yields = state.yields_after(lease, right).is_some() && (first || lease.precedence().plan == Plan::Spot);
+            lease.keeps_placement() && (yields || (moves && !lease.checkpoints.is_empty()))
         };
         let helps = ask.devices_max >= ask.request.devices_min && state.live_leases().any(may);
         if state.cluster.level < LEVEL || !helps {

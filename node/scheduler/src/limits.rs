@@ -11,7 +11,7 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::billing::funds::Funds;
-use holdfast_storage::machine::quota::{Left, Used};
+use holdfast_storage::machine::quota::{Headroom, LimitUsage};
 use holdfast_storage::machine::state::Lease;
 
 use crate::demand::Ask;
@@ -20,7 +20,7 @@ use crate::reason::Reason;
 /// Tenants' usage and funds during a scheduling pass.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Limits {
-    used: BTreeMap<TenantId, Used>,
+    used: BTreeMap<TenantId, LimitUsage>,
     funds: BTreeMap<TenantId, Funds>,
 }
 
@@ -37,7 +37,7 @@ impl Limits {
                 .clone()
         };
         if let Some((rate, cause)) = state.affordable_rate(lease, funds) {
-            let left = Left {
+            let left = Headroom {
                 models: BTreeMap::new(),
                 micros_per_hour: Some(rate),
             };
@@ -78,7 +78,7 @@ pub(crate) fn order(
 fn narrow(
     state: &State,
     tenant: &TenantId,
-    left: &Left,
+    left: &Headroom,
     (plan, tariff, billed_milli): (Plan, u32, u32),
     ask: &mut Ask<'_>,
 ) -> Result<(), Reason> {

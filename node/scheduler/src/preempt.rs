@@ -13,7 +13,7 @@ use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
-use holdfast_storage::machine::{Right, State};
+use holdfast_storage::machine::{Precedence, State};
 
 use crate::cluster_view::{NodePicture, Picture};
 use crate::demand::Demand;
@@ -44,7 +44,7 @@ pub(crate) fn victims(
     state: &State,
     picture: &Picture,
     ask: &Demand<'_>,
-    (right, whom): (Right, Whom),
+    (right, whom): (Precedence, Whom),
     now: Timestamp,
 ) -> Vec<Candidate> {
     let sets = choices(state, picture, ask, &candidates(state, right, whom, now));
@@ -58,11 +58,14 @@ pub(crate) fn outranked(
     state: &State,
     picture: &Picture,
     ask: &Demand<'_>,
-    right: Right,
+    right: Precedence,
     now: Timestamp,
 ) -> Vec<Candidate> {
-    let yields = |lease: &&Arc<Lease>| lease.stays() && state.yields_after(lease, right).is_some();
-    let priorities = state.live_leases().filter(yields).map(|lease| lease.right().priority);
+    let yields = |lease: &&Arc<Lease>| lease.keeps_placement() && state.yields_after(lease, right).is_some();
+    let priorities = state
+        .live_leases()
+        .filter(yields)
+        .map(|lease| lease.precedence().priority);
     let priorities: Vec<u8> = priorities.collect::<BTreeSet<u8>>().into_iter().collect();
     // Freed capacity grows with the priority threshold, so binary search finds the lowest that suffices.
     let (mut low, mut high, mut found) = (0, priorities.len(), Vec::new());
@@ -129,12 +132,14 @@ pub(crate) fn choices(
 }
 
 /// Returns the leases that may be preempted now, cheapest first.
-fn candidates(state: &State, right: Right, whom: Whom, now: Timestamp) -> Vec<Candidate> {
+fn candidates(state: &State, right: Precedence, whom: Whom, now: Timestamp) -> Vec<Candidate> {
     let asked = |lease: &Lease| {
-        let has = lease.right();
+        let has = lease.precedence();
         has.plan == Plan::Spot || matches!(whom, Whom::UpTo(most) if has.priority <= most)
     };
-    let leases = state.live_leases().filter(|lease| asked(lease) && lease.stays());
+    let leases = state
+        .live_leases()
+        .filter(|lease| asked(lease) && lease.keeps_placement());
     let candidates = leases.filter_map(|lease| candidate(state, lease, right, now));
     let mut candidates: Vec<Candidate> = candidates.collect();
     candidates.sort_unstable();
@@ -142,7 +147,7 @@ fn candidates(state: &State, right: Right, whom: Whom, now: Timestamp) -> Vec<Ca
     candidates
 }
 
-fn candidate(state: &State, lease: &Lease, right: Right, now: Timestamp) -> Option<Candidate> {
+fn candidate(state: &State, lease: &Lease, right: Precedence, now: Timestamp) -> Option<Candidate> {
     let (placement, kept) = (lease.placement.as_ref()?, state.yields_after(lease, right)?);
     if now < placement.granted.plus(kept) || placement.devices() == 0 {
         return None;

@@ -91,7 +91,7 @@ fn misplaced(state: &State, picture: &Picture, service: &Service, now: Timestamp
     let (old, new) = (&lease.placement.as_ref()?.members.first()?.allocation, found.first()?);
     let price = |part: &Allocation| {
         let slot = state.devices.get(part.devices.first()?)?;
-        state.price(state.cluster.tariff, &slot.device.model, lease.right().plan)
+        state.price(state.cluster.tariff, &slot.device.model, lease.precedence().plan)
     };
     let is_better = peers.crowding(picture, new.node) < peers.crowding(picture, old.node) && price(new)? <= price(old)?;
     let skew = zones.values().map(|members| members.len().pow(2)).sum();

@@ -11,7 +11,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::service::Phase;
 use holdfast_storage::machine::state::Lease;
-use holdfast_storage::machine::{Right, State};
+use holdfast_storage::machine::{Precedence, State};
 
 use crate::calendar::{End, NEVER};
 use crate::cluster_view::Picture;
@@ -38,7 +38,10 @@ impl Reserved {
 
     /// As [`Self::lets_pass`], but a non-spot service instance is renewed, so it lasts as long as its service.
     pub(crate) fn admits(&self, state: &State, lease: &Lease, now: Timestamp) -> bool {
-        match state.as_instance(lease).filter(|_| lease.right().plan != Plan::Spot) {
+        match state
+            .as_instance(lease)
+            .filter(|_| lease.precedence().plan != Plan::Spot)
+        {
             Some((service, _)) => service.settings.until_ms.is_some_and(|until| until <= self.from.0),
             None => self.lets_pass(lease, now),
         }
@@ -107,11 +110,11 @@ pub(crate) fn ends(state: &State, now: Timestamp, end: End<'_>) -> Vec<(Timestam
 
 /// As [`end`], but an instance lasts as long as its service, unless the lease `waiting` may preempt it.
 pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timestamp) -> Timestamp {
-    let ordinary = Right {
+    let ordinary = Precedence {
         plan: Plan::OnDemand,
         priority: 0,
     };
-    let right = state.leases.get(&waiting).map_or(ordinary, |lease| lease.right());
+    let right = state.leases.get(&waiting).map_or(ordinary, |lease| lease.precedence());
     let mut instances = BTreeMap::new();
     for service in state.services.values() {
         for member in state.instances(service) {

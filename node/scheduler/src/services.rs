@@ -13,7 +13,13 @@ use crate::FLIGHT_MS;
 
 /// Whether the replacement of an ended instance will be ahead of a waiting lease.
 pub(crate) fn goes_before(state: &State, ended: &Lease, waiting: &Lease) -> bool {
-    let class = |lease: &Lease| queue_class(lease.right().plan, lease.right().priority, state.had_place(lease));
+    let class = |lease: &Lease| {
+        queue_class(
+            lease.precedence().plan,
+            lease.precedence().priority,
+            state.had_place(lease),
+        )
+    };
     class(ended) < class(waiting)
 }
 

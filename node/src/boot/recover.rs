@@ -19,7 +19,7 @@ use holdfast_control::context::Shared;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::id::{Era, NodeId};
 use holdfast_proto::node::NodeRole;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::types::{LeaderId, LogId, Membership, Payload, Peer, Vote};
 use holdfast_storage::{event_log, raft_log};
@@ -59,10 +59,10 @@ pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, Daemon
 async fn recover_in(folder: &DataFolder, file: &NodeFile, dry_run: bool) -> Result<Recovery, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let folders = Folders::in_data(folder.root());
+    let folders = StateDirs::in_data(folder.root());
     let adapter = Adapter::<TokioRuntime>::open(&disk, &folders, event_log::Options::default());
     let (mut machine, _) = adapter.map_err(|error| failed(&error))?;
-    let opened = raft_log::Opened::open(disk, &folder.part("raft"), raft_log::Options::default());
+    let opened = raft_log::OpenedLog::open(disk, &folder.part("raft"), raft_log::Options::default());
     let started = opened.map_err(|error| failed(&error))?.start_thread(None);
     let (mut log, thread) = started.map_err(|error| failed(&error))?;
     let found = look(&mut log, &mut machine).await.map_err(|error| failed(&error))?;

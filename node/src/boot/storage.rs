@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_api::backup::Backups;
 use holdfast_api::metrics::timings::Timings;
 use holdfast_base::identity::data_dir::{DataFolder, write_durably};
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::raft_log::{LogThread, RaftLog};
 use holdfast_storage::snapshot::SnapshotStore;
@@ -44,7 +44,7 @@ impl Storage {
         refuse_diverged(&beginning.folder)?;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let raft = beginning.folder.part("raft");
-        let folders = Folders::in_data(beginning.folder.root());
+        let folders = StateDirs::in_data(beginning.folder.root());
         let sizes = &beginning.config.storage;
         let segment_bytes = sizes.segment_mib << 20;
         let raft_options = raft_log::Options {
@@ -53,7 +53,7 @@ impl Storage {
         };
         // Both scan all their files, so open them in parallel.
         let (opened, adapter) = std::thread::scope(|both| {
-            let log = both.spawn(|| raft_log::Opened::open(disk.clone(), &raft, raft_options));
+            let log = both.spawn(|| raft_log::OpenedLog::open(disk.clone(), &raft, raft_options));
             let adapter = Adapter::open(
                 &disk,
                 &folders,

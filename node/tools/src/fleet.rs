@@ -21,7 +21,7 @@ use holdfast_proto::node::{BootProof, Inventory, IsolationLevel, NodeAddress, No
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::Run;
-use holdfast_storage::machine::view::{Assignment, Want};
+use holdfast_storage::machine::view::{Assignment, DesiredAction};
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
 use crate::trace;
@@ -252,29 +252,31 @@ fn report(node: NodeId, incarnation: Incarnation, part: &Assignment<'_>) -> Opti
         exit,
     };
     match part.want {
-        Want::Prepare { follows } if part.member.prepared != Some(incarnation) => Some(Command::ReportPrepared {
-            lease,
-            epoch,
-            follows,
-            node,
-            incarnation,
-        }),
-        Want::Start { .. } => Some(Command::ReportStarted {
+        DesiredAction::Prepare { follows } if part.member.prepared != Some(incarnation) => {
+            Some(Command::ReportPrepared {
+                lease,
+                epoch,
+                follows,
+                node,
+                incarnation,
+            })
+        }
+        DesiredAction::Start { .. } => Some(Command::ReportStarted {
             lease,
             epoch,
             attempt,
             node,
         }),
-        Want::Run => {
+        DesiredAction::Run => {
             let program = part.lease.requested.workload.command.first();
             let short = program.is_some_and(|program| program == ENDS_AT_ONCE);
             short.then(|| ended(Exit::Code(0)))
         }
-        Want::Stop { .. } => Some(ended(match part.member.run {
+        DesiredAction::Stop { .. } => Some(ended(match part.member.run {
             Run::Started(_) => Exit::Stopped,
             _ => Exit::NotStarted,
         })),
-        Want::Prepare { .. } | Want::Wait => None,
+        DesiredAction::Prepare { .. } | DesiredAction::Wait => None,
     }
 }
 

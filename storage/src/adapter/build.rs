@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use openraft::AsyncRuntime;
 use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 
-use super::{Adapter, StateSnapshot, fatal, held};
+use super::{Adapter, StateSnapshot, fatal, lock};
 use crate::event_log::EventLog;
 use crate::journal::WriteError;
 use crate::machine::State;
@@ -26,14 +26,14 @@ enum BuildError {
 
 /// A captured state, ready to be written as a snapshot.
 pub struct SnapshotBuilder<RT> {
-    work: Work,
+    job: BuildJob,
     current: Arc<Mutex<Option<SnapshotFile>>>,
     building: Arc<AtomicBool>,
     runtime: PhantomData<fn() -> RT>,
 }
 
 #[derive(Clone)]
-struct Work {
+struct BuildJob {
     state: State,
     last: Option<LogId>,
     members: StoredMembership,
@@ -44,7 +44,7 @@ struct Work {
 
 impl<RT> SnapshotBuilder<RT> {
     pub(super) fn capture(adapter: &Adapter<RT>) -> Self {
-        let work = Work {
+        let job = BuildJob {
             state: adapter.machine.state().clone(),
             last: adapter.last,
             members: adapter.members.clone(),
@@ -54,7 +54,7 @@ impl<RT> SnapshotBuilder<RT> {
         };
         let (current, building) = (adapter.current.clone(), adapter.building.clone());
         Self {
-            work,
+            job,
             current,
             building,
             runtime: PhantomData,
@@ -62,7 +62,7 @@ impl<RT> SnapshotBuilder<RT> {
     }
 }
 
-impl Work {
+impl BuildJob {
     fn run(self) -> Result<SnapshotFile, BuildError> {
         self.events.sync()?;
         let header = Header {
@@ -89,12 +89,12 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<Types<RT>> for SnapshotBuilder<RT> {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<StateSnapshot> {
-        let work = self.work.clone();
-        let file = RT::spawn_blocking(move || work.run())
+        let job = self.job.clone();
+        let file = RT::spawn_blocking(move || job.run())
             .await?
             .map_err(|error| fatal(&error))?;
         let meta = file.header.meta().map_err(|error| fatal(&error))?;
-        let mut current = held(&self.current);
+        let mut current = lock(&self.current);
         // A newer snapshot may have been installed during the build.
         if current
             .as_ref()

@@ -7,14 +7,14 @@
 //! The same seed and call sequence always give the same result. [`MemoryDisk::trace`] hashes the calls so that two runs
 //! can be compared.
 
-mod names;
+mod namespace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use self::names::Names;
+use self::namespace::Namespace;
 use super::{Disk, DiskFile, DiskLock, Open};
 
 /// The atomic write unit, in bytes. Writes tear at multiples of it.
@@ -60,7 +60,7 @@ impl Image {
 
 #[derive(Debug)]
 struct Shared {
-    names: Names,
+    namespace: Namespace,
     locks: BTreeSet<PathBuf>,
     faults: Faults,
     /// Mutating calls since the faults were set.
@@ -69,7 +69,7 @@ struct Shared {
     random: u64,
     trace: u64,
     /// Incremented by each crash, which invalidates existing handles and locks.
-    life: u64,
+    generation: u64,
 }
 
 type Inode = Arc<Mutex<Content>>;
@@ -87,29 +87,29 @@ struct MemoryFile {
     path: PathBuf,
     content: Inode,
     writable: bool,
-    life: u64,
+    generation: u64,
 }
 
 #[derive(Debug)]
 struct MemoryLock {
     shared: Arc<Mutex<Shared>>,
     path: PathBuf,
-    life: u64,
+    generation: u64,
 }
 
 impl DiskLock for MemoryLock {}
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
-        let mut shared = held(&self.shared);
-        if shared.life == self.life {
+        let mut shared = lock(&self.shared);
+        if shared.generation == self.generation {
             shared.locks.remove(&self.path);
         }
     }
 }
 
 /// Ignores poisoning: the disk outlives a panic, as a real disk outlives a crashed process.
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -117,14 +117,14 @@ impl MemoryDisk {
     /// Creates an empty disk. `seed` determines which writes survive crashes.
     pub fn new(seed: u64) -> Self {
         let shared = Shared {
-            names: Names::default(),
+            namespace: Namespace::default(),
             locks: BTreeSet::new(),
             faults: Faults::default(),
             calls: 0,
             syncs: 0,
             random: seed,
             trace: 0xcbf2_9ce4_8422_2325,
-            life: 0,
+            generation: 0,
         };
         Self {
             shared: Arc::new(Mutex::new(shared)),
@@ -133,56 +133,56 @@ impl MemoryDisk {
 
     /// Replaces the injected faults and resets the call counter.
     pub fn set_faults(&self, faults: Faults) {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.faults = faults;
         shared.calls = 0;
     }
 
     /// Returns the total size of all files in bytes.
     pub fn used(&self) -> u64 {
-        held(&self.shared).used()
+        lock(&self.shared).used()
     }
 
     /// Returns the number of mutating calls since the faults were last set.
     pub fn calls(&self) -> u64 {
-        held(&self.shared).calls
+        lock(&self.shared).calls
     }
 
     /// Returns the number of successful file syncs.
     pub fn syncs(&self) -> u64 {
-        held(&self.shared).syncs
+        lock(&self.shared).syncs
     }
 
     /// Returns a hash of all mutating calls so far.
     pub fn trace(&self) -> u64 {
-        held(&self.shared).trace
+        lock(&self.shared).trace
     }
 
     /// Simulates a power cycle, keeping a random subset of the unsynced writes and directory changes.
     ///
     /// Clears faults and invalidates all handles and locks. Returns the number of lost or torn writes.
     pub fn crash(&self) -> usize {
-        let mut shared = held(&self.shared);
-        shared.life += 1;
+        let mut shared = lock(&self.shared);
+        shared.generation += 1;
         shared.faults = Faults::default();
         shared.locks.clear();
-        let mut names = std::mem::take(&mut shared.names);
-        names.crash(|below| shared.draw(below));
+        let mut namespace = std::mem::take(&mut shared.namespace);
+        namespace.crash(|below| shared.draw(below));
         // Hard links share an inode. The first visit drains its unsynced writes, so they count once.
-        let lost = names
-            .now
+        let lost = namespace
+            .current
             .values()
-            .map(|content| shared.lose_unsynced(&mut held(content)))
+            .map(|content| shared.lose_unsynced(&mut lock(content)))
             .sum();
-        shared.names = names;
+        shared.namespace = namespace;
         lost
     }
 
     /// Silently modifies a file from `offset` onward, to simulate bit rot.
     pub fn corrupt(&self, path: &Path, offset: u64, change: impl FnOnce(&mut [u8])) {
-        let content = held(&self.shared).names.now.get(path).cloned();
+        let content = lock(&self.shared).namespace.current.get(path).cloned();
         if let Some(content) = content {
-            let mut content = held(&content);
+            let mut content = lock(&content);
             let offset = offset as usize;
             change(&mut content.cached[offset..]);
             content.durable = content.cached.clone();
@@ -190,10 +190,10 @@ impl MemoryDisk {
     }
 
     /// Silently truncates a file.
-    pub fn cut(&self, path: &Path, size: u64) {
-        let content = held(&self.shared).names.now.get(path).cloned();
+    pub fn truncate(&self, path: &Path, size: u64) {
+        let content = lock(&self.shared).namespace.current.get(path).cloned();
         if let Some(content) = content {
-            let mut content = held(&content);
+            let mut content = lock(&content);
             content.cached.truncate(size as usize);
             content.durable = content.cached.clone();
         }
@@ -205,11 +205,11 @@ impl MemoryDisk {
     }
 
     fn image_of(&self, chosen: impl Fn(&Path) -> bool) -> Image {
-        let shared = held(&self.shared);
-        let copy = |(path, content): (&PathBuf, &Inode)| (path.clone(), held(content).durable.clone());
+        let shared = lock(&self.shared);
+        let copy = |(path, content): (&PathBuf, &Inode)| (path.clone(), lock(content).durable.clone());
         Image {
             files: shared
-                .names
+                .namespace
                 .durable
                 .iter()
                 .filter(|(path, _)| chosen(path))
@@ -220,16 +220,16 @@ impl MemoryDisk {
 
     /// Returns a new disk with only the data under a directory that is guaranteed to survive a power loss.
     #[must_use]
-    pub fn durable_below(&self, folder: &Path) -> Self {
-        let left = Self::new(0);
-        left.put_back(&self.image_of(|path| path.starts_with(folder)));
-        left
+    pub fn durable_below(&self, dir: &Path) -> Self {
+        let disk = Self::new(0);
+        disk.restore_image(&self.image_of(|path| path.starts_with(dir)));
+        disk
     }
 
     /// Simulates a power cycle during which the disk's contents are replaced by `image`.
-    pub fn put_back(&self, image: &Image) {
-        let mut shared = held(&self.shared);
-        shared.life += 1;
+    pub fn restore_image(&self, image: &Image) {
+        let mut shared = lock(&self.shared);
+        shared.generation += 1;
         shared.faults = Faults::default();
         shared.locks.clear();
         let copy = |(path, bytes): (&PathBuf, &Vec<u8>)| {
@@ -240,13 +240,13 @@ impl MemoryDisk {
             };
             (path.clone(), Arc::new(Mutex::new(content)))
         };
-        shared.names.restore(image.files.iter().map(copy).collect());
+        shared.namespace.restore(image.files.iter().map(copy).collect());
     }
 
     /// Returns a file's contents, including unsynced writes.
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
-        let content = held(&self.shared).names.now.get(path).cloned()?;
-        let bytes = held(&content).cached.clone();
+        let content = lock(&self.shared).namespace.current.get(path).cloned()?;
+        let bytes = lock(&content).cached.clone();
         Some(bytes)
     }
 }
@@ -261,7 +261,7 @@ impl Shared {
         (z ^ (z >> 31)) % below.max(1)
     }
 
-    fn note(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) {
+    fn trace_call(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) {
         let mut hash = self.trace;
         let mut fold = |bytes: &[u8]| {
             for byte in bytes {
@@ -277,7 +277,7 @@ impl Shared {
 
     /// Traces and counts a mutating call, and fails it if a fault is due.
     fn admit(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.note(call, path, offset, bytes);
+        self.trace_call(call, path, offset, bytes);
         self.calls += 1;
         self.powered()?;
         if self.faults.fail_call == Some(self.calls) {
@@ -297,10 +297,10 @@ impl Shared {
     }
 
     fn used(&self) -> u64 {
-        self.names
-            .now
+        self.namespace
+            .current
             .values()
-            .map(|content| held(content).cached.len() as u64)
+            .map(|content| lock(content).cached.len() as u64)
             .sum()
     }
 
@@ -318,14 +318,14 @@ impl Shared {
                 }
             };
             lost += usize::from(kept < bytes.len());
-            place(&mut content.durable, offset, &bytes[..kept]);
+            write_into(&mut content.durable, offset, &bytes[..kept]);
         }
         content.cached = content.durable.clone();
         lost
     }
 }
 
-fn place(target: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+fn write_into(target: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }
@@ -341,116 +341,126 @@ fn missing(path: &Path) -> io::Error {
 
 impl Disk for MemoryDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.powered()?;
-        let there = shared.names.now.get(path).cloned();
-        let content = match (how, there) {
+        let existing = shared.namespace.current.get(path).cloned();
+        let content = match (how, existing) {
             (Open::Create, _) | (Open::Ensure, None) => {
                 shared.admit("create", path, 0, &[])?;
                 let content = Inode::default();
-                shared.names.now.insert(path.to_owned(), content.clone());
+                shared.namespace.current.insert(path.to_owned(), content.clone());
                 content
             }
-            (_, there) => there.ok_or_else(|| missing(path))?,
+            (_, existing) => existing.ok_or_else(|| missing(path))?,
         };
-        let life = shared.life;
+        let generation = shared.generation;
         let writable = how != Open::Read;
         Ok(Arc::new(MemoryFile {
             shared: self.shared.clone(),
             path: path.to_owned(),
             content,
             writable,
-            life,
+            generation,
         }))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.powered()?;
-        shared.names.dirs.extend(path.ancestors().map(Path::to_owned));
+        shared.namespace.dirs.extend(path.ancestors().map(Path::to_owned));
         Ok(())
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        let shared = held(&self.shared);
+        let shared = lock(&self.shared);
         shared.powered()?;
-        shared.names.list(path).ok_or_else(|| missing(path))
+        shared.namespace.list(path).ok_or_else(|| missing(path))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.admit("link", from, 0, to.as_os_str().as_encoded_bytes())?;
-        let content = shared.names.now.get(from).cloned().ok_or_else(|| missing(from))?;
-        if shared.names.now.contains_key(to) {
+        let content = shared
+            .namespace
+            .current
+            .get(from)
+            .cloned()
+            .ok_or_else(|| missing(from))?;
+        if shared.namespace.current.contains_key(to) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        shared.names.now.insert(to.to_owned(), content);
+        shared.namespace.current.insert(to.to_owned(), content);
         Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.admit("rename", from, 0, to.as_os_str().as_encoded_bytes())?;
-        if let Some(content) = shared.names.now.remove(from) {
-            shared.names.now.insert(to.to_owned(), content);
+        if let Some(content) = shared.namespace.current.remove(from) {
+            shared.namespace.current.insert(to.to_owned(), content);
             return Ok(());
         }
-        if !shared.names.dirs.contains(from) {
+        if !shared.namespace.dirs.contains(from) {
             return Err(missing(from));
         }
-        match shared.names.move_folder(from, to) {
+        match shared.namespace.rename_dir(from, to) {
             true => Ok(()),
             false => Err(io::ErrorKind::DirectoryNotEmpty.into()),
         }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.admit("remove", path, 0, &[])?;
-        shared.names.now.remove(path).map(drop).ok_or_else(|| missing(path))
+        shared
+            .namespace
+            .current
+            .remove(path)
+            .map(drop)
+            .ok_or_else(|| missing(path))
     }
 
     fn remove_all(&self, path: &Path) -> io::Result<()> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.admit("remove_all", path, 0, &[])?;
-        match shared.names.remove_all(path) {
+        match shared.namespace.remove_all(path) {
             true => Ok(()),
             false => Err(missing(path)),
         }
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.admit("sync_dir", path, 0, &[])?;
-        shared.names.sync(path);
+        shared.namespace.sync(path);
         Ok(())
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let mut shared = held(&self.shared);
+        let mut shared = lock(&self.shared);
         shared.powered()?;
         if !shared.locks.insert(path.to_owned()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let life = shared.life;
+        let generation = shared.generation;
         Ok(Box::new(MemoryLock {
             shared: self.shared.clone(),
             path: path.to_owned(),
-            life,
+            generation,
         }))
     }
 }
 
 impl MemoryFile {
-    fn alive(&self, shared: &Shared) -> io::Result<()> {
-        if shared.life != self.life {
+    fn check_valid(&self, shared: &Shared) -> io::Result<()> {
+        if shared.generation != self.generation {
             return Err(io::Error::other("stale file handle: opened before the last crash"));
         }
         shared.powered()
     }
 
     fn put(&self, shared: &Shared, bytes: Vec<u8>, offset: usize) -> io::Result<()> {
-        let mut content = held(&self.content);
+        let mut content = lock(&self.content);
         let growth = (offset + bytes.len()).saturating_sub(content.cached.len()) as u64;
         drop(content);
         if shared
@@ -460,8 +470,8 @@ impl MemoryFile {
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        content = held(&self.content);
-        place(&mut content.cached, offset, &bytes);
+        content = lock(&self.content);
+        write_into(&mut content.cached, offset, &bytes);
         content.unsynced.push((offset, bytes));
         Ok(())
     }
@@ -469,13 +479,13 @@ impl MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        self.alive(&held(&self.shared))?;
-        Ok(held(&self.content).cached.len() as u64)
+        self.check_valid(&lock(&self.shared))?;
+        Ok(lock(&self.content).cached.len() as u64)
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.alive(&held(&self.shared))?;
-        let content = held(&self.content);
+        self.check_valid(&lock(&self.shared))?;
+        let content = lock(&self.content);
         let start = (offset as usize).min(content.cached.len());
         let count = buffer.len().min(content.cached.len() - start);
         buffer[..count].copy_from_slice(&content.cached[start..start + count]);
@@ -484,25 +494,25 @@ impl DiskFile for MemoryFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         assert!(self.writable, "write through a read-only handle");
-        let mut shared = held(&self.shared);
-        self.alive(&shared)?;
+        let mut shared = lock(&self.shared);
+        self.check_valid(&shared)?;
         shared.admit("write", &self.path, offset, bytes)?;
         self.put(&shared, bytes.to_vec(), offset as usize)
     }
 
     fn preallocate(&self, size: u64) -> io::Result<()> {
-        let mut shared = held(&self.shared);
-        self.alive(&shared)?;
+        let mut shared = lock(&self.shared);
+        self.check_valid(&shared)?;
         shared.admit("preallocate", &self.path, size, &[])?;
-        let now = held(&self.content).cached.len();
+        let now = lock(&self.content).cached.len();
         self.put(&shared, vec![0; (size as usize).saturating_sub(now)], now)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut shared = held(&self.shared);
-        self.alive(&shared)?;
+        let mut shared = lock(&self.shared);
+        self.check_valid(&shared)?;
         let admitted = shared.admit("sync", &self.path, 0, &[]);
-        let mut content = held(&self.content);
+        let mut content = lock(&self.content);
         // Take the writes before checking for failure: a failed fsync discards them.
         let unsynced = std::mem::take(&mut content.unsynced);
         admitted?;
@@ -513,12 +523,14 @@ impl DiskFile for MemoryFile {
             )));
         }
         for (offset, bytes) in unsynced {
-            place(&mut content.durable, offset, &bytes);
+            write_into(&mut content.durable, offset, &bytes);
         }
         shared.syncs += 1;
         Ok(())
     }
 }
+
+released_names!(disk::memory);
 
 #[cfg(test)]
 mod tests {

@@ -14,13 +14,13 @@ use rustix::io::Errno;
 use super::{Disk, DiskFile, DiskLock, Open};
 
 /// Preallocation syncs at this interval, because concurrent log fsyncs queue behind its dirty pages.
-const ZEROS_WAITING: u64 = 1 << 20;
+const PREALLOCATE_SYNC_BYTES: u64 = 1 << 20;
 /// Size of the zero buffer. It is static because the allocator would retain a heap buffer.
-const ZERO_PIECE: usize = 64 << 10;
-static ZEROS: [u8; ZERO_PIECE] = [0; ZERO_PIECE];
+const ZERO_CHUNK_BYTES: usize = 64 << 10;
+static ZEROS: [u8; ZERO_CHUNK_BYTES] = [0; ZERO_CHUNK_BYTES];
 
 /// Permissions of new files and directories, before the umask.
-const OPEN_MODES: (u32, u32) = (0o666, 0o777);
+const DEFAULT_MODES: (u32, u32) = (0o666, 0o777);
 const PRIVATE_MODES: (u32, u32) = (0o600, 0o700);
 
 /// The host's file system.
@@ -53,16 +53,16 @@ fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
 
 impl Disk for RealDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        open(path, how, OPEN_MODES.0)
+        open(path, how, DEFAULT_MODES.0)
     }
 
-    fn open_beneath(&self, folder: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_beneath(&self, dir: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::RDONLY;
-        let folder = rustix::fs::open(folder, flags, Mode::empty())?;
+        let dir = rustix::fs::open(dir, flags, Mode::empty())?;
         // A FIFO would block the open without NONBLOCK; regular files ignore it.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        let file = File::from(openat2(&folder, name, flags, Mode::empty(), resolve)?);
+        let file = File::from(openat2(&dir, name, flags, Mode::empty(), resolve)?);
         if !file.metadata()?.is_file() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
         }
@@ -70,7 +70,7 @@ impl Disk for RealDisk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        create_dir(path, OPEN_MODES.1)
+        create_dir(path, DEFAULT_MODES.1)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -121,8 +121,8 @@ impl Disk for PrivateDisk {
         open(path, how, PRIVATE_MODES.0)
     }
 
-    fn open_beneath(&self, folder: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        RealDisk.open_beneath(folder, name)
+    fn open_beneath(&self, dir: &Path, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        RealDisk.open_beneath(dir, name)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -191,10 +191,10 @@ impl DiskFile for RealFile {
     fn preallocate(&self, size: u64) -> io::Result<()> {
         let mut offset = self.size()?;
         while offset < size {
-            let piece = (size - offset).min(ZERO_PIECE as u64);
-            self.0.write_all_at(&ZEROS[..piece as usize], offset)?;
-            offset += piece;
-            if offset.is_multiple_of(ZEROS_WAITING) {
+            let chunk = (size - offset).min(ZERO_CHUNK_BYTES as u64);
+            self.0.write_all_at(&ZEROS[..chunk as usize], offset)?;
+            offset += chunk;
+            if offset.is_multiple_of(PREALLOCATE_SYNC_BYTES) {
                 self.0.sync_data()?;
             }
         }
@@ -222,12 +222,12 @@ mod tests {
     #[test]
     fn private_disk_sets_owner_only_permissions() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("a/b");
-        PrivateDisk.create_dir(&folder).unwrap();
-        PrivateDisk.open(&folder.join("f"), Open::Ensure).unwrap();
+        let nested = dir.path().join("a/b");
+        PrivateDisk.create_dir(&nested).unwrap();
+        PrivateDisk.open(&nested.join("f"), Open::Ensure).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(
-            [mode(&dir.path().join("a")), mode(&folder), mode(&folder.join("f"))],
+            [mode(&dir.path().join("a")), mode(&nested), mode(&nested.join("f"))],
             [0o700, 0o700, 0o600]
         );
     }
@@ -235,14 +235,14 @@ mod tests {
     #[test]
     fn open_beneath_rejects_escapes_symlinks_and_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("theirs");
-        fs::create_dir_all(folder.join("inner")).unwrap();
-        fs::write(folder.join("inner/f"), b"theirs").unwrap();
+        let untrusted = dir.path().join("theirs");
+        fs::create_dir_all(untrusted.join("inner")).unwrap();
+        fs::write(untrusted.join("inner/f"), b"theirs").unwrap();
         fs::write(dir.path().join("secret"), b"ours").unwrap();
-        symlink(dir.path().join("secret"), folder.join("link")).unwrap();
-        assert_eq!(RealDisk.open_beneath(&folder, "inner/f").unwrap().size().unwrap(), 6);
+        symlink(dir.path().join("secret"), untrusted.join("link")).unwrap();
+        assert_eq!(RealDisk.open_beneath(&untrusted, "inner/f").unwrap().size().unwrap(), 6);
         for name in ["../secret", "link", "inner"] {
-            assert!(RealDisk.open_beneath(&folder, name).is_err(), "{name}");
+            assert!(RealDisk.open_beneath(&untrusted, name).is_err(), "{name}");
         }
     }
 
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn allocated_space_reads_as_zeros_and_overwrites_keep_the_size() {
         let dir = tempfile::tempdir().unwrap();
-        let size = 3 * ZERO_PIECE as u64 / 2;
+        let size = 3 * ZERO_CHUNK_BYTES as u64 / 2;
         let ways = [
             DiskFile::preallocate as fn(&RealFile, u64) -> io::Result<()>,
             DiskFile::reserve,

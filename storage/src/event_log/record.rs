@@ -15,7 +15,7 @@ use crate::journal::{Record, RecordRef};
 /// One entry's events. `term` holds their timestamp, `node` their count and `index` the Raft index.
 const EVENTS: u8 = 16;
 /// The cursor of the last event before this segment. `node` holds the cursor's `sub`.
-pub(super) const MARK: u8 = 17;
+pub(super) const START_MARKER: u8 = 17;
 /// As [`EVENTS`], but each frame is trimmed.
 const TRIMMED_EVENTS: u8 = 18;
 
@@ -112,9 +112,9 @@ pub(super) fn frames(record: RecordRef<'_>, mut visit: impl FnMut(&[u8])) -> Res
     }
 }
 
-pub(super) fn from_mark(last: Cursor, stamp: u64) -> Record {
+pub(super) fn start_marker(last: Cursor, stamp: u64) -> Record {
     Record {
-        kind: MARK,
+        kind: START_MARKER,
         term: stamp,
         node: u64::from(last.sub),
         index: last.index,
@@ -124,7 +124,7 @@ pub(super) fn from_mark(last: Cursor, stamp: u64) -> Record {
 
 /// Returns the cursor of a record's last event, or the cursor stored in a start marker.
 pub(super) fn last_cursor(record: RecordRef<'_>) -> Cursor {
-    let sub = if record.kind == MARK {
+    let sub = if record.kind == START_MARKER {
         record.node
     } else {
         record.node.saturating_sub(1)

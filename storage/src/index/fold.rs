@@ -24,11 +24,11 @@ const POSITION: u8 = 0;
 /// and write cost.
 const EVENTS: u8 = 1;
 /// Lease → partial [`EndedLease`] of a live lease.
-const LIVING: u8 = 2;
+const LIVE: u8 = 2;
 /// End cursor → [`EndedLease`].
 const ENDED: u8 = 3;
 /// (tenant, NUL, end cursor) → empty value.
-const ENDED_OF: u8 = 5;
+const ENDED_BY_TENANT: u8 = 5;
 
 /// Frame kind of all values. One is enough, because they never leave this node.
 const FRAME: u16 = frame::kind::DISK + 3;
@@ -124,7 +124,7 @@ fn with_cursor(mut key: Vec<u8>, cursor: Cursor) -> Vec<u8> {
 }
 
 fn tenant_key(tenant: &TenantId) -> Vec<u8> {
-    let mut key = vec![ENDED_OF];
+    let mut key = vec![ENDED_BY_TENANT];
     // Names contain no NUL, so tenants' key ranges cannot interleave.
     key.extend_from_slice(tenant.to_string().as_bytes());
     key.push(0);
@@ -138,17 +138,17 @@ fn tenant_key(tenant: &TenantId) -> Vec<u8> {
 pub(super) struct Fold {
     pub(super) position: Position,
     /// Number of events since the last write.
-    pub(super) taken: usize,
+    pub(super) buffered: usize,
     /// Event cursors by lease.
     events: BTreeMap<LeaseId, Vec<Cursor>>,
-    living: BTreeMap<LeaseId, Living>,
+    live: BTreeMap<LeaseId, LiveLease>,
     ended: Vec<EndedLease>,
 }
 
 /// A lease that has changed since the store was written.
 #[derive(Debug)]
-struct Living {
-    /// Whether the store has a [`LIVING`] key for the lease.
+struct LiveLease {
+    /// Whether the store has a [`LIVE`] key for the lease.
     stored: bool,
     /// The current summary, or `None` once the lease has ended.
     lease: Option<EndedLease>,
@@ -158,16 +158,16 @@ impl Fold {
     pub(super) fn new(position: Position) -> Self {
         Self {
             position,
-            taken: 0,
+            buffered: 0,
             events: BTreeMap::new(),
-            living: BTreeMap::new(),
+            live: BTreeMap::new(),
             ended: Vec::new(),
         }
     }
 
-    pub(super) fn take(&mut self, db: &sled::Db, record: &EventRecord) -> sled::Result<()> {
+    pub(super) fn apply(&mut self, db: &sled::Db, record: &EventRecord) -> sled::Result<()> {
         self.position.at = record.cursor;
-        self.taken += 1;
+        self.buffered += 1;
         if let Some(lease) = record.event.lease() {
             self.events.entry(lease).or_default().push(record.cursor);
         }
@@ -186,16 +186,16 @@ impl Fold {
                     exit_code: None,
                     charged_micros: 0,
                 };
-                let living = Living {
+                let live = LiveLease {
                     stored: false,
                     lease: Some(lease),
                 };
-                self.living.insert(requested.lease, living);
+                self.live.insert(requested.lease, live);
             }
             Event::LeaseCharged(line) => {
-                let found = match self.living(db, line.lease)? {
+                let found = match self.live_lease(db, line.lease)? {
                     None if line.meter.as_str() == REPORTED_TIME => self.reopen(db, line.lease)?,
-                    living => living,
+                    live => live,
                 };
                 if let Some(lease) = found {
                     lease.charged_micros = lease.charged_micros.saturating_add(line.amount_micros);
@@ -206,11 +206,11 @@ impl Fold {
                 reason,
                 exit_code,
             } => {
-                if let Some(living) = self.living(db, *lease)? {
-                    living.ended_at = record.at;
-                    living.end = record.cursor;
-                    living.reason = *reason;
-                    living.exit_code = *exit_code;
+                if let Some(live) = self.live_lease(db, *lease)? {
+                    live.ended_at = record.at;
+                    live.end = record.cursor;
+                    live.reason = *reason;
+                    live.exit_code = *exit_code;
                     self.end(*lease);
                 }
             }
@@ -221,21 +221,21 @@ impl Fold {
 
     /// Returns a live lease's summary, loading it if necessary. Returns `None` if the lease has ended or its request
     /// was never indexed.
-    fn living(&mut self, db: &sled::Db, lease: LeaseId) -> sled::Result<Option<&mut EndedLease>> {
-        let living = match self.living.entry(lease) {
+    fn live_lease(&mut self, db: &sled::Db, lease: LeaseId) -> sled::Result<Option<&mut EndedLease>> {
+        let live = match self.live.entry(lease) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
-                let Some(value) = db.get(lease_key(LIVING, lease))? else {
+                let Some(value) = db.get(lease_key(LIVE, lease))? else {
                     return Ok(None);
                 };
                 let lease = frame::decode(FRAME, &value).map_err(|error| corrupt(&error))?;
-                place.insert(Living {
+                place.insert(LiveLease {
                     stored: true,
                     lease: Some(lease),
                 })
             }
         };
-        Ok(living.lease.as_mut())
+        Ok(live.lease.as_mut())
     }
 
     /// Returns an ended lease, which the next batch writes again.
@@ -247,10 +247,10 @@ impl Fold {
     }
 
     fn end(&mut self, lease: LeaseId) {
-        if let Entry::Occupied(mut living) = self.living.entry(lease) {
-            self.ended.extend(living.get_mut().lease.take());
-            if !living.get().stored {
-                living.remove();
+        if let Entry::Occupied(mut live) = self.live.entry(lease) {
+            self.ended.extend(live.get_mut().lease.take());
+            if !live.get().stored {
+                live.remove();
             }
         }
     }
@@ -292,7 +292,7 @@ impl Fold {
             let count = keys.partition_point(|(_, positions)| is_expired(&positions[..]));
             let remains = count < keys.len()
                 || keys.iter().any(|(_, positions)| has_kept_end(&positions[..]))
-                || db.contains_key([&[LIVING], &lease[1..]].concat())?;
+                || db.contains_key([&[LIVE], &lease[1..]].concat())?;
             for (at, (key, positions)) in keys[..count].iter().enumerate() {
                 // Keep the first and last expired keys, so that a reader at any cursor detects that the history is
                 // incomplete.
@@ -308,10 +308,10 @@ impl Fold {
 
     /// Atomically writes the buffered updates and the position, then clears the buffer.
     pub(super) fn write(&mut self, db: &sled::Db) -> sled::Result<()> {
-        if self.taken == 0 {
+        if self.buffered == 0 {
             return Ok(());
         }
-        let mut all = Keys {
+        let mut all = SizedBatch {
             batch: sled::Batch::default(),
             bytes: 0,
         };
@@ -319,10 +319,10 @@ impl Fold {
             let key = with_cursor(lease_key(EVENTS, *lease), positions[0]);
             all.insert(key, positions.iter().copied().flat_map(cursor_bytes).collect());
         }
-        for (lease, living) in &self.living {
-            match &living.lease {
-                Some(living) => all.insert(lease_key(LIVING, *lease), frame::encode(FRAME, living).to_vec()),
-                None => all.batch.remove(lease_key(LIVING, *lease)),
+        for (lease, live) in &self.live {
+            match &live.lease {
+                Some(live) => all.insert(lease_key(LIVE, *lease), frame::encode(FRAME, live).to_vec()),
+                None => all.batch.remove(lease_key(LIVE, *lease)),
             }
         }
         for ended in &self.ended {
@@ -344,12 +344,12 @@ impl Fold {
 }
 
 /// A write batch and the number of bytes it inserts.
-struct Keys {
+struct SizedBatch {
     batch: sled::Batch,
     bytes: u64,
 }
 
-impl Keys {
+impl SizedBatch {
     fn insert(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.bytes += (key.len() + value.len()) as u64;
         self.batch.insert(key, value);
@@ -377,7 +377,7 @@ pub(super) fn ended(
 }
 
 pub(super) fn ended_lease(db: &sled::Db, lease: LeaseId) -> sled::Result<Option<EndedLease>> {
-    if db.contains_key(lease_key(LIVING, lease))? {
+    if db.contains_key(lease_key(LIVE, lease))? {
         return Ok(None);
     }
     // Search backwards: changes to the lease's files may follow its end event.

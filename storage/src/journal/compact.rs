@@ -6,9 +6,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::scan::PIECE;
+use super::scan::CHUNK_BYTES;
 use super::segment::{self, HEADER_BYTES, SEAL_BYTES};
-use super::{Journal, Reader, RecordRef, Summary, held_files, record};
+use super::{Journal, Reader, RecordRef, Summary, lock_files, record};
 use crate::disk::{Disk, DiskFile, Open};
 
 /// A compacted segment counts as at least this fraction of a whole one, so that a limit on bytes also bounds open files.
@@ -23,7 +23,7 @@ pub(crate) struct Compaction {
 }
 
 /// The shorter segment.
-pub(crate) struct Compacted {
+pub(crate) struct CompactedSegment {
     file: Arc<dyn DiskFile>,
     summary: Summary,
 }
@@ -41,11 +41,11 @@ impl Journal {
     }
 
     /// Reads from the shorter segment from now on, and returns the old file. Positions in that are void.
-    pub(crate) fn adopt(&mut self, Compacted { file, summary }: Compacted) -> Option<Arc<dyn DiskFile>> {
+    pub(crate) fn adopt(&mut self, CompactedSegment { file, summary }: CompactedSegment) -> Option<Arc<dyn DiskFile>> {
         let replaced = self.sealed.insert(summary.segment, summary);
         assert!(replaced.is_some(), "segment {} was removed", summary.segment);
         self.compacted.insert(summary.segment);
-        held_files(&self.files).insert(summary.segment, file)
+        lock_files(&self.files).insert(summary.segment, file)
     }
 
     /// Returns what a segment counts towards [`Journal::disk_bytes`].
@@ -64,7 +64,7 @@ impl Journal {
 
 impl Compaction {
     /// Copies the records that `keep` accepts, and the last one, which the seal describes.
-    pub(crate) fn copy(&self, mut keep: impl FnMut(RecordRef<'_>) -> bool) -> io::Result<Compacted> {
+    pub(crate) fn copy(&self, mut keep: impl FnMut(RecordRef<'_>) -> bool) -> io::Result<CompactedSegment> {
         let file = self.disk.open(&self.unfinished(), Open::Create)?;
         let Summary { segment, end, .. } = self.summary;
         let (mut piece, mut offset, mut records, mut written) = (Vec::new(), HEADER_BYTES, 0, Ok(()));
@@ -74,7 +74,7 @@ impl Compaction {
                 record::encode(record, segment, offset, &mut piece);
                 records += 1;
             }
-            if is_last || piece.len() >= PIECE {
+            if is_last || piece.len() >= CHUNK_BYTES {
                 // In pieces, because the syncs of the Raft log wait behind these.
                 written = file.write_at(&piece, offset.into()).and_then(|()| file.sync_data());
                 offset += piece.len() as u32;
@@ -94,7 +94,7 @@ impl Compaction {
             0,
         )?;
         file.sync_data()?;
-        Ok(Compacted { file, summary })
+        Ok(CompactedSegment { file, summary })
     }
 
     /// Gives the copy the segment's name. Readers keep the old file until [`Journal::adopt`].

@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 
 use super::error::ReadError;
 use super::record::{self, RecordRef};
-use super::scan::{PIECE, Scanner, Step};
+use super::scan::{CHUNK_BYTES, Scanner, Step};
 use super::{Files, Position, Record, segment};
 use crate::disk::DiskFile;
 
@@ -45,13 +45,13 @@ impl Reader {
         end: u32,
         visit: impl FnMut(Position, RecordRef<'_>) -> bool,
     ) -> Result<(), ReadError> {
-        self.scan_in_pieces(PIECE, segment, offset, end, visit)
+        self.scan_in_pieces(CHUNK_BYTES, segment, offset, end, visit)
     }
 
     /// Like [`Self::scan`], with a custom read size in bytes. Small reads suit scans that stop early.
     pub fn scan_in_pieces(
         &self,
-        piece: usize,
+        chunk_bytes: usize,
         segment: u32,
         offset: u32,
         end: u32,
@@ -59,7 +59,7 @@ impl Reader {
     ) -> Result<(), ReadError> {
         let file = self.file(segment)?;
         let begin = offset.max(segment::HEADER_BYTES);
-        let mut scanner = Scanner::new(&*file, segment, begin, end).in_pieces_of(piece);
+        let mut scanner = Scanner::new(&*file, segment, begin, end).with_chunk_bytes(chunk_bytes);
         while scanner.offset() < end {
             let at = scanner.offset();
             let failed = |source| ReadError::Read {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, RwLock};
 
 use super::error::OpenError;
 use super::record::{self, Decoded, RecordRef};
-use super::scan::{PIECE, Scanner, Step};
+use super::scan::{CHUNK_BYTES, Scanner, Step};
 use super::segment::{self, HEADER_BYTES, HeaderError, SEAL_BYTES, Summary};
 use super::{Active, Journal, Options, Position, Spare, SpareSlot};
 use crate::disk::{Disk, DiskFile, Open};
@@ -43,14 +43,14 @@ pub enum Scan {
 
 /// The caller's reason for rejecting a replayed record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Objection {
+pub enum ReplayError {
     /// The record is inconsistent with earlier ones.
     Contradicts(String),
     /// The record requires a newer build.
     Newer(String),
 }
 
-impl From<String> for Objection {
+impl From<String> for ReplayError {
     fn from(what: String) -> Self {
         Self::Contradicts(what)
     }
@@ -58,7 +58,7 @@ impl From<String> for Objection {
 
 /// Recovery results from [`Journal::open`].
 #[derive(Debug, Default)]
-pub struct Recovered {
+pub struct JournalRecovery {
     /// The torn write that was discarded, if any.
     pub repair: Option<Repair>,
 }
@@ -76,7 +76,7 @@ pub struct Repair {
     pub what: &'static str,
 }
 
-struct Opened {
+struct SegmentFile {
     segment: u32,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
@@ -88,7 +88,7 @@ struct Opened {
     compacted: bool,
 }
 
-impl Opened {
+impl SegmentFile {
     fn read_error(&self, source: io::Error) -> OpenError {
         OpenError::Read {
             file: self.path.clone(),
@@ -111,10 +111,10 @@ impl Opened {
         }
     }
 
-    fn objected(&self, offset: u32, objection: Objection) -> OpenError {
-        match objection {
-            Objection::Contradicts(what) => self.corrupt(offset, what),
-            Objection::Newer(what) => OpenError::Newer {
+    fn replay_error(&self, offset: u32, error: ReplayError) -> OpenError {
+        match error {
+            ReplayError::Contradicts(what) => self.corrupt(offset, what),
+            ReplayError::Newer(what) => OpenError::Newer {
                 file: self.path.clone(),
                 what,
             },
@@ -131,8 +131,8 @@ pub(super) fn recover(
     dir: &Path,
     options: Options,
     scan: Scan,
-    mut visit: impl FnMut(Position, RecordRef<'_>) -> Result<(), Objection>,
-) -> Result<(Journal, Recovered), OpenError> {
+    mut visit: impl FnMut(Position, RecordRef<'_>) -> Result<(), ReplayError>,
+) -> Result<(Journal, JournalRecovery), OpenError> {
     let mut opened = open_segments(&*disk, dir, options)?;
     let tail_at = find_tail(&opened)?;
     let mut spares = opened.split_off(tail_at + 1);
@@ -140,10 +140,10 @@ pub(super) fn recover(
 
     let mut sealed = BTreeMap::new();
     for closed in &opened {
-        sealed.insert(closed.segment, visit_closed(closed, scan, &mut visit)?);
+        sealed.insert(closed.segment, visit_sealed(closed, scan, &mut visit)?);
     }
     let mut last = None;
-    let (summary, broken) = visit_records(&tail, tail.records_end(), &mut |position, record| {
+    let (summary, defect) = visit_records(&tail, tail.records_end(), &mut |position, record| {
         last = Some(position.offset);
         visit(position, record)
     })?;
@@ -151,14 +151,14 @@ pub(super) fn recover(
         segment::write_header(&*tail.file, tail.segment, tail.bytes, options.purpose)
             .map_err(|source| tail.write_error(source))?;
     }
-    let repair = settle_tail(&tail, &summary, broken, last)?;
+    let repair = repair_tail(&tail, &summary, defect, last)?;
     // The tail is empty, so the fsync that sealed the previous segment may have failed.
     if let Some(closed) = opened.last().filter(|_| last.is_none()) {
-        close_again(closed)?;
+        reseal(closed)?;
     }
     remove_surplus(&*disk, dir, &mut spares)?;
 
-    let made = tail.segment + spares.len() as u32;
+    let last_created = tail.segment + spares.len() as u32;
     let ready = spares.pop().map(|it| Spare {
         segment: it.segment,
         bytes: it.bytes,
@@ -185,16 +185,16 @@ pub(super) fn recover(
         sealed,
         compacted: opened.iter().filter(|it| it.compacted).map(|it| it.segment).collect(),
         active,
-        spare: Arc::new(Mutex::new(SpareSlot { made, ready })),
-        spare_asked: made,
+        spare: Arc::new(Mutex::new(SpareSlot { last_created, ready })),
+        spare_requested: last_created,
         syncs_large: false,
         files: Arc::new(RwLock::new(files)),
         stopped: None,
     };
-    Ok((journal, Recovered { repair }))
+    Ok((journal, JournalRecovery { repair }))
 }
 
-fn open_segments(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Vec<Opened>, OpenError> {
+fn open_segments(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Vec<SegmentFile>, OpenError> {
     let failed = |source| OpenError::Folder {
         dir: dir.to_owned(),
         source,
@@ -231,10 +231,10 @@ fn open_segments(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Vec<Op
 }
 
 /// Opens a last segment whose header is corrupt. Returns `None` unless the rest of it is all zeros.
-fn open_blank(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Result<Option<Opened>, OpenError> {
+fn open_blank(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Result<Option<SegmentFile>, OpenError> {
     let path = segment::path(dir, number);
     let file = disk.open(&path, Open::Write);
-    let opened = Opened {
+    let opened = SegmentFile {
         segment: number,
         file: file.map_err(|source| OpenError::Read {
             file: path.clone(),
@@ -251,7 +251,7 @@ fn open_blank(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Res
     Ok((fits && last_written(&opened, HEADER_BYTES)?.is_none()).then_some(opened))
 }
 
-fn first_segment(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Opened, OpenError> {
+fn first_segment(disk: &dyn Disk, dir: &Path, options: Options) -> Result<SegmentFile, OpenError> {
     let (segment, bytes) = (1, options.segment_bytes);
     let path = segment::path(dir, segment);
     let file = segment::prepare(disk, dir, segment, options).map_err(|source| {
@@ -268,7 +268,7 @@ fn first_segment(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Opened
             }
         }
     })?;
-    Ok(Opened {
+    Ok(SegmentFile {
         segment,
         path,
         file,
@@ -279,7 +279,7 @@ fn first_segment(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Opened
     })
 }
 
-fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Result<Opened, OpenError> {
+fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> Result<SegmentFile, OpenError> {
     let path = segment::path(dir, number);
     let failed = |source| OpenError::Read {
         file: path.clone(),
@@ -289,7 +289,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> R
     let mut header = vec![0; HEADER_BYTES as usize];
     let got = file.read_at(&mut header, 0).map_err(failed)?;
     let bytes = segment::decode_header(&header[..got], number, options.purpose).map_err(|error| match error {
-        HeaderError::Wrong(what) => OpenError::Corrupt {
+        HeaderError::Invalid(what) => OpenError::Corrupt {
             file: path.clone(),
             offset: 0,
             what: what.to_owned(),
@@ -305,7 +305,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> R
     let mut seal = vec![0; SEAL_BYTES as usize];
     let got = file.read_at(&mut seal, u64::from(bytes - SEAL_BYTES)).map_err(failed)?;
     let seal = segment::decode_seal(&seal[..got], number);
-    Ok(Opened {
+    Ok(SegmentFile {
         segment: number,
         path,
         file,
@@ -317,7 +317,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> R
 }
 
 /// Finds the segment that was being written: the first unsealed one. All later segments must be empty.
-fn find_tail(opened: &[Opened]) -> Result<usize, OpenError> {
+fn find_tail(opened: &[SegmentFile]) -> Result<usize, OpenError> {
     let Some(at) = opened.iter().position(|it| it.seal.is_none()) else {
         let last = opened.last().expect("there is at least one segment");
         return Err(last.corrupt(
@@ -341,7 +341,7 @@ fn find_tail(opened: &[Opened]) -> Result<usize, OpenError> {
     Ok(at)
 }
 
-fn is_complete(closed: &Opened) -> Result<bool, OpenError> {
+fn is_complete(closed: &SegmentFile) -> Result<bool, OpenError> {
     let seal = closed.seal.expect("the segment is sealed");
     let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, closed.records_end());
     let mut records = 0;
@@ -354,14 +354,14 @@ fn is_complete(closed: &Opened) -> Result<bool, OpenError> {
     Ok(scanner.offset() == seal.end && records == seal.records)
 }
 
-type Broken = Option<&'static str>;
+type ScanDefect = Option<&'static str>;
 
 /// Replays records up to `end`. If an invalid record stops the scan, also returns the reason.
 fn visit_records(
-    opened: &Opened,
+    opened: &SegmentFile,
     end: u32,
-    visit: &mut impl FnMut(Position, RecordRef<'_>) -> Result<(), Objection>,
-) -> Result<(Summary, Broken), OpenError> {
+    visit: &mut impl FnMut(Position, RecordRef<'_>) -> Result<(), ReplayError>,
+) -> Result<(Summary, ScanDefect), OpenError> {
     let mut scanner = Scanner::new(&*opened.file, opened.segment, HEADER_BYTES, end);
     let mut summary = Summary {
         segment: opened.segment,
@@ -370,7 +370,7 @@ fn visit_records(
     loop {
         match scanner.step().map_err(|source| opened.read_error(source))? {
             Step::Record(position, record) => {
-                visit(position, record).map_err(|objection| opened.objected(position.offset, objection))?;
+                visit(position, record).map_err(|error| opened.replay_error(position.offset, error))?;
                 if summary.records == 0 {
                     summary.first_index = record.index;
                 }
@@ -385,23 +385,23 @@ fn visit_records(
     }
 }
 
-fn visit_closed(
-    closed: &Opened,
+fn visit_sealed(
+    closed: &SegmentFile,
     scan: Scan,
-    visit: &mut impl FnMut(Position, RecordRef<'_>) -> Result<(), Objection>,
+    visit: &mut impl FnMut(Position, RecordRef<'_>) -> Result<(), ReplayError>,
 ) -> Result<Summary, OpenError> {
     let seal = closed.seal.expect("segments before the tail are sealed");
     if scan == Scan::All {
-        let (summary, broken) = visit_records(closed, seal.end, visit)?;
+        let (summary, defect) = visit_records(closed, seal.end, visit)?;
         if summary.end != seal.end || summary.records != seal.records {
-            return Err(closed.corrupt(summary.end, broken.unwrap_or("records are missing")));
+            return Err(closed.corrupt(summary.end, defect.unwrap_or("records are missing")));
         }
         return Ok(summary);
     }
     let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, seal.end);
     match scanner.step().map_err(|source| closed.read_error(source))? {
         Step::Record(position, record) => {
-            visit(position, record).map_err(|objection| closed.objected(position.offset, objection))?;
+            visit(position, record).map_err(|error| closed.replay_error(position.offset, error))?;
             Ok(Summary {
                 first_index: record.index,
                 ..seal
@@ -417,7 +417,7 @@ fn visit_closed(
 /// After a failed fsync, the kernel marks the pages clean but still serves them from the page cache, so another fsync
 /// would skip them. Rewriting dirties them again. Otherwise a restarted process could rely on records that never
 /// reached the disk.
-fn write_again(opened: &Opened, last: u32, end: u32) -> Result<(), OpenError> {
+fn rewrite_unsynced(opened: &SegmentFile, last: u32, end: u32) -> Result<(), OpenError> {
     let mut durable = [0; 4];
     let at = u64::from(last) + record::DURABLE as u64;
     let read = |buffer: &mut [u8], at| {
@@ -429,12 +429,12 @@ fn write_again(opened: &Opened, last: u32, end: u32) -> Result<(), OpenError> {
     read(&mut durable, at)?;
     let mut offset = u32::from_le_bytes(durable).clamp(HEADER_BYTES, end);
     while offset < end {
-        let mut piece = vec![0; PIECE.min((end - offset) as usize)];
-        let got = read(&mut piece, offset.into())?;
+        let mut chunk = vec![0; CHUNK_BYTES.min((end - offset) as usize)];
+        let got = read(&mut chunk, offset.into())?;
         if got == 0 {
             break;
         }
-        let written = opened.file.write_at(&piece[..got], offset.into());
+        let written = opened.file.write_at(&chunk[..got], offset.into());
         written.map_err(|source| opened.write_error(source))?;
         offset += got as u32;
     }
@@ -442,7 +442,7 @@ fn write_again(opened: &Opened, last: u32, end: u32) -> Result<(), OpenError> {
 }
 
 /// Rewrites and syncs a sealed segment's last records and its seal.
-fn close_again(closed: &Opened) -> Result<(), OpenError> {
+fn reseal(closed: &SegmentFile) -> Result<(), OpenError> {
     let seal = closed.seal.expect("the segment is sealed");
     let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, seal.end);
     let mut last = None;
@@ -450,7 +450,7 @@ fn close_again(closed: &Opened) -> Result<(), OpenError> {
         last = Some(position.offset);
     }
     if let Some(last) = last {
-        write_again(closed, last, seal.end)?;
+        rewrite_unsynced(closed, last, seal.end)?;
     }
     let written = closed
         .file
@@ -461,16 +461,16 @@ fn close_again(closed: &Opened) -> Result<(), OpenError> {
 }
 
 /// Zeroes any torn write and syncs the remaining records. Fails if previously durable data is corrupt.
-fn settle_tail(
-    tail: &Opened,
+fn repair_tail(
+    tail: &SegmentFile,
     summary: &Summary,
-    broken: Broken,
+    defect: ScanDefect,
     last: Option<u32>,
 ) -> Result<Option<Repair>, OpenError> {
     let end = summary.end;
     let mut repair = None;
     if let Some(last) = last_written(tail, end)? {
-        let what = broken.unwrap_or("record is zeroed");
+        let what = defect.unwrap_or("record is zeroed");
         let bytes = last + 1 - end;
         if let Some(witness) = durable_witness(tail, end, bytes)? {
             let what = format!("{what}, and the record at byte {witness} shows that it had been durable");
@@ -491,22 +491,22 @@ fn settle_tail(
             .map_err(|source| tail.write_error(source))?;
     }
     if let Some(last) = last {
-        write_again(tail, last, end)?;
+        rewrite_unsynced(tail, last, end)?;
     }
     tail.file.sync_data().map_err(|source| tail.write_error(source))?;
     Ok(repair)
 }
 
-fn zero(tail: &Opened, offset: u32, bytes: u32) -> Result<(), OpenError> {
-    let zeros = vec![0; PIECE.min(bytes as usize)];
+fn zero(tail: &SegmentFile, offset: u32, bytes: u32) -> Result<(), OpenError> {
+    let zeros = vec![0; CHUNK_BYTES.min(bytes as usize)];
     let mut done = 0;
     while done < bytes {
-        let piece = zeros.len().min((bytes - done) as usize);
+        let chunk = zeros.len().min((bytes - done) as usize);
         let at = u64::from(offset + done);
         tail.file
-            .write_at(&zeros[..piece], at)
+            .write_at(&zeros[..chunk], at)
             .map_err(|source| tail.write_error(source))?;
-        done += piece as u32;
+        done += chunk as u32;
     }
     Ok(())
 }
@@ -525,19 +525,19 @@ fn last_nonzero(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Returns the offset of the last byte at or after `from` that is not zero.
-fn last_written(opened: &Opened, from: u32) -> Result<Option<u32>, OpenError> {
-    let mut piece = vec![0; PIECE];
+fn last_written(opened: &SegmentFile, from: u32) -> Result<Option<u32>, OpenError> {
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut last = None;
     let mut offset = from;
     while offset < opened.bytes {
         let got = opened
             .file
-            .read_at(&mut piece, u64::from(offset))
+            .read_at(&mut chunk, u64::from(offset))
             .map_err(|source| opened.read_error(source))?;
         if got == 0 {
             break;
         }
-        if let Some(at) = last_nonzero(&piece[..got]) {
+        if let Some(at) = last_nonzero(&chunk[..got]) {
             last = Some(offset + at as u32);
         }
         offset += got as u32;
@@ -546,7 +546,7 @@ fn last_written(opened: &Opened, from: u32) -> Result<Option<u32>, OpenError> {
 }
 
 /// Looks in the bytes after `from` for a valid record that was written when `from` was already durable.
-fn durable_witness(tail: &Opened, from: u32, bytes: u32) -> Result<Option<u32>, OpenError> {
+fn durable_witness(tail: &SegmentFile, from: u32, bytes: u32) -> Result<Option<u32>, OpenError> {
     let mut rest = vec![0; bytes as usize];
     let got = tail
         .file
@@ -568,7 +568,7 @@ fn durable_witness(tail: &Opened, from: u32, bytes: u32) -> Result<Option<u32>, 
 }
 
 /// Deletes all spare segments except the one right after the tail, which is kept if its header is intact.
-fn remove_surplus(disk: &dyn Disk, dir: &Path, spares: &mut Vec<Opened>) -> Result<(), OpenError> {
+fn remove_surplus(disk: &dyn Disk, dir: &Path, spares: &mut Vec<SegmentFile>) -> Result<(), OpenError> {
     let failed = |source| OpenError::Folder {
         dir: dir.to_owned(),
         source,

@@ -9,7 +9,7 @@ use super::record::{self, Decoded, RecordRef};
 use crate::disk::DiskFile;
 
 /// Default I/O size.
-pub(super) const PIECE: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
 pub(super) struct Scanner<'f> {
     file: &'f dyn DiskFile,
@@ -19,7 +19,7 @@ pub(super) struct Scanner<'f> {
     limit: u32,
     buffer: Vec<u8>,
     /// Size of each read.
-    piece: usize,
+    chunk_bytes: usize,
     /// The file offset of the buffer's first byte.
     base: u32,
 }
@@ -38,14 +38,14 @@ impl<'f> Scanner<'f> {
             offset,
             limit,
             buffer: Vec::new(),
-            piece: PIECE,
+            chunk_bytes: CHUNK_BYTES,
             base: offset,
         }
     }
 
     /// Sets the read size. Small reads suit scans that stop early.
-    pub(super) fn in_pieces_of(mut self, piece: usize) -> Self {
-        self.piece = piece;
+    pub(super) fn with_chunk_bytes(mut self, chunk_bytes: usize) -> Self {
+        self.chunk_bytes = chunk_bytes;
         self
     }
 
@@ -93,7 +93,7 @@ impl<'f> Scanner<'f> {
         self.base = self.offset;
         let have = self.buffer.len();
         let room = self.limit.saturating_sub(self.base) as usize;
-        let want = need.max(self.piece).min(room);
+        let want = need.max(self.chunk_bytes).min(room);
         if want > have {
             self.buffer.resize(want, 0);
             let at = u64::from(self.base) + have as u64;

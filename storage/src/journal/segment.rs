@@ -61,16 +61,16 @@ pub(super) fn is_unfinished(name: &str) -> bool {
 /// Creates an empty segment atomically and durably.
 pub(super) fn prepare(disk: &dyn Disk, dir: &Path, segment: u32, layout: Options) -> io::Result<Arc<dyn DiskFile>> {
     let unfinished = dir.join(format!("{segment:010}.new"));
-    let made = fill(disk, &unfinished, segment, layout).and_then(|file| {
+    let created = fill(disk, &unfinished, segment, layout).and_then(|file| {
         disk.rename(&unfinished, &path(dir, segment))?;
         disk.sync_dir(dir)?;
         Ok(file)
     });
-    if made.is_err() {
+    if created.is_err() {
         // Free the space. If this fails too, recovery removes the file.
         let _ = disk.remove(&unfinished);
     }
-    made
+    created
 }
 
 fn fill(disk: &dyn Disk, path: &Path, segment: u32, layout: Options) -> io::Result<Arc<dyn DiskFile>> {
@@ -115,30 +115,30 @@ pub(super) fn compacted_header(segment: u32, bytes: u32, purpose: &str) -> Vec<u
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HeaderError {
     /// The header is corrupt or belongs to another segment.
-    Wrong(&'static str),
+    Invalid(&'static str),
     /// The header has this unsupported format version.
     Newer(u8),
 }
 
 /// Checks a header; returns the segment's length in bytes.
 pub(super) fn decode_header(header: &[u8], segment: u32, purpose: &str) -> Result<u32, HeaderError> {
-    let wrong = |what| Err(HeaderError::Wrong(what));
+    let invalid = |what| Err(HeaderError::Invalid(what));
     if header.len() < HEADER_BYTES as usize || u32_at(header, 60) != crc32c::crc32c(&header[..60]) {
-        return wrong("the segment header is corrupt");
+        return invalid("the segment header is corrupt");
     }
     if &header[..7] != MAGIC || header[7] == 0 {
-        return wrong("not a journal segment");
+        return invalid("not a journal segment");
     }
     // Check the version first: a newer format may redefine the remaining fields.
     if header[7] > VERSION {
         return Err(HeaderError::Newer(header[7]));
     }
     if u32_at(header, 8) != segment {
-        return wrong("segment number does not match the header");
+        return invalid("segment number does not match the header");
     }
     let named = &header[16..32];
     if &named[..purpose.len()] != purpose.as_bytes() || named[purpose.len()..].iter().any(|byte| *byte != 0) {
-        return wrong("the segment belongs to another journal");
+        return invalid("the segment belongs to another journal");
     }
     Ok(u32_at(header, 12))
 }

@@ -102,7 +102,7 @@ pub struct Books {
     /// The open month's lines, by tenant, project and currency.
     pub(super) project_spend: Map<(TenantId, ProjectId, String), i64>,
     pub(super) references: Map<String, Cursor>,
-    pub(super) refunded: Map<(TenantId, Refunded), u64>,
+    pub(super) refunded: Map<(TenantId, RefundTarget), u64>,
     pub(super) tabs: Map<LeaseId, Tab>,
     pub(super) attempts: Map<(LeaseId, Epoch), Arc<runtime::AttemptTab>>,
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
@@ -189,7 +189,7 @@ stored! {
 
     /// The charges that a refund applies to.
     #[derive(PartialOrd, Ord)]
-    pub(super) enum Refunded {
+    pub(super) enum RefundTarget {
         Month(Month, String),
         Lease(LeaseId),
     }
@@ -338,7 +338,7 @@ impl Books {
                 .saturating_sub(totals.refunds_micros);
             let refunded = self
                 .refunded
-                .get(&(tenant.clone(), Refunded::Month(month, currency.to_owned())));
+                .get(&(tenant.clone(), RefundTarget::Month(month, currency.to_owned())));
             (
                 month,
                 charged

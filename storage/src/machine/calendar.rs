@@ -17,7 +17,7 @@ use holdfast_proto::reservation::{Reservation, Window};
 use holdfast_proto::time::{Span, Timestamp};
 
 use super::state::{Lease, Node, State};
-use super::view::MachineLeft;
+use super::view::FreeResources;
 
 /// Time allowed from placement to first start for a lease that must end before a reservation. A slower start may
 /// shorten the lease.
@@ -28,7 +28,7 @@ pub const LEAVE_MS: u64 = 60_000;
 
 /// A reservation and the time it has been served.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Reserved {
+pub struct ReservationRecord {
     /// The reservation, with its current allocations.
     pub made: Reservation,
     /// Time within the window during which it had GPUs, up to `counted`.
@@ -37,10 +37,10 @@ pub struct Reserved {
     pub counted: Timestamp,
 }
 
-impl Reserved {
+impl ReservationRecord {
     /// Returns the time within the window during which the reservation had GPUs, up to `now`.
     #[must_use]
-    pub fn had(&self, now: Timestamp) -> Span {
+    pub fn served_time(&self, now: Timestamp) -> Span {
         let since = Window {
             from: self.counted,
             until: now,
@@ -70,8 +70,8 @@ impl Reserved {
 #[must_use]
 pub fn peak(all: &[(Window, u64)], within: Window) -> u64 {
     let sum_at = |at: Timestamp| {
-        let there = all.iter().filter(|(window, _)| window.has(at));
-        there.fold(0_u64, |sum, (_, amount)| sum.saturating_add(*amount))
+        let active = all.iter().filter(|(window, _)| window.has(at));
+        active.fold(0_u64, |sum, (_, amount)| sum.saturating_add(*amount))
     };
     // The sum can only increase at the start of a window.
     let begins = all.iter().map(|(window, _)| window.from.max(within.from));
@@ -124,15 +124,15 @@ impl State {
     /// Returns the GPU models allocated to a reservation, or the requested models if it has no GPUs. Empty means any
     /// model.
     #[must_use]
-    pub fn models_reserved(&self, reserved: &Reserved) -> BTreeSet<ModelName> {
+    pub fn models_reserved(&self, reserved: &ReservationRecord) -> BTreeSet<ModelName> {
         let devices = reserved.made.allocations.iter().flat_map(|part| &part.devices);
-        let had = devices
+        let allocated = devices
             .filter_map(|id| self.devices.get(id))
             .map(|slot| slot.device.model.clone());
-        let had: BTreeSet<ModelName> = had.collect();
-        match had.is_empty() {
+        let allocated: BTreeSet<ModelName> = allocated.collect();
+        match allocated.is_empty() {
             true => reserved.made.request.models.iter().cloned().collect(),
-            false => had,
+            false => allocated,
         }
     }
 
@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Returns the reservations on a node that overlap a window, in ID order.
-    pub fn reserved_on(&self, node: NodeId, within: Window) -> impl Iterator<Item = &Arc<Reserved>> {
+    pub fn reserved_on(&self, node: NodeId, within: Window) -> impl Iterator<Item = &Arc<ReservationRecord>> {
         let from = self.index.reserved_on.iter_from(&(node, ReservationId(0)));
         let own = from.map(|(key, ())| *key).take_while(move |key| key.0 == node);
         own.filter_map(move |(_, id)| self.reservations.get(&id))
@@ -197,7 +197,7 @@ impl State {
     /// Returns the CPU and memory of a node that are neither leased nor reserved throughout a window. Resources held by
     /// `except` count as free.
     #[must_use]
-    pub fn left_within(&self, node: &Node, except: Option<LeaseId>, within: Window, now: Timestamp) -> MachineLeft {
+    pub fn left_within(&self, node: &Node, except: Option<LeaseId>, within: Window, now: Timestamp) -> FreeResources {
         let reserved = self.reserved_on(node.spec.node, within);
         let begins = reserved.map(|one| one.made.window.from).filter(|at| *at > within.from);
         let first = self.left_at(node, except, within.from, now);
@@ -205,47 +205,47 @@ impl State {
         begins.fold(first, |least, at| least.min(self.left_at(node, except, at, now)))
     }
 
-    fn left_at(&self, node: &Node, except: Option<LeaseId>, at: Timestamp, now: Timestamp) -> MachineLeft {
+    fn left_at(&self, node: &Node, except: Option<LeaseId>, at: Timestamp, now: Timestamp) -> FreeResources {
         let id = node.spec.node;
         let moment = Window {
             from: at,
             until: at.plus(Span(1)),
         };
-        let reserved: Vec<&Arc<Reserved>> = self.reserved_on(id, moment).collect();
-        let mut left = MachineLeft::whole(node);
+        let reserved: Vec<&Arc<ReservationRecord>> = self.reserved_on(id, moment).collect();
+        let mut left = FreeResources::capacity_of(node);
         for lease in self.leases_on(id).iter().filter(|lease| except != Some(**lease)) {
             let Some(lease) = self.leases.get(lease) else { continue };
             let claim = self.claim_of(lease.id());
             // A lease inside a reservation is counted as part of that reservation.
             let inside = reserved.iter().any(|one| Some(one.made.reservation) == claim);
             if !inside && (at <= now || lease.lasts_until(now) > at) {
-                left.take(lease.machine_on(id));
+                left.subtract(lease.resources_on(id));
             }
         }
         for part in reserved.iter().filter_map(|one| one.on(id)) {
-            left.take((part.cpu_milli, part.memory_mib));
+            left.subtract((part.cpu_milli, part.memory_mib));
         }
         left
     }
 
     /// Returns a reservation's unused CPU and memory on a node. Resources held by `except` count as free.
     #[must_use]
-    pub fn left_of(&self, reserved: &Reserved, node: NodeId, except: LeaseId) -> MachineLeft {
+    pub fn left_of(&self, reserved: &ReservationRecord, node: NodeId, except: LeaseId) -> FreeResources {
         let part = reserved.on(node);
-        let mut left = MachineLeft {
+        let mut left = FreeResources {
             cpu_milli: part.map_or(0, |part| part.cpu_milli),
             memory_mib: part.map_or(0, |part| part.memory_mib),
         };
         for lease in self.claimants(reserved.made.reservation) {
             if lease.id() != except {
-                left.take(lease.machine_on(node));
+                left.subtract(lease.resources_on(node));
             }
         }
         left
     }
 
     /// Returns the reservations of a tenant.
-    pub fn reservations_of(&self, tenant: &TenantId) -> impl Iterator<Item = &Arc<Reserved>> {
+    pub fn reservations_of(&self, tenant: &TenantId) -> impl Iterator<Item = &Arc<ReservationRecord>> {
         self.reservations.values().filter(move |one| one.made.tenant == *tenant)
     }
 
@@ -267,10 +267,12 @@ impl State {
     /// Returns a lease's maximum GPU count: its latest resize target, or else the requested maximum.
     #[must_use]
     pub fn most_devices(&self, lease: &Lease) -> u32 {
-        let asked = self.sizes.get(&lease.id()).map(|size| size.devices);
-        asked.unwrap_or(lease.requested.request.devices_max)
+        let target = self.sizes.get(&lease.id()).map(|size| size.devices);
+        target.unwrap_or(lease.requested.request.devices_max)
     }
 }
+
+released_names!(machine::calendar);
 
 #[cfg(test)]
 mod tests {
@@ -283,7 +285,7 @@ mod tests {
             until: Timestamp(until),
         };
         let all = [(window(0, 10), 4), (window(10, 20), 5), (window(15, 30), 2)];
-        for (within, most) in [
+        for (within, expected) in [
             (window(0, 100), 7),
             (window(0, 10), 4),
             (window(9, 11), 5),
@@ -291,7 +293,7 @@ mod tests {
             (window(20, 30), 2),
             (window(30, 40), 0),
         ] {
-            assert_eq!(peak(&all, within), most, "{within:?}");
+            assert_eq!(peak(&all, within), expected, "{within:?}");
         }
     }
 }

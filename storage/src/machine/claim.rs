@@ -10,7 +10,7 @@ use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::{Span, Timestamp};
 
-use super::calendar::Reserved;
+use super::calendar::ReservationRecord;
 use super::state::{Node, State};
 
 impl State {
@@ -29,7 +29,7 @@ impl State {
     ) -> Option<ReservationId> {
         let earliest_end = now.plus(grace);
         let end = earliest_end.plus(duration);
-        let current = |one: &&Reserved| one.made.window.has(now) && one.made.window.until > earliest_end;
+        let current = |one: &&ReservationRecord| one.made.window.has(now) && one.made.window.until > earliest_end;
         let own = self.reservations_of(tenant).map(|one| &**one).filter(current);
         let best = own
             .filter(|one| has_room(self, one, request, conditions))
@@ -53,7 +53,7 @@ impl State {
 }
 
 /// Whether a request fits beside the leases that claim the reservation, waiting ones included.
-fn has_room(state: &State, reserved: &Reserved, request: &ResourceRequest, conditions: &[Condition]) -> bool {
+fn has_room(state: &State, reserved: &ReservationRecord, request: &ResourceRequest, conditions: &[Condition]) -> bool {
     let allocations = &reserved.made.allocations;
     let nodes: Vec<_> = allocations.iter().map(|part| part.node).collect();
     // A node that is silent for a moment is better waited for than paid as overage. So is any, if no other could run the lease.

@@ -16,7 +16,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::Window;
 
 use super::state::{Node, State};
-use super::view::MachineLeft;
+use super::view::FreeResources;
 
 /// The pool is one part in this many. That much memory fits into the reserve that a node keeps from tenants by default.
 const POOL_PARTS: u32 = 8;
@@ -53,7 +53,7 @@ fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fiel
     options.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
 }
 
-impl MachineLeft {
+impl FreeResources {
     /// Whether it is enough for a request without GPUs.
     #[doc(hidden)]
     #[must_use]
@@ -73,8 +73,8 @@ impl State {
     }
 
     /// Returns an idle node's total capacity for CPU-only leases; `None` if it runs none for this tenant.
-    fn cpu_pool(&self, node: &Node, tenant: &TenantId) -> Option<MachineLeft> {
-        let (id, whole) = (node.spec.node, MachineLeft::whole(node));
+    fn cpu_pool(&self, node: &Node, tenant: &TenantId) -> Option<FreeResources> {
+        let (id, whole) = (node.spec.node, FreeResources::capacity_of(node));
         let mut unenforced = self.host_of(id).into_iter().flat_map(|host| &host.unenforced_limits);
         // Operators keep GPUs out of control-plane nodes in order to keep strangers away from the cluster's keys.
         let needs_trust =
@@ -86,15 +86,15 @@ impl State {
             return Some(whole);
         }
         let part = |all: u32, least: u32| (all / POOL_PARTS).max(least.min(all / 2));
-        Some(MachineLeft {
+        Some(FreeResources {
             cpu_milli: part(whole.cpu_milli, POOL_MIN.0),
             memory_mib: part(whole.memory_mib, POOL_MIN.1),
         })
     }
 
     /// Returns how much of a pool one tenant may hold: if sandboxed, half of it, or one lease of the default size.
-    fn cpu_allowance(&self, pool: MachineLeft, tenant: &TenantId) -> MachineLeft {
-        let half = MachineLeft {
+    fn cpu_allowance(&self, pool: FreeResources, tenant: &TenantId) -> FreeResources {
+        let half = FreeResources {
             cpu_milli: pool.cpu_milli.max(POOL_MIN.0) / 2,
             memory_mib: pool.memory_mib.max(POOL_MIN.1) / 2,
         };
@@ -104,7 +104,7 @@ impl State {
     /// Whether a request may write a volume over the storage quota, in order to delete files: one without GPUs, or any if the
     /// tenant cannot have such a lease.
     pub(super) fn may_clean_up(&self, tenant: &TenantId, request: &ResourceRequest) -> bool {
-        let has_room = |pool: MachineLeft| pool.cpu_milli >= REQUEST_MIN.0 && pool.memory_mib >= REQUEST_MIN.1;
+        let has_room = |pool: FreeResources| pool.cpu_milli >= REQUEST_MIN.0 && pool.memory_mib >= REQUEST_MIN.1;
         let mut pools = self.present_nodes().filter_map(|node| self.cpu_pool(node, tenant));
         request.is_cpu_only()
             || self.current_policy().cpu.leases_max == Some(0)
@@ -115,12 +115,12 @@ impl State {
     /// Returns a node's capacity for a tenant's CPU-only lease during a window. Its own allocation counts as free.
     #[doc(hidden)]
     #[must_use]
-    pub fn cpu_left(&self, node: &Node, tenant: &TenantId, lease: LeaseId, window: Window) -> MachineLeft {
+    pub fn cpu_left(&self, node: &Node, tenant: &TenantId, lease: LeaseId, window: Window) -> FreeResources {
         let Some(pool) = self.cpu_pool(node, tenant) else {
             let (cpu_milli, memory_mib) = (0, 0);
-            return MachineLeft { cpu_milli, memory_mib };
+            return FreeResources { cpu_milli, memory_mib };
         };
-        let (id, whole, mut left) = (node.spec.node, MachineLeft::whole(node), pool);
+        let (id, whole, mut left) = (node.spec.node, FreeResources::capacity_of(node), pool);
         // A lease inside a reservation is counted as part of that reservation.
         let others = self.leases_on(id).into_iter();
         let others = others.filter(|other| *other != lease && self.claim_of(*other).is_none());
@@ -137,7 +137,7 @@ impl State {
                 let share = u64::from(for_gpus) * part.devices.len() as u64 * u64::from(milli) / all_milli;
                 held.saturating_sub(u32::try_from(share).unwrap_or(u32::MAX))
             };
-            left.take((
+            left.subtract((
                 excess(part.cpu_milli, whole.cpu_milli - pool.cpu_milli),
                 excess(part.memory_mib, whole.memory_mib - pool.memory_mib),
             ));
@@ -146,7 +146,7 @@ impl State {
         for other in self.leases_on(id).iter().filter_map(|other| self.leases.get(other)) {
             let request = &other.requested.request;
             if request.is_cpu_only() && other.requested.tenant == *tenant && other.id() != lease {
-                allowed.take((request.cpu_milli_per_device, request.memory_mib_per_device));
+                allowed.subtract((request.cpu_milli_per_device, request.memory_mib_per_device));
             }
         }
         left.min(allowed)

@@ -41,7 +41,6 @@ mod rewind;
 mod runtime;
 mod service;
 mod settle;
-mod shape;
 mod sign_up;
 mod ssh;
 mod stall;
@@ -49,6 +48,7 @@ mod subscription;
 mod tariff;
 mod tenant;
 mod token;
+mod validate;
 mod volume;
 mod webhook;
 
@@ -73,7 +73,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
 }
 
 fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fields) -> Result<(), Rejection> {
-    let (who, project) = (&envelope.principal, envelope.project.as_ref());
+    let (principal, project) = (&envelope.principal, envelope.project.as_ref());
     match command {
         Command::Extended(_) => unreachable!("nested extended commands do not decode"),
         Command::InitCluster(_)
@@ -114,14 +114,14 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::ReserveDevicesWith(_)
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
-        | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields),
+        | Command::EndReservation { .. } => reservation::decide(draft, principal, project, command, fields),
         Command::Service { service, action } => service::decide(draft, project, service, action, fields),
         Command::Billing { action } => billing::decide(draft, action, fields.tax_ppm),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
-        Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
-        Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),
+        Command::MigrateLease { lease, from } => displace::on_request(draft, principal, *lease, *from),
+        Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, principal, *lease, change),
         Command::Set { setting } => route_setting(draft, envelope, setting),
-        Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
+        Command::ResizeLease { lease, devices } => displace::resize(draft, principal, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {
             subscription::decide(draft, command)
         }
@@ -129,12 +129,12 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::RotateWebhook(_)
         | Command::ReportDelivery { .. }
         | Command::TestWebhook { .. }
-        | Command::RetryDeliveries { .. } => webhook::decide(draft, who, command, fields),
+        | Command::RetryDeliveries { .. } => webhook::decide(draft, principal, command, fields),
         Command::ReleaseLease { .. }
         | Command::RenewLease { .. }
         | Command::EndLease { .. }
         | Command::CommitCheckpoint { .. }
-        | Command::PassOverCheckpoint { .. } => lease::decide(draft, who, command),
+        | Command::PassOverCheckpoint { .. } => lease::decide(draft, principal, command),
         Command::CommitPlacement { .. } | Command::DeferPlacement { .. } => placement::decide(draft, command),
         Command::ReportPrepared { .. } | Command::ReportStarted { .. } | Command::ReportExited { .. } => {
             attempt::decide(draft, command, fields.run_time)
@@ -143,15 +143,15 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
 }
 
 fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> Result<(), Rejection> {
-    let (who, project) = (&envelope.principal, envelope.project.as_ref());
+    let (principal, project) = (&envelope.principal, envelope.project.as_ref());
     match setting {
-        Setting::Customer(action) => customer::decide(draft, who, action),
-        Setting::Gate(action) => gate::decide(draft, who, *action),
-        Setting::Reports(gang, reports) => attempt::gathered(draft, *gang, reports),
+        Setting::Customer(action) => customer::decide(draft, principal, action),
+        Setting::Gate(action) => gate::decide(draft, principal, *action),
+        Setting::Reports(gang, reports) => attempt::decide_batch(draft, *gang, reports),
         Setting::NodeLease(action) => node_lease::decide(draft, *action),
         Setting::Demote { node, accept_data_loss } => removal::demote(draft, *node, *accept_data_loss),
         Setting::Fleet(action) => fleet::decide(draft, action),
         Setting::Volume(name, action) => volume::decide(draft, project, name, action),
-        _ => job::set(draft, who, setting),
+        _ => job::set(draft, principal, setting),
     }
 }

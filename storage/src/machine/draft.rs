@@ -4,7 +4,7 @@
 //! exit may end a lease, free its devices and let another lease start.
 //!
 //! A command must be rejected before its first event. Events can therefore be folded in place, without copying the
-//! state for a rollback. The few handlers that need a rollback use [`Draft::suppose`].
+//! state for a rollback. The few handlers that need a rollback use [`Draft::emit_tentative`].
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(super) struct Draft<'a> {
     request: Option<RequestKey>,
     records: Vec<Arc<EventRecord>>,
     /// Number of records that predate this decision.
-    begun: usize,
+    prior_records: usize,
     /// The user who will own what the command creates.
     pub(super) owner: Option<String>,
 }
@@ -47,13 +47,13 @@ impl<'a> Draft<'a> {
             index,
             at,
             request,
-            begun: records.len(),
+            prior_records: records.len(),
             owner: None,
             records,
         }
     }
 
-    /// Emits an event and folds it into the state. After this, only a decision that began with [`Self::suppose`] may be
+    /// Emits an event and folds it into the state. After this, only a decision that began with [`Self::emit_tentative`] may be
     /// rejected.
     pub(super) fn emit(&mut self, event: Event) {
         let record = Arc::new(EventRecord {
@@ -67,9 +67,9 @@ impl<'a> Draft<'a> {
     }
 
     /// Emits a decision's first event and saves a rollback point, so that the command can still be rejected.
-    pub(super) fn suppose(&mut self, event: Event) {
+    pub(super) fn emit_tentative(&mut self, event: Event) {
         assert!(
-            self.records.len() == self.begun,
+            self.records.len() == self.prior_records,
             "only the first event of a decision can be tentative"
         );
         self.before = Some(self.state.clone());
@@ -84,12 +84,12 @@ impl<'a> Draft<'a> {
 
     /// Whether the decision has no events so far.
     pub(super) fn is_empty(&self) -> bool {
-        self.records.len() == self.begun
+        self.records.len() == self.prior_records
     }
 
     /// The decision's events so far.
     pub(super) fn events(&self) -> impl Iterator<Item = &Event> {
-        self.records[self.begun..].iter().map(|record| &record.event)
+        self.records[self.prior_records..].iter().map(|record| &record.event)
     }
 
     /// Commits the decision and returns the entry's events.
@@ -98,14 +98,14 @@ impl<'a> Draft<'a> {
     }
 
     /// Rolls the decision back and returns the events that predate it.
-    pub(super) fn drop(mut self) -> Vec<Arc<EventRecord>> {
+    pub(super) fn abort(mut self) -> Vec<Arc<EventRecord>> {
         match self.before {
             Some(before) => {
                 *self.state = before;
-                self.records.truncate(self.begun);
+                self.records.truncate(self.prior_records);
             }
             None => assert!(
-                self.records.len() == self.begun,
+                self.records.len() == self.prior_records,
                 "a command must be rejected before its first event, unless that event is tentative"
             ),
         }

@@ -96,27 +96,27 @@ trait Sink<E>: FnMut(&[u8]) -> Result<(), E> {}
 
 impl<E, F: FnMut(&[u8]) -> Result<(), E>> Sink<E> for F {}
 
-fn put<K, V, T, E>(out: &mut impl Sink<E>, kind: u16, map: &Map<K, V>, plain: impl Fn(&V) -> T) -> Result<(), E>
+fn encode_map<K, V, T, E>(out: &mut impl Sink<E>, kind: u16, map: &Map<K, V>, plain: impl Fn(&V) -> T) -> Result<(), E>
 where
     K: Clone,
     Vec<(K, T)>: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
 {
     let mut entries = map.iter();
     loop {
-        let some: Vec<(K, T)> = entries
+        let batch: Vec<(K, T)> = entries
             .by_ref()
             .take(ENTRIES_PER_FRAME)
             .map(|(key, value)| (key.clone(), plain(value)))
             .collect();
-        if some.is_empty() {
+        if batch.is_empty() {
             return Ok(());
         }
-        put_entries(out, kind, some)?;
+        encode_entries(out, kind, batch)?;
     }
 }
 
 /// Splits entries that are too large to be read back together, such as spot leases with months of price changes.
-fn put_entries<T, E>(out: &mut impl Sink<E>, kind: u16, mut entries: Vec<T>) -> Result<(), E>
+fn encode_entries<T, E>(out: &mut impl Sink<E>, kind: u16, mut entries: Vec<T>) -> Result<(), E>
 where
     Vec<T>: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
 {
@@ -125,11 +125,11 @@ where
         _ => {}
     }
     let rest = entries.split_off(entries.len() / 2);
-    put_entries(out, kind, entries)?;
-    put_entries(out, kind, rest)
+    encode_entries(out, kind, entries)?;
+    encode_entries(out, kind, rest)
 }
 
-fn take<K, V, T>(map: &mut Map<K, V>, payload: &[u8], shared: impl Fn(T) -> V) -> Result<(), FrameError>
+fn decode_entries<K, V, T>(map: &mut Map<K, V>, payload: &[u8], shared: impl Fn(T) -> V) -> Result<(), FrameError>
 where
     K: Ord + Clone,
     V: Clone,
@@ -172,7 +172,7 @@ impl State {
         }
         macro_rules! write {
             ($offset:literal, $map:ident) => {
-                put(&mut out, kind::BOOKS + $offset, &self.books.$map, Clone::clone)?;
+                encode_map(&mut out, kind::BOOKS + $offset, &self.books.$map, Clone::clone)?;
             };
         }
         book_maps!(write);
@@ -187,35 +187,35 @@ impl State {
 
     fn encode_maps<E>(&self, out: &mut impl Sink<E>) -> Result<(), E> {
         out(&frame::encode(kind::HEAD, &(self.applied, self.cluster.clone())))?;
-        put(out, kind::NODES, &self.nodes, |node| (**node).clone())?;
-        put(out, kind::DEVICES, &self.devices, |slot| (**slot).clone())?;
-        put(out, kind::LEASES, &self.leases, |lease| (**lease).clone())?;
-        put(out, kind::CONDITIONS, &self.conditions, |conditions| {
+        encode_map(out, kind::NODES, &self.nodes, |node| (**node).clone())?;
+        encode_map(out, kind::DEVICES, &self.devices, |slot| (**slot).clone())?;
+        encode_map(out, kind::LEASES, &self.leases, |lease| (**lease).clone())?;
+        encode_map(out, kind::CONDITIONS, &self.conditions, |conditions| {
             (**conditions).clone()
         })?;
-        put(out, kind::RESERVATIONS, &self.reservations, |one| (**one).clone())?;
-        put(out, kind::RESERVED_WITH, &self.reserved_with, |conditions| {
+        encode_map(out, kind::RESERVATIONS, &self.reservations, |one| (**one).clone())?;
+        encode_map(out, kind::RESERVED_WITH, &self.reserved_with, |conditions| {
             (**conditions).clone()
         })?;
-        put(out, kind::DISPLACED, &self.displaced, Clone::clone)?;
-        put(out, kind::SIZES, &self.sizes, |size| *size)?;
+        encode_map(out, kind::DISPLACED, &self.displaced, Clone::clone)?;
+        encode_map(out, kind::SIZES, &self.sizes, |size| *size)?;
         if let Some(terms) = &self.preemption {
             out(&frame::encode(kind::PREEMPTION, terms))?;
         }
-        put(out, kind::LABELS, &self.labels, |labels| (**labels).clone())?;
-        put(out, kind::DRAINS, &self.drains, |drain| *drain)?;
-        put(out, kind::ENDED, &self.ended, |lease| *lease)?;
-        put(out, kind::TENANTS, &self.tenants, |tenant| *tenant)?;
-        put(out, kind::LIMITS, &self.limits, |limits| (**limits).clone())?;
-        put(out, kind::USAGE, &self.usage, |usage| *usage)?;
-        put(out, kind::ACCESS_TOKENS, &self.access_tokens, |access| {
+        encode_map(out, kind::LABELS, &self.labels, |labels| (**labels).clone())?;
+        encode_map(out, kind::DRAINS, &self.drains, |drain| *drain)?;
+        encode_map(out, kind::ENDED, &self.ended, |lease| *lease)?;
+        encode_map(out, kind::TENANTS, &self.tenants, |tenant| *tenant)?;
+        encode_map(out, kind::LIMITS, &self.limits, |limits| (**limits).clone())?;
+        encode_map(out, kind::USAGE, &self.usage, |usage| *usage)?;
+        encode_map(out, kind::ACCESS_TOKENS, &self.access_tokens, |access| {
             (**access).clone()
         })?;
-        put(out, kind::JOIN_TOKENS, &self.join_tokens, |join| (**join).clone())?;
-        put(out, kind::SUBSCRIPTIONS, &self.subscriptions, |one| (**one).clone())?;
-        put(out, kind::WEBHOOKS, &self.webhooks, |hook| (**hook).clone())?;
-        put(out, kind::TARIFFS, &self.tariffs, |tariff| (**tariff).clone())?;
-        put(out, kind::REQUESTS, &self.requests, Clone::clone)?;
+        encode_map(out, kind::JOIN_TOKENS, &self.join_tokens, |join| (**join).clone())?;
+        encode_map(out, kind::SUBSCRIPTIONS, &self.subscriptions, |one| (**one).clone())?;
+        encode_map(out, kind::WEBHOOKS, &self.webhooks, |hook| (**hook).clone())?;
+        encode_map(out, kind::TARIFFS, &self.tariffs, |tariff| (**tariff).clone())?;
+        encode_map(out, kind::REQUESTS, &self.requests, Clone::clone)?;
         // One service per frame, because each holds several templates.
         for (name, service) in self.services.iter() {
             out(&frame::encode(
@@ -225,11 +225,11 @@ impl State {
         }
         macro_rules! write {
             ($offset:literal, $map:ident) => {
-                put(out, kind::GATES + $offset, &self.books.gates.$map, Clone::clone)?;
+                encode_map(out, kind::GATES + $offset, &self.books.gates.$map, Clone::clone)?;
             };
         }
         gate_maps!(write);
-        put(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())
+        encode_map(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())
     }
 
     /// Decodes a state.
@@ -254,7 +254,7 @@ impl State {
                     Err(DecodeError::Trailing { extra })
                 };
             }
-            let known = state.take_frame(kind, payload).map_err(wrap)?;
+            let known = state.decode_frame(kind, payload).map_err(wrap)?;
             if !known {
                 return Err(DecodeError::Kind { at: start, kind });
             }
@@ -262,41 +262,41 @@ impl State {
     }
 
     /// Decodes one frame into the state. Returns false if its kind is unknown.
-    fn take_frame(&mut self, kind: u16, payload: &[u8]) -> Result<bool, FrameError> {
+    fn decode_frame(&mut self, kind: u16, payload: &[u8]) -> Result<bool, FrameError> {
         match kind {
             kind::HEAD => {
                 (self.applied, self.cluster) = frame::decode_payload::<(Position, ClusterState)>(payload)?;
             }
-            kind::NODES => take(&mut self.nodes, payload, Arc::new)?,
-            kind::DEVICES => take(&mut self.devices, payload, Arc::new)?,
-            kind::LEASES => take(&mut self.leases, payload, Arc::new)?,
-            kind::CONDITIONS => take(&mut self.conditions, payload, Arc::new)?,
-            kind::RESERVATIONS => take(&mut self.reservations, payload, Arc::new)?,
-            kind::RESERVED_WITH => take(&mut self.reserved_with, payload, Arc::new)?,
-            kind::DISPLACED => take(&mut self.displaced, payload, |cause| cause)?,
-            kind::SIZES => take(&mut self.sizes, payload, |size| size)?,
+            kind::NODES => decode_entries(&mut self.nodes, payload, Arc::new)?,
+            kind::DEVICES => decode_entries(&mut self.devices, payload, Arc::new)?,
+            kind::LEASES => decode_entries(&mut self.leases, payload, Arc::new)?,
+            kind::CONDITIONS => decode_entries(&mut self.conditions, payload, Arc::new)?,
+            kind::RESERVATIONS => decode_entries(&mut self.reservations, payload, Arc::new)?,
+            kind::RESERVED_WITH => decode_entries(&mut self.reserved_with, payload, Arc::new)?,
+            kind::DISPLACED => decode_entries(&mut self.displaced, payload, |cause| cause)?,
+            kind::SIZES => decode_entries(&mut self.sizes, payload, |size| size)?,
             kind::PREEMPTION => self.preemption = Some(frame::decode_payload::<Preemption>(payload)?),
-            kind::LABELS => take(&mut self.labels, payload, Arc::new)?,
-            kind::DRAINS => take(&mut self.drains, payload, |drain| drain)?,
-            kind::ENDED => take(&mut self.ended, payload, |lease| lease)?,
-            kind::TENANTS => take(&mut self.tenants, payload, |tenant| tenant)?,
-            kind::LIMITS => take(&mut self.limits, payload, Arc::new)?,
-            kind::USAGE => take(&mut self.usage, payload, |usage| usage)?,
-            kind::ACCESS_TOKENS => take(&mut self.access_tokens, payload, Arc::new)?,
-            kind::JOIN_TOKENS => take(&mut self.join_tokens, payload, Arc::new)?,
-            kind::SUBSCRIPTIONS => take(&mut self.subscriptions, payload, Arc::new)?,
-            kind::WEBHOOKS => take(&mut self.webhooks, payload, Arc::new)?,
-            kind::TARIFFS => take(&mut self.tariffs, payload, Arc::new)?,
-            kind::REQUESTS => take(&mut self.requests, payload, |answer| answer)?,
-            kind::SERVICES => take(&mut self.services, payload, Arc::new)?,
-            kind::FIELDS => take(&mut self.fields, payload, Arc::new)?,
+            kind::LABELS => decode_entries(&mut self.labels, payload, Arc::new)?,
+            kind::DRAINS => decode_entries(&mut self.drains, payload, |drain| drain)?,
+            kind::ENDED => decode_entries(&mut self.ended, payload, |lease| lease)?,
+            kind::TENANTS => decode_entries(&mut self.tenants, payload, |tenant| tenant)?,
+            kind::LIMITS => decode_entries(&mut self.limits, payload, Arc::new)?,
+            kind::USAGE => decode_entries(&mut self.usage, payload, |usage| usage)?,
+            kind::ACCESS_TOKENS => decode_entries(&mut self.access_tokens, payload, Arc::new)?,
+            kind::JOIN_TOKENS => decode_entries(&mut self.join_tokens, payload, Arc::new)?,
+            kind::SUBSCRIPTIONS => decode_entries(&mut self.subscriptions, payload, Arc::new)?,
+            kind::WEBHOOKS => decode_entries(&mut self.webhooks, payload, Arc::new)?,
+            kind::TARIFFS => decode_entries(&mut self.tariffs, payload, Arc::new)?,
+            kind::REQUESTS => decode_entries(&mut self.requests, payload, |outcome| outcome)?,
+            kind::SERVICES => decode_entries(&mut self.services, payload, Arc::new)?,
+            kind::FIELDS => decode_entries(&mut self.fields, payload, Arc::new)?,
             kind::BOOKS => self.books.head = Some(frame::decode_payload(payload)?),
             SEGMENT_KIND => self.books.take_segment(payload)?,
             _ => {
                 macro_rules! read {
                     ($offset:literal, $map:ident) => {
                         if kind == kind::BOOKS + $offset {
-                            return take(&mut self.books.$map, payload, |value| value).map(|()| true);
+                            return decode_entries(&mut self.books.$map, payload, |value| value).map(|()| true);
                         }
                     };
                 }
@@ -304,7 +304,7 @@ impl State {
                 macro_rules! read_gates {
                     ($offset:literal, $map:ident) => {
                         if kind == kind::GATES + $offset {
-                            return take(&mut self.books.gates.$map, payload, |value| value).map(|()| true);
+                            return decode_entries(&mut self.books.gates.$map, payload, |value| value).map(|()| true);
                         }
                     };
                 }

@@ -36,7 +36,7 @@ use super::state::{Lease, Node, State};
 impl State {
     /// Folds one event.
     pub fn fold(&mut self, record: &EventRecord) {
-        self.remember(record);
+        self.record_outcome(record);
         self.cluster.cursor = record.cursor;
         coverage::close(self, record);
         runtime::end_wait(self, record);
@@ -171,9 +171,9 @@ impl State {
         if let Some(lease) = set.fields.replaces.and(set.lease()).and_then(|id| self.leases.get(&id))
             && let Some(key) = lease.queue_key()
         {
-            self.index.leave(key, &lease.requested.tenant);
+            self.index.dequeue(key, &lease.requested.tenant);
             let key = self.inherited_key(key);
-            self.index.enter(key, &lease.requested.tenant);
+            self.index.enqueue(key, &lease.requested.tenant);
         }
     }
 
@@ -188,10 +188,10 @@ impl State {
         if before != after {
             let tenant = lease.requested.tenant.clone();
             if let Some(key) = before.map(|key| self.inherited_key(key)) {
-                self.index.leave(key, &tenant);
+                self.index.dequeue(key, &tenant);
             }
             if let Some(key) = after.map(|key| self.inherited_key(key)) {
-                self.index.enter(key, &tenant);
+                self.index.enqueue(key, &tenant);
             }
         }
     }
@@ -205,7 +205,7 @@ impl State {
 }
 
 impl Lease {
-    fn enter(&mut self, status: LeaseStatus, at: Timestamp) {
+    fn set_status(&mut self, status: LeaseStatus, at: Timestamp) {
         self.status = status;
         self.since = at;
     }

@@ -44,12 +44,12 @@ impl State {
         let wait_ms = Some(self.failover_after(lease).0).filter(|wait_ms| *wait_ms > lost_after_ms)?;
         let deadline = |id: NodeId| {
             let node = self.nodes.get(&id)?;
-            let silent_ms = match node.status {
+            let unreachable_ms = match node.status {
                 NodeStatus::Unreachable => NODE_SILENCE_MS,
                 NodeStatus::Lost => lost_after_ms,
                 _ => return None,
             };
-            let until = node.since.plus(Span(wait_ms - silent_ms));
+            let until = node.since.plus(Span(wait_ms - unreachable_ms));
             lease.awaits(id).then_some((until, id))
         };
         let first = lease.nodes().filter_map(deadline).min();

@@ -24,39 +24,39 @@ const VALUE_BYTES: usize = 1024;
 ///
 /// A new, empty buffer per value would cost twice as much as the digest: rkyv writes zero bytes of padding to its
 /// unmapped address, which is slow on AVX-512 processors.
-struct Desk(RefCell<AlignedVec>);
+struct Scratch(RefCell<AlignedVec>);
 
-impl Desk {
+impl Scratch {
     fn new() -> Self {
         Self(RefCell::new(AlignedVec::with_capacity(VALUE_BYTES)))
     }
 
     /// Serializes a value and passes its bytes to the closure.
-    fn lay<T, R>(&self, value: &T, look: impl FnOnce(&[u8]) -> R) -> R
+    fn with_bytes<T, R>(&self, value: &T, read: impl FnOnce(&[u8]) -> R) -> R
     where
         T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
     {
-        let mut room = self.0.take();
-        room.clear();
-        let bytes = rkyv::api::high::to_bytes_in::<_, Error>(value, room).expect("plain values always serialise");
-        let seen = look(&bytes);
+        let mut buffer = self.0.take();
+        buffer.clear();
+        let bytes = rkyv::api::high::to_bytes_in::<_, Error>(value, buffer).expect("plain values always serialise");
+        let result = read(&bytes);
         self.0.replace(bytes);
-        seen
+        result
     }
 
     fn digest<T>(&self, value: &T) -> Sum
     where
         T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
     {
-        self.lay(value, |bytes| Sum::of(blake3::hash(bytes).as_bytes()))
+        self.with_bytes(value, |bytes| Sum::of(blake3::hash(bytes).as_bytes()))
     }
 }
 
 fn sum<K, V>(map: &Map<K, V>, digest: impl Fn(&K, &V) -> Sum) -> [u8; 32] {
     let Sum(lanes) = map.sum(&digest);
     let mut out = [0; 32];
-    for (place, lane) in out.chunks_exact_mut(8).zip(lanes) {
-        place.copy_from_slice(&lane.to_le_bytes());
+    for (chunk, lane) in out.chunks_exact_mut(8).zip(lanes) {
+        chunk.copy_from_slice(&lane.to_le_bytes());
     }
     out
 }
@@ -69,45 +69,45 @@ impl State {
     /// Returns the digest of the state, excluding `applied`.
     #[must_use]
     pub fn hash(&self) -> Digest {
-        let desk = Desk::new();
+        let scratch = Scratch::new();
         let mut hasher = blake3::Hasher::new();
-        desk.lay(&self.cluster, |bytes| {
+        scratch.with_bytes(&self.cluster, |bytes| {
             hasher.update(bytes);
         });
         // The key is hashed only if the value does not contain it.
-        hasher.update(&sum(&self.nodes, |_, node| desk.digest(&**node)));
-        hasher.update(&sum(&self.devices, |_, slot| desk.digest(&**slot)));
-        hasher.update(&sum(&self.leases, |_, lease| desk.digest(&**lease)));
-        hasher.update(&sum(&self.ended, |at, lease| desk.digest(&(*at, *lease))));
+        hasher.update(&sum(&self.nodes, |_, node| scratch.digest(&**node)));
+        hasher.update(&sum(&self.devices, |_, slot| scratch.digest(&**slot)));
+        hasher.update(&sum(&self.leases, |_, lease| scratch.digest(&**lease)));
+        hasher.update(&sum(&self.ended, |at, lease| scratch.digest(&(*at, *lease))));
         hasher.update(&sum(&self.tenants, |name, tenant| {
-            desk.digest(&(name.clone(), *tenant))
+            scratch.digest(&(name.clone(), *tenant))
         }));
-        hasher.update(&sum(&self.access_tokens, |_, access| desk.digest(&**access)));
-        hasher.update(&sum(&self.join_tokens, |_, join| desk.digest(&**join)));
-        hasher.update(&sum(&self.tariffs, |_, tariff| desk.digest(&**tariff)));
-        hasher.update(&sum(&self.requests, |name, answer| {
-            desk.digest(&(*name, answer.clone()))
+        hasher.update(&sum(&self.access_tokens, |_, access| scratch.digest(&**access)));
+        hasher.update(&sum(&self.join_tokens, |_, join| scratch.digest(&**join)));
+        hasher.update(&sum(&self.tariffs, |_, tariff| scratch.digest(&**tariff)));
+        hasher.update(&sum(&self.requests, |name, outcome| {
+            scratch.digest(&(*name, outcome.clone()))
         }));
-        self.hash_later_parts(&desk, &mut hasher);
+        self.hash_later_parts(&scratch, &mut hasher);
         if !self.fields.is_empty() {
             hasher.update(b"fields");
             hasher.update(&sum(&self.fields, |entity, fields| {
-                desk.digest(&(entity.clone(), (**fields).clone()))
+                scratch.digest(&(entity.clone(), (**fields).clone()))
             }));
         }
         if !self.services.is_empty() {
             hasher.update(b"services");
             hasher.update(&sum(&self.services, |name, service| {
-                desk.digest(&owned(name, &**service))
+                scratch.digest(&owned(name, &**service))
             }));
         }
-        self.hash_books(&desk, &mut hasher);
+        self.hash_books(&scratch, &mut hasher);
         macro_rules! add {
             ($offset:literal, $map:ident) => {
                 if !self.books.gates.$map.is_empty() {
                     hasher.update(&[b'g', $offset]);
                     hasher.update(&sum(&self.books.gates.$map, |key, value| {
-                        desk.digest(&owned(key, value))
+                        scratch.digest(&owned(key, value))
                     }));
                 }
             };
@@ -116,9 +116,9 @@ impl State {
         Digest(*hasher.finalize().as_bytes())
     }
 
-    fn hash_books(&self, desk: &Desk, hasher: &mut blake3::Hasher) {
+    fn hash_books(&self, scratch: &Scratch, hasher: &mut blake3::Hasher) {
         let Some(head) = &self.books.head else { return };
-        desk.lay(head, |bytes| {
+        scratch.with_bytes(head, |bytes| {
             hasher.update(bytes);
         });
         macro_rules! add {
@@ -128,7 +128,7 @@ impl State {
                 if !(is_later && self.books.$map.is_empty()) {
                     hasher.update(if is_later { &[$offset][..] } else { &[] });
                     hasher.update(&sum(&self.books.$map, |key, value| {
-                        desk.digest(&owned(key, value))
+                        scratch.digest(&owned(key, value))
                     }));
                 }
             };
@@ -137,70 +137,70 @@ impl State {
     }
 
     /// Hashes the parts that older builds lack. Empty ones are skipped, so that the hashes match.
-    fn hash_later_parts(&self, desk: &Desk, hasher: &mut blake3::Hasher) {
+    fn hash_later_parts(&self, scratch: &Scratch, hasher: &mut blake3::Hasher) {
         if !self.conditions.is_empty() {
             hasher.update(&sum(&self.conditions, |lease, conditions| {
-                desk.digest(&(*lease, (**conditions).clone()))
+                scratch.digest(&(*lease, (**conditions).clone()))
             }));
         }
         if !self.drains.is_empty() {
             hasher.update(b"drains");
-            hasher.update(&sum(&self.drains, |node, drain| desk.digest(&(*node, *drain))));
+            hasher.update(&sum(&self.drains, |node, drain| scratch.digest(&(*node, *drain))));
         }
         if !self.reservations.is_empty() {
             hasher.update(b"reservations");
-            hasher.update(&sum(&self.reservations, |_, one| desk.digest(&**one)));
+            hasher.update(&sum(&self.reservations, |_, one| scratch.digest(&**one)));
         }
         if !self.reserved_with.is_empty() {
             hasher.update(b"reserved-with");
             hasher.update(&sum(&self.reserved_with, |reservation, conditions| {
-                desk.digest(&(*reservation, (**conditions).clone()))
+                scratch.digest(&(*reservation, (**conditions).clone()))
             }));
         }
         if !self.displaced.is_empty() {
             hasher.update(b"displaced");
             hasher.update(&sum(&self.displaced, |lease, cause| {
-                desk.digest(&(*lease, cause.clone()))
+                scratch.digest(&(*lease, cause.clone()))
             }));
         }
         if !self.sizes.is_empty() {
             hasher.update(b"sizes");
-            hasher.update(&sum(&self.sizes, |lease, size| desk.digest(&(*lease, *size))));
+            hasher.update(&sum(&self.sizes, |lease, size| scratch.digest(&(*lease, *size))));
         }
         if let Some(terms) = &self.preemption {
             hasher.update(b"preemption");
-            desk.lay(terms, |bytes| {
+            scratch.with_bytes(terms, |bytes| {
                 hasher.update(bytes);
             });
         }
         if !self.labels.is_empty() {
             hasher.update(b"labels");
             hasher.update(&sum(&self.labels, |node, labels| {
-                desk.digest(&(*node, (**labels).clone()))
+                scratch.digest(&(*node, (**labels).clone()))
             }));
         }
         if !self.subscriptions.is_empty() {
             hasher.update(b"subscriptions");
             hasher.update(&sum(&self.subscriptions, |key, one| {
-                desk.digest(&(key.clone(), (**one).clone()))
+                scratch.digest(&(key.clone(), (**one).clone()))
             }));
         }
         if !self.webhooks.is_empty() {
             hasher.update(b"webhooks");
             hasher.update(&sum(&self.webhooks, |key, hook| {
-                desk.digest(&(key.clone(), (**hook).clone()))
+                scratch.digest(&(key.clone(), (**hook).clone()))
             }));
         }
         if !self.limits.is_empty() {
             hasher.update(b"limits");
             hasher.update(&sum(&self.limits, |tenant, limits| {
-                desk.digest(&(tenant.clone(), (**limits).clone()))
+                scratch.digest(&(tenant.clone(), (**limits).clone()))
             }));
         }
         if !self.usage.is_empty() {
             hasher.update(b"usage");
             hasher.update(&sum(&self.usage, |tenant, usage| {
-                desk.digest(&(tenant.clone(), *usage))
+                scratch.digest(&(tenant.clone(), *usage))
             }));
         }
     }

@@ -23,7 +23,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_proto::webhook::DEAD_LETTERS_MAX;
 
-use super::state::{Holder, Lease, Placement, Refused, Run, State};
+use super::state::{FailedDelivery, Holder, Lease, Placement, Run, State};
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,10 +40,10 @@ impl fmt::Display for Violation {
     }
 }
 
-struct Found(Vec<Violation>);
+struct Violations(Vec<Violation>);
 
-impl Found {
-    fn unless(&mut self, holds: bool, invariant: u8, what: impl FnOnce() -> String) {
+impl Violations {
+    fn require(&mut self, holds: bool, invariant: u8, what: impl FnOnce() -> String) {
         if !holds {
             self.0.push(Violation {
                 invariant,
@@ -55,27 +55,27 @@ impl Found {
 
 /// 2: every instance belongs to its service's tenant and runs a known revision, and the desired count is within the
 /// settings.
-fn services(state: &State, found: &mut Found) {
+fn services(state: &State, violations: &mut Violations) {
     for (name, service) in state.services.iter() {
         let (settings, status) = (&service.settings, &service.status);
         let in_range = (settings.instances_min..=settings.instances_max).contains(&service.desired);
-        found.unless(in_range, 2, || format!("{name} wants {} instances", service.desired));
+        violations.require(in_range, 2, || format!("{name} wants {} instances", service.desired));
         let used = service.instances.values().map(|instance| instance.revision);
         let is_ordered =
             status.served.is_sorted() && status.served.last().is_none_or(|last| Some(*last) == status.stable);
-        found.unless(is_ordered, 2, || format!("{name} has served {:?}", status.served));
+        violations.require(is_ordered, 2, || format!("{name} has served {:?}", status.served));
         for number in used
             .chain(status.stable)
             .chain(status.served.iter().copied())
             .chain([status.revision])
         {
-            found.unless(service.revision(number).is_some(), 2, || {
+            violations.require(service.revision(number).is_some(), 2, || {
                 format!("{name} has lost revision {number}")
             });
         }
         for member in state.instances(service) {
             let is_own = member.lease.is_none_or(|lease| lease.requested.tenant == name.tenant);
-            found.unless(is_own, 2, || {
+            violations.require(is_own, 2, || {
                 format!("{} of {name} belongs to another tenant", member.id)
             });
         }
@@ -85,32 +85,32 @@ fn services(state: &State, found: &mut Found) {
 /// Checks all invariants and returns the violations.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
-    let mut found = Found(Vec::new());
-    devices(state, &mut found);
-    quotas(state, &mut found);
-    usage(state, &mut found);
+    let mut violations = Violations(Vec::new());
+    devices(state, &mut violations);
+    quotas(state, &mut violations);
+    usage(state, &mut violations);
     for lease in state.leases.values() {
-        attempts(lease, &mut found);
-        gang(lease, &mut found);
-        status(state, lease, &mut found);
-        money(lease, &mut found);
+        attempts(lease, &mut violations);
+        gang(lease, &mut violations);
+        status(state, lease, &mut violations);
+        charges(lease, &mut violations);
     }
-    books(state, &mut found);
-    invoices(state, &mut found);
-    metering(state, &mut found);
-    loss(state, &mut found);
-    reservations(state, &mut found);
-    subscriptions(state, &mut found);
-    webhooks(state, &mut found);
-    indexes(state, &mut found);
-    services(state, &mut found);
-    gate::check(state, &mut found);
-    volume::check(state, &mut found);
-    found.0
+    books(state, &mut violations);
+    invoices(state, &mut violations);
+    metering(state, &mut violations);
+    loss(state, &mut violations);
+    reservations(state, &mut violations);
+    subscriptions(state, &mut violations);
+    webhooks(state, &mut violations);
+    indexes(state, &mut violations);
+    services(state, &mut violations);
+    gate::check(state, &mut violations);
+    volume::check(state, &mut violations);
+    violations.0
 }
 
 /// 1: no device is in two live allocations, and each device's holder matches the leases.
-fn devices(state: &State, found: &mut Found) {
+fn devices(state: &State, violations: &mut Violations) {
     let mut holders: BTreeMap<DeviceId, Holder> = BTreeMap::new();
     for (id, lease) in &state.leases {
         for placement in lease.placements() {
@@ -123,7 +123,7 @@ fn devices(state: &State, found: &mut Found) {
                 let before = holders.insert(*device, Holder { lease: *id, epoch });
                 // A later epoch of the same lease may take a device over from an earlier one.
                 let twice = before.filter(|other| other.lease != *id || other.epoch >= epoch);
-                found.unless(twice.is_none(), 1, || {
+                violations.require(twice.is_none(), 1, || {
                     format!("device {device} is in {twice:?} and in {id}")
                 });
             }
@@ -137,30 +137,30 @@ fn devices(state: &State, found: &mut Found) {
                 slot.holder
             )
         };
-        found.unless(slot.holder == held, 1, what);
-        shares(state, *id, slot.holder.is_some(), found);
+        violations.require(slot.holder == held, 1, what);
+        shares(state, *id, slot.holder.is_some(), violations);
         let listed = state
             .nodes
             .get(&slot.node)
             .is_some_and(|node| node.devices.binary_search(id).is_ok());
-        found.unless(listed, 1, || {
+        violations.require(listed, 1, || {
             format!("device {id} is not in the list of its node {}", slot.node)
         });
     }
 }
 
 /// 1: a device's fractions add up to at most one, and an exclusively held device has none.
-fn shares(state: &State, id: DeviceId, whole: bool, found: &mut Found) {
+fn shares(state: &State, id: DeviceId, whole: bool, violations: &mut Violations) {
     let sharers = state.sharers(id);
     let held: u32 = sharers.iter().map(|sharer| u32::from(sharer.milli)).sum();
     let most = if whole { 0 } else { u32::from(DEVICE_MILLI) };
-    found.unless(held <= most, 1, || {
+    violations.require(held <= most, 1, || {
         format!("{held} thousandths of device {id} are held, above the limit of {most}: {sharers:?}")
     });
 }
 
 /// 1: a tenant's quota usage is the sum over its live leases.
-fn quotas(state: &State, found: &mut Found) {
+fn quotas(state: &State, violations: &mut Violations) {
     let mut held: BTreeMap<&TenantId, u32> = BTreeMap::new();
     for lease in state.live_leases() {
         let sum = held.entry(&lease.requested.tenant).or_default();
@@ -174,12 +174,12 @@ fn quotas(state: &State, found: &mut Found) {
                 tenant.held
             )
         };
-        found.unless(counted == tenant.held, 1, what);
+        violations.require(counted == tenant.held, 1, what);
     }
 }
 
 /// 1: a tenant's fair-share device count is the sum over its placements, from cluster version [`LEVEL`] on.
-fn usage(state: &State, found: &mut Found) {
+fn usage(state: &State, violations: &mut Violations) {
     if state.cluster.level < LEVEL {
         return;
     }
@@ -191,49 +191,49 @@ fn usage(state: &State, found: &mut Found) {
     }
     for (name, devices) in placed {
         let counted = state.usage_of(name).devices;
-        found.unless(counted == devices, 1, || {
+        violations.require(counted == devices, 1, || {
             format!("tenant {name} has {devices} placed devices, but its fair-share count is {counted}")
         });
     }
 }
 
 /// 2: the current placement never runs at the same time as an earlier one.
-fn attempts(lease: &Lease, found: &mut Found) {
+fn attempts(lease: &Lease, violations: &mut Violations) {
     let runs = |placement: &Placement| placement.members.iter().any(super::state::Member::may_run);
     let id = lease.id();
     let now = lease.placement.as_ref().is_some_and(runs);
     let before = lease.earlier.iter().any(runs);
-    found.unless(!(now && before), 2, || format!("{id} may run in two epochs at once"));
+    violations.require(!(now && before), 2, || format!("{id} may run in two epochs at once"));
     let ordered = lease.placements().map(|placement| placement.epoch);
-    found.unless(ordered.is_sorted_by(|a, b| a < b), 2, || {
+    violations.require(ordered.is_sorted_by(|a, b| a < b), 2, || {
         format!("the epochs of {id} are not in order")
     });
     let last = lease.placement.as_ref().map_or(0, |placement| placement.epoch.0);
-    found.unless(last == lease.epoch.0, 2, || {
+    violations.require(last == lease.epoch.0, 2, || {
         format!("{id} is in epoch {}, its placement in {last}", lease.epoch)
     });
 }
 
 /// 3: a placement contains the whole gang.
-fn gang(lease: &Lease, found: &mut Found) {
+fn gang(lease: &Lease, violations: &mut Violations) {
     let request = &lease.requested.request;
     for placement in lease.placements() {
         let devices = placement.devices();
         let whole = (request.devices_min..=request.devices_max).contains(&devices);
         let epoch = placement.epoch;
-        found.unless(whole, 3, || {
+        violations.require(whole, 3, || {
             format!("epoch {epoch} of {} has {devices} devices", lease.id())
         });
     }
 }
 
 /// 8 and 9: a lease's status is consistent with its meter and its ranks.
-fn status(state: &State, lease: &Lease, found: &mut Found) {
+fn status(state: &State, lease: &Lease, violations: &mut Violations) {
     let id = lease.id();
     let placement = lease.placement.as_ref();
     let runs = placement.is_some_and(Placement::attempt_runs);
     let activated = placement.is_some_and(|placement| placement.activated);
-    let owes = lease.holds_gpus()
+    let holds_resources = lease.holds_gpus()
         || state
             .array(id)
             .is_some_and(|array| array.run() == id && !array.live.is_empty());
@@ -244,28 +244,28 @@ fn status(state: &State, lease: &Lease, found: &mut Found) {
         LeaseStatus::Active => runs && activated && lease.meter.open.is_some(),
         LeaseStatus::Frozen => runs && activated && lease.meter.open.is_some_and(|open| open.suspended.is_some()),
         LeaseStatus::Migrating => placement.is_some(),
-        LeaseStatus::Ending(_) => owes,
-        LeaseStatus::Ended(_) => !owes,
+        LeaseStatus::Ending(_) => holds_resources,
+        LeaseStatus::Ended(_) => !holds_resources,
     };
-    found.unless(agrees, 9, || {
+    violations.require(agrees, 9, || {
         format!("{id} is {:?}, which is inconsistent with its ranks", lease.status)
     });
     let metered = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
-    found.unless(metered || lease.meter.open.is_none(), 8, || {
+    violations.require(metered || lease.meter.open.is_none(), 8, || {
         format!("{id} is {:?} but still billed", lease.status)
     });
     // A rank may run only in an accepted attempt.
     let accepted = |placement: &Placement| {
         placement.attempt.0 > 0 || placement.members.iter().all(|member| matches!(member.run, Run::Idle))
     };
-    found.unless(lease.placements().all(accepted), 9, || {
+    violations.require(lease.placements().all(accepted), 9, || {
         format!("{id} runs without an accepted attempt")
     });
 }
 
 /// 7 and 8: each charge line equals duration times rate, the lines add up to the total, and the total is within the
 /// cap.
-fn money(lease: &Lease, found: &mut Found) {
+fn charges(lease: &Lease, violations: &mut Violations) {
     let id = lease.id();
     let mut sum = 0_u64;
     let mut last = None;
@@ -273,10 +273,10 @@ fn money(lease: &Lease, found: &mut Found) {
         let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
         let amount = amount_micros(charged, line.micros_per_hour);
         let what = || format!("a line of {id} charges {}, expected {amount:?}", line.amount_micros);
-        found.unless(amount == Some(line.amount_micros), 7, what);
+        violations.require(amount == Some(line.amount_micros), 7, what);
         // Reported time fills the unpaid parts of other lines.
         if line.meter.as_str() != REPORTED_TIME {
-            found.unless(last.is_none_or(|until| until <= line.from), 7, || {
+            violations.require(last.is_none_or(|until| until <= line.from), 7, || {
                 format!("lines of {id} overlap")
             });
             last = Some(line.until);
@@ -284,15 +284,15 @@ fn money(lease: &Lease, found: &mut Found) {
         sum = sum.saturating_add(line.amount_micros);
     }
     let total = lease.meter.charged_micros;
-    found.unless(sum == total, 7, || {
+    violations.require(sum == total, 7, || {
         format!("the lines of {id} add up to {sum}, not {total}")
     });
     let cap = lease.requested.terms.cap_micros.unwrap_or(u64::MAX);
-    found.unless(total <= cap, 8, || format!("{id} costs {total}, its cap is {cap}"));
+    violations.require(total <= cap, 8, || format!("{id} costs {total}, its cap is {cap}"));
 }
 
 /// 8: an active lease is billed unless a report is awaited, and every attempt and reservation that is tracked exists.
-fn metering(state: &State, found: &mut Found) {
+fn metering(state: &State, violations: &mut Violations) {
     let books = &state.books;
     for lease in state
         .live_leases()
@@ -304,7 +304,7 @@ fn metering(state: &State, found: &mut Found) {
             .into_iter()
             .flat_map(|tab| &tab.ranks);
         let awaits = ranks.any(|(node, rank)| rank.asked || (!rank.exited && state.is_restarting(*node)));
-        found.unless(awaits, 8, || format!("{} is active and not billed", lease.id()));
+        violations.require(awaits, 8, || format!("{} is active and not billed", lease.id()));
     }
     for ((id, epoch), tab) in &books.attempts {
         let reports = |lease: &Lease| {
@@ -313,15 +313,15 @@ fn metering(state: &State, found: &mut Found) {
                 .all(|(node, rank)| rank.exited || rank.asked || lease.holds_gpus_on(*epoch, *node))
         };
         let ends = !tab.is_over() && state.leases.get(id).is_some_and(|lease| reports(lease));
-        found.unless(ends, 8, || format!("no report will settle {tab:?} of {id}"));
+        violations.require(ends, 8, || format!("no report will settle {tab:?} of {id}"));
     }
     let covered = state.cluster.level < ACCOUNTING || books.coverage.keys().eq(state.reservations.keys());
-    found.unless(covered, 8, || "reservations and their coverage differ".to_owned());
+    violations.require(covered, 8, || "reservations and their coverage differ".to_owned());
 }
 
 /// 7: each currency's postings sum to zero, a tenant's balance matches its statements, and only live leases and
 /// reservations are metered.
-fn books(state: &State, found: &mut Found) {
+fn books(state: &State, violations: &mut Violations) {
     let books = &state.books;
     let mut sums: BTreeMap<(Option<&TenantId>, &str), i128> = BTreeMap::new();
     for (book, currency, micros) in books.balances() {
@@ -334,19 +334,19 @@ fn books(state: &State, found: &mut Found) {
         *sums.entry((Some(tenant), currency)).or_default() -= i128::from(totals.posted_micros);
     }
     for (account, sum) in sums {
-        found.unless(sum == 0, 7, || format!("the ledger of {account:?} is off by {sum}"));
+        violations.require(sum == 0, 7, || format!("the ledger of {account:?} is off by {sum}"));
     }
     for (id, tab) in &books.tabs {
         let lease = state.leases.get(id).filter(|lease| !lease.status.is_ended());
         let settled = lease.is_some_and(|lease| tab.accrued.micros == 0 || lease.meter.open.is_some());
-        found.unless(settled, 7, || format!("{id} is not running and has the tab {tab:?}"));
+        violations.require(settled, 7, || format!("{id} is not running and has the tab {tab:?}"));
     }
     let booked = books.month().is_none() || books.bookings.keys().eq(state.reservations.keys());
-    found.unless(booked, 7, || "the live and the billed reservations differ".to_owned());
+    violations.require(booked, 7, || "the live and the billed reservations differ".to_owned());
 }
 
 /// 7: an invoice's bands hold all its lines, closing it posted exactly its total, and no number is used twice.
-fn invoices(state: &State, found: &mut Found) {
+fn invoices(state: &State, violations: &mut Violations) {
     let books = &state.books;
     for (month, tenant, currency, totals) in books.statements().filter(|(month, ..)| books.is_tallied(*month)) {
         let tally = books.tally(month, tenant, currency).cloned().unwrap_or_default();
@@ -368,18 +368,18 @@ fn invoices(state: &State, found: &mut Found) {
                     totals.tax_micros,
                 )
             && sums.gross_micros() % minor_unit(currency) == 0;
-        found.unless(holds, 7, || {
+        violations.require(holds, 7, || {
             format!("the {month} invoice of {tenant} has {tally:?}, but {totals:?}")
         });
     }
     let numbers: BTreeSet<_> = books.numbers.values().collect();
-    found.unless(numbers.len() == books.numbers.len(), 7, || {
+    violations.require(numbers.len() == books.numbers.len(), 7, || {
         "two invoices share a number".to_owned()
     });
 }
 
 /// 10: a rank is lost only while its node is lost in the same generation.
-fn loss(state: &State, found: &mut Found) {
+fn loss(state: &State, violations: &mut Violations) {
     for lease in state.live_leases() {
         let placement = lease.placement.iter();
         for member in placement
@@ -396,18 +396,18 @@ fn loss(state: &State, found: &mut Found) {
                     member.allocation.node
                 )
             };
-            found.unless(lost, 10, what);
+            violations.require(lost, 10, what);
         }
     }
 }
 
 /// 1: reservations of a device never overlap, and other leases end before a reservation begins.
-fn reservations(state: &State, found: &mut Found) {
+fn reservations(state: &State, violations: &mut Violations) {
     let over = state
         .reserved_with
         .keys()
         .find(|id| !state.reservations.contains_key(id));
-    found.unless(over.is_none(), 1, || {
+    violations.require(over.is_none(), 1, || {
         format!("{over:?} has ended but still has conditions")
     });
     for (id, one) in &state.reservations {
@@ -420,53 +420,53 @@ fn reservations(state: &State, found: &mut Found) {
             let others = state.reserved_on(part.node, window);
             let mut twice = others.filter(|other| other.made.reservation > *id);
             let twice = twice.find(|other| other.has_any(part.node, &part.devices));
-            found.unless(twice.is_none(), 1, || {
+            violations.require(twice.is_none(), 1, || {
                 format!("{id} and {twice:?} have a device at the same time")
             });
         }
     }
-    for lease in state.live_leases().filter(|lease| lease.stays()) {
+    for lease in state.live_leases().filter(|lease| lease.keeps_placement()) {
         let Some(expires) = lease.expires else { continue };
         let gone = expires.plus(lease.requested.terms.grace);
         // Neither placement, renewal nor a later reservation may create an overlap.
         let by = state.leaves_by(lease, state.applied.stamp);
-        found.unless(by.is_none_or(|by| gone <= by), 1, || {
+        violations.require(by.is_none_or(|by| gone <= by), 1, || {
             format!("{} lasts until {gone}, but must free its devices by {by:?}", lease.id())
         });
     }
 }
 
 /// 5: no acknowledged position is past the last event, and no owner exceeds the subscription limit.
-fn subscriptions(state: &State, found: &mut Found) {
-    let mut kept: BTreeMap<Option<&TenantId>, usize> = BTreeMap::new();
+fn subscriptions(state: &State, violations: &mut Violations) {
+    let mut counts: BTreeMap<Option<&TenantId>, usize> = BTreeMap::new();
     for (key, one) in &state.subscriptions {
-        *kept.entry(key.tenant.as_ref()).or_default() += 1;
+        *counts.entry(key.tenant.as_ref()).or_default() += 1;
         let what = || {
             format!(
                 "subscription {} acknowledges {} of {}",
                 key.subscription, one.acknowledged, state.cluster.cursor
             )
         };
-        found.unless(one.acknowledged <= state.cluster.cursor, 5, what);
+        violations.require(one.acknowledged <= state.cluster.cursor, 5, what);
     }
-    let most = kept.values().copied().max().unwrap_or(0);
-    found.unless(most <= SUBSCRIPTIONS_MAX, 5, || {
+    let most = counts.values().copied().max().unwrap_or(0);
+    violations.require(most <= SUBSCRIPTIONS_MAX, 5, || {
         format!("one owner has {most} subscriptions")
     });
 }
 
 /// 5: every webhook has a subscription. Its failing event is unacknowledged, and its dead letters are acknowledged.
-fn webhooks(state: &State, found: &mut Found) {
+fn webhooks(state: &State, violations: &mut Violations) {
     for (key, hook) in &state.webhooks {
         let position = state.subscriptions.get(key).map(|one| one.acknowledged);
-        let behind = |letter: &Refused| Some(letter.event) <= position;
+        let is_acknowledged = |letter: &FailedDelivery| Some(letter.event) <= position;
         let ordered = hook.letters.is_sorted_by(|left, right| left.event < right.event);
         let sound = position.is_some()
-            && !hook.failing.as_ref().is_some_and(behind)
-            && hook.letters.iter().all(behind)
+            && !hook.failing.as_ref().is_some_and(is_acknowledged)
+            && hook.letters.iter().all(is_acknowledged)
             && ordered
             && hook.letters.len() <= DEAD_LETTERS_MAX;
-        found.unless(sound, 5, || {
+        violations.require(sound, 5, || {
             format!(
                 "webhook {} is inconsistent with its position {position:?}: {hook:?}",
                 key.subscription
@@ -476,10 +476,10 @@ fn webhooks(state: &State, found: &mut Found) {
 }
 
 /// 5: the incrementally maintained indexes equal rebuilt ones.
-fn indexes(state: &State, found: &mut Found) {
+fn indexes(state: &State, violations: &mut Violations) {
     let mut fresh = state.clone();
     fresh.reindex();
-    found.unless(fresh.index == state.index, 5, || {
+    violations.require(fresh.index == state.index, 5, || {
         "an index differs from its rebuilt copy".to_owned()
     });
 }

@@ -63,15 +63,15 @@ impl<K: Clone, V: Clone> Clone for Tree<K, V> {
     fn clone(&self) -> Self {
         // A node is cloned only to be modified, so its cached sum is not copied.
         let kind = match &self.kind {
-            Kind::Leaf(entries) => Kind::Leaf(copy_to_change(entries)),
-            Kind::Branch(children) => Kind::Branch(copy_to_change(children)),
+            Kind::Leaf(entries) => Kind::Leaf(copy_for_write(entries)),
+            Kind::Branch(children) => Kind::Branch(copy_for_write(children)),
         };
         Self::of(kind)
     }
 }
 
 /// Copies a node's items with spare capacity, so that the next insert does not reallocate.
-fn copy_to_change<T: Clone>(list: &[T]) -> Vec<T> {
+fn copy_for_write<T: Clone>(list: &[T]) -> Vec<T> {
     let mut copy = Vec::with_capacity(FANOUT_MAX + 1);
     copy.extend_from_slice(list);
     copy
@@ -199,7 +199,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         };
         let (old, right) = Arc::make_mut(root).insert(key, value);
         if let Some(right) = right {
-            self.root = Some(Arc::new(Tree::over(Arc::clone(root), right)));
+            self.root = Some(Arc::new(Tree::new_root(Arc::clone(root), right)));
         }
         self.len += usize::from(old.is_none());
         old
@@ -282,7 +282,7 @@ fn child_of<K: Borrow<Q>, Q: Ord + ?Sized, C>(children: &[(K, C)], key: &Q) -> u
 }
 
 impl<K, V> Tree<K, V> {
-    fn least(&self) -> &K {
+    fn min_key(&self) -> &K {
         match &self.kind {
             Kind::Leaf(entries) => &entries[0].0,
             Kind::Branch(children) => &children[0].0,
@@ -305,8 +305,11 @@ impl<K, V> Tree<K, V> {
 
 impl<K: Ord + Clone, V: Clone> Tree<K, V> {
     /// Creates a root with two children.
-    fn over(left: Arc<Self>, right: Self) -> Self {
-        let children = vec![(left.least().clone(), left), (right.least().clone(), Arc::new(right))];
+    fn new_root(left: Arc<Self>, right: Self) -> Self {
+        let children = vec![
+            (left.min_key().clone(), left),
+            (right.min_key().clone(), Arc::new(right)),
+        ];
         Self::of(Kind::Branch(children))
     }
 
@@ -329,7 +332,7 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
                 }
                 let (old, right) = Arc::make_mut(&mut children[at].1).insert(key, value);
                 if let Some(right) = right {
-                    children.insert(at + 1, (right.least().clone(), Arc::new(right)));
+                    children.insert(at + 1, (right.min_key().clone(), Arc::new(right)));
                 }
                 (old, split(children, at + 1).map(|right| Self::of(Kind::Branch(right))))
             }
@@ -439,14 +442,14 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let (tree, at) = self.path.last_mut()?;
-            let place = *at;
+            let index = *at;
             *at += 1;
             match &tree.kind {
-                Kind::Leaf(entries) => match entries.get(place) {
+                Kind::Leaf(entries) => match entries.get(index) {
                     Some((key, value)) => return Some((key, value)),
                     None => self.path.pop(),
                 },
-                Kind::Branch(children) => match children.get(place) {
+                Kind::Branch(children) => match children.get(index) {
                     Some((_, child)) => {
                         self.path.push((child, 0));
                         None
@@ -469,7 +472,7 @@ mod tests {
     }
 
     /// A linear congruential generator.
-    pub(super) fn step(seed: &mut u64) -> u64 {
+    pub(super) fn next_random(seed: &mut u64) -> u64 {
         *seed = seed
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
@@ -482,13 +485,13 @@ mod tests {
             let (mut map, mut model) = (Map::new(), BTreeMap::new());
             let keys = [8, 100, 3000][usize::try_from(seed % 3).unwrap()];
             for _ in 0..4000 {
-                let (key, value) = (step(&mut seed) % keys, step(&mut seed));
-                if step(&mut seed).is_multiple_of(3) {
+                let (key, value) = (next_random(&mut seed) % keys, next_random(&mut seed));
+                if next_random(&mut seed).is_multiple_of(3) {
                     assert_eq!(map.remove(&key), model.remove(&key));
                 } else {
                     assert_eq!(map.insert(key, value), model.insert(key, value));
                 }
-                let from = step(&mut seed) % keys;
+                let from = next_random(&mut seed) % keys;
                 assert_eq!(map.iter_from(&from).next(), model.range(from..).next());
                 assert_eq!(map.len(), model.len());
                 assert_eq!(map.last(), model.last_key_value());

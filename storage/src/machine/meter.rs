@@ -10,12 +10,12 @@ use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::tariff::{ChargeLine, Meter as MeterName, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 
-use super::state::{Lease, Stretch};
+use super::state::{BillingInterval, Lease};
 
 /// Opens a billing interval for the current placement.
 pub(super) fn open(lease: &mut Lease, at: Timestamp, opened_at: Cursor) {
     let Some(placement) = &lease.placement else { return };
-    lease.meter.open = Some(Stretch {
+    lease.meter.open = Some(BillingInterval {
         epoch: placement.epoch,
         from: at,
         unpaid: Span(0),
@@ -37,24 +37,24 @@ pub(super) fn suspend(lease: &mut Lease, at: Timestamp) {
 /// Resumes billing once all ranks are reachable. A single-node lease pays for the part of the gap in which its node
 /// reports that it ran. A gang pays for none of it, because ranks that wait for each other make no progress.
 pub(super) fn resume(lease: &mut Lease, at: Timestamp, opened_at: Cursor) {
-    let alone = lease
+    let is_single_node = lease
         .placement
         .as_ref()
         .is_some_and(|placement| placement.members.len() == 1);
-    let Some(stretch) = &mut lease.meter.open else {
+    let Some(interval) = &mut lease.meter.open else {
         return open(lease, at, opened_at);
     };
-    let Some(since) = stretch.suspended.take() else { return };
+    let Some(since) = interval.suspended.take() else { return };
     let gap = at.since(since);
-    let proven = stretch.frozen.take().filter(|_| alone);
-    let unpaid = proven.map_or(gap, |frozen| frozen.min(gap));
-    stretch.unpaid = Span(stretch.unpaid.0.saturating_add(unpaid.0));
+    let reported = interval.frozen.take().filter(|_| is_single_node);
+    let unpaid = reported.map_or(gap, |frozen| frozen.min(gap));
+    interval.unpaid = Span(interval.unpaid.0.saturating_add(unpaid.0));
 }
 
 /// Excludes time without a leader from billing. A suspended interval is not being charged anyway.
-pub(super) fn leave_out(lease: &mut Lease, silence: Span) {
+pub(super) fn exclude_downtime(lease: &mut Lease, downtime: Span) {
     if let Some(open) = lease.meter.open.as_mut().filter(|open| open.suspended.is_none()) {
-        open.unpaid = Span(open.unpaid.0.saturating_add(silence.0));
+        open.unpaid = Span(open.unpaid.0.saturating_add(downtime.0));
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
             let (from, unpaid, suspended, expires, cap, at) = given;
             let mut lease = active(RATE, Some(cap));
             lease.expires = Some(Timestamp(expires));
-            lease.meter.open = Some(Stretch {
+            lease.meter.open = Some(BillingInterval {
                 epoch: Epoch(1),
                 from: Timestamp(from),
                 unpaid: Span(unpaid),

@@ -37,8 +37,8 @@ impl State {
 
     /// Returns when billing stops for a node that is marked unreachable at `at`. The last contact is clamped, because a
     /// new leader's record of it may be much older.
-    pub(super) fn failed_at(&self, last_heard: Timestamp, at: Timestamp) -> Timestamp {
-        let failed = last_heard.clamp(Timestamp(at.0.saturating_sub(self.detection_ms())), at);
+    pub(super) fn failed_at(&self, last_contact: Timestamp, at: Timestamp) -> Timestamp {
+        let failed = last_contact.clamp(Timestamp(at.0.saturating_sub(self.detection_ms())), at);
         // The meters already exclude the time without a quorum.
         let metered = self.fields_of(&Entity::Cluster).quorum_since;
         failed.max(metered.filter(|since| *since <= at).unwrap_or_default())

@@ -40,7 +40,7 @@ const ONE: u128 = 1 << 48;
 const LN_2: u128 = 195_103_586_505_167;
 
 /// Returns the fraction of usage that remains after `ms`, scaled by [`ONE`].
-fn faded(ms: u64) -> u128 {
+fn decay_factor(ms: u64) -> u128 {
     let halves = ms / HALF_LIFE_MS;
     if halves >= 48 {
         return 0;
@@ -49,9 +49,9 @@ fn faded(ms: u64) -> u128 {
     // few units.
     let y = u128::from(ms % HALF_LIFE_MS) * LN_2 / u128::from(HALF_LIFE_MS);
     let (mut plus, mut minus, mut term) = (ONE, 0, ONE);
-    for place in 1..=16 {
-        term = term * y / ONE / place;
-        match place % 2 {
+    for n in 1..=16 {
+        term = term * y / ONE / n;
+        match n % 2 {
             1 => minus += term,
             _ => plus += term,
         }
@@ -62,40 +62,40 @@ fn faded(ms: u64) -> u128 {
 impl Usage {
     /// Returns the decayed usage at `now`, in device-milliseconds.
     #[must_use]
-    pub fn had(&self, now: Timestamp) -> u128 {
-        let factor = faded(now.since(self.at).0);
+    pub fn decayed(&self, now: Timestamp) -> u128 {
+        let factor = decay_factor(now.since(self.at).0);
         let before = u128::from(self.had) * factor / ONE;
         before + u128::from(self.devices) * MEAN_LIFE_MS * (ONE - factor) / ONE
     }
 
     /// Records that a device count changed from `before` to `now`.
     pub(super) fn change(&mut self, before: u32, now: u32, at: Timestamp) {
-        self.had = u64::try_from(self.had(at)).unwrap_or(u64::MAX);
+        self.had = u64::try_from(self.decayed(at)).unwrap_or(u64::MAX);
         self.at = self.at.max(at);
         self.devices = self.devices.saturating_sub(before).saturating_add(now);
     }
 
     /// Returns the fair-share weight at `now`. The lowest weight goes first.
     fn weight(&self, now: Timestamp) -> u128 {
-        self.had(now) + u128::from(self.devices) * HELD_MS
+        self.decayed(now) + u128::from(self.devices) * HELD_MS
     }
 }
 
 /// A min-heap entry: a tenant's weight, its next lease and its ID.
-type Runner<'a> = Reverse<(u128, LeaseId, &'a TenantId)>;
+type Candidate<'a> = Reverse<(u128, LeaseId, &'a TenantId)>;
 
 /// The queue order under construction.
 struct Order {
     leases: Vec<LeaseId>,
-    most: usize,
+    limit: usize,
     /// The position of the hypothetical lease [`NEXT`], once it is reached.
-    place: Option<usize>,
+    position: Option<usize>,
 }
 
 impl Order {
     fn push(&mut self, lease: LeaseId) -> bool {
         self.leases.push(lease);
-        self.leases.len() < self.most
+        self.leases.len() < self.limit
     }
 }
 
@@ -127,7 +127,7 @@ impl State {
         }
         let next = (queue_class(plan, priority, false), tenant);
         let order = self.ordered(now, usize::MAX, Some(next));
-        order.place.unwrap_or(order.leases.len())
+        order.position.unwrap_or(order.leases.len())
     }
 
     /// Reports whether at least `count` of a tenant's leases wait. Takes constant time while the whole queue is shorter.
@@ -155,12 +155,12 @@ impl State {
     fn ordered(&self, now: Timestamp, most: usize, next: Option<(u16, &TenantId)>) -> Order {
         let mut order = Order {
             leases: Vec::new(),
-            most,
-            place: None,
+            limit: most,
+            position: None,
         };
         for (class, tenants) in self.classes(next) {
-            let (young, more) = self.aged(class, now, &mut order);
-            if !more || !self.race(class, &tenants, young, now, next, &mut order) {
+            let (young, more) = self.push_aged(class, now, &mut order);
+            if !more || !self.push_by_fair_share(class, &tenants, young, now, next, &mut order) {
                 break;
             }
         }
@@ -187,7 +187,7 @@ impl State {
 
     /// Appends a class's aged and requeued leases, oldest first. Returns the first remaining ID, and whether `order`
     /// has room for more.
-    fn aged(&self, class: u16, now: Timestamp, order: &mut Order) -> (LeaseId, bool) {
+    fn push_aged(&self, class: u16, now: Timestamp, order: &mut Order) -> (LeaseId, bool) {
         let first = LeaseId { cell: 0, index: 0 };
         for ((other, id), ()) in self.index.waiting.iter_from(&(class, first)) {
             let aged = |lease: &Arc<Lease>| self.had_place(lease) || now.since(lease.requested_at).0 >= AGED_MS;
@@ -202,7 +202,7 @@ impl State {
     }
 
     /// Orders a tenant's leases of one class by fair share among its users. `None` if it has only administrators.
-    fn turns(&self, class: u16, tenant: &TenantId, from: LeaseId, now: Timestamp) -> Option<Vec<LeaseId>> {
+    fn order_by_user(&self, class: u16, tenant: &TenantId, from: LeaseId, now: Timestamp) -> Option<Vec<LeaseId>> {
         self.members_of(tenant).find(|(_, member)| !member.is_admin)?;
         let weight_of = |user: &str| {
             self.books
@@ -227,7 +227,7 @@ impl State {
 
     /// Appends the rest of a class, always taking the next lease of the tenant with the lowest weight. Returns whether
     /// to continue with the next class.
-    fn race<'a>(
+    fn push_by_fair_share<'a>(
         &'a self,
         class: u16,
         tenants: &[&'a TenantId],
@@ -236,12 +236,12 @@ impl State {
         next: Option<(u16, &TenantId)>,
         order: &mut Order,
     ) -> bool {
-        let asks = |tenant: &TenantId| next.is_some_and(|(of, asking)| of == class && asking == tenant);
+        let is_requester = |tenant: &TenantId| next.is_some_and(|(of, requester)| of == class && requester == tenant);
         let mut turns: BTreeMap<_, _> = tenants
             .iter()
-            .filter_map(|tenant| Some((*tenant, self.turns(class, tenant, young, now)?.into_iter())))
+            .filter_map(|tenant| Some((*tenant, self.order_by_user(class, tenant, young, now)?.into_iter())))
             .collect();
-        let mut runner = |weight: u128, tenant: &'a TenantId, from: LeaseId| -> Option<Runner<'a>> {
+        let mut candidate = |weight: u128, tenant: &'a TenantId, from: LeaseId| -> Option<Candidate<'a>> {
             let mut from = self.index.queues.iter_from(&(class, tenant.clone(), from));
             let own = from
                 .next()
@@ -250,16 +250,16 @@ impl State {
             let id = turns
                 .get_mut(tenant)
                 .map_or(own.map(|key| key.2), Iterator::next)
-                .or_else(|| asks(tenant).then_some(NEXT))?;
+                .or_else(|| is_requester(tenant).then_some(NEXT))?;
             Some(Reverse((weight, id, tenant)))
         };
-        let mut runners: BinaryHeap<Runner<'a>> = tenants
+        let mut candidates: BinaryHeap<Candidate<'a>> = tenants
             .iter()
-            .filter_map(|tenant| runner(self.usage_of(tenant).weight(now), tenant, young))
+            .filter_map(|tenant| candidate(self.usage_of(tenant).weight(now), tenant, young))
             .collect();
-        while let Some(Reverse((weight, id, tenant))) = runners.pop() {
+        while let Some(Reverse((weight, id, tenant))) = candidates.pop() {
             if id == NEXT {
-                order.place = Some(order.leases.len());
+                order.position = Some(order.leases.len());
                 return false;
             }
             if !order.push(id) {
@@ -270,11 +270,13 @@ impl State {
                 index: id.index.saturating_add(1),
                 ..id
             };
-            runners.extend(runner(weight + u128::from(devices) * HELD_MS, tenant, after));
+            candidates.extend(candidate(weight + u128::from(devices) * HELD_MS, tenant, after));
         }
         true
     }
 }
+
+released_names!(machine::queue);
 
 #[cfg(test)]
 mod tests {
@@ -282,14 +284,14 @@ mod tests {
 
     #[test]
     fn usage_halves_every_half_life() {
-        assert_eq!(faded(0), ONE);
+        assert_eq!(decay_factor(0), ONE);
         for (halves, left) in [(1, ONE / 2), (2, ONE / 4), (10, ONE >> 10)] {
-            let exact = faded(halves * HALF_LIFE_MS);
+            let exact = decay_factor(halves * HALF_LIFE_MS);
             assert!(exact.abs_diff(left) < 16, "{halves}: {exact}");
         }
-        let root = faded(HALF_LIFE_MS / 2);
+        let root = decay_factor(HALF_LIFE_MS / 2);
         assert!((root * root / ONE).abs_diff(ONE / 2) < 64, "{root}");
-        assert_eq!(faded(u64::MAX), 0);
+        assert_eq!(decay_factor(u64::MAX), 0);
     }
 
     #[test]
@@ -301,7 +303,7 @@ mod tests {
             often.change(8, 8, Timestamp(at));
         }
         let end = Timestamp(50_000_000);
-        let (often, once) = (often.had(end), once.had(end));
+        let (often, once) = (often.decayed(end), once.decayed(end));
         assert!(once.abs_diff(often) <= 200, "{once} {often}");
         // Usage stays below its asymptote.
         assert!(once < 8 * MEAN_LIFE_MS);

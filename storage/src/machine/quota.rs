@@ -15,19 +15,19 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Limit;
 
 use super::billing::share::total;
-use super::calendar::Reserved;
+use super::calendar::ReservationRecord;
 use super::state::{Lease, State};
 
 /// Usage that counts against a tenant's limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Used {
+pub struct LimitUsage {
     /// Devices, by model.
     pub models: BTreeMap<ModelName, u32>,
     /// Hourly spend in micro-units.
     pub micros_per_hour: u64,
 }
 
-impl Used {
+impl LimitUsage {
     /// Adds `more`, saturating on overflow.
     pub fn add(&mut self, more: &Self) {
         for (model, count) in &more.models {
@@ -54,14 +54,14 @@ impl Used {
 
 /// The remaining headroom under a tenant's limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Left {
+pub struct Headroom {
     /// Devices of each model that is limited.
     pub models: BTreeMap<ModelName, u32>,
     /// Hourly spend in micro-units; `None` if unlimited.
     pub micros_per_hour: Option<u64>,
 }
 
-impl Left {
+impl Headroom {
     /// Returns how many devices of a model are left.
     #[must_use]
     pub fn of(&self, model: &ModelName) -> u32 {
@@ -84,7 +84,7 @@ impl State {
 
     /// Returns the usage of a tenant's live leases and active reservations.
     #[must_use]
-    pub fn used_by(&self, tenant: &TenantId) -> Used {
+    pub fn used_by(&self, tenant: &TenantId) -> LimitUsage {
         let own = self.live_leases().filter(|lease| lease.requested.tenant == *tenant);
         own.fold(self.reserved_by(tenant), |mut sum, lease| {
             sum.add(&self.used(lease));
@@ -94,11 +94,11 @@ impl State {
 
     /// Returns the usage of a tenant's active reservations, claimed or not.
     #[must_use]
-    pub fn reserved_by(&self, tenant: &TenantId) -> Used {
+    pub fn reserved_by(&self, tenant: &TenantId) -> LimitUsage {
         let now = self.applied.stamp;
         let open = self.reservations_of(tenant).filter(|one| one.made.window.has(now));
-        open.fold(Used::default(), |mut sum, one| {
-            sum.add(&Used {
+        open.fold(LimitUsage::default(), |mut sum, one| {
+            sum.add(&LimitUsage {
                 models: self.models_in(one.made.allocations.iter()),
                 micros_per_hour: one.made.micros_per_hour,
             });
@@ -122,7 +122,7 @@ impl State {
 
     /// Returns how many devices of a model a reservation has.
     #[must_use]
-    pub fn reserved_of(&self, reserved: &Reserved, model: &ModelName) -> u64 {
+    pub fn reserved_of(&self, reserved: &ReservationRecord, model: &ModelName) -> u64 {
         let models = self.models_in(reserved.made.allocations.iter());
         models.get(model).copied().unwrap_or(0).into()
     }
@@ -130,16 +130,16 @@ impl State {
     /// Returns a lease's usage: that of its last placement, or its request's minimum if it has none. It is zero for a
     /// lease that is gated or claims a reservation.
     #[must_use]
-    pub fn used(&self, lease: &Lease) -> Used {
+    pub fn used(&self, lease: &Lease) -> LimitUsage {
         match self.gate(lease) {
-            Some(_) => Used::default(),
+            Some(_) => LimitUsage::default(),
             None => self.used_once_admitted(lease),
         }
     }
 
-    pub(super) fn used_once_admitted(&self, lease: &Lease) -> Used {
+    pub(super) fn used_once_admitted(&self, lease: &Lease) -> LimitUsage {
         if self.claim_of(lease.id()).is_some() {
-            return Used::default();
+            return LimitUsage::default();
         }
         let requested = &lease.requested;
         let Some(placement) = &lease.placement else {
@@ -150,13 +150,13 @@ impl State {
             };
             let milli = self.milli_of(lease.id());
             let listed = self.least_rate(request, requested.terms.plan, requested.tariff, milli);
-            return Used {
+            return LimitUsage {
                 models: only.into_iter().collect(),
                 micros_per_hour: less(listed, self.policy(requested.tariff).discount_of(&requested.tenant)),
             };
         };
         let granted = placement.members.iter().map(|member| &member.allocation);
-        Used {
+        LimitUsage {
             models: self.models_in(granted),
             micros_per_hour: placement.micros_per_hour,
         }
@@ -164,8 +164,8 @@ impl State {
 
     /// Returns the usage that a lease would have with these allocations.
     #[must_use]
-    pub fn used_with(&self, lease: &Lease, allocations: &[Allocation]) -> Used {
-        Used {
+    pub fn used_with(&self, lease: &Lease, allocations: &[Allocation]) -> LimitUsage {
+        LimitUsage {
             micros_per_hour: self.lease_rate(lease, allocations),
             models: self.models_in(allocations.iter()),
         }
@@ -198,16 +198,16 @@ impl State {
 
     /// Returns the headroom for `lease`, or for a new lease, given the tenant's total usage `used`.
     #[must_use]
-    pub fn left(&self, tenant: &TenantId, used: &Used, lease: Option<&Lease>) -> Left {
+    pub fn left(&self, tenant: &TenantId, used: &LimitUsage, lease: Option<&Lease>) -> Headroom {
         let own = lease.map(|lease| self.used(lease)).unwrap_or_default();
         let mut others = used.clone();
         others.take(&own);
         // A placed lease keeps its current usage even if the limit has been lowered.
-        let had = match lease.is_some_and(|lease| lease.placement.is_some()) {
+        let guaranteed = match lease.is_some_and(|lease| lease.placement.is_some()) {
             true => own,
-            false => Used::default(),
+            false => LimitUsage::default(),
         };
-        let mut left = Left {
+        let mut left = Headroom {
             models: BTreeMap::new(),
             micros_per_hour: None,
         };
@@ -215,10 +215,14 @@ impl State {
             match limit {
                 Limit::Model(limit) => {
                     let free = limit.devices_max.saturating_sub(others.of(&limit.model));
-                    left.models.insert(limit.model.clone(), free.max(had.of(&limit.model)));
+                    left.models
+                        .insert(limit.model.clone(), free.max(guaranteed.of(&limit.model)));
                 }
                 Limit::Spend(limit) => {
-                    let free = |most: u64| most.saturating_sub(others.micros_per_hour).max(had.micros_per_hour);
+                    let free = |most: u64| {
+                        most.saturating_sub(others.micros_per_hour)
+                            .max(guaranteed.micros_per_hour)
+                    };
                     left.micros_per_hour = limit.micros_per_hour_max.map(free);
                 }
                 // Checked per lease, when it is requested.
@@ -228,3 +232,5 @@ impl State {
         left
     }
 }
+
+released_names!(machine::quota);

@@ -12,13 +12,13 @@ use holdfast_proto::id::{Cursor, Epoch, Era};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::outage::OutageCause;
 
-use super::calendar::Reserved;
+use super::calendar::ReservationRecord;
 use super::map::Map;
 use super::meter;
 use super::state::{ClusterState, Lease, State};
 
 /// Why a lease waits after a restore.
-const WAITS: &str = "the cluster was restored from a backup";
+const RESTORED_REASON: &str = "the cluster was restored from a backup";
 
 impl State {
     /// Returns the restored cluster's initial state. Its first log entry must be `InitCluster` in the new era.
@@ -48,17 +48,19 @@ impl State {
             state.fields.remove(&Entity::Token(*token));
         }
         for lease in self.leases.values().filter(|lease| !lease.status.is_ended()) {
-            state.set_down(lease);
+            state.reset_lease(lease);
         }
         // Clear the devices only now, because the final charges need their GPU models.
         state.devices = Map::default();
         for reserved in self.reservations.values() {
             // The scheduler assigns new devices once nodes have joined. Until then the reservation is free.
-            let mut without = Reserved::clone(reserved);
-            without.had = reserved.had(self.applied.stamp);
-            without.counted = self.applied.stamp;
-            without.made.allocations.clear();
-            state.reservations.insert(without.made.reservation, Arc::new(without));
+            let mut unassigned = ReservationRecord::clone(reserved);
+            unassigned.had = reserved.served_time(self.applied.stamp);
+            unassigned.counted = self.applied.stamp;
+            unassigned.made.allocations.clear();
+            state
+                .reservations
+                .insert(unassigned.made.reservation, Arc::new(unassigned));
         }
         // Nothing is placed any more, but past fair-share usage still counts.
         let usage: Vec<_> = state
@@ -84,7 +86,7 @@ impl State {
     }
 
     /// Drops a live lease's placements and closes its billing interval.
-    fn set_down(&mut self, lease: &Lease) {
+    fn reset_lease(&mut self, lease: &Lease) {
         let id = lease.id();
         let mut waiting = Lease {
             status: LeaseStatus::Pending,
@@ -94,7 +96,7 @@ impl State {
             earlier: Vec::new(),
             failed_attempts: 0,
             failed_on: Vec::new(),
-            reason: Some(WAITS.to_owned()),
+            reason: Some(RESTORED_REASON.to_owned()),
             exit_code: None,
             ..lease.clone()
         };

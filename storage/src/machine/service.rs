@@ -63,7 +63,7 @@ impl<'a> InstanceRef<'a> {
     /// Returns the node of rank 0, which serves the requests, and the attempt that runs there.
     #[must_use]
     pub fn running(&self) -> Option<(NodeId, Fence)> {
-        let lease = self.lease.filter(|lease| lease.stays())?;
+        let lease = self.lease.filter(|lease| lease.keeps_placement())?;
         let placement = lease
             .placement
             .as_ref()
@@ -97,7 +97,7 @@ impl<'a> InstanceRef<'a> {
     /// Returns the node of rank 0 while it has GPUs.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        let placement = self.lease.filter(|lease| lease.stays())?.placement.as_ref()?;
+        let placement = self.lease.filter(|lease| lease.keeps_placement())?.placement.as_ref()?;
         Some(placement.members.first()?.allocation.node)
     }
 }
@@ -130,7 +130,7 @@ impl State {
     pub fn service_cost(&self, service: &Service, now: Timestamp) -> (u64, u64) {
         let leases = self.instances(service).filter_map(|member| member.lease);
         leases.fold((service.spent_micros, 0), |(spent, rate): (u64, u64), lease| {
-            let placement = lease.placement.as_ref().filter(|_| lease.stays());
+            let placement = lease.placement.as_ref().filter(|_| lease.keeps_placement());
             (
                 spent.saturating_add(self.bill(lease, now).total_micros),
                 rate.saturating_add(placement.map_or(0, |placement| placement.micros_per_hour)),

@@ -89,7 +89,7 @@ impl State {
     pub(super) fn set_holder(&mut self, device: DeviceId, lease: LeaseId, holder: Option<Holder>) {
         let milli = self.milli_of(lease);
         if milli < DEVICE_MILLI {
-            self.index.set_part(device, milli, lease, holder);
+            self.index.set_fraction(device, milli, lease, holder);
         } else if let Some(slot) = self.devices.get_mut(&device) {
             Arc::make_mut(slot).holder = holder;
         }
@@ -109,12 +109,12 @@ impl Index {
                 epoch: placement.epoch,
             };
             for device in members.flat_map(|member| &member.allocation.devices) {
-                self.set_part(*device, milli, holder.lease, Some(holder));
+                self.set_fraction(*device, milli, holder.lease, Some(holder));
             }
         }
     }
 
-    fn set_part(&mut self, device: DeviceId, milli: u16, lease: LeaseId, holder: Option<Holder>) {
+    fn set_fraction(&mut self, device: DeviceId, milli: u16, lease: LeaseId, holder: Option<Holder>) {
         let mut parts = self
             .sharers
             .get(&device)

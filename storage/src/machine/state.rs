@@ -32,9 +32,9 @@ use holdfast_proto::workload::Checkpoint;
 use rkyv::with::Unshare;
 
 use super::billing::Books;
-use super::calendar::Reserved;
+use super::calendar::ReservationRecord;
 use super::map::Map;
-pub use super::subscribed::{Hooked, Refused, Subscribed};
+pub use super::subscribed::{FailedDelivery, SubscriptionState, WebhookState};
 
 /// Number of recent checkpoints kept per lease, so that one is likely to be on a reachable node.
 pub const CHECKPOINTS_KEPT: usize = 8;
@@ -71,7 +71,7 @@ pub struct State {
     /// The conditions of the leases that have any.
     pub conditions: Map<LeaseId, Arc<Vec<Condition>>>,
     /// Active and future reservations.
-    pub reservations: Map<ReservationId, Arc<Reserved>>,
+    pub reservations: Map<ReservationId, Arc<ReservationRecord>>,
     /// The conditions of the reservations that have any.
     pub reserved_with: Map<ReservationId, Arc<Vec<Condition>>>,
     /// Why each displaced lease had to leave healthy devices, until it is placed again.
@@ -97,13 +97,13 @@ pub struct State {
     /// Join tokens.
     pub join_tokens: Map<TokenId, Arc<Join>>,
     /// Durable subscriptions, by owner and name.
-    pub subscriptions: Map<SubscriptionKey, Arc<Subscribed>>,
+    pub subscriptions: Map<SubscriptionKey, Arc<SubscriptionState>>,
     /// Webhooks, by the subscription that they deliver.
-    pub webhooks: Map<SubscriptionKey, Arc<Hooked>>,
+    pub webhooks: Map<SubscriptionKey, Arc<WebhookState>>,
     /// Tariffs by version: the current one, and those that leases refer to.
     pub tariffs: Map<u32, Arc<Tariff>>,
     /// Outcomes of the last 24 hours' requests, oldest first, for deduplicating retries.
-    pub requests: Map<RequestName, Answer>,
+    pub requests: Map<RequestName, RequestOutcome>,
     /// Optional fields of all entities.
     pub fields: Map<Entity, Arc<Fields>>,
     /// Services, by tenant and name.
@@ -242,7 +242,7 @@ impl Node {
 
     /// Whether new workloads may be placed on the node.
     #[must_use]
-    pub fn takes_work(&self) -> bool {
+    pub fn is_schedulable(&self) -> bool {
         self.status == NodeStatus::Ready && self.cordoned.is_none() && self.inventory_known()
     }
 }
@@ -330,7 +330,7 @@ pub struct Lease {
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Meter {
     /// The interval that has not been charged yet.
-    pub open: Option<Stretch>,
+    pub open: Option<BillingInterval>,
     /// Charge lines so far.
     pub lines: Vec<ChargeLine>,
     /// Sum of the lines.
@@ -354,7 +354,7 @@ impl Meter {
 
 /// A period of run time that is billed as one charge line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Stretch {
+pub struct BillingInterval {
     /// The placement epoch.
     pub epoch: Epoch,
     /// Start of the interval.
@@ -518,7 +518,7 @@ impl RequestName {
 
 /// The recorded outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Answer {
+pub struct RequestOutcome {
     /// Log index of the entry that decided it. This is also the ID of any lease that it created.
     pub index: u64,
     /// Number of events that it produced.
@@ -530,7 +530,9 @@ pub struct Answer {
 /// Returns a lease's queue class; lower classes go first. Spot leases come last, higher priorities precede lower ones,
 /// and within a priority, requeued leases precede new ones.
 #[must_use]
-pub fn queue_class(plan: Plan, priority: u8, lost_its_place: bool) -> u16 {
+pub fn queue_class(plan: Plan, priority: u8, is_requeued: bool) -> u16 {
     let spot = u16::from(plan == Plan::Spot) * 512;
-    spot + u16::from(u8::MAX - priority) * 2 + u16::from(!lost_its_place)
+    spot + u16::from(u8::MAX - priority) * 2 + u16::from(!is_requeued)
 }
+
+released_names!(machine::state);

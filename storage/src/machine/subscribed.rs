@@ -6,7 +6,7 @@ use holdfast_proto::time::Timestamp;
 
 /// A durable subscription and its consumer's position.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Subscribed {
+pub struct SubscriptionState {
     /// The events that it selects.
     pub filter: EventFilter,
     /// When it was created.
@@ -19,7 +19,7 @@ pub struct Subscribed {
 
 /// A subscription's webhook endpoint and failed deliveries.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Hooked {
+pub struct WebhookState {
     /// The URL that events are posted to.
     pub url: String,
     /// Salt for deriving the signing secret from the cluster key.
@@ -29,14 +29,14 @@ pub struct Hooked {
     /// The token that created the webhook. Deliveries stop when it is no longer valid.
     pub token: TokenId,
     /// The next event, if its delivery has failed and is being retried.
-    pub failing: Option<Refused>,
+    pub failing: Option<FailedDelivery>,
     /// The dead-letter queue: events whose delivery was abandoned, in order.
-    pub letters: Vec<Refused>,
+    pub letters: Vec<FailedDelivery>,
 }
 
 /// An event that could not be delivered to a webhook.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Refused {
+pub struct FailedDelivery {
     /// The event.
     pub event: Cursor,
     /// Number of delivery attempts.
@@ -48,3 +48,5 @@ pub struct Refused {
     /// An immediate retry was requested.
     pub due: bool,
 }
+
+released_names!(machine::subscribed);

@@ -16,7 +16,7 @@ use super::State;
 /// The replicated files of a tenant, in bytes. Replicas, and content that several leases share, count once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Stored {
+pub struct StoredBytes {
     /// Code and image archives.
     pub uploads: u64,
     /// Outputs.
@@ -27,7 +27,7 @@ pub struct Stored {
     pub volumes: u64,
 }
 
-impl Stored {
+impl StoredBytes {
     /// Returns the sum.
     #[must_use]
     pub fn total(self) -> u64 {
@@ -62,8 +62,8 @@ impl State {
 
     /// Returns the storage usage of the selected tenants. Scans every lease that has files.
     #[must_use]
-    pub fn stored(&self, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<&TenantId, Stored> {
-        let (mut stored, mut seen) = (BTreeMap::<_, Stored>::new(), BTreeSet::new());
+    pub fn stored(&self, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<&TenantId, StoredBytes> {
+        let (mut stored, mut seen) = (BTreeMap::<_, StoredBytes>::new(), BTreeSet::new());
         for (id, set) in self.checkpoint_sets().filter(|(_, set)| of(&set.tenant)) {
             let own = stored.entry(&set.tenant).or_default();
             for (bytes, shards) in [(&mut own.uploads, &set.uploads), (&mut own.outputs, &set.outputs)] {
@@ -82,7 +82,7 @@ impl State {
 
     /// Returns one tenant's storage usage.
     #[must_use]
-    pub fn stored_by(&self, tenant: &TenantId) -> Stored {
+    pub fn stored_by(&self, tenant: &TenantId) -> StoredBytes {
         self.stored(&|owner| owner == tenant).remove(tenant).unwrap_or_default()
     }
 
@@ -162,7 +162,7 @@ impl State {
         let counts = sizes.iter().rev().filter_map(|(&(size, _), available)| {
             Some(devices / size).filter(|nodes| is_fixed && nodes * size == devices && nodes <= available)
         });
-        let mut counts = counts.filter(|nodes| fields.nodes.is_none_or(|asked| asked == *nodes));
+        let mut counts = counts.filter(|nodes| fields.nodes.is_none_or(|requested| requested == *nodes));
         counts
             .find(|nodes| *nodes == 1 || !request.single_node)
             .map(Some)

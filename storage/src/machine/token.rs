@@ -30,19 +30,19 @@ impl State {
     /// token also manages itself and the same user's other tokens for the tenant, and an administrator manages its
     /// members' tokens.
     #[must_use]
-    pub fn manages_token(&self, bearer: TokenId, other: TokenId) -> bool {
-        let (Some(own), Some(theirs)) = (self.access_tokens.get(&bearer), self.access_tokens.get(&other)) else {
+    pub fn manages_token(&self, caller: TokenId, other: TokenId) -> bool {
+        let (Some(own), Some(theirs)) = (self.access_tokens.get(&caller), self.access_tokens.get(&other)) else {
             return false;
         };
-        let person = self.person_of(bearer).filter(|_| self.parent_of(bearer).is_none());
+        let person = self.person_of(caller).filter(|_| self.parent_of(caller).is_none());
         let is_within = (own.token.role == Role::Tenant || [own.token.role, theirs.token.role] == [Role::Member; 2])
             && theirs.token.role != Role::Operator
             && own.token.tenant == theirs.token.tenant;
         let administers =
-            [own.token.role, theirs.token.role] == [Role::Tenant, Role::Member] && self.parent_of(bearer).is_none();
-        self.parent_of(other) == Some(bearer)
+            [own.token.role, theirs.token.role] == [Role::Tenant, Role::Member] && self.parent_of(caller).is_none();
+        self.parent_of(other) == Some(caller)
             || (administers && is_within)
-            || (person.is_some() && person == self.person_of(other) && (bearer == other || is_within))
+            || (person.is_some() && person == self.person_of(other) && (caller == other || is_within))
     }
 
     /// Whether a session token or tenant-created token ended long enough ago to be garbage-collected.

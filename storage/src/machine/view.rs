@@ -21,16 +21,16 @@ use super::state::{Lease, Member, Node, Placement, Run, Shape, Slot, State};
 
 /// A node's unallocated CPU and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MachineLeft {
+pub struct FreeResources {
     /// CPU, in thousandths of a core.
     pub cpu_milli: u32,
     /// Memory, in MiB.
     pub memory_mib: u32,
 }
 
-impl MachineLeft {
+impl FreeResources {
     /// Returns the node's full capacity, which is zero until it has reported its inventory.
-    pub(super) fn whole(node: &Node) -> Self {
+    pub(super) fn capacity_of(node: &Node) -> Self {
         let inventory = node.inventory.as_ref();
         Self {
             cpu_milli: inventory.map_or(0, |inventory| inventory.cpu_milli),
@@ -38,7 +38,7 @@ impl MachineLeft {
         }
     }
 
-    pub(super) fn take(&mut self, (cpu_milli, memory_mib): (u32, u32)) {
+    pub(super) fn subtract(&mut self, (cpu_milli, memory_mib): (u32, u32)) {
         self.cpu_milli = self.cpu_milli.saturating_sub(cpu_milli);
         self.memory_mib = self.memory_mib.saturating_sub(memory_mib);
     }
@@ -54,7 +54,7 @@ impl MachineLeft {
 
 /// The action that a node must take for one of its allocations.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Want {
+pub enum DesiredAction {
     /// Prepare the next attempt and report when it is ready.
     Prepare {
         /// The preceding attempt.
@@ -86,7 +86,7 @@ pub struct Assignment<'a> {
     /// The node's rank in the placement.
     pub member: &'a Member,
     /// The action to take.
-    pub want: Want,
+    pub want: DesiredAction,
 }
 
 impl Assignment<'_> {
@@ -112,7 +112,7 @@ pub struct Bill {
 
 /// A lease that has expired, run out of money or missed its start deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Due {
+pub struct DueLease {
     /// The lease.
     pub lease: LeaseId,
     /// Why it must end.
@@ -157,7 +157,7 @@ impl State {
     /// could start them twice.
     #[doc(hidden)]
     #[must_use]
-    pub fn restarting_with_work(&self, time: Timestamp) -> Option<&Arc<Node>> {
+    pub fn restarting_with_workloads(&self, time: Timestamp) -> Option<&Arc<Node>> {
         self.present_nodes()
             .find(|node| self.quiet_of(node.spec.node) > Some(time) && !self.leases_on(node.spec.node).is_empty())
     }
@@ -170,18 +170,19 @@ impl State {
 
     /// Returns a node's allocatable devices; none if the node is unschedulable.
     pub fn free_devices(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
-        let takes = self.nodes.get(&node).is_some_and(|node| node.takes_work());
-        self.devices_of(node).filter(move |slot| takes && self.is_free(slot))
+        let schedulable = self.nodes.get(&node).is_some_and(|node| node.is_schedulable());
+        self.devices_of(node)
+            .filter(move |slot| schedulable && self.is_free(slot))
     }
 
     /// Returns a node's healthy, unallocated devices; none unless the node is ready. Unlike [`Self::free_devices`], it
     /// includes those of a cordoned node, which shows the progress of a drain.
-    pub fn heard_free(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
-        let heard = self
+    pub fn idle_devices(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
+        let is_ready = self
             .nodes
             .get(&node)
             .is_some_and(|node| node.status == NodeStatus::Ready);
-        self.devices_of(node).filter(move |slot| heard && self.is_free(slot))
+        self.devices_of(node).filter(move |slot| is_ready && self.is_free(slot))
     }
 
     /// Returns the nodes that have not been removed, in id order.
@@ -191,13 +192,17 @@ impl State {
 
     /// Returns the highest cluster version that every node supports. It is 1 until all have reported their inventory.
     #[must_use]
-    pub fn rules_known(&self) -> u32 {
-        let known = |node: &Arc<Node>| {
+    pub fn supported_version(&self) -> u32 {
+        let supported = |node: &Arc<Node>| {
             node.inventory
                 .as_ref()
                 .map_or(1, |inventory| inventory.max_cluster_version())
         };
-        self.present_nodes().map(known).min().unwrap_or(1).min(super::LEVEL_MAX)
+        self.present_nodes()
+            .map(supported)
+            .min()
+            .unwrap_or(1)
+            .min(super::LEVEL_MAX)
     }
 
     /// Whether every replica can read frames with their trailing zeros trimmed, so that they are stored and sent that
@@ -216,11 +221,11 @@ impl State {
 
     /// Returns a node's unallocated CPU and memory, counting the allocation of `except` as free.
     #[must_use]
-    pub fn machine_left(&self, node: &Node, except: Option<LeaseId>) -> MachineLeft {
-        let mut left = MachineLeft::whole(node);
+    pub fn free_resources(&self, node: &Node, except: Option<LeaseId>) -> FreeResources {
+        let mut left = FreeResources::capacity_of(node);
         for lease in self.leases_on(node.spec.node) {
             if let Some(lease) = self.leases.get(&lease).filter(|lease| except != Some(lease.id())) {
-                left.take(lease.machine_on(node.spec.node));
+                left.subtract(lease.resources_on(node.spec.node));
             }
         }
         left
@@ -263,7 +268,7 @@ impl State {
         for lease in leases {
             for placement in lease.placements() {
                 if let Some(member) = placement.member(node).filter(|member| !member.released) {
-                    let want = want(lease, placement, member);
+                    let want = desired_action(lease, placement, member);
                     all.push(Assignment {
                         lease,
                         placement,
@@ -278,21 +283,21 @@ impl State {
 
     /// Returns the leases that have expired, run out of money or missed their start deadline at `now`.
     #[must_use]
-    pub fn due(&self, now: Timestamp) -> Vec<Due> {
+    pub fn due(&self, now: Timestamp) -> Vec<DueLease> {
         let due = |lease: &Arc<Lease>, (at, reason): (Timestamp, EndReason)| {
-            (at <= now).then_some(Due {
+            (at <= now).then_some(DueLease {
                 lease: lease.id(),
                 reason,
                 renewal: lease.renewal,
             })
         };
-        let up = self
+        let expired = self
             .live_leases()
             .filter_map(|lease| due(lease, self.lease_due(lease)?));
         // Few leases have conditions, so scan those instead of all leases again.
         let waiting = self.conditions.keys().filter_map(|lease| self.leases.get(lease));
         let late = waiting.filter_map(|lease| due(lease, (self.start_by(lease)?, EndReason::NotStarted)));
-        up.chain(late).collect()
+        expired.chain(late).collect()
     }
 
     /// Returns a lease's start deadline, unless it has started or is ending.
@@ -325,11 +330,11 @@ impl State {
     pub fn price(&self, tariff: u32, model: &ModelName, plan: Plan) -> Option<u64> {
         match plan == Plan::Spot && self.books.month().is_some() {
             true => self.spot_price(tariff, model),
-            false => self.listed(tariff, model, plan),
+            false => self.list_price(tariff, model, plan),
         }
     }
 
-    pub(super) fn listed(&self, tariff: u32, model: &ModelName, plan: Plan) -> Option<u64> {
+    pub(super) fn list_price(&self, tariff: u32, model: &ModelName, plan: Plan) -> Option<u64> {
         let prices = &self.tariffs.get(&tariff)?.prices;
         let at = prices
             .binary_search_by(|price| (&price.model, price.plan).cmp(&(model, plan)))
@@ -366,17 +371,17 @@ impl State {
     /// reachable.
     #[must_use]
     pub fn most_that_fits(&self, request: &ResourceRequest, conditions: &[Condition]) -> u32 {
-        let asked = condition::labels(conditions);
+        let required_labels = condition::labels(conditions);
         let Some(only) = condition::only(conditions) else {
             let shapes = self.index.shapes.iter();
-            let labelled = shapes.filter(|(shape, _)| has_all(&shape.labels, asked));
-            return most_of(labelled.map(|(shape, nodes)| (shape, *nodes)), request);
+            let labelled = shapes.filter(|(shape, _)| has_all(&shape.labels, required_labels));
+            return max_devices(labelled.map(|(shape, nodes)| (shape, *nodes)), request);
         };
         let nodes = self
             .present_nodes()
-            .filter(|node| has_all(self.labels_of(node.spec.node), asked));
+            .filter(|node| has_all(self.labels_of(node.spec.node), required_labels));
         let shapes: Vec<Shape> = nodes.map(|node| self.shape_of(node, request, only)).collect();
-        most_of(shapes.iter().map(|shape| (shape, 1)), request)
+        max_devices(shapes.iter().map(|shape| (shape, 1)), request)
     }
 
     /// Like [`Self::most_that_fits`], on these nodes only.
@@ -390,7 +395,7 @@ impl State {
         let shapes: Vec<Shape> = labelled
             .filter_map(|node| Some(self.shape_of(self.nodes.get(node)?, request, &only)))
             .collect();
-        most_of(shapes.iter().map(|shape| (shape, 1)), request)
+        max_devices(shapes.iter().map(|shape| (shape, 1)), request)
     }
 
     /// Returns how many nodes of an idle cluster could each give `per_node` devices to a request.
@@ -403,7 +408,7 @@ impl State {
                 .filter(labelled)
                 .map(|node| self.shape_of(node, request, &only));
             shapes
-                .filter(|shape| most_of([(shape, 1)].into_iter(), request) >= per_node)
+                .filter(|shape| max_devices([(shape, 1)].into_iter(), request) >= per_node)
                 .count()
         };
         let of_model = |model| {
@@ -428,8 +433,8 @@ impl State {
     /// Returns a node's shape, counting only matching devices. With `same_island`, only the largest island counts.
     fn shape_of(&self, node: &Node, request: &ResourceRequest, only: &Only) -> Shape {
         let mut islands: BTreeMap<u16, BTreeMap<ModelName, u32>> = BTreeMap::new();
-        let well = self.devices_of(node.spec.node).filter(|slot| !slot.grade.ends_work());
-        for device in well.map(|slot| &slot.device) {
+        let usable = self.devices_of(node.spec.node).filter(|slot| !slot.grade.ends_work());
+        for device in usable.map(|slot| &slot.device) {
             if accepts(request, &device.model) && only.takes(device.id, device.traits()) {
                 let island = if only.same_island { device.island } else { 0 };
                 *islands
@@ -440,7 +445,7 @@ impl State {
             }
         }
         let best = islands.into_values().max_by_key(|models| models.values().sum::<u32>());
-        let all = MachineLeft::whole(node);
+        let all = FreeResources::capacity_of(node);
         Shape {
             zone: node.spec.zone.clone(),
             cpu_milli: all.cpu_milli,
@@ -453,24 +458,28 @@ impl State {
 }
 
 /// Returns the most devices that a request could get from idle nodes, given as (shape, node count) pairs.
-fn most_of<'a>(shapes: impl Iterator<Item = (&'a Shape, u32)>, request: &ResourceRequest) -> u32 {
+fn max_devices<'a>(shapes: impl Iterator<Item = (&'a Shape, u32)>, request: &ResourceRequest) -> u32 {
     let mut by_model: BTreeMap<&ModelName, u64> = BTreeMap::new();
     let (mut total, mut one_node) = (0_u64, 0_u64);
     for (shape, nodes) in shapes {
-        let Some(machine) = machine_bound(shape, request) else {
+        let Some(host_limit) = host_device_limit(shape, request) else {
             continue;
         };
         let accepted = shape.devices.iter().filter(|(model, _)| accepts(request, model));
         let mut all = 0_u64;
         let mut largest = 0_u64;
         for (model, count) in accepted {
-            let usable = u64::from(*count).min(machine);
+            let usable = u64::from(*count).min(host_limit);
             *by_model.entry(model).or_default() += usable * u64::from(nodes);
             all += u64::from(*count);
             largest = largest.max(usable);
         }
-        total += all.min(machine) * u64::from(nodes);
-        one_node = one_node.max(if request.same_model { largest } else { all.min(machine) });
+        total += all.min(host_limit) * u64::from(nodes);
+        one_node = one_node.max(if request.same_model {
+            largest
+        } else {
+            all.min(host_limit)
+        });
     }
     let most = match (request.single_node, request.same_model) {
         (true, _) => one_node,
@@ -485,7 +494,7 @@ fn accepts(request: &ResourceRequest, model: &ModelName) -> bool {
 }
 
 /// Returns how many devices a node's CPU and memory can support, or `None` if the request excludes its zone.
-pub(super) fn machine_bound(shape: &Shape, request: &ResourceRequest) -> Option<u64> {
+pub(super) fn host_device_limit(shape: &Shape, request: &ResourceRequest) -> Option<u64> {
     if !request.zones.is_empty() && !request.zones.contains(&shape.zone) {
         return None;
     }
@@ -494,21 +503,21 @@ pub(super) fn machine_bound(shape: &Shape, request: &ResourceRequest) -> Option<
     Some(cpu.min(bound(shape.memory_mib, request.memory_mib_per_device)))
 }
 
-fn want(lease: &Lease, placement: &Placement, member: &Member) -> Want {
+fn desired_action(lease: &Lease, placement: &Placement, member: &Member) -> DesiredAction {
     let current = placement.epoch == lease.epoch;
     let ends = lease.end_reason();
     let over = ends.is_some() || !current || placement.over || placement.given_up;
     match &member.run {
-        Run::Accepted(_) | Run::Started(_) if over => Want::Stop { reason: ends },
-        Run::Accepted(incarnation) => Want::Start {
+        Run::Accepted(_) | Run::Started(_) if over => DesiredAction::Stop { reason: ends },
+        Run::Accepted(incarnation) => DesiredAction::Start {
             incarnation: *incarnation,
         },
-        Run::Started(_) => Want::Run,
+        Run::Started(_) => DesiredAction::Run,
         Run::Idle | Run::Exited(_) => match lease.status == LeaseStatus::Placed && current && !placement.given_up {
-            true => Want::Prepare {
+            true => DesiredAction::Prepare {
                 follows: placement.attempt,
             },
-            false => Want::Wait,
+            false => DesiredAction::Wait,
         },
     }
 }
@@ -516,7 +525,7 @@ fn want(lease: &Lease, placement: &Placement, member: &Member) -> Want {
 impl Lease {
     /// Returns the lease's CPU and memory on a node. Two epochs of a lease never run concurrently, so only the larger
     /// counts. CPU-only leases count as zero, so that they never block GPU leases.
-    pub(super) fn machine_on(&self, node: NodeId) -> (u32, u32) {
+    pub(super) fn resources_on(&self, node: NodeId) -> (u32, u32) {
         let members = self.placements().filter_map(|placement| placement.member(node));
         let granted = members
             .filter(|member| !member.released && !self.requested.request.is_cpu_only())
@@ -546,3 +555,5 @@ impl Lease {
         members.map(|member| member.allocation.node)
     }
 }
+
+released_names!(machine::view);

@@ -21,21 +21,21 @@ where
     LS: RaftLogStorage<Types<RT>>,
 {
     let Some(applied) = applied else { return Ok(()) };
-    let found = log.get_log_state().await?;
-    if found
+    let state = log.get_log_state().await?;
+    if state
         .last_purged_log_id
         .is_some_and(|purged| purged.index >= applied.index)
     {
         return Ok(());
     }
-    if found.last_log_id.is_some_and(|last| last.index >= applied.index) {
-        let there = applied.index..=applied.index;
-        let entries = log.get_log_reader().await.try_get_log_entries(there).await?;
+    if state.last_log_id.is_some_and(|last| last.index >= applied.index) {
+        let range = applied.index..=applied.index;
+        let entries = log.get_log_reader().await.try_get_log_entries(range).await?;
         if entries.iter().any(|entry| entry.log_id == applied) {
             return Ok(());
         }
         // The entry at this index conflicts with the committed one, so nothing after it was committed either.
-        log.truncate_after(found.last_purged_log_id).await?;
+        log.truncate_after(state.last_purged_log_id).await?;
     }
     log.purge(applied).await
 }

@@ -146,7 +146,7 @@ pub(super) fn to_id(record: RecordRef<'_>) -> LogId {
 }
 
 /// Estimates an entry's size in memory, in bytes.
-pub(super) fn weight(entry: &Entry) -> usize {
+pub(super) fn estimated_bytes(entry: &Entry) -> usize {
     let payload = match &entry.payload {
         Payload::Blank => 0,
         Payload::Normal(proposal) => proposal.0.len(),

@@ -15,7 +15,7 @@ use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{WatchReceiverOf, WatchSenderOf};
 
-use super::held;
+use super::lock;
 use super::writer::{Job, Writer};
 use crate::types::Types;
 
@@ -29,7 +29,7 @@ fn group<RT: AsyncRuntime>(mut queued: impl Iterator<Item = Job<RT>>) -> Vec<Job
     let mut bytes = 0;
     while jobs.len() < GROUP_JOBS_MAX && bytes < GROUP_BYTES_MAX {
         let Some(job) = queued.next() else { break };
-        bytes += job.weight();
+        bytes += job.estimated_bytes();
         jobs.push(job);
     }
     jobs
@@ -128,8 +128,8 @@ type Jobs<RT> = Arc<Mutex<VecDeque<Job<RT>>>>;
 impl<RT: AsyncRuntime> Queue<RT> for TaskQueue<RT> {
     fn push(&self, job: Job<RT>) -> bool {
         let number = job.number;
-        held(&self.jobs).push_back(job);
-        held(&self.wake).send(number).is_ok()
+        lock(&self.jobs).push_back(job);
+        lock(&self.wake).send(number).is_ok()
     }
 }
 
@@ -159,7 +159,7 @@ async fn serve<RT: AsyncRuntime>(
 ) {
     loop {
         let waiting = {
-            let mut jobs = held(&jobs);
+            let mut jobs = lock(&jobs);
             group(std::iter::from_fn(|| jobs.pop_front()))
         };
         if waiting.is_empty() {

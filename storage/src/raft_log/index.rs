@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::entry::weight;
+use super::entry::estimated_bytes;
 use crate::journal::Position;
 use crate::types::{Entry, LogId, Vote};
 
@@ -22,12 +22,12 @@ pub(super) struct Index {
     committed_at: u64,
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
-    tail: VecDeque<Held>,
+    tail: VecDeque<CachedEntry>,
     tail_bytes: usize,
     tail_bytes_max: usize,
     /// Index of the first entry in `places`.
     first: u64,
-    places: VecDeque<Position>,
+    positions: VecDeque<Position>,
     /// Jobs up to this one are in the file.
     written: u64,
     /// Jobs up to this one are durable.
@@ -39,7 +39,7 @@ pub(super) struct Index {
 }
 
 #[derive(Debug)]
-struct Held {
+struct CachedEntry {
     entry: Entry,
     /// The job that writes it.
     job: u64,
@@ -47,9 +47,9 @@ struct Held {
 
 /// The sources of a contiguous range of entries.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct ReadPlan {
     /// The start of the range, to be read from disk.
-    pub(super) places: Vec<Position>,
+    pub(super) positions: Vec<Position>,
     /// The rest of the range, from the cache.
     pub(super) entries: Vec<Entry>,
 }
@@ -66,7 +66,7 @@ impl Index {
             tail_bytes: 0,
             tail_bytes_max,
             first: 0,
-            places: VecDeque::new(),
+            positions: VecDeque::new(),
             written: 0,
             durable: 0,
             submitted: 0,
@@ -75,7 +75,7 @@ impl Index {
     }
 
     /// Allocates the next job number. Jobs are numbered from 1 in write order.
-    pub(super) fn number_job(&mut self) -> u64 {
+    pub(super) fn next_job_number(&mut self) -> u64 {
         self.submitted += 1;
         self.submitted
     }
@@ -95,9 +95,9 @@ impl Index {
     /// Returns the index range of the unpurged entries.
     fn bounds(&self) -> Range<u64> {
         let end = self.last.map_or(0, |id| id.index + 1);
-        let first_held = self.tail.front().map(|held| held.entry.log_id.index);
-        let first_known = if self.places.is_empty() {
-            first_held.unwrap_or(end)
+        let first_cached = self.tail.front().map(|cached| cached.entry.log_id.index);
+        let first_known = if self.positions.is_empty() {
+            first_cached.unwrap_or(end)
         } else {
             self.first
         };
@@ -106,14 +106,14 @@ impl Index {
     }
 
     /// Whether any entry has a position on disk.
-    pub(super) fn has_places(&self) -> bool {
-        !self.places.is_empty()
+    pub(super) fn has_positions(&self) -> bool {
+        !self.positions.is_empty()
     }
 
     /// Returns the actual and expected first index of a replayed log, if they differ.
     pub(super) fn gap(&self) -> Option<(u64, u64)> {
         let wanted = self.purged.map_or(0, |id| id.index + 1);
-        (self.has_places() && self.first != wanted).then_some((self.first, wanted))
+        (self.has_positions() && self.first != wanted).then_some((self.first, wanted))
     }
 
     /// Caches an entry that `job` will write.
@@ -126,14 +126,14 @@ impl Index {
             self.last
         );
         self.last = Some(entry.log_id);
-        self.tail_bytes += weight(&entry);
-        self.tail.push_back(Held { entry, job });
+        self.tail_bytes += estimated_bytes(&entry);
+        self.tail.push_back(CachedEntry { entry, job });
     }
 
     /// Removes the entries after `after`.
     pub(super) fn truncate(&mut self, after: Option<LogId>) {
         let end = after.map_or(0, |id| id.index + 1);
-        while self.tail.back().is_some_and(|held| held.entry.log_id.index >= end) {
+        while self.tail.back().is_some_and(|cached| cached.entry.log_id.index >= end) {
             self.drop_back();
         }
         // Nothing is removed when the log ends before `after`.
@@ -147,7 +147,7 @@ impl Index {
         while self
             .tail
             .front()
-            .is_some_and(|held| held.entry.log_id.index <= upto.index)
+            .is_some_and(|cached| cached.entry.log_id.index <= upto.index)
         {
             self.drop_front();
         }
@@ -160,74 +160,76 @@ impl Index {
     }
 
     /// Records where the writer put an entry.
-    pub(super) fn place(&mut self, index: u64, position: Position) {
-        if self.places.is_empty() {
+    pub(super) fn push_position(&mut self, index: u64, position: Position) {
+        if self.positions.is_empty() {
             self.first = index;
         }
         assert_eq!(
             index,
-            self.first + self.places.len() as u64,
+            self.first + self.positions.len() as u64,
             "the writer's entries are not consecutive"
         );
-        self.places.push_back(position);
+        self.positions.push_back(position);
     }
 
     /// Applies a truncation to the writer's view.
-    pub(super) fn place_truncate(&mut self, after: Option<LogId>) {
+    pub(super) fn truncate_positions(&mut self, after: Option<LogId>) {
         let end = after.map_or(0, |id| id.index + 1);
-        self.places.truncate(end.saturating_sub(self.first) as usize);
+        self.positions.truncate(end.saturating_sub(self.first) as usize);
     }
 
     /// Applies a purge to the writer's view.
-    pub(super) fn place_purge(&mut self, upto: LogId) {
+    pub(super) fn purge_positions(&mut self, upto: LogId) {
         let gone = (upto.index + 1)
             .saturating_sub(self.first)
-            .min(self.places.len() as u64);
-        self.places.drain(..gone as usize);
+            .min(self.positions.len() as u64);
+        self.positions.drain(..gone as usize);
         self.first += gone;
     }
 
     /// Marks jobs up to `job` as written, and evicts written entries while the cache is over its limit.
-    pub(super) fn note_written(&mut self, job: u64) {
+    pub(super) fn mark_written(&mut self, job: u64) {
         self.written = job;
-        while self.tail_bytes > self.tail_bytes_max && self.tail.front().is_some_and(|held| held.job <= self.written) {
+        while self.tail_bytes > self.tail_bytes_max
+            && self.tail.front().is_some_and(|cached| cached.job <= self.written)
+        {
             self.drop_front();
         }
     }
 
     /// Locates the entries of `range`, clamped to the log's bounds, until `bytes_max` is reached.
-    pub(super) fn run(&self, range: Range<u64>, bytes_max: usize) -> Run {
+    pub(super) fn plan_read(&self, range: Range<u64>, bytes_max: usize) -> ReadPlan {
         let bounds = self.bounds();
         let (start, end) = (range.start.max(bounds.start), range.end.min(bounds.end));
-        let mut run = Run::default();
-        let held_from = self.tail.front().map_or(bounds.end, |held| held.entry.log_id.index);
+        let mut plan = ReadPlan::default();
+        let cached_from = self.tail.front().map_or(bounds.end, |cached| cached.entry.log_id.index);
         let mut bytes = 0;
         for index in start..end {
             if bytes >= bytes_max {
                 break;
             }
-            if index < held_from {
-                let position = self.places[(index - self.first) as usize];
+            if index < cached_from {
+                let position = self.positions[(index - self.first) as usize];
                 bytes += position.size as usize;
-                run.places.push(position);
+                plan.positions.push(position);
             } else {
-                let entry = &self.tail[(index - held_from) as usize].entry;
-                bytes += weight(entry);
-                run.entries.push(entry.clone());
+                let entry = &self.tail[(index - cached_from) as usize].entry;
+                bytes += estimated_bytes(entry);
+                plan.entries.push(entry.clone());
             }
         }
-        run
+        plan
     }
 
     fn drop_front(&mut self) {
-        if let Some(held) = self.tail.pop_front() {
-            self.tail_bytes -= weight(&held.entry);
+        if let Some(cached) = self.tail.pop_front() {
+            self.tail_bytes -= estimated_bytes(&cached.entry);
         }
     }
 
     fn drop_back(&mut self) {
-        if let Some(held) = self.tail.pop_back() {
-            self.tail_bytes -= weight(&held.entry);
+        if let Some(cached) = self.tail.pop_back() {
+            self.tail_bytes -= estimated_bytes(&cached.entry);
         }
     }
 }
@@ -242,7 +244,7 @@ mod tests {
     fn commit_index_is_written_after_earlier_jobs() {
         let leader_id = LeaderId { term: 2, node_id: 1 };
         let (mut index, id) = (Index::new(0), LogId { leader_id, index: 7 });
-        let (before, truncation) = (index.number_job(), index.number_job());
+        let (before, truncation) = (index.next_job_number(), index.next_job_number());
         index.commit(id);
         assert_eq!(index.committed_after(before), None);
         assert_eq!(index.committed_after(truncation), Some(id));

@@ -16,28 +16,28 @@ use openraft::type_config::alias::OneshotSenderOf;
 
 use super::entry;
 use super::index::Index;
-use super::{OpenError, Options, Shared, held};
+use super::{OpenError, Options, Shared, lock};
 use crate::disk::Disk;
-use crate::journal::{self, Journal, Objection, Position, RecordRef, Repair, Scan, WriteError, describe};
+use crate::journal::{self, Journal, Position, RecordRef, Repair, ReplayError, Scan, WriteError, describe};
 use crate::types::{Entry, LogId, Payload, Types, Vote};
 
 /// A queued log operation with its sequence number.
 pub struct Job<RT: AsyncRuntime> {
     pub(super) number: u64,
-    pub(super) work: Work<RT>,
+    pub(super) operation: Operation<RT>,
 }
 
 impl<RT: AsyncRuntime> Job<RT> {
     /// Estimates how many bytes the job adds to its group.
-    pub(super) fn weight(&self) -> usize {
-        match &self.work {
-            Work::Append { entries, .. } => entries.iter().map(entry::weight).sum(),
+    pub(super) fn estimated_bytes(&self) -> usize {
+        match &self.operation {
+            Operation::Append { entries, .. } => entries.iter().map(entry::estimated_bytes).sum(),
             _ => 0,
         }
     }
 }
 
-pub(super) enum Work<RT: AsyncRuntime> {
+pub(super) enum Operation<RT: AsyncRuntime> {
     Append {
         entries: Vec<Entry>,
         done: IOFlushed<Types<RT>>,
@@ -49,21 +49,21 @@ pub(super) enum Work<RT: AsyncRuntime> {
     Truncate(Option<LogId>),
     Purge(LogId),
     /// Writes nothing, and completes once all earlier jobs are durable.
-    Settle {
+    Barrier {
         done: OneshotSenderOf<Types<RT>, io::Result<()>>,
     },
 }
 
 /// A caller to notify after the group's fsync.
-enum Waiting<RT: AsyncRuntime> {
+enum Waiter<RT: AsyncRuntime> {
     Append(IOFlushed<Types<RT>>),
     Vote(Vote, OneshotSenderOf<Types<RT>, io::Result<()>>),
-    Settle(OneshotSenderOf<Types<RT>, io::Result<()>>),
+    Barrier(OneshotSenderOf<Types<RT>, io::Result<()>>),
 }
 
 /// Written jobs that await the same fsync.
 pub struct Group<RT: AsyncRuntime> {
-    waiting: Vec<Waiting<RT>>,
+    waiting: Vec<Waiter<RT>>,
     last_job: u64,
     entries: u64,
 }
@@ -100,33 +100,33 @@ struct Replay {
 
 impl Replay {
     /// Applies the next record. Rejects out-of-order entries and unknown record kinds.
-    fn take(&mut self, position: Position, record: RecordRef<'_>) -> Result<(), Objection> {
+    fn apply(&mut self, position: Position, record: RecordRef<'_>) -> Result<(), ReplayError> {
         let index = &mut self.index;
         match record.kind {
             entry::VOTE => index.vote = Some(entry::to_vote(record)),
             entry::COMMITTED => index.committed = Some(entry::to_id(record)),
             entry::TRUNCATE => {
                 index.truncate(entry::to_truncate(record));
-                index.place_truncate(entry::to_truncate(record));
+                index.truncate_positions(entry::to_truncate(record));
             }
             entry::PURGE => {
                 index.purge(entry::to_id(record));
-                index.place_purge(entry::to_id(record));
+                index.purge_positions(entry::to_id(record));
             }
             entry::BLANK | entry::PROPOSAL | entry::MEMBERSHIP => {
                 let id = entry::to_id(record);
                 if let Some(last) = index.last
-                    && (id < last || (index.has_places() && id.index != last.index + 1))
+                    && (id < last || (index.has_positions() && id.index != last.index + 1))
                 {
                     return Err(format!("entry {id} follows entry {last}").into());
                 }
                 index.last = Some(id);
-                index.place(id.index, position);
+                index.push_position(id.index, position);
                 let highest = self.highest.entry(position.segment).or_default();
                 *highest = (*highest).max(id.index);
             }
             kind => {
-                return Err(Objection::Newer(format!("record kind {kind} of the raft log")));
+                return Err(ReplayError::Newer(format!("record kind {kind} of the raft log")));
             }
         }
         Ok(())
@@ -149,7 +149,7 @@ impl Writer {
             highest: BTreeMap::new(),
         };
         let (journal, recovered) = Journal::open(disk, dir, layout, Scan::All, |position, record| {
-            replay.take(position, record)
+            replay.apply(position, record)
         })?;
         let Replay { index, highest } = replay;
         if let Some((first, wanted)) = index.gap() {
@@ -172,7 +172,7 @@ impl Writer {
             stats: SyncStats::default(),
             failed: None,
         };
-        writer.tell_size();
+        writer.publish_size();
         Ok((writer, shared, recovered.repair))
     }
 
@@ -187,7 +187,7 @@ impl Writer {
             assert_eq!(job.number, self.last_job + 1, "a raft log job was lost or reordered");
             self.last_job = job.number;
             group.last_job = job.number;
-            if let Err(error) = self.take(job.work, &mut group) {
+            if let Err(error) = self.stage_operation(job.operation, &mut group) {
                 self.fail(&error);
             }
         }
@@ -196,7 +196,7 @@ impl Writer {
             written.unwrap_or_else(|error| self.fail(&error));
         }
         if self.failed.is_none() {
-            held(&self.shared.index).note_written(group.last_job);
+            lock(&self.shared.index).mark_written(group.last_job);
         }
         group
     }
@@ -208,13 +208,13 @@ impl Writer {
                 Ok(()) => {
                     self.stats.syncs += 1;
                     self.stats.entries += group.entries;
-                    *held(&self.shared.stats) = self.stats;
+                    *lock(&self.shared.stats) = self.stats;
                 }
                 Err(error) => self.fail(&error),
             }
         }
         if self.failed.is_none() {
-            held(&self.shared.index).durable = group.last_job;
+            lock(&self.shared.index).durable = group.last_job;
         }
         for waiting in group.waiting {
             self.complete(waiting);
@@ -222,11 +222,11 @@ impl Writer {
         if self.failed.is_none() {
             self.remove_purged().unwrap_or_else(|error| self.fail(&error));
         }
-        self.tell_size();
+        self.publish_size();
         self.journal.spare_job()
     }
 
-    fn tell_size(&self) {
+    fn publish_size(&self) {
         self.shared
             .disk_bytes
             .store(self.journal.disk_bytes(), Ordering::Relaxed);
@@ -245,75 +245,79 @@ impl Writer {
         if self.failed.is_none() {
             let text: Arc<str> = describe(error).into();
             tracing::error!(error = &*text, "the raft log has stopped");
-            held(&self.shared.index).failed = Some(text.clone());
+            lock(&self.shared.index).failed = Some(text.clone());
             self.failed = Some(text);
         }
     }
 
     /// Stages one job. After a failure it only registers the waiter, which will receive the error.
-    fn take<RT: AsyncRuntime>(&mut self, work: Work<RT>, group: &mut Group<RT>) -> Result<(), WriteError> {
+    fn stage_operation<RT: AsyncRuntime>(
+        &mut self,
+        operation: Operation<RT>,
+        group: &mut Group<RT>,
+    ) -> Result<(), WriteError> {
         let running = self.failed.is_none();
-        match work {
-            Work::Append { entries, done } => {
+        match operation {
+            Operation::Append { entries, done } => {
                 group.entries += entries.len() as u64;
-                group.waiting.push(Waiting::Append(done));
+                group.waiting.push(Waiter::Append(done));
                 if running {
                     self.stage_entries(&entries)?;
                 }
             }
-            Work::Vote { vote, done } => {
-                group.waiting.push(Waiting::Vote(vote, done));
+            Operation::Vote { vote, done } => {
+                group.waiting.push(Waiter::Vote(vote, done));
                 if running {
                     self.stage(&entry::from_vote(&vote))?;
                     self.vote = Some(vote);
                 }
             }
-            Work::Truncate(after) if running => {
+            Operation::Truncate(after) if running => {
                 self.stage(&entry::from_truncate(after))?;
-                held(&self.shared.index).place_truncate(after);
+                lock(&self.shared.index).truncate_positions(after);
             }
-            Work::Purge(upto) if running => {
+            Operation::Purge(upto) if running => {
                 self.stage(&entry::from_purge(upto))?;
                 self.purged = self.purged.max(Some(upto));
-                held(&self.shared.index).place_purge(upto);
+                lock(&self.shared.index).purge_positions(upto);
             }
-            Work::Settle { done } => group.waiting.push(Waiting::Settle(done)),
-            Work::Truncate(_) | Work::Purge(_) => {}
+            Operation::Barrier { done } => group.waiting.push(Waiter::Barrier(done)),
+            Operation::Truncate(_) | Operation::Purge(_) => {}
         }
         Ok(())
     }
 
     /// Stages consecutive entries, and publishes their positions to readers atomically.
     fn stage_entries(&mut self, entries: &[Entry]) -> Result<(), WriteError> {
-        let mut places = Vec::with_capacity(entries.len());
+        let mut positions = Vec::with_capacity(entries.len());
         let staged = entries.iter().try_for_each(|entry| {
-            let made;
+            let owned;
             let record = match &entry.payload {
                 Payload::Normal(proposal) => entry::of_proposal(entry.log_id, proposal),
                 Payload::Blank | Payload::Membership(_) => {
-                    made = entry::from_entry(entry);
-                    RecordRef::from(&made)
+                    owned = entry::from_entry(entry);
+                    RecordRef::from(&owned)
                 }
             };
-            places.push((entry.log_id.index, self.stage(record)?));
+            positions.push((entry.log_id.index, self.stage(record)?));
             Ok(())
         });
-        for run in places.chunk_by(|(_, one), (_, next)| one.segment == next.segment) {
+        for run in positions.chunk_by(|(_, one), (_, next)| one.segment == next.segment) {
             let (index, position) = run[run.len() - 1];
             let highest = self.highest.entry(position.segment).or_default();
             *highest = (*highest).max(index);
         }
-        let mut known = held(&self.shared.index);
-        places
+        let mut log_index = lock(&self.shared.index);
+        positions
             .into_iter()
-            .for_each(|(index, position)| known.place(index, position));
+            .for_each(|(index, position)| log_index.push_position(index, position));
         staged
     }
 
     /// The commit index piggybacks on the next write: it is not worth an fsync or a wake-up of its own.
     fn stage_committed(&mut self) -> Result<(), WriteError> {
-        let known = held(&self.shared.index).committed_after(self.last_job);
-        if let Some(id) = known.filter(|id| Some(*id) != self.committed) {
+        let committed = lock(&self.shared.index).committed_after(self.last_job);
+        if let Some(id) = committed.filter(|id| Some(*id) != self.committed) {
             self.stage(&entry::from_committed(id))?;
             self.committed = Some(id);
         }
@@ -340,22 +344,22 @@ impl Writer {
         }
     }
 
-    fn complete<RT: AsyncRuntime>(&self, waiting: Waiting<RT>) {
-        let answer = match &self.failed {
+    fn complete<RT: AsyncRuntime>(&self, waiting: Waiter<RT>) {
+        let result = match &self.failed {
             None => Ok(()),
             Some(text) => Err(io::Error::other(text.to_string())),
         };
         match waiting {
-            Waiting::Append(done) => done.io_completed(answer),
-            Waiting::Vote(vote, done) => {
-                if answer.is_ok() {
-                    held(&self.shared.index).vote = Some(vote);
+            Waiter::Append(done) => done.io_completed(result),
+            Waiter::Vote(vote, done) => {
+                if result.is_ok() {
+                    lock(&self.shared.index).vote = Some(vote);
                 }
                 // The receiver is gone if the Raft core has shut down. The vote is saved regardless.
-                let _ = done.send(answer);
+                let _ = done.send(result);
             }
-            Waiting::Settle(done) => {
-                let _ = done.send(answer);
+            Waiter::Barrier(done) => {
+                let _ = done.send(result);
             }
         }
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::file::{Header, encode_header};
-use super::{Incoming, PIECE, SnapshotError};
+use super::{CHUNK_BYTES, Incoming, SnapshotError};
 
 /// Throttling hook, called on the writing thread with the number of bytes just written. It may sleep.
 pub type Pause = Arc<dyn Fn(usize) + Send + Sync>;
@@ -18,7 +18,7 @@ pub struct Body<'s> {
     /// File offset of the body.
     begin: u64,
     written: u64,
-    waiting: Vec<u8>,
+    buffer: Vec<u8>,
     hasher: blake3::Hasher,
 }
 
@@ -29,7 +29,7 @@ impl<'s> Body<'s> {
             pause,
             begin: encode_header(header).len() as u64,
             written: 0,
-            waiting: Vec::new(),
+            buffer: Vec::new(),
             hasher: blake3::Hasher::new(),
         }
     }
@@ -40,22 +40,22 @@ impl<'s> Body<'s> {
     /// [`SnapshotError::Write`] if the write fails.
     pub fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.hasher.update(bytes);
-        self.waiting.extend_from_slice(bytes);
-        if self.waiting.len() >= PIECE {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= CHUNK_BYTES {
             self.flush()?;
         }
         Ok(())
     }
 
     fn flush(&mut self) -> Result<(), SnapshotError> {
-        for piece in self.waiting.chunks(PIECE) {
-            self.incoming.write_at(piece, self.begin + self.written)?;
-            self.written += piece.len() as u64;
+        for chunk in self.buffer.chunks(CHUNK_BYTES) {
+            self.incoming.write_at(chunk, self.begin + self.written)?;
+            self.written += chunk.len() as u64;
             if let Some(pause) = self.pause {
-                pause(piece.len());
+                pause(chunk.len());
             }
         }
-        self.waiting.clear();
+        self.buffer.clear();
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_proto::frame::{self, FrameError};
 
-use super::{Folder, PIECE, SnapshotError};
+use super::{CHUNK_BYTES, SnapshotDir, SnapshotError};
 use crate::disk::DiskFile;
 use crate::machine::State;
 use crate::types::stored::{EntryId, MembersAt, kind};
@@ -38,7 +38,7 @@ pub struct SnapshotFile {
     pub header: Header,
     pub(super) path: PathBuf,
     file: Arc<dyn DiskFile>,
-    folder: Arc<Folder>,
+    dir: Arc<SnapshotDir>,
     body_at: u64,
 }
 
@@ -47,15 +47,15 @@ pub(super) fn encode_header(header: &Header) -> Bytes {
 }
 
 /// Checks the header's CRC, which distinguishes a newer format version from a flipped bit.
-fn is_sealed(head: &[u8]) -> bool {
-    let (sealed, payload) = (&head[..12], &head[frame::HEADER_BYTES..]);
-    let sum = crc32c::crc32c_append(crc32c::crc32c(sealed), payload);
+fn has_valid_checksum(head: &[u8]) -> bool {
+    let (prefix, payload) = (&head[..12], &head[frame::HEADER_BYTES..]);
+    let sum = crc32c::crc32c_append(crc32c::crc32c(prefix), payload);
     head[12..frame::HEADER_BYTES] == sum.to_le_bytes()
 }
 
 impl SnapshotFile {
     /// Reads the whole file and verifies its header, length and digest.
-    pub(super) fn prove(folder: Arc<Folder>, path: PathBuf, file: Arc<dyn DiskFile>) -> Result<Self, SnapshotError> {
+    pub(super) fn verify(dir: Arc<SnapshotDir>, path: PathBuf, file: Arc<dyn DiskFile>) -> Result<Self, SnapshotError> {
         let damaged = |what: String| SnapshotError::Damaged {
             file: path.clone(),
             what,
@@ -79,7 +79,7 @@ impl SnapshotFile {
         head.resize(body_at, 0);
         file.read_at(&mut head, 0).map_err(failed)?;
         let header: Header = frame::decode(kind::SNAPSHOT, &head).map_err(|error| match error {
-            FrameError::Version { got: 1.. } if is_sealed(&head) => SnapshotError::Newer {
+            FrameError::Version { got: 1.. } if has_valid_checksum(&head) => SnapshotError::Newer {
                 file: path.clone(),
                 what: error.to_string(),
             },
@@ -90,26 +90,26 @@ impl SnapshotFile {
             return Err(damaged(format!("the file has {size} bytes instead of {wanted}")));
         }
         let body_at = body_at as u64;
-        let proven = Self {
+        let snapshot = Self {
             header,
             path,
             file,
-            folder,
+            dir,
             body_at,
         };
         let mut hasher = blake3::Hasher::new();
-        proven.pieces(body_at, |_, piece| {
-            hasher.update(piece);
+        snapshot.read_chunks_from(body_at, |_, chunk| {
+            hasher.update(chunk);
             Ok(())
         })?;
-        if hasher.finalize() != proven.header.body_hash {
+        if hasher.finalize() != snapshot.header.body_hash {
             let what = "content digest does not match the header".into();
             return Err(SnapshotError::Damaged {
-                file: proven.path,
+                file: snapshot.path,
                 what,
             });
         }
-        Ok(proven)
+        Ok(snapshot)
     }
 
     /// Returns the file length, including the header.
@@ -129,8 +129,8 @@ impl SnapshotFile {
     /// Returns the encoded state.
     pub fn body(&self) -> Result<Vec<u8>, SnapshotError> {
         let mut body = Vec::with_capacity(self.header.body_bytes as usize);
-        self.pieces(self.body_at, |_, piece| {
-            body.extend_from_slice(piece);
+        self.read_chunks_from(self.body_at, |_, chunk| {
+            body.extend_from_slice(chunk);
             Ok(())
         })?;
         Ok(body)
@@ -150,11 +150,11 @@ impl SnapshotFile {
         });
     }
 
-    pub(super) fn read_pieces(
+    pub(super) fn read_chunks(
         &self,
-        take: impl FnMut(u64, &[u8]) -> Result<(), SnapshotError>,
+        visit: impl FnMut(u64, &[u8]) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
-        self.pieces(0, take)
+        self.read_chunks_from(0, visit)
     }
 
     /// The same file under its new name.
@@ -162,23 +162,23 @@ impl SnapshotFile {
         Self { path, ..self.clone() }
     }
 
-    pub(super) fn folder_is(&self, folder: &Arc<Folder>) -> bool {
-        Arc::ptr_eq(&self.folder, folder)
+    pub(super) fn is_in(&self, dir: &Arc<SnapshotDir>) -> bool {
+        Arc::ptr_eq(&self.dir, dir)
     }
 
-    fn pieces(
+    fn read_chunks_from(
         &self,
         from: u64,
-        mut take: impl FnMut(u64, &[u8]) -> Result<(), SnapshotError>,
+        mut visit: impl FnMut(u64, &[u8]) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
-        let mut piece = vec![0; PIECE.min(self.size() as usize).max(1)];
+        let mut chunk = vec![0; CHUNK_BYTES.min(self.size() as usize).max(1)];
         let mut offset = from;
         loop {
-            let got = self.read_at(&mut piece, offset)?;
+            let got = self.read_at(&mut chunk, offset)?;
             if got == 0 {
                 return Ok(());
             }
-            take(offset, &piece[..got])?;
+            visit(offset, &chunk[..got])?;
             offset += got as u64;
         }
     }

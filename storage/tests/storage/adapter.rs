@@ -9,18 +9,18 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame::TRIMMED_LEVEL;
 use holdfast_proto::id::Cursor;
 use holdfast_storage::CommittedSource;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::Disk;
 use holdfast_storage::disk::memory::{Faults, MemoryDisk};
 use holdfast_storage::event_log::{self, EventsError};
-use holdfast_storage::raft_log::{Opened, RaftLog};
+use holdfast_storage::raft_log::{OpenedLog, RaftLog};
 use holdfast_storage::types::{Entry, LeaderId, LogId, Payload, Proposal, Types};
 use openraft::StorageError;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use crate::support::gate::GateDisk;
-use crate::support::single::Single;
+use crate::support::single::SingleNode;
 use crate::support::{RAFT_LOG, Runtime, commands, open_adapter};
 
 struct Builder;
@@ -28,7 +28,7 @@ struct Builder;
 impl StoreBuilder<Types<Runtime>, RaftLog<Runtime>, Adapter<Runtime>> for Builder {
     async fn build(&self) -> Result<((), RaftLog<Runtime>, Adapter<Runtime>), StorageError<Types<Runtime>>> {
         let disk = MemoryDisk::new(1);
-        let opened = Opened::open(Arc::new(disk.clone()), Path::new("/data/raft"), RAFT_LOG).unwrap();
+        let opened = OpenedLog::open(Arc::new(disk.clone()), Path::new("/data/raft"), RAFT_LOG).unwrap();
         let (log, task) = opened.start_task(|| Duration::ZERO);
         tokio::spawn(task);
         Ok(((), log, open_adapter(disk).0))
@@ -50,7 +50,7 @@ fn entry(index: u64, payload: Payload) -> Entry {
     }
 }
 
-fn noted(index: u64) -> Entry {
+fn note_entry(index: u64) -> Entry {
     let envelope = commands::note(&format!("note {index}"), 1000 + index);
     entry(index, Payload::Normal(Proposal(envelope.encode())))
 }
@@ -60,7 +60,7 @@ async fn apply(adapter: &mut Adapter<Runtime>, range: std::ops::RangeInclusive<u
     let entries = range.map(|index| match index {
         0 => entry(0, Payload::Blank),
         1 => entry(1, Payload::Normal(Proposal(commands::init().encode()))),
-        _ => noted(index),
+        _ => note_entry(index),
     });
     let stream = futures_util::stream::iter(entries.map(|entry| Ok((entry, None))));
     adapter.apply(stream).await.unwrap();
@@ -74,10 +74,10 @@ async fn snapshot(adapter: &mut Adapter<Runtime>) {
 fn events(source: &dyn CommittedSource, mut after: Cursor) -> Vec<EventRecord> {
     let mut all = Vec::new();
     loop {
-        let some = source.events(after, 7).unwrap();
-        let Some(last) = some.last() else { return all };
+        let page = source.events(after, 7).unwrap();
+        let Some(last) = page.last() else { return all };
         after = last.cursor;
-        all.extend(some.iter().map(|event| (**event).clone()));
+        all.extend(page.iter().map(|event| (**event).clone()));
     }
 }
 
@@ -133,7 +133,7 @@ async fn undecodable_committed_entry_stops_the_replica() {
         2,
         Payload::Normal(Proposal(Bytes::from_static(b"from a newer version"))),
     );
-    let entries = [entry(1, Payload::Blank), damaged, noted(3)];
+    let entries = [entry(1, Payload::Blank), damaged, note_entry(3)];
     let stream = futures_util::stream::iter(entries.map(|entry| Ok((entry, None))));
     let error = adapter.apply(stream).await.unwrap_err().to_string();
     assert!(error.contains("cannot decode committed entry 2"), "{error}");
@@ -172,7 +172,7 @@ async fn snapshot_fsync_does_not_block_apply() {
         segment_bytes: 1 << 20,
         ..event_log::Options::default()
     };
-    let (mut adapter, _) = Adapter::<Runtime>::open(&disk, &Folders::in_data(Path::new("/data")), options).unwrap();
+    let (mut adapter, _) = Adapter::<Runtime>::open(&disk, &StateDirs::in_data(Path::new("/data")), options).unwrap();
     apply(&mut adapter, 0..=10).await;
     gate.close();
     let mut builder = adapter.try_create_snapshot_builder(true).await.unwrap();
@@ -200,9 +200,9 @@ async fn corrupt_snapshot_falls_back_to_the_previous_one() {
     }
     let hash = adapter.source().state_hash();
     drop(adapter);
-    let folder = Path::new("/data/snapshots");
-    let newest = disk.list(folder).unwrap().pop().unwrap();
-    disk.corrupt(&folder.join(newest), 0, |bytes| bytes.fill(0));
+    let dir = Path::new("/data/snapshots");
+    let newest = disk.list(dir).unwrap().pop().unwrap();
+    disk.corrupt(&dir.join(newest), 0, |bytes| bytes.fill(0));
     let (mut adapter, opening) = open_adapter(disk);
     assert_eq!(opening.damaged.len(), 1);
     assert_eq!(adapter.applied_state().await.unwrap().0.unwrap().index, 20);
@@ -249,7 +249,7 @@ async fn snapshot_with_mismatched_metadata_is_rejected() {
     apply(&mut adapter, 0..=20).await;
     snapshot(&mut adapter).await;
     let mut sent = adapter.get_current_snapshot().await.unwrap().unwrap();
-    sent.meta.last_log_id = Some(noted(21).log_id);
+    sent.meta.last_log_id = Some(note_entry(21).log_id);
     let (mut other, _) = open_adapter(MemoryDisk::new(2));
     let error = other
         .install_snapshot(&sent.meta, sent.snapshot)
@@ -260,8 +260,8 @@ async fn snapshot_with_mismatched_metadata_is_rejected() {
 }
 
 /// Runs a single-node cluster for 12 annotations or until it fails. Returns the last acknowledged number.
-async fn live(disk: &MemoryDisk, first: u64) -> u64 {
-    let Ok(single) = Single::start(disk).await else {
+async fn run_until_failure(disk: &MemoryDisk, first: u64) -> u64 {
+    let Ok(single) = SingleNode::start(disk).await else {
         return first - 1;
     };
     let mut acknowledged = first - 1;
@@ -297,7 +297,7 @@ fn notes(events: &[EventRecord]) -> Vec<u64> {
 async fn single_node_crashes_lose_no_acknowledged_writes() {
     let calls = {
         let disk = MemoryDisk::new(0);
-        assert_eq!(live(&disk, 1).await, 12);
+        assert_eq!(run_until_failure(&disk, 1).await, 12);
         disk.calls()
     };
     assert!(calls > 60, "{calls} disk calls are too few to crash at");
@@ -308,9 +308,9 @@ async fn single_node_crashes_lose_no_acknowledged_writes() {
             power_off_after: Some(call),
             ..Faults::default()
         });
-        let acknowledged = live(&disk, 1).await;
+        let acknowledged = run_until_failure(&disk, 1).await;
         disk.crash();
-        let single = Single::start(&disk)
+        let single = SingleNode::start(&disk)
             .await
             .unwrap_or_else(|error| panic!("call {call}: {error}"));
         if acknowledged == 0 {

@@ -56,8 +56,8 @@ fn restore_raises_the_era_keeps_tokens_and_drops_nodes() {
     assert_eq!(restored.access_tokens.len(), before.access_tokens.len());
     assert_eq!(restored.cluster.era, Era(before.cluster.era.0 + 1));
     let mut machine = Machine::new(restored);
-    let refused = machine.apply(40, &commands::note("too early", 2000));
-    assert!(refused.outcome.is_err());
+    let rejected = machine.apply(40, &commands::note("too early", 2000));
+    assert!(rejected.outcome.is_err());
     let mut init = commands::init();
     if let holdfast_proto::command::Command::InitCluster(init) = &mut init.command {
         init.era = Era(before.cluster.era.0 + 1);
@@ -76,7 +76,7 @@ fn restore_raises_the_era_keeps_tokens_and_drops_nodes() {
 #[test]
 fn unrelated_file_is_reported_as_not_a_backup() {
     for bytes in [vec![0xff; 4_096], "# A text\n".repeat(99).into_bytes()] {
-        let told = backup::read(&bytes).unwrap_err().to_string();
-        assert!(told.starts_with("not a holdfast backup"), "{told}");
+        let message = backup::read(&bytes).unwrap_err().to_string();
+        assert!(message.starts_with("not a holdfast backup"), "{message}");
     }
 }

@@ -7,7 +7,7 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::disk::memory::{Faults, MemoryDisk};
-use holdfast_storage::event_log::{EventLog, EventsError, FillError, Found, Options, Retention};
+use holdfast_storage::event_log::{EventLog, EventLogRecovery, EventsError, FillError, Options, Retention};
 
 const OPTIONS: Options = Options {
     segment_bytes: 4096,
@@ -18,7 +18,7 @@ fn dir() -> &'static Path {
     Path::new("/events")
 }
 
-fn open(disk: &MemoryDisk) -> (EventLog, Found) {
+fn open(disk: &MemoryDisk) -> (EventLog, EventLogRecovery) {
     EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS).unwrap()
 }
 
@@ -48,11 +48,11 @@ fn append(log: &EventLog, entries: std::ops::RangeInclusive<u64>) {
 fn read_all(log: &EventLog, mut after: Cursor, step: usize) -> Vec<EventRecord> {
     let mut all = Vec::new();
     loop {
-        let some = log.after(after, step).unwrap();
-        let Some(last) = some.last() else { return all };
-        assert!(some.len() <= step);
+        let page = log.after(after, step).unwrap();
+        let Some(last) = page.last() else { return all };
+        assert!(page.len() <= step);
         after = last.cursor;
-        all.extend(some.iter().map(|event| (**event).clone()));
+        all.extend(page.iter().map(|event| (**event).clone()));
     }
 }
 
@@ -107,9 +107,9 @@ fn raw_disk_reads_continue_into_memory_without_a_gap() {
             for from in (0..all.len()).step_by(7) {
                 let mut after = from.checked_sub(1).map(|at| all[at].cursor).unwrap_or_default();
                 let mut read = Vec::new();
-                while let Some(some) = log.raw_after(after, bytes).unwrap() {
-                    assert!(!some.is_empty());
-                    for raw in some {
+                while let Some(page) = log.raw_after(after, bytes).unwrap() {
+                    assert!(!page.is_empty());
+                    for raw in page {
                         let event = EventRecord::decode(&raw.frame).unwrap();
                         assert_eq!(event.cursor, raw.cursor);
                         after = raw.cursor;
@@ -128,7 +128,7 @@ fn raw_disk_reads_continue_into_memory_without_a_gap() {
     .unwrap();
     let gone = log.floor();
     match log.raw_after(Cursor::default(), 100) {
-        Err(EventsError::Compacted { gone: told }) => assert_eq!(told, gone),
+        Err(EventsError::Compacted { gone: reported }) => assert_eq!(reported, gone),
         other => panic!("{other:?}"),
     }
     let next = log.raw_after(gone, 1).unwrap().unwrap();
@@ -149,8 +149,8 @@ fn trimmed_events_save_space_and_read_back_as_full_frames() {
     let all = expected(1..=900);
     assert!(read_all(&reopened, Cursor::default(), 1000) == all);
     let (mut after, mut read) = (Cursor::default(), 0);
-    while let Some(some) = reopened.raw_after(after, 1 << 20).unwrap() {
-        for raw in some {
+    while let Some(page) = reopened.raw_after(after, 1 << 20).unwrap() {
+        for raw in page {
             assert_eq!(raw.frame, all[read].encode());
             (after, read) = (raw.cursor, read + 1);
         }
@@ -196,11 +196,11 @@ fn compacted_cursor_error_gives_the_resume_position() {
             panic!("expected a compaction error")
         };
         assert_eq!(gone, floor);
-        let kept: Vec<EventRecord> = expected(1..=300)
+        let retained: Vec<EventRecord> = expected(1..=300)
             .into_iter()
             .filter(|event| event.cursor > floor)
             .collect();
-        assert_eq!(read_all(&log, floor, 10), kept);
+        assert_eq!(read_all(&log, floor, 10), retained);
     }
 }
 
@@ -226,7 +226,7 @@ fn time_retention_uses_timestamps_and_keeps_the_newest_segment() {
 }
 
 /// Returns the events that a peer would send for a backfill from `after`.
-fn fetched(from: &EventLog, after: Cursor, bytes: usize) -> Vec<EventRecord> {
+fn fetch(from: &EventLog, after: Cursor, bytes: usize) -> Vec<EventRecord> {
     let raw = from.copy_after(after, bytes).unwrap();
     raw.iter().map(|raw| EventRecord::decode(&raw.frame).unwrap()).collect()
 }
@@ -234,7 +234,7 @@ fn fetched(from: &EventLog, after: Cursor, bytes: usize) -> Vec<EventRecord> {
 /// Backfills every gap from another log, in small batches.
 fn fill_all(log: &EventLog, from: &EventLog) -> Result<(), FillError> {
     while let Some(gap) = log.gap() {
-        log.fill(gap, fetched(from, gap.after, 300))?;
+        log.fill(gap, fetch(from, gap.after, 300))?;
     }
     Ok(())
 }
@@ -259,7 +259,7 @@ fn snapshot_keeps_existing_events_and_readers_see_the_gaps() {
     let disk = MemoryDisk::new(1);
     let mut log = with_two_gaps(&disk);
     log.sync().unwrap();
-    for is_over in [false, true] {
+    for restarted in [false, true] {
         for (after, last, gone) in [
             (Cursor::default(), at(19, 2), at(99, 2)),
             (at(99, 2), at(119, 2), at(203, 2)),
@@ -275,7 +275,7 @@ fn snapshot_keeps_existing_events_and_readers_see_the_gaps() {
         }
         assert_eq!(log.floor(), at(203, 2));
         assert_eq!(read_all(&log, log.floor(), 7), expected(204..=220));
-        if !is_over {
+        if !restarted {
             disk.crash();
             log = open(&disk).0;
         }
@@ -291,7 +291,7 @@ fn gaps_are_backfilled_newest_first() {
     assert_eq!((newest.after, newest.upto), (at(119, 2), at(203, 2)));
     fill_all(&log, &whole).unwrap();
     log.sync().unwrap();
-    for is_over in [false, true] {
+    for restarted in [false, true] {
         assert_eq!((log.gap(), log.floor()), (None, Cursor::default()));
         for step in [1, 9, 1000] {
             assert_eq!(read_all(&log, Cursor::default(), step), expected(1..=220));
@@ -301,14 +301,14 @@ fn gaps_are_backfilled_newest_first() {
             let after = copied
                 .last()
                 .map_or(Cursor::default(), |event: &EventRecord| event.cursor);
-            let some = fetched(&log, after, 500);
-            if some.is_empty() {
+            let page = fetch(&log, after, 500);
+            if page.is_empty() {
                 break;
             }
-            copied.extend(some);
+            copied.extend(page);
         }
         assert_eq!(copied, expected(1..=220));
-        if !is_over {
+        if !restarted {
             disk.crash();
             log = open(&disk).0;
         }
@@ -335,12 +335,12 @@ fn unrecoverable_gap_reads_as_compacted_and_keeps_older_events() {
     let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
     append(&whole, 1..=230);
     let gap = log.gap().unwrap();
-    log.give_up(gap, at(150, 1)).unwrap();
+    log.abandon_gap(gap, at(150, 1)).unwrap();
     fill_all(&log, &whole).unwrap();
-    let told = log.after(gap.after, 1);
+    let result = log.after(gap.after, 1);
     assert!(
-        matches!(told, Err(EventsError::Compacted { gone }) if gone == at(150, 1)),
-        "{told:?}"
+        matches!(result, Err(EventsError::Compacted { gone }) if gone == at(150, 1)),
+        "{result:?}"
     );
     assert_eq!(log.floor(), at(150, 1));
     assert_eq!(read_all(&log, at(150, 1), 10), expected(151..=220));
@@ -357,7 +357,7 @@ fn unrecoverable_gap_reads_as_compacted_and_keeps_older_events() {
         (at(119, 2), at(150, 1)),
         "an abandoned gap is retried after a restart"
     );
-    again.give_up(gap, at(180, 0)).unwrap();
+    again.abandon_gap(gap, at(180, 0)).unwrap();
     assert_eq!(again.gap(), None);
 }
 
@@ -378,12 +378,12 @@ fn retention_deletes_oldest_first_across_backfilled_ranges() {
         floor = log.floor();
         let reopened = open(&disk).0;
         for log in [&log, &reopened] {
-            let kept: Vec<EventRecord> = expected(1..=220)
+            let retained: Vec<EventRecord> = expected(1..=220)
                 .into_iter()
                 .filter(|event| event.cursor > floor)
                 .collect();
-            assert_eq!(read_all(log, floor, 50), kept);
-            assert!(!kept.is_empty());
+            assert_eq!(read_all(log, floor, 50), retained);
+            assert!(!retained.is_empty());
         }
     }
     log.retain(Retention {
@@ -399,7 +399,7 @@ fn reset_and_backfill_resume_after_any_crash() {
     let whole = open(&MemoryDisk::new(2)).0;
     append(&whole, 1..=130);
     let snapshot = at(99, 2);
-    let live = |disk: &MemoryDisk| -> Option<()> {
+    let run = |disk: &MemoryDisk| -> Option<()> {
         let (log, _) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS).ok()?;
         // Mimic a replica that starts from the snapshot.
         if log.last() < snapshot {
@@ -415,7 +415,7 @@ fn reset_and_backfill_resume_after_any_crash() {
     };
     let calls = {
         let disk = MemoryDisk::new(0);
-        live(&disk).unwrap();
+        run(&disk).unwrap();
         disk.calls()
     };
     for call in 0..=calls {
@@ -424,9 +424,9 @@ fn reset_and_backfill_resume_after_any_crash() {
             power_off_after: Some(call),
             ..Faults::default()
         });
-        live(&disk);
+        run(&disk);
         disk.crash();
-        live(&disk).unwrap_or_else(|| panic!("call {call}: recovery failed"));
+        run(&disk).unwrap_or_else(|| panic!("call {call}: recovery failed"));
         let log = open(&disk).0;
         let read = read_all(&log, at(19, 2), 50);
         assert_eq!(read, expected(20..=130), "call {call}");
@@ -435,7 +435,7 @@ fn reset_and_backfill_resume_after_any_crash() {
 
 #[test]
 fn crash_keeps_synced_events_and_allows_replay() {
-    let live = |disk: &MemoryDisk| {
+    let run = |disk: &MemoryDisk| {
         let mut synced = 0;
         let Ok((log, _)) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS) else {
             return 0;
@@ -455,7 +455,7 @@ fn crash_keeps_synced_events_and_allows_replay() {
     };
     let calls = {
         let disk = MemoryDisk::new(0);
-        live(&disk);
+        run(&disk);
         disk.calls()
     };
     for call in 0..=calls {
@@ -464,16 +464,16 @@ fn crash_keeps_synced_events_and_allows_replay() {
             power_off_after: Some(call),
             ..Faults::default()
         });
-        let synced = live(&disk);
+        let synced = run(&disk);
         disk.crash();
         let (log, found) = open(&disk);
-        let kept = expected(1..=120)
+        let retained = expected(1..=120)
             .into_iter()
             .filter(|event| event.cursor <= found.last)
             .collect::<Vec<_>>();
-        assert_eq!(read_all(&log, Cursor::default(), 7), kept, "call {call}");
+        assert_eq!(read_all(&log, Cursor::default(), 7), retained, "call {call}");
         assert!(
-            kept.len() >= expected(1..=synced).len(),
+            retained.len() >= expected(1..=synced).len(),
             "call {call}: synced events were lost"
         );
         append(&log, 1..=150);

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use holdfast_proto::id::Cursor;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::journal::{self, Journal, Record, Scan};
-use holdfast_storage::promise::{PromiseFile, Promised};
-use holdfast_storage::raft_log::{Opened, RaftLog};
+use holdfast_storage::promise::{AckedIndexes, PromiseFile};
+use holdfast_storage::raft_log::{OpenedLog, RaftLog};
 use holdfast_storage::snapshot::SnapshotStore;
 use holdfast_storage::types::{Entry, LeaderId, LogId, Membership, Payload, Peer, Proposal, Types, Vote};
 use holdfast_storage::{CommittedSource, backup};
@@ -25,7 +25,7 @@ const LAST: u64 = 60;
 const IN_SNAPSHOT: u64 = 40;
 const PURGED: u64 = 20;
 
-fn kept() -> PathBuf {
+fn golden_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-1")
 }
 
@@ -59,13 +59,13 @@ fn entry(index: u64) -> Entry {
 }
 
 fn open_log(data: &Path) -> (RaftLog<Runtime>, holdfast_storage::raft_log::LogThread) {
-    let opened = Opened::open(Arc::new(RealDisk), &data.join("raft"), RAFT_LOG).unwrap();
+    let opened = OpenedLog::open(Arc::new(RealDisk), &data.join("raft"), RAFT_LOG).unwrap();
     opened.start_thread(None).unwrap()
 }
 
 fn open_adapter(data: &Path) -> Adapter<Runtime> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    Adapter::open(&disk, &Folders::in_data(data), EVENT_LOG).unwrap().0
+    Adapter::open(&disk, &StateDirs::in_data(data), EVENT_LOG).unwrap().0
 }
 
 async fn apply(adapter: &mut Adapter<Runtime>, range: std::ops::Range<u64>) {
@@ -95,7 +95,7 @@ async fn write(data: &Path) {
     apply(&mut adapter, IN_SNAPSHOT + 1..LAST + 1).await;
     adapter.event_log().sync().unwrap();
     let promises = PromiseFile::in_data(Arc::new(RealDisk), data);
-    promises.save(&Promised::from([(1, LAST), (2, 50)])).unwrap();
+    promises.save(&AckedIndexes::from([(1, LAST), (2, 50)])).unwrap();
     let state = adapter.source().state();
     fs::write(data.join("backup"), backup::encode(&state, "golden").unwrap()).unwrap();
     fs::write(data.join("state-hash.txt"), state.hash().to_string()).unwrap();
@@ -117,9 +117,9 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Returns a scratch copy of the golden directory.
-fn folder() -> tempfile::TempDir {
+fn golden_copy() -> tempfile::TempDir {
     let data = tempfile::tempdir().unwrap();
-    copy(&kept(), data.path());
+    copy(&golden_dir(), data.path());
     data
 }
 
@@ -127,10 +127,10 @@ fn folder() -> tempfile::TempDir {
 async fn version_1_data_directory_is_fully_readable() {
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         // The directory may not exist yet.
-        let _ = fs::remove_dir_all(kept());
-        write(&kept()).await;
+        let _ = fs::remove_dir_all(golden_dir());
+        write(&golden_dir()).await;
     }
-    let data = folder();
+    let data = golden_copy();
     let (mut log, thread) = open_log(data.path());
     let state = log.get_log_state().await.unwrap();
     assert_eq!(
@@ -156,14 +156,14 @@ async fn version_1_data_directory_is_fully_readable() {
     assert_eq!(events(&*source), events(&*replayed.source()));
 
     let promises = PromiseFile::in_data(Arc::new(RealDisk), data.path()).load().unwrap();
-    assert_eq!(promises, Promised::from([(1, LAST), (2, 50)]));
+    assert_eq!(promises, AckedIndexes::from([(1, LAST), (2, 50)]));
     let backup = backup::read(&fs::read(data.path().join("backup")).unwrap()).unwrap();
     assert_eq!((backup.header.index, backup.state.hash().to_string()), (LAST, hash));
     drop((log, adapter));
     thread.join();
 }
 
-fn says_upgrade(error: &dyn std::error::Error) {
+fn assert_upgrade_error(error: &dyn std::error::Error) {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -177,10 +177,10 @@ fn says_upgrade(error: &dyn std::error::Error) {
     assert!(!text.contains("cannot be trusted"), "{text}");
 }
 
-fn first_file(folder: &Path, ending: &str) -> PathBuf {
-    let names = fs::read_dir(folder).unwrap().map(|found| found.unwrap().path());
+fn first_file(dir: &Path, extension: &str) -> PathBuf {
+    let names = fs::read_dir(dir).unwrap().map(|found| found.unwrap().path());
     names
-        .filter(|path| path.extension().is_some_and(|it| it == ending))
+        .filter(|path| path.extension().is_some_and(|it| it == extension))
         .min()
         .unwrap()
 }
@@ -188,7 +188,7 @@ fn first_file(folder: &Path, ending: &str) -> PathBuf {
 #[tokio::test]
 async fn newer_segment_format_requires_an_upgrade() {
     for part in ["raft", "events"] {
-        let data = folder();
+        let data = golden_copy();
         let file = first_file(&data.path().join(part), "seg");
         let mut bytes = fs::read(&file).unwrap();
         bytes[7] += 1;
@@ -196,11 +196,13 @@ async fn newer_segment_format_requires_an_upgrade() {
         bytes[60..64].copy_from_slice(&sum.to_le_bytes());
         fs::write(&file, bytes).unwrap();
         match part {
-            "raft" => says_upgrade(&Opened::open(Arc::new(RealDisk), &data.path().join("raft"), RAFT_LOG).unwrap_err()),
+            "raft" => assert_upgrade_error(
+                &OpenedLog::open(Arc::new(RealDisk), &data.path().join("raft"), RAFT_LOG).unwrap_err(),
+            ),
             _ => {
                 let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-                let opened = Adapter::<Runtime>::open(&disk, &Folders::in_data(data.path()), EVENT_LOG);
-                says_upgrade(&opened.unwrap_err());
+                let opened = Adapter::<Runtime>::open(&disk, &StateDirs::in_data(data.path()), EVENT_LOG);
+                assert_upgrade_error(&opened.unwrap_err());
             }
         }
     }
@@ -208,7 +210,7 @@ async fn newer_segment_format_requires_an_upgrade() {
 
 #[tokio::test]
 async fn unknown_record_kind_requires_an_upgrade() {
-    let data = folder();
+    let data = golden_copy();
     let layout = journal::Options {
         purpose: "raft",
         segment_bytes: RAFT_LOG.segment_bytes,
@@ -229,13 +231,13 @@ async fn unknown_record_kind_requires_an_upgrade() {
     journal.stage(&record);
     journal.sync().unwrap();
     drop(journal);
-    says_upgrade(&Opened::open(Arc::new(RealDisk), &dir, RAFT_LOG).unwrap_err());
+    assert_upgrade_error(&OpenedLog::open(Arc::new(RealDisk), &dir, RAFT_LOG).unwrap_err());
 }
 
 #[tokio::test]
 async fn newer_snapshot_or_backup_requires_an_upgrade() {
-    let data = folder();
-    let reseal = |path: &Path| {
+    let data = golden_copy();
+    let bump_version = |path: &Path| {
         let mut bytes = fs::read(path).unwrap();
         bytes[2] += 1;
         let length = u32::from_le_bytes(bytes[8..12].try_into().unwrap()) as usize;
@@ -243,16 +245,16 @@ async fn newer_snapshot_or_backup_requires_an_upgrade() {
         bytes[12..16].copy_from_slice(&sum.to_le_bytes());
         fs::write(path, bytes).unwrap();
     };
-    reseal(&first_file(&data.path().join("snapshots"), "snap"));
+    bump_version(&first_file(&data.path().join("snapshots"), "snap"));
     let store = SnapshotStore::open(Arc::new(RealDisk), &data.path().join("snapshots")).unwrap();
-    says_upgrade(&store.newest().unwrap_err());
-    reseal(&data.path().join("backup"));
-    says_upgrade(&backup::read(&fs::read(data.path().join("backup")).unwrap()).unwrap_err());
+    assert_upgrade_error(&store.newest().unwrap_err());
+    bump_version(&data.path().join("backup"));
+    assert_upgrade_error(&backup::read(&fs::read(data.path().join("backup")).unwrap()).unwrap_err());
 }
 
 #[tokio::test]
 async fn flipped_version_bit_is_reported_as_corruption() {
-    let data = folder();
+    let data = golden_copy();
     let snapshot = first_file(&data.path().join("snapshots"), "snap");
     let mut bytes = fs::read(&snapshot).unwrap();
     bytes[2] ^= 2;

@@ -113,8 +113,8 @@ fn log() -> EventLog {
 }
 
 /// Indexes the whole log and closes the store.
-fn fill(place: &Path, log: &EventLog) {
-    let index = Index::new(place, log.clone());
+fn build_index(path: &Path, log: &EventLog) {
+    let index = Index::new(path, log.clone());
     catch_up(&index);
     index.sync().unwrap();
 }
@@ -130,7 +130,7 @@ fn catch_up(index: &Index) -> bool {
     }
 }
 
-fn assert_answers(index: &Index) {
+fn assert_queries(index: &Index) {
     let leases = |tenant: Option<&str>, before, limit| -> Vec<u64> {
         let tenant = tenant.map(|name| name.parse().unwrap());
         let found = index.ended(tenant.as_ref(), before, limit).unwrap();
@@ -164,14 +164,14 @@ fn ended_leases_and_their_events_survive_a_restart() {
     {
         let index = Index::new(&dir.path().join("index"), log.clone());
         catch_up(&index);
-        assert_answers(&index);
+        assert_queries(&index);
         index.sync().unwrap();
     }
     // sled's background threads can hold its file lock past the drop; a real restart ends them.
     fs::File::open(dir.path().join("index/db")).unwrap().lock().unwrap();
     let index = Index::new(&dir.path().join("index"), log);
     assert!(!catch_up(&index));
-    assert_answers(&index);
+    assert_queries(&index);
 }
 
 #[test]
@@ -200,18 +200,18 @@ fn lease_written_repeatedly_is_indexed_once() {
 #[test]
 fn corrupt_store_is_quarantined_and_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("index");
+    let path = dir.path().join("index");
     let log = log();
-    fill(&place, &log);
+    build_index(&path, &log);
     for name in ["db", "conf"] {
-        let file = place.join(name);
+        let file = path.join(name);
         let mut bytes = fs::read(&file).unwrap();
         bytes.iter_mut().for_each(|byte| *byte ^= 0x5a);
         fs::write(&file, bytes).unwrap();
     }
-    let index = Index::new(&place, log);
+    let index = Index::new(&path, log);
     assert!(catch_up(&index));
-    assert_answers(&index);
+    assert_queries(&index);
     assert!(dir.path().join("index.damaged").exists());
 }
 
@@ -219,11 +219,11 @@ fn corrupt_store_is_quarantined_and_rebuilt() {
 #[test]
 fn bloated_store_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("index");
+    let path = dir.path().join("index");
     let log = log();
-    fill(&place, &log);
+    build_index(&path, &log);
     {
-        let store = sled::open(&place).unwrap();
+        let store = sled::open(&path).unwrap();
         let queue = store.open_tree("queue").unwrap();
         for number in 0..20_000_u32 {
             let body: Vec<u8> = (0..4 << 10).map(|at: u32| (at ^ number) as u8).collect();
@@ -233,62 +233,62 @@ fn bloated_store_is_rebuilt() {
         queue.clear().unwrap();
         store.flush().unwrap();
     }
-    let size = |place: &Path| fs::metadata(place.join("db")).unwrap().len();
+    let size = |path: &Path| fs::metadata(path.join("db")).unwrap().len();
     assert!(
-        size(&place) > 64 << 20,
+        size(&path) > 64 << 20,
         "the store has grown to {} bytes only",
-        size(&place)
+        size(&path)
     );
-    let index = Index::new(&place, log);
+    let index = Index::new(&path, log);
     assert!(catch_up(&index));
-    assert_answers(&index);
+    assert_queries(&index);
     index.sync().unwrap();
-    assert!(size(&place) < 8 << 20, "it still has {} bytes", size(&place));
+    assert!(size(&path) < 8 << 20, "it still has {} bytes", size(&path));
 }
 
 #[test]
 fn missing_truncated_or_partial_store_recovers() {
     type Fault = fn(&Path);
     let faults: [(&str, Fault); 4] = [
-        ("the directory is missing", |place| fs::remove_dir_all(place).unwrap()),
-        ("the file is truncated", |place| {
-            let file = fs::File::options().write(true).open(place.join("db")).unwrap();
+        ("the directory is missing", |path| fs::remove_dir_all(path).unwrap()),
+        ("the file is truncated", |path| {
+            let file = fs::File::options().write(true).open(path.join("db")).unwrap();
             file.set_len(file.metadata().unwrap().len() / 3).unwrap();
         }),
-        ("the file is empty", |place| fs::write(place.join("db"), b"").unwrap()),
+        ("the file is empty", |path| fs::write(path.join("db"), b"").unwrap()),
         // Left behind by a process that was killed while writing a sled snapshot.
-        ("half a snapshot", |place| {
-            fs::write(place.join("snap.0000000000000123.generating"), b"half a snapsh").unwrap();
+        ("half a snapshot", |path| {
+            fs::write(path.join("snap.0000000000000123.generating"), b"half a snapsh").unwrap();
         }),
     ];
     for (what, inject) in faults {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("index");
+        let path = dir.path().join("index");
         let log = log();
-        fill(&place, &log);
-        inject(&place);
-        let index = Index::new(&place, log);
+        build_index(&path, &log);
+        inject(&path);
+        let index = Index::new(&path, log);
         catch_up(&index);
         println!("{what}");
-        assert_answers(&index);
+        assert_queries(&index);
     }
 }
 
 #[test]
 fn bit_flips_never_cause_wrong_results() {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("index");
+    let path = dir.path().join("index");
     let log = log();
     for flip in 0..10_usize {
-        fill(&place, &log);
-        let file = place.join("db");
+        build_index(&path, &log);
+        let file = path.join("db");
         let mut bytes = fs::read(&file).unwrap();
         // Pick non-zero bytes from across the file.
         let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         bytes[used[used.len() * flip / 10]] ^= 0x10;
         fs::write(&file, bytes).unwrap();
 
-        let index = Index::new(&place, log.clone());
+        let index = Index::new(&path, log.clone());
         // The first read may fail, in which case the next catch-up rebuilds the store.
         let read = || -> Result<_, IndexError> {
             while index.catch_up()?.events > 0 {}
@@ -299,24 +299,24 @@ fn bit_flips_never_cause_wrong_results() {
         if read().is_err() {
             read().unwrap();
         }
-        assert_answers(&index);
+        assert_queries(&index);
     }
 }
 
 #[test]
 fn store_ahead_of_the_event_log_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("index");
+    let path = dir.path().join("index");
     {
         let longer = log();
         append(&longer, 99, vec![requested(99, "blue"), ended(99)]);
-        let index = Index::new(&place, longer);
+        let index = Index::new(&path, longer);
         catch_up(&index);
         index.sync().unwrap();
     }
-    let index = Index::new(&place, log());
+    let index = Index::new(&path, log());
     assert!(catch_up(&index));
-    assert_answers(&index);
+    assert_queries(&index);
 }
 
 #[test]
@@ -348,19 +348,19 @@ fn backfilled_events_are_indexed() {
     let (log, _) = EventLog::open(Arc::new(MemoryDisk::new(2)), Path::new("/events"), options).unwrap();
     let all = whole.after(Cursor::default(), 1000).unwrap();
     let all: Vec<EventRecord> = all.iter().map(|event| (**event).clone()).collect();
-    let stepped_over = Cursor { index: 16, sub: 1 };
-    log.reset(stepped_over, Timestamp(160)).unwrap();
-    for event in all.iter().filter(|event| event.cursor > stepped_over) {
+    let gap_end = Cursor { index: 16, sub: 1 };
+    log.reset(gap_end, Timestamp(160)).unwrap();
+    for event in all.iter().filter(|event| event.cursor > gap_end) {
         log.append(vec![event.clone()]).unwrap();
     }
     log.write().unwrap();
     let index = Index::new(&dir.path().join("index"), log.clone());
     catch_up(&index);
-    assert_eq!(index.position().unwrap(), (whole.last(), Some(stepped_over)));
+    assert_eq!(index.position().unwrap(), (whole.last(), Some(gap_end)));
 
     log.fill(log.gap().unwrap(), all).unwrap();
     assert!(catch_up(&index));
-    assert_answers(&index);
+    assert_queries(&index);
     assert_eq!(index.position().unwrap(), (whole.last(), None));
 }
 

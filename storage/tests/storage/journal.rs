@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_storage::disk::memory::{Faults, MemoryDisk};
-use holdfast_storage::journal::{Journal, OpenError, Options, Position, Record, Recovered, Scan, WriteError};
+use holdfast_storage::journal::{Journal, JournalRecovery, OpenError, Options, Position, Record, Scan, WriteError};
 
 const OPTIONS: Options = Options {
     purpose: "test",
@@ -33,9 +33,9 @@ fn record(index: u64) -> Record {
     }
 }
 
-type Found = Vec<(Position, Record)>;
+type Records = Vec<(Position, Record)>;
 
-fn open(disk: &MemoryDisk, scan: Scan) -> Result<(Journal, Recovered, Found), OpenError> {
+fn open(disk: &MemoryDisk, scan: Scan) -> Result<(Journal, JournalRecovery, Records), OpenError> {
     let mut found = Vec::new();
     let (journal, recovered) = Journal::open(Arc::new(disk.clone()), dir(), OPTIONS, scan, |position, record| {
         found.push((position, record.to_record()));
@@ -68,7 +68,7 @@ fn append(journal: &mut Journal, first: u64, count: u64, group: u64) -> (u64, Re
     (acknowledged, Ok(()))
 }
 
-fn assert_prefix(found: &Found) {
+fn assert_prefix(found: &Records) {
     for (at, (_, read)) in found.iter().enumerate() {
         assert_eq!(*read, record(at as u64 + 1));
     }
@@ -196,7 +196,7 @@ fn truncation_is_repaired_only_in_the_last_segment() {
     let last = layout.last().unwrap().0;
     for cut in [last.offset, last.offset + 1, last.offset + 40, last.offset + last.size] {
         let disk = fresh();
-        disk.cut(&segment(last.segment), u64::from(cut));
+        disk.truncate(&segment(last.segment), u64::from(cut));
         let (mut journal, _, found) = open(&disk, Scan::All).unwrap();
         let kept = if cut == last.offset + last.size { 60 } else { 59 };
         assert_eq!(found.len(), kept, "truncated at {cut}");
@@ -205,7 +205,7 @@ fn truncation_is_repaired_only_in_the_last_segment() {
         assert_eq!(open(&disk, Scan::All).unwrap().2.len(), kept + 60);
     }
     let disk = fresh();
-    disk.cut(&segment(1), 2000);
+    disk.truncate(&segment(1), 2000);
     assert!(matches!(open(&disk, Scan::All), Err(OpenError::Corrupt { .. })));
 }
 
@@ -224,7 +224,7 @@ fn corrupt_header_is_rewritten_only_in_an_empty_segment() {
         if torn == 64 {
             disk.corrupt(&segment(tail + 1), 0, |bytes| bytes[40] ^= 1);
         } else {
-            disk.cut(&segment(tail + 1), torn);
+            disk.truncate(&segment(tail + 1), torn);
         }
         let (mut journal, _, found) = open(&disk, Scan::All).unwrap();
         assert_eq!(found.len(), 60, "torn at {torn}");
@@ -326,12 +326,12 @@ fn records_recovered_after_a_failed_fsync_are_durable() {
         drop(journal);
         disk.set_faults(Faults::default());
 
-        let (mut journal, _, shown) = open(&disk, Scan::All).unwrap();
-        append(&mut journal, shown.len() as u64 + 1, 1, 1).1.unwrap();
+        let (mut journal, _, recovered) = open(&disk, Scan::All).unwrap();
+        append(&mut journal, recovered.len() as u64 + 1, 1, 1).1.unwrap();
         drop(journal);
         disk.crash();
         let (_, _, found) = open(&disk, Scan::All).unwrap();
-        assert_eq!(found.len(), shown.len() + 1, "after {count}");
+        assert_eq!(found.len(), recovered.len() + 1, "after {count}");
     }
 }
 

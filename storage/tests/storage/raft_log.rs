@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_storage::disk::memory::{Faults, MemoryDisk};
 use holdfast_storage::disk::{Disk, RealDisk};
-use holdfast_storage::raft_log::{LogThread, OpenError, Opened, Options, RaftLog, align};
+use holdfast_storage::raft_log::{LogThread, OpenError, OpenedLog, Options, RaftLog, align};
 use holdfast_storage::types::{Entry, LeaderId, LogId, Payload, Proposal, Types, Vote};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -28,7 +28,7 @@ fn dir() -> &'static Path {
 }
 
 fn open(disk: impl Disk) -> (RaftLog<Runtime>, LogThread) {
-    Opened::open(Arc::new(disk), dir(), OPTIONS)
+    OpenedLog::open(Arc::new(disk), dir(), OPTIONS)
         .unwrap()
         .start_thread(None)
         .unwrap()
@@ -36,7 +36,7 @@ fn open(disk: impl Disk) -> (RaftLog<Runtime>, LogThread) {
 
 /// Runs the writer as a task. It preallocates segments inline, so the sequence of disk calls is deterministic.
 fn open_in_task(disk: &MemoryDisk) -> Result<(RaftLog<Runtime>, JoinHandle<()>), OpenError> {
-    let opened = Opened::open(Arc::new(disk.clone()), dir(), OPTIONS)?;
+    let opened = OpenedLog::open(Arc::new(disk.clone()), dir(), OPTIONS)?;
     let (log, task) = opened.start_task(|| Duration::ZERO);
     Ok((log, tokio::spawn(task)))
 }
@@ -141,11 +141,11 @@ async fn replication_read_is_bounded_and_never_empty() {
     let mut next = 0;
     let mut reads = 0;
     while next < 80 {
-        let some = log.limited_get_log_entries(next, 80).await.unwrap();
-        assert_eq!(some[0], entry(1, next));
-        let bytes: usize = some.iter().map(|entry| proposal(entry).len()).sum();
+        let batch = log.limited_get_log_entries(next, 80).await.unwrap();
+        assert_eq!(batch[0], entry(1, next));
+        let bytes: usize = batch.iter().map(|entry| proposal(entry).len()).sum();
         assert!(bytes <= OPTIONS.read_bytes_max + 150, "{bytes} bytes in one read");
-        next += some.len() as u64;
+        next += batch.len() as u64;
         reads += 1;
     }
     assert!(reads > 4);
@@ -213,7 +213,7 @@ async fn a_vote_is_never_durable_before_the_appends_ahead_of_it() {
 }
 
 /// Appends, votes and purges until done or the disk fails. Returns the acknowledged entry count and term.
-async fn live(disk: &MemoryDisk) -> (u64, u64) {
+async fn run_until_failure(disk: &MemoryDisk) -> (u64, u64) {
     let Ok((mut log, task)) = open_in_task(disk) else {
         return (0, 0);
     };
@@ -241,7 +241,7 @@ async fn live(disk: &MemoryDisk) -> (u64, u64) {
 async fn crash_keeps_acknowledged_entries_and_votes() {
     let calls = {
         let disk = MemoryDisk::new(0);
-        live(&disk).await;
+        run_until_failure(&disk).await;
         disk.calls()
     };
     for call in 0..=calls + 4 {
@@ -250,7 +250,7 @@ async fn crash_keeps_acknowledged_entries_and_votes() {
             power_off_after: Some(call),
             ..Faults::default()
         });
-        let (entries, term) = live(&disk).await;
+        let (entries, term) = run_until_failure(&disk).await;
         disk.crash();
         let (mut log, thread) = open(disk.clone());
         let state = log.get_log_state().await.unwrap();
@@ -326,13 +326,13 @@ async fn snapshot_supersedes_uncommitted_entries_of_a_later_leader() {
     append(&mut log, 5, 3..5).await.unwrap();
     log.purge(id(4, 6)).await.unwrap();
     append(&mut log, 6, 7..9).await.unwrap();
-    goes_on_after_the_snapshot(&mut log).await;
+    assert_starts_after_snapshot(&mut log).await;
     drop(log);
     thread.join();
-    goes_on_after_the_snapshot(&mut open(disk).0).await;
+    assert_starts_after_snapshot(&mut open(disk).0).await;
 }
 
-async fn goes_on_after_the_snapshot(log: &mut RaftLog<Runtime>) {
+async fn assert_starts_after_snapshot(log: &mut RaftLog<Runtime>) {
     let state = log.get_log_state().await.unwrap();
     assert_eq!(
         (state.last_purged_log_id, state.last_log_id),
@@ -371,16 +371,16 @@ async fn log_without_its_first_segment_is_rejected() {
     drop(log);
     thread.join();
     disk.remove(&dir().join("0000000001.seg")).unwrap();
-    let error = Opened::open(Arc::new(disk), dir(), OPTIONS).unwrap_err();
+    let error = OpenedLog::open(Arc::new(disk), dir(), OPTIONS).unwrap_err();
     assert!(matches!(error, OpenError::Gap { wanted: 0, .. }), "{error}");
 }
 
 #[tokio::test]
 async fn log_persists_on_the_real_file_system() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("raft");
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("raft");
     let start = || {
-        Opened::open(Arc::new(RealDisk), &dir, OPTIONS)
+        OpenedLog::open(Arc::new(RealDisk), &dir, OPTIONS)
             .unwrap()
             .start_thread::<Runtime>(None)
             .unwrap()

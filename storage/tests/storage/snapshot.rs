@@ -67,8 +67,8 @@ fn corrupt_snapshot_falls_back_to_the_previous_one() {
     type Damage = fn(&MemoryDisk, &Path);
     let damages: [(&str, Damage); 4] = [
         ("zeros", |disk, path| disk.corrupt(path, 0, |bytes| bytes.fill(0))),
-        ("torn", |disk, path| disk.cut(path, 3000)),
-        ("empty", |disk, path| disk.cut(path, 0)),
+        ("torn", |disk, path| disk.truncate(path, 3000)),
+        ("empty", |disk, path| disk.truncate(path, 0)),
         ("flipped", |disk, path| disk.corrupt(path, 2000, |bytes| bytes[0] ^= 1)),
     ];
     for (name, damage) in damages {
@@ -133,20 +133,20 @@ fn full_disk_discards_the_partial_file_and_keeps_the_old_snapshot() {
 
 #[test]
 fn received_snapshot_must_be_complete() {
-    let (there, here) = (MemoryDisk::new(1), MemoryDisk::new(2));
-    let sent = save(&store(&there), 40).unwrap();
-    let receiver = store(&here);
+    let (sender_disk, receiver_disk) = (MemoryDisk::new(1), MemoryDisk::new(2));
+    let sent = save(&store(&sender_disk), 40).unwrap();
+    let receiver = store(&receiver_disk);
     let copy = |skip: Option<u64>| {
         let incoming = receiver.receive().unwrap();
         let mut offset = 0;
-        let mut piece = [0; 700];
+        let mut chunk = [0; 700];
         loop {
-            let got = sent.read_at(&mut piece, offset).unwrap();
+            let got = sent.read_at(&mut chunk, offset).unwrap();
             if got == 0 {
                 return incoming.finish();
             }
             if skip != Some(offset) {
-                incoming.write_at(&piece[..got], offset).unwrap();
+                incoming.write_at(&chunk[..got], offset).unwrap();
             }
             offset += got as u64;
         }
@@ -156,5 +156,5 @@ fn received_snapshot_must_be_complete() {
     assert_eq!(newest_index(&receiver), None);
     receiver.adopt(&received).unwrap();
     assert_eq!(newest_index(&receiver), Some(40));
-    assert_eq!(files(&here).len(), 1);
+    assert_eq!(files(&receiver_disk).len(), 1);
 }

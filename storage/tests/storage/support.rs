@@ -7,7 +7,7 @@ pub(crate) mod single;
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_storage::adapter::{Adapter, Folders, OpenError, Opening};
+use holdfast_storage::adapter::{Adapter, OpenError, OpenReport, StateDirs};
 use holdfast_storage::disk::Disk;
 use holdfast_storage::types::{Entry, Payload};
 use holdfast_storage::{event_log, raft_log};
@@ -37,12 +37,12 @@ pub(crate) fn proposal(entry: &Entry) -> &[u8] {
 }
 
 /// Opens an adapter on a disk.
-pub(crate) fn try_open_adapter(disk: impl Disk) -> Result<(Adapter<Runtime>, Opening), OpenError> {
+pub(crate) fn try_open_adapter(disk: impl Disk) -> Result<(Adapter<Runtime>, OpenReport), OpenError> {
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    Adapter::open(&disk, &Folders::in_data(Path::new("/data")), EVENT_LOG)
+    Adapter::open(&disk, &StateDirs::in_data(Path::new("/data")), EVENT_LOG)
 }
 
 /// Opens an adapter, and panics on failure.
-pub(crate) fn open_adapter(disk: impl Disk) -> (Adapter<Runtime>, Opening) {
+pub(crate) fn open_adapter(disk: impl Disk) -> (Adapter<Runtime>, OpenReport) {
     try_open_adapter(disk).unwrap()
 }

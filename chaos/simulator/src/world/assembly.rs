@@ -18,12 +18,12 @@ use holdfast_net::router::Router;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::{ClusterId, Cursor};
 use holdfast_storage::CommittedSource;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::Disk;
 use holdfast_storage::event_log::{self, EventLog, EventsError};
 use holdfast_storage::machine::State;
 use holdfast_storage::promise::PromiseFile;
-use holdfast_storage::raft_log::{self, Opened, RaftLog};
+use holdfast_storage::raft_log::{self, OpenedLog, RaftLog};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Config, SnapshotPolicy};
 
@@ -154,7 +154,7 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         segment_bytes: segment_bytes(),
         ..event_log::Options::default()
     };
-    let opened = Adapter::<Simulated>::open(&disk, &Folders::in_data(Path::new("/")), options);
+    let opened = Adapter::<Simulated>::open(&disk, &StateDirs::in_data(Path::new("/")), options);
     let (adapter, _) = opened.map_err(|error| text(&error))?;
     let (source, snapshots, events) = (adapter.source(), adapter.snapshots(), adapter.event_log());
     judge.call(seen, Arc::new(Applied(source.clone(), mutant)));
@@ -215,7 +215,7 @@ fn open_log(host: Host, disk: SimulatedDisk, mut draws: Stream) -> Result<RaftLo
         segment_bytes: segment_bytes(),
         ..raft_log::Options::default()
     };
-    let opened = Opened::open(Arc::new(disk.clone()), Path::new("/raft"), options).map_err(|error| text(&error))?;
+    let opened = OpenedLog::open(Arc::new(disk.clone()), Path::new("/raft"), options).map_err(|error| text(&error))?;
     let (log, serving) = opened.start_task::<Simulated>(move || disk.sync_time(&mut draws));
     runtime::spawn_on(host, serving);
     Ok(log)

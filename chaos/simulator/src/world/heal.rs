@@ -120,7 +120,7 @@ pub(super) async fn give_back(cluster: &Cluster) {
             return Err("maintenance has not ended".to_owned());
         }
         let mut nodes = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
-        let idle = nodes.find(|node| !node.takes_work());
+        let idle = nodes.find(|node| !node.is_schedulable());
         let sick = state.devices.values().find(|slot| is_sick(slot));
         let members: BTreeSet<NodeId> = cluster
             .nodes()

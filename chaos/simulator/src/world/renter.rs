@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn open(cluster: &Cluster) {
     for _ in 0..100 {
         let ready =
-            |state: &State| state.cluster.level >= ACCOUNTING && state.nodes.values().all(|node| node.takes_work());
+            |state: &State| state.cluster.level >= ACCOUNTING && state.nodes.values().all(|node| node.is_schedulable());
         if let Some(state) = heal::leader(cluster)
             .map(|(_, live)| live.state())
             .filter(|state| ready(state))
@@ -65,7 +65,7 @@ pub(super) async fn run(cluster: Cluster) {
             let mut commands = missing(&state);
             let gang = state
                 .live_leases()
-                .find(|lease| lease.requested.label == Some(setup::name(IMPATIENT)) && lease.stays());
+                .find(|lease| lease.requested.label == Some(setup::name(IMPATIENT)) && lease.keeps_placement());
             if let Some(gang) = gang {
                 let mut ranks = gang.placement.iter().flat_map(|placement| &placement.members);
                 let runs =

@@ -7,7 +7,7 @@
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::webhook::{DEAD_LETTERS_MAX, Delivery, Undelivered};
-use holdfast_storage::machine::state::{Hooked, Refused, Subscribed};
+use holdfast_storage::machine::state::{FailedDelivery, SubscriptionState, WebhookState};
 
 use super::advice;
 
@@ -59,7 +59,7 @@ enum Next {
 
 impl Course {
     /// Returns the next step, given the webhook's committed state.
-    pub fn step(&mut self, logged: &Subscribed, hook: &Hooked, now: Timestamp) -> Step {
+    pub fn step(&mut self, logged: &SubscriptionState, hook: &WebhookState, now: Timestamp) -> Step {
         if logged.acknowledged > self.done {
             (self.done, self.next) = (logged.acknowledged, Next::Unknown);
         }
@@ -99,7 +99,7 @@ impl Course {
     }
 
     /// Records that no event through this position matches.
-    pub fn passed(&mut self, through: Cursor, logged: &Subscribed, now: Timestamp) {
+    pub fn passed(&mut self, through: Cursor, logged: &SubscriptionState, now: Timestamp) {
         self.done = self.done.max(through);
         if self.done.index.saturating_sub(logged.acknowledged.index) >= PASSED_ENTRIES {
             self.tell_at.get_or_insert(now);
@@ -128,7 +128,7 @@ impl Course {
     }
 
     /// Records the result of a delivery attempt.
-    pub fn posted(&mut self, event: Cursor, result: Result<(), String>, hook: &Hooked, now: Timestamp) {
+    pub fn posted(&mut self, event: Cursor, result: Result<(), String>, hook: &WebhookState, now: Timestamp) {
         let is_letter = hook.letters.iter().any(|letter| letter.event == event);
         match result {
             Ok(()) if is_letter => self.untold = Some(Delivery::Recovered(event)),
@@ -165,18 +165,18 @@ impl Course {
 }
 
 /// Returns the committed record of an event's failed attempts.
-fn tried(hook: &Hooked, event: Cursor) -> Option<&Refused> {
+fn tried(hook: &WebhookState, event: Cursor) -> Option<&FailedDelivery> {
     let mut all = hook.failing.iter().chain(&hook.letters);
     all.find(|refused| refused.event == event)
 }
 
 /// Whether the receiver returned 410 Gone and no retry has been requested since.
-pub(crate) fn is_paused(refused: &Refused) -> bool {
+pub(crate) fn is_paused(refused: &FailedDelivery) -> bool {
     advice::is_gone(&refused.reason) && !refused.due
 }
 
 /// Returns when to retry a failed event, or `None` to retry immediately.
-pub fn next_try(refused: &Refused) -> Option<Timestamp> {
+pub fn next_try(refused: &FailedDelivery) -> Option<Timestamp> {
     let doubled = 1_u64
         .checked_shl(refused.attempts.saturating_sub(1))
         .unwrap_or(u64::MAX);
@@ -205,20 +205,20 @@ mod tests {
 
     /// A fake log that applies delivery reports as the state machine does.
     struct Log {
-        logged: Subscribed,
-        hook: Hooked,
+        logged: SubscriptionState,
+        hook: WebhookState,
         now: Timestamp,
     }
 
     impl Log {
         fn new() -> Self {
-            let logged = Subscribed {
+            let logged = SubscriptionState {
                 filter: EventFilter::default(),
                 created: Timestamp(0),
                 acknowledged: at(10),
                 acknowledged_at: Timestamp(0),
             };
-            let hook = Hooked {
+            let hook = WebhookState {
                 url: String::new(),
                 salt: Digest::default(),
                 secret: Digest::default(),
@@ -231,7 +231,7 @@ mod tests {
         }
 
         fn take(&mut self, delivery: Delivery) {
-            let refused = |undelivered: Undelivered, now| Refused {
+            let refused = |undelivered: Undelivered, now| FailedDelivery {
                 event: undelivered.event,
                 attempts: undelivered.attempts,
                 reason: undelivered.reason,
@@ -369,7 +369,7 @@ mod tests {
                 index: 1,
                 sub: index as u32,
             };
-            log.hook.letters.push(Refused {
+            log.hook.letters.push(FailedDelivery {
                 event,
                 attempts: 1,
                 reason: String::new(),
@@ -377,7 +377,7 @@ mod tests {
                 due: false,
             });
         }
-        log.hook.failing = Some(Refused {
+        log.hook.failing = Some(FailedDelivery {
             event: at(11),
             attempts: ATTEMPTS_MAX + 3,
             reason: String::new(),

@@ -3,7 +3,7 @@
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::tenant::Role;
-use holdfast_storage::machine::state::{State as Machine, Subscribed};
+use holdfast_storage::machine::state::{State as Machine, SubscriptionState};
 use serde::Deserialize;
 
 use crate::Api;
@@ -40,14 +40,14 @@ impl Owner {
 
 /// Loads a subscription with a linearizable read, falling back to local state. A stale position only causes redelivery,
 /// which readers must tolerate anyway.
-pub async fn opened(api: &Api, key: &SubscriptionKey) -> Result<Subscribed, Failure> {
+pub async fn opened(api: &Api, key: &SubscriptionKey) -> Result<SubscriptionState, Failure> {
     match fresh(api).await {
         Ok(reading) => found(&reading.state, key).cloned(),
         Err(failure) => found(&stale(api).state, key).cloned().map_err(|_| failure),
     }
 }
 
-pub(crate) fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a Subscribed, Failure> {
+pub(crate) fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a SubscriptionState, Failure> {
     let unknown = || {
         let subscription = key.subscription.clone();
         Failure::refused(Rejection::SubscriptionUnknown { subscription }, None)

@@ -120,7 +120,7 @@ async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), F
     // The last entry of an idle cluster is old, and the limit on sign-ups depends on the time.
     (state.applied.stamp, trial.stamp) = (reading.now, reading.now);
     if let Err(rejection) = Machine::new(state)
-        .apply_unheard(reading.state.applied.index + 1, &trial)
+        .apply_without_response(reading.state.applied.index + 1, &trial)
         .outcome
     {
         return Err(Failure::refused(rejection, None));

@@ -43,7 +43,7 @@ pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
 /// Returns the free bytes of one node with each model.
 async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, peer::FreeDisk> {
     let mut nodes = BTreeMap::new();
-    for node in state.present_nodes().filter(|node| node.takes_work()) {
+    for node in state.present_nodes().filter(|node| node.is_schedulable()) {
         nodes.extend(
             state
                 .devices_of(node.spec.node)

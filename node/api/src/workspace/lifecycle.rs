@@ -17,7 +17,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::volume::{Mount, REQUEST_BYTES_MAX, VolumeAction, VolumeKind, VolumeName, VolumeSource};
 use holdfast_scheduler::explain;
 use holdfast_storage::machine::calendar::START_MS;
-use holdfast_storage::machine::{Right, State as Machine};
+use holdfast_storage::machine::{Precedence, State as Machine};
 use serde_json::{Value, json};
 
 use super::{Target, unchanged};
@@ -123,7 +123,7 @@ impl Launch {
             lengths.filter(|length| (1..order.duration_ms).contains(length)),
         ));
         let (wanted, limits) = (resources(order.clone()), conditions(order));
-        let right = Right {
+        let right = Precedence {
             plan: billed_plan(state, order.plan),
             priority: order.priority,
         };

@@ -8,7 +8,9 @@ use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::snapshot::{Header, SnapshotFile, SnapshotStore};
 use holdfast_storage::types::stored::EntryId;
-use holdfast_storage::types::{LeaderId, LogId, Payload, Peer, Reply, SnapshotMeta, StoredMembership, Told, Types};
+use holdfast_storage::types::{
+    LeaderId, LogId, Payload, Peer, Reply, ReplyEvents, SnapshotMeta, StoredMembership, Types,
+};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
 
@@ -133,7 +135,7 @@ impl RaftStateMachine<Types<Rt>> for Tape {
             if let Some(responder) = responder {
                 responder.send(Reply {
                     index: entry.log_id.index,
-                    outcome: Ok(Told::default()),
+                    outcome: Ok(ReplyEvents::default()),
                 });
             }
         }

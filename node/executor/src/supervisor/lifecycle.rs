@@ -4,7 +4,7 @@
 //! All times are milliseconds on the boot clock. Only a thaw request with a future deadline resumes a frozen workload,
 //! and a kill is irreversible.
 
-use holdfast_storage::planted::{self, Plant};
+use holdfast_storage::planted::{self, PlantedBug};
 use serde::{Deserialize, Serialize};
 
 use super::spec::{DeadlinePolicy, Spec};
@@ -161,7 +161,7 @@ impl Course {
 
     /// The current fencing deadline.
     pub fn deadline_ms(&self) -> u64 {
-        if planted::has(Plant::DeadlineIgnored) {
+        if planted::has(PlantedBug::DeadlineIgnored) {
             return u64::MAX;
         }
         self.deadline_ms

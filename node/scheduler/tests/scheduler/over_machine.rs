@@ -17,7 +17,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::workload::Workload;
 use holdfast_scheduler::reason::Reason;
 use holdfast_scheduler::{Scheduler, explain};
-use holdfast_storage::machine::{LEVEL_MAX, Machine, Right, State};
+use holdfast_storage::machine::{LEVEL_MAX, Machine, Precedence, State};
 
 mod asked;
 mod backlog;
@@ -770,7 +770,7 @@ fn explanation_counts_filtered_nodes_and_plans_requests_that_fit() {
     (request.devices_min, request.devices_max) = (8, 8);
     let tenant = name("blue");
     let order = |seconds| {
-        let right = Right {
+        let right = Precedence {
             plan: Plan::OnDemand,
             priority: 0,
         };

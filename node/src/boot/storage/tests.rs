@@ -17,7 +17,7 @@ use holdfast_api::testing::World;
 use holdfast_base::identity::data_dir::DataFolder;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::tenant::Role;
-use holdfast_storage::adapter::{Adapter, Folders};
+use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::machine::State;
 use holdfast_storage::{backup, event_log, raft_log};
@@ -120,10 +120,10 @@ async fn replay(data: &Path, index: u64) -> (State, Vec<Arc<EventRecord>>) {
 /// Loads the snapshot, if there is one, and applies the Raft log through `index`, as a starting node does.
 async fn open(data: &Path, index: u64) -> Adapter<TokioRuntime> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let log = raft_log::Opened::open(disk.clone(), &data.join("raft"), raft_log::Options::default()).unwrap();
+    let log = raft_log::OpenedLog::open(disk.clone(), &data.join("raft"), raft_log::Options::default()).unwrap();
     let (mut log, thread) = log.start_thread::<TokioRuntime>(None).unwrap();
     let (mut adapter, opening) =
-        Adapter::<TokioRuntime>::open(&disk, &Folders::in_data(data), event_log::Options::default()).unwrap();
+        Adapter::<TokioRuntime>::open(&disk, &StateDirs::in_data(data), event_log::Options::default()).unwrap();
     assert!(opening.damaged.is_empty(), "{:?}", opening.damaged);
 
     let first = adapter

@@ -101,7 +101,10 @@ impl Log {
             envelope.principal = Principal::Bearer { token, role, tenant };
         }
         let index = self.machine.state().applied.index + 1;
-        self.machine.apply_unheard(index, &envelope).outcome.map_err(void)?;
+        self.machine
+            .apply_without_response(index, &envelope)
+            .outcome
+            .map_err(void)?;
         Ok(index)
     }
 

@@ -92,11 +92,11 @@ impl State {
     fn gpus<'a>(
         &self,
         allocations: impl Iterator<Item = &'a Allocation> + Clone,
-        asked: &[ModelName],
+        requested: &[ModelName],
     ) -> (Vec<ModelName>, u32) {
         let count: usize = allocations.clone().map(|part| part.devices.len()).sum();
         let models: Vec<_> = self.models_in(allocations).into_keys().collect();
-        let models = if models.is_empty() { asked.to_vec() } else { models };
+        let models = if models.is_empty() { requested.to_vec() } else { models };
         (models, u32::try_from(count).unwrap_or(u32::MAX))
     }
 

@@ -12,7 +12,7 @@ use holdfast_proto::reservation::Window;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
 
-use crate::machine::calendar::Reserved;
+use crate::machine::calendar::ReservationRecord;
 use crate::machine::state::State;
 
 /// The availability of one reservation's GPUs over time. Its layout is frozen once released.
@@ -34,8 +34,8 @@ pub(in crate::machine) struct Coverage {
 }
 
 impl Coverage {
-    pub(in crate::machine) fn new(reserved: &Reserved, at: Timestamp) -> Self {
-        let (gpus, had) = (reserved.made.request.devices_min.max(1), reserved.had(at));
+    pub(in crate::machine) fn new(reserved: &ReservationRecord, at: Timestamp) -> Self {
+        let (gpus, had) = (reserved.made.request.devices_min.max(1), reserved.served_time(at));
         Self {
             window: reserved.made.window,
             gpus,
@@ -169,7 +169,7 @@ impl State {
     /// Returns the GPUs on which a reservation's leases run or can start.
     #[doc(hidden)]
     #[must_use]
-    pub fn available_to(&self, reserved: &Reserved) -> BTreeSet<DeviceId> {
+    pub fn available_to(&self, reserved: &ReservationRecord) -> BTreeSet<DeviceId> {
         let made = &reserved.made;
         let unable = self.unable_to_start(made.reservation);
         let open = made.allocations.iter().filter(|part| {
@@ -207,13 +207,13 @@ impl State {
     /// Returns the time that a reservation owes by `at`, at its full rate.
     #[doc(hidden)]
     #[must_use]
-    pub fn served(&self, reserved: &Reserved, at: Timestamp) -> Span {
+    pub fn served(&self, reserved: &ReservationRecord, at: Timestamp) -> Span {
         let coverage = self.books.coverage.get(&reserved.made.reservation);
-        coverage.map_or_else(|| reserved.had(at), |coverage| coverage.served(at))
+        coverage.map_or_else(|| reserved.served_time(at), |coverage| coverage.served(at))
     }
 
     /// Returns the hourly rate at which a reservation is being billed.
-    pub(super) fn served_rate(&self, reserved: &Reserved, at: Timestamp) -> u64 {
+    pub(super) fn served_rate(&self, reserved: &ReservationRecord, at: Timestamp) -> u64 {
         let made = &reserved.made;
         match self.books.coverage.get(&made.reservation) {
             _ if !made.window.has(at) => 0,

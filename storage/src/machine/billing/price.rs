@@ -17,7 +17,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
 use super::share::total;
-use crate::machine::calendar::Reserved;
+use crate::machine::calendar::ReservationRecord;
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
@@ -50,8 +50,8 @@ impl State {
     /// Returns a spot price: never above the on-demand one, and following the announcements if it floats.
     pub(in crate::machine) fn spot_price(&self, tariff: u32, model: &ModelName) -> Option<u64> {
         let (list, fixed) = (
-            self.listed(tariff, model, Plan::OnDemand),
-            self.listed(tariff, model, Plan::Spot),
+            self.list_price(tariff, model, Plan::OnDemand),
+            self.list_price(tariff, model, Plan::Spot),
         );
         match list {
             Some(list) if self.policy(tariff).spot_floating => {
@@ -127,7 +127,7 @@ impl State {
 
     /// Returns the least that a reservation costs in all if it is cancelled at `now`; a commitment owes its remaining term.
     #[must_use]
-    pub fn cancellation_micros(&self, reserved: &Reserved, now: Timestamp) -> u64 {
+    pub fn cancellation_micros(&self, reserved: &ReservationRecord, now: Timestamp) -> u64 {
         let made = &reserved.made;
         let is_commitment = self.commitment_months(made.reservation).is_some();
         if self.cluster.level < ACCOUNTING && (!is_commitment || made.allocations.is_empty()) {

@@ -8,8 +8,8 @@ use holdfast_proto::billing::money::scale;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::time::{Span, Timestamp};
 
-use super::{Books, Refunded, Statement, update};
-use crate::machine::calendar::Reserved;
+use super::{Books, RefundTarget, Statement, update};
+use crate::machine::calendar::ReservationRecord;
 use crate::machine::map::Map;
 use crate::machine::state::State;
 
@@ -18,7 +18,12 @@ pub(in crate::machine) const NOTE: &str = "clock correction";
 
 impl State {
     /// Returns the time that a reservation owes once time has gone back from `at`: no more than has passed of its window.
-    pub(in crate::machine) fn served_after_rewind(&self, reserved: &Reserved, at: Timestamp, to: Timestamp) -> Span {
+    pub(in crate::machine) fn served_after_rewind(
+        &self,
+        reserved: &ReservationRecord,
+        at: Timestamp,
+        to: Timestamp,
+    ) -> Span {
         self.served(reserved, at).min(to.since(reserved.made.window.from))
     }
 }
@@ -65,7 +70,7 @@ impl Books {
             let into = (month, tenant.clone(), currency.clone());
             let refunded = self
                 .refunded
-                .remove(&(tenant.clone(), Refunded::Month(*of, currency.clone())));
+                .remove(&(tenant.clone(), RefundTarget::Month(*of, currency.clone())));
             self.move_tally(key, &into, totals, refunded.unwrap_or(0));
             self.numbers.remove(key);
             self.statements.remove(key);

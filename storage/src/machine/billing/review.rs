@@ -138,7 +138,8 @@ impl State {
         }
         let given = self.notice_of(lease);
         let is_reclaim = |notice: &Notice| notice.cause == Some(Cause::Reclaimed);
-        if !lease.stays() || given.is_some_and(|given| is_reclaim(&given) && now.since(given.stop).0 < NOTICE_SLACK_MS)
+        if !lease.keeps_placement()
+            || given.is_some_and(|given| is_reclaim(&given) && now.since(given.stop).0 < NOTICE_SLACK_MS)
         {
             return None;
         }
@@ -191,7 +192,7 @@ impl State {
     fn ceiling_stop(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, Cause)> {
         let tariff = lease.requested.tariff;
         let ceiling = self.lease_fields(lease.id()).spot_ceiling_micros;
-        let ceiling = ceiling.filter(|_| lease.stays() && self.policy(tariff).spot_floating)?;
+        let ceiling = ceiling.filter(|_| lease.keeps_placement() && self.policy(tariff).spot_floating)?;
         let passes = self.lease_item(lease).models.into_iter().filter_map(|model| {
             if self.exceeds_ceiling(lease, &model) {
                 return Some(now);

@@ -111,19 +111,19 @@ impl AttemptTab {
     }
 
     /// Requests a report from every rank that has not exited.
-    pub(in crate::machine) fn ask(&mut self) {
+    pub(in crate::machine) fn request_reports(&mut self) {
         self.ranks.values_mut().for_each(|rank| rank.asked = !rank.exited);
     }
 
     /// Records a report. Returns whether it completes a set: the last one requested, or the last exit.
-    pub(in crate::machine) fn take(&mut self, report: &RankReport) -> bool {
+    pub(in crate::machine) fn record_report(&mut self, report: &RankReport) -> bool {
         let Some(rank) = self.ranks.get_mut(&report.node) else {
             return false;
         };
-        let (time, was_asked) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
+        let (time, was_due) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
         (rank.alive, rank.frozen) = (time.alive, rank.frozen.max(time.frozen));
         rank.exited |= report.exited;
-        let completes = self.is_over() || (was_asked && !self.ranks.values().any(|rank| rank.asked));
+        let completes = self.is_over() || (was_due && !self.ranks.values().any(|rank| rank.asked));
         if completes {
             // The freezes of one gap overlap, and the other ranks wait for the longest.
             let new = self.ranks.values_mut().map(|rank| {
@@ -237,12 +237,12 @@ impl State {
     /// released.
     #[doc(hidden)]
     pub fn requested_run_times(&self, node: NodeId) -> impl Iterator<Item = (LeaseId, Epoch, Attempt, bool)> {
-        let asked = self
+        let due = self
             .books
             .attempts
             .iter()
             .filter(move |(_, tab)| tab.ranks.get(&node).is_some_and(|rank| rank.asked));
-        asked.filter_map(move |((lease, epoch), tab)| {
+        due.filter_map(move |((lease, epoch), tab)| {
             let is_released = !self.leases.get(lease)?.holds_gpus_on(*epoch, node);
             Some((*lease, *epoch, tab.attempt, is_released))
         })

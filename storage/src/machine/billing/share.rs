@@ -17,7 +17,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::version;
 
 use crate::machine::state::{Lease, Shape, State};
-use crate::machine::view::machine_bound;
+use crate::machine::view::host_device_limit;
 
 /// The CPU and memory that are reserved for each GPU of a request that names none.
 const BASE: (u32, u32) = (1_000, 1_024);
@@ -47,11 +47,11 @@ impl State {
         let node: u128 = prices
             .map(|(model, count)| u128::from(price(model).unwrap_or(own)) * u128::from(*count))
             .sum();
-        let share = |asked: u32, has: u32, base: u32| {
-            let exact =
-                (node * u128::from(asked) * u128::from(DEVICE_MILLI)).checked_div(u128::from(own) * u128::from(has));
+        let share = |requested: u32, capacity: u32, base: u32| {
+            let exact = (node * u128::from(requested) * u128::from(DEVICE_MILLI))
+                .checked_div(u128::from(own) * u128::from(capacity));
             let share = u32::try_from(exact.unwrap_or(0)).unwrap_or(u32::MAX);
-            if asked <= base {
+            if requested <= base {
                 share.min(BASE_MILLI_MAX)
             } else {
                 share
@@ -80,7 +80,7 @@ impl State {
             && condition::claimed(conditions).is_none()
         {
             let fits = |shape: &&Shape| {
-                machine_bound(shape, request) > Some(0) && has_all(&shape.labels, condition::labels(conditions))
+                host_device_limit(shape, request) > Some(0) && has_all(&shape.labels, condition::labels(conditions))
             };
             for shape in self.index.shapes.keys().filter(fits) {
                 let models = shape.devices.iter().map(|(present, _)| present);

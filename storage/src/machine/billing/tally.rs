@@ -13,7 +13,7 @@ use holdfast_proto::billing::tax::{TaxRate, billed};
 use holdfast_proto::id::TenantId;
 use holdfast_proto::time::Timestamp;
 
-use super::{Books, Refunded, Statement};
+use super::{Books, RefundTarget, Statement};
 use crate::machine::state::State;
 
 /// The lines of one invoice at one tax rate. Its layout is stored.
@@ -191,7 +191,7 @@ impl Books {
             if Some(*month) == self.month() && has_lines {
                 let refunded = self
                     .refunded
-                    .get(&(tenant.clone(), Refunded::Month(*month, currency.clone())));
+                    .get(&(tenant.clone(), RefundTarget::Month(*month, currency.clone())));
                 let band = Band {
                     rate: self.tax_at(tenant, index),
                     exact_micros: totals.lines_micros,

@@ -85,7 +85,7 @@ impl State {
         let posted = Unconfirmed {
             item: self.lease_item(lease),
             micros_per_hour: tab.micros_per_hour,
-            from: self.failed_at(responses.filter(|heard| *heard < until).max()?, until),
+            from: self.failed_at(responses.filter(|last_contact| *last_contact < until).max()?, until),
             until,
         };
         self.credit_from(posted, tab.started?.plus(tab.alive()))

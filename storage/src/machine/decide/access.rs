@@ -11,15 +11,15 @@ use holdfast_proto::tenant::Principal;
 use super::super::draft::Draft;
 
 pub(super) fn check(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection> {
-    let genesis = matches!(envelope.command, Command::InitCluster(_));
+    let is_init = matches!(envelope.command, Command::InitCluster(_));
     let initialized = draft.state().cluster.id.is_some();
     // Only `InitCluster` is valid before initialization. Afterwards it is valid only for disaster recovery.
-    if initialized == genesis && !begins_anew(draft, envelope) {
+    if initialized == is_init && !starts_new_era(draft, envelope) {
         return Err(Rejection::ClusterState { initialized });
     }
-    if !genesis {
+    if !is_init {
         draft.node(envelope.origin)?;
-        speaker(draft, envelope)?;
+        check_principal(draft, envelope)?;
     }
     let voters = &draft.state().cluster.voters;
     let may_lead = |node: NodeId| voters.contains(&node) || records_itself(draft, &envelope.command, node);
@@ -30,7 +30,7 @@ pub(super) fn check(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection>
 }
 
 /// Whether a surviving voter is starting a new era of the same cluster after losing quorum.
-fn begins_anew(draft: &Draft, envelope: &Envelope) -> bool {
+fn starts_new_era(draft: &Draft, envelope: &Envelope) -> bool {
     let Command::InitCluster(init) = &envelope.command else {
         return false;
     };
@@ -49,7 +49,7 @@ fn records_itself(draft: &Draft, command: &Command, node: NodeId) -> bool {
 }
 
 /// Validates the caller's token or node identity against the current state.
-fn speaker(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection> {
+fn check_principal(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection> {
     let (token, role, tenant) = match &envelope.principal {
         Principal::Node(node) => return draft.node(*node).map(drop),
         Principal::Bearer { token, role, tenant } => (*token, role, tenant),

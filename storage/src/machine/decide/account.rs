@@ -15,11 +15,11 @@ use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::ACCOUNTING;
 
-use super::super::billing::Refunded;
+use super::super::billing::RefundTarget;
 use super::super::billing::review::Step;
 use super::super::draft::Draft;
 use super::admission::booked;
-use super::{checkpoint, fees, refund, settle, shape};
+use super::{checkpoint, fees, refund, settle, validate};
 
 /// The largest balance that payments and corrections may bring about: a hundred of the largest, far from overflow.
 const BALANCE_MICROS_MAX: i128 = 100 * CAP_MICROS_MAX as i128;
@@ -33,8 +33,8 @@ pub(super) fn shown(micros: i128, currency: &str) -> String {
 
 /// Checks a postal address, which may have several lines.
 pub(super) fn check_address(field: &str, address: &str) -> Result<(), Rejection> {
-    shape::within(&format!("bytes of the {field}"), address.len(), 0..=TEXT_BYTES_MAX)?;
-    address.split('\n').try_for_each(|line| shape::text(field, line))
+    validate::within(&format!("bytes of the {field}"), address.len(), 0..=TEXT_BYTES_MAX)?;
+    address.split('\n').try_for_each(|line| validate::text(field, line))
 }
 
 pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) -> Result<(), Rejection> {
@@ -48,24 +48,24 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) 
         }
         AccountChange::Status(status) => account.status = *status,
         AccountChange::CreditLimit(limit) => {
-            shape::within("credit limit in micro-units", limit.unwrap_or(0), 0..=CAP_MICROS_MAX)?;
+            validate::within("credit limit in micro-units", limit.unwrap_or(0), 0..=CAP_MICROS_MAX)?;
             account.credit_limit_micros = *limit;
         }
         AccountChange::Budget { project, budget } => {
-            shape::within(
+            validate::within(
                 "budget in micro-units",
                 budget.map_or(0, |budget| budget.micros),
                 0..=CAP_MICROS_MAX,
             )?;
             project
                 .iter()
-                .try_for_each(|project| shape::name(draft.level(), "project", project))?;
+                .try_for_each(|project| validate::name(draft.level(), "project", project))?;
             match (project, budget) {
                 (None, _) => account.budget = *budget,
                 (Some(project), None) => drop(account.projects.remove(project)),
                 (Some(project), Some(budget)) => drop(account.projects.insert(project.clone(), *budget)),
             }
-            shape::within("number of project budgets", account.projects.len(), 0..=BUDGETS_MAX)?;
+            validate::within("number of project budgets", account.projects.len(), 0..=BUDGETS_MAX)?;
         }
         AccountChange::Address(address) => {
             check_address("address", address)?;
@@ -105,7 +105,7 @@ fn check_idle(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {
         .count();
     match leases + state.reservations_of(tenant).count() {
         0 => Ok(()),
-        live => Err(shape::out_of_range(
+        live => Err(validate::out_of_range(
             "number of the tenant's leases and reservations",
             live,
             "0: release and cancel them first",
@@ -132,22 +132,22 @@ fn close(draft: &mut Draft, tenant: &TenantId) {
     files.into_iter().for_each(|lease| checkpoint::remove_all(draft, lease));
 }
 
-pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u32>) -> Result<(), Rejection> {
+pub(super) fn transact(draft: &mut Draft, transaction: &Transaction, tax_ppm: Option<u32>) -> Result<(), Rejection> {
     let Transaction {
         tenant,
         currency,
         reference,
         ..
-    } = asked;
+    } = transaction;
     draft.tenant(tenant)?;
-    shape::within("amount in micro-units", asked.micros, 1..=CAP_MICROS_MAX)?;
-    shape::within(
+    validate::within("amount in micro-units", transaction.micros, 1..=CAP_MICROS_MAX)?;
+    validate::within(
         "bytes of the reference",
         reference.trim().len(),
         1..=REFERENCE_BYTES_MAX,
     )?;
-    shape::text("reference", reference)?;
-    shape::text("note", &asked.note)?;
+    validate::text("reference", reference)?;
+    validate::text("note", &transaction.note)?;
     let (state, reference) = (draft.state(), reference.trim().to_owned());
     if state.books.references.contains_key(&reference) {
         return Err(Rejection::ReferenceUsed { reference });
@@ -159,22 +159,22 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u
             .statements()
             .any(|(_, of, used, _)| of == tenant && used == currency)
     {
-        return Err(shape::out_of_range("currency", currency, current));
+        return Err(validate::out_of_range("currency", currency, current));
     }
-    let (kind, micros) = match asked.movement {
-        Movement::Payment => (Kind::Payment, -signed(asked.micros)),
-        Movement::Payout => (Kind::Payout, signed(asked.micros)),
-        Movement::Adjustment => (Kind::Adjustment, signed(asked.micros)),
-        Movement::RefundMonth(_) | Movement::RefundLease { .. } => (Kind::Refund, -signed(asked.micros)),
+    let (kind, micros) = match transaction.movement {
+        Movement::Payment => (Kind::Payment, -signed(transaction.micros)),
+        Movement::Payout => (Kind::Payout, signed(transaction.micros)),
+        Movement::Adjustment => (Kind::Adjustment, signed(transaction.micros)),
+        Movement::RefundMonth(_) | Movement::RefundLease { .. } => (Kind::Refund, -signed(transaction.micros)),
     };
     let paid = state.deposits_of(tenant, currency).filter(|_| kind == Kind::Payout);
     let paid = paid.map(|micros| (micros.into(), "which is what the tenant has paid"));
-    let (most, what) = paid.into_iter().fold(most(draft, asked, tax_ppm), Ord::min);
-    if i128::from(asked.micros) > most {
+    let (most, what) = paid.into_iter().fold(max_amount(draft, transaction, tax_ppm), Ord::min);
+    if i128::from(transaction.micros) > most {
         let allowed = format!("at most {}, {what}", shown(most.max(0), currency));
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "amount",
-            shown(asked.micros.into(), currency),
+            shown(transaction.micros.into(), currency),
             &allowed,
         ));
     }
@@ -183,8 +183,8 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u
         state.books.month().unwrap_or_default(),
     );
     let mut entry = Entry::new(item, month, kind, draft.at(), 0, micros);
-    (entry.reference, entry.note) = (reference, asked.note.clone());
-    match asked.movement {
+    (entry.reference, entry.note) = (reference, transaction.note.clone());
+    match transaction.movement {
         Movement::RefundMonth(month) => (entry.from, entry.until) = (month.start(), month.end().min(draft.at())),
         Movement::RefundLease { lease, months, .. } => {
             entry.item.subject = Subject::Lease(lease);
@@ -193,7 +193,7 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u
         _ => {}
     }
     match kind == Kind::Refund && draft.level() >= ACCOUNTING {
-        true => fees::post(draft, refund::split(draft, asked, tax_ppm, &entry)),
+        true => fees::post(draft, refund::split(draft, transaction, tax_ppm, &entry)),
         false => fees::post(draft, [entry]),
     }
     review(draft, Some(tenant));
@@ -201,13 +201,13 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u
 }
 
 /// Returns the maximum amount of a transaction and the reason for that limit.
-fn most(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>) -> (i128, &'static str) {
-    let (state, tenant, currency) = (draft.state(), &asked.tenant, asked.currency.as_str());
+fn max_amount(draft: &Draft, transaction: &Transaction, tax_ppm: Option<u32>) -> (i128, &'static str) {
+    let (state, tenant, currency) = (draft.state(), &transaction.tenant, transaction.currency.as_str());
     let books = &state.books;
     let owed = books.owed(tenant, currency);
     let refundable = |months, most: u64| {
         let left: i128 = match draft.level() >= ACCOUNTING {
-            true => refund::sources(books, asked, tax_ppm)
+            true => refund::sources(books, transaction, tax_ppm)
                 .iter()
                 .map(|(.., left)| i128::from(*left))
                 .sum(),
@@ -218,7 +218,7 @@ fn most(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>) -> (i128, &'st
         };
         (left.min(most.into()), "which is what was charged and not yet refunded")
     };
-    match asked.movement {
+    match transaction.movement {
         Movement::Payment => (BALANCE_MICROS_MAX + owed, "or the balance would be too large"),
         Movement::Adjustment => (BALANCE_MICROS_MAX - owed, "or the debt would be too large"),
         Movement::Payout if currency != state.currency(state.cluster.tariff) => {
@@ -250,7 +250,7 @@ fn most(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>) -> (i128, &'st
             charged_micros,
             months,
         } => {
-            let refunded = books.refunded.get(&(tenant.clone(), Refunded::Lease(lease)));
+            let refunded = books.refunded.get(&(tenant.clone(), RefundTarget::Lease(lease)));
             refundable(
                 months.0..=months.1,
                 charged_micros.saturating_sub(refunded.copied().unwrap_or(0)),

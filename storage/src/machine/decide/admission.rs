@@ -16,7 +16,7 @@ use holdfast_proto::version::ACCOUNTING;
 use super::super::billing::holdback::FUNDED_MIN;
 use super::super::draft::Draft;
 use super::account::shown;
-use super::shape;
+use super::validate;
 
 /// Checks a new lease's grace period against the policy and its cap, and that the account can pay for it.
 pub(super) fn admit_lease(
@@ -27,7 +27,7 @@ pub(super) fn admit_lease(
     unbilled: bool,
 ) -> Result<(), Rejection> {
     let (state, terms, tariff) = (draft.state(), &create.terms, draft.state().cluster.tariff);
-    shape::within("grace", terms.grace, Span(0)..=state.current_policy().grace_max)?;
+    validate::within("grace", terms.grace, Span(0)..=state.current_policy().grace_max)?;
     if unbilled || condition::claimed(conditions).is_some() {
         return admit(draft, &create.tenant, project, None);
     }
@@ -63,7 +63,7 @@ pub(super) fn admit_lease(
             shown(grace_micros),
             terms.grace
         );
-        return Err(shape::out_of_range("cap", shown(cap), &allowed));
+        return Err(validate::out_of_range("cap", shown(cap), &allowed));
     }
     admit(draft, &create.tenant, project, Some(grace_micros.max(minimum_micros)))
 }

@@ -14,7 +14,7 @@ use holdfast_proto::tenant::Principal;
 use super::super::array::Array;
 use super::super::draft::{Draft, owns};
 use super::super::state::Lease;
-use super::{checkpoint, fields, gate, settle, shape};
+use super::{checkpoint, fields, gate, settle, validate};
 
 /// Most runs of one array. Each adds a record for every task that it repeats.
 const RUNS_MAX: usize = 100;
@@ -23,7 +23,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
     let require = |holds: bool, given: &str, allowed: &str| {
         holds
             .then_some(())
-            .ok_or_else(|| shape::out_of_range("an array", given, allowed))
+            .ok_or_else(|| validate::out_of_range("an array", given, allowed))
     };
     let Some(spec) = fields.array.as_deref() else {
         return require(fields.rerun.is_none(), "missing", "part of a rerun");
@@ -48,7 +48,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
             axis.values.iter().max_by_key(|value| value.len())?.clone(),
         ))
     }));
-    shape::workload(&largest, true)?;
+    validate::workload(&largest, true)?;
     let Some(id) = fields.rerun else { return Ok(()) };
     let state = draft.state();
     let array = state
@@ -58,7 +58,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
     match array.ended {
         None => return Err(GateProblem::StillRuns(id).into()),
         Some(_) if array.succeeded == array.spec().count() => return Err(GateProblem::NothingFailed(id).into()),
-        Some(_) => shape::within("number of runs", array.runs.len() + 1, 1..=RUNS_MAX)?,
+        Some(_) => validate::within("number of runs", array.runs.len() + 1, 1..=RUNS_MAX)?,
     }
     require(
         spec.has_tasks_of(array.spec()),
@@ -147,7 +147,7 @@ fn own<'a>(draft: &'a Draft, who: &Principal, id: LeaseId) -> Result<&'a Array, 
 
 pub(super) fn release_task(draft: &mut Draft, who: &Principal, id: TaskId) -> Result<(), Rejection> {
     let (state, array) = (draft.state(), own(draft, who, id.array)?);
-    let goes_on = |lease| {
+    let is_active = |lease| {
         state
             .leases
             .get(&lease)
@@ -155,8 +155,8 @@ pub(super) fn release_task(draft: &mut Draft, who: &Principal, id: TaskId) -> Re
     };
     match state.task(array, id.index) {
         _ if !array.spec().contains(id.index) => return Err(GateProblem::NoTask(id).into()),
-        None if goes_on(array.run()) => gate::announce(draft, array.run(), GateChange::Skipped(id.index)),
-        Some(task) if task.end_reason.is_none() && goes_on(task.lease) => {
+        None if is_active(array.run()) => gate::announce(draft, array.run(), GateChange::Skipped(id.index)),
+        Some(task) if task.end_reason.is_none() && is_active(task.lease) => {
             settle::end(draft, task.lease, EndReason::Released)
         }
         _ => return Err(GateProblem::TaskEnded(id).into()),

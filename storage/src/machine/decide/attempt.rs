@@ -18,10 +18,10 @@ use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 use super::super::draft::Draft;
 use super::super::state::{Lease, Placement, Run};
 use super::fields::take_retry;
-use super::node::is_present;
+use super::node::check_incarnation;
 use super::runtime::Unsettled;
 use super::settle::{end, end_attempt, leave_faulty_gpu, migrate, settle};
-use super::shape;
+use super::validate;
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>) -> Result<(), Rejection> {
     match command {
@@ -53,9 +53,13 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>
 }
 
 /// Handles reports batched by the leader, as if each were a separate entry.
-pub(super) fn gathered(draft: &mut Draft, gang: GangAttempt, reports: &[(NodeId, Report)]) -> Result<(), Rejection> {
-    shape::level(draft.level(), RESILIENCE, "this setting")?;
-    shape::within("number of reports", reports.len(), 1..=LEASE_DEVICES_MAX as usize)?;
+pub(super) fn decide_batch(
+    draft: &mut Draft,
+    gang: GangAttempt,
+    reports: &[(NodeId, Report)],
+) -> Result<(), Rejection> {
+    validate::cluster_version(draft.level(), RESILIENCE, "this setting")?;
+    validate::within("number of reports", reports.len(), 1..=LEASE_DEVICES_MAX as usize)?;
     let GangAttempt { lease, epoch, attempt } = gang;
     for (node, report) in reports {
         let before = draft.cursor();
@@ -105,7 +109,7 @@ fn stale(lease: &Lease, given: Epoch) -> Rejection {
 }
 
 /// Rejects any epoch but the lease's current one.
-pub(super) fn in_epoch(lease: &Lease, given: Epoch) -> Result<(), Rejection> {
+pub(super) fn check_epoch(lease: &Lease, given: Epoch) -> Result<(), Rejection> {
     match lease.epoch == given {
         true => Ok(()),
         false => Err(stale(lease, given)),
@@ -113,14 +117,14 @@ pub(super) fn in_epoch(lease: &Lease, given: Epoch) -> Result<(), Rejection> {
 }
 
 /// Returns the current placement if its epoch is `given`.
-fn present(lease: &Lease, given: Epoch) -> Result<&Placement, Rejection> {
+fn current_placement(lease: &Lease, given: Epoch) -> Result<&Placement, Rejection> {
     let placement = lease.placement.as_ref();
     placement
         .filter(|placement| placement.epoch == given)
         .ok_or_else(|| stale(lease, given))
 }
 
-fn in_attempt(lease: &Lease, placement: &Placement, given: Attempt) -> Result<(), Rejection> {
+fn check_attempt(lease: &Lease, placement: &Placement, given: Attempt) -> Result<(), Rejection> {
     match placement.attempt == given {
         true => Ok(()),
         false => Err(Rejection::AttemptStale {
@@ -140,12 +144,12 @@ fn prepared(
     incarnation: Incarnation,
 ) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
-    let placement = present(&lease, epoch)?;
+    let placement = current_placement(&lease, epoch)?;
     let member = placement
         .member(node)
         .ok_or(Rejection::NotAMember { lease: id, node })?;
-    is_present(&*draft.node(node)?, incarnation)?;
-    in_attempt(&lease, placement, follows)?;
+    check_incarnation(&*draft.node(node)?, incarnation)?;
+    check_attempt(&lease, placement, follows)?;
     if lease.status != LeaseStatus::Placed || member.may_run() {
         return Err(wrong_state(
             &lease,
@@ -170,11 +174,11 @@ fn prepared(
 
 fn started(draft: &mut Draft, id: LeaseId, epoch: Epoch, attempt: Attempt, node: NodeId) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
-    let placement = present(&lease, epoch)?;
+    let placement = current_placement(&lease, epoch)?;
     let member = placement
         .member(node)
         .ok_or(Rejection::NotAMember { lease: id, node })?;
-    in_attempt(&lease, placement, attempt)?;
+    check_attempt(&lease, placement, attempt)?;
     match member.run {
         Run::Accepted(_) => {}
         Run::Started(_) => return Ok(()),
@@ -216,17 +220,17 @@ fn activate(draft: &mut Draft, id: LeaseId) {
         attempt: placement.attempt,
         expires,
     });
-    let silent = placement
+    let unreachable_rank = placement
         .members
         .iter()
-        .find(|member| member.may_run() && !hears(draft, member.allocation.node));
-    if let Some(member) = silent {
+        .find(|member| member.may_run() && !is_reachable(draft, member.allocation.node));
+    if let Some(member) = unreachable_rank {
         let node = member.allocation.node;
         draft.emit(Event::LeaseFrozen { lease: id, node });
     }
 }
 
-fn hears(draft: &Draft, node: NodeId) -> bool {
+fn is_reachable(draft: &Draft, node: NodeId) -> bool {
     draft
         .state()
         .nodes
@@ -292,7 +296,7 @@ fn exited(
     if draft.level() < ACCOUNTING {
         quarantine(draft, node, exit);
     }
-    follow(draft, id, epoch, node, exit, was_over, interrupted);
+    handle_rank_exit(draft, id, epoch, node, exit, was_over, interrupted);
     Ok(())
 }
 
@@ -331,7 +335,15 @@ fn quarantine(draft: &mut Draft, node: NodeId, exit: &Exit) {
 }
 
 /// Completes, fails, retries or migrates a lease after one of its ranks exits.
-fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exit, was_over: bool, interrupted: bool) {
+fn handle_rank_exit(
+    draft: &mut Draft,
+    id: LeaseId,
+    epoch: Epoch,
+    node: NodeId,
+    exit: &Exit,
+    was_over: bool,
+    interrupted: bool,
+) {
     let Some(lease) = draft.state().leases.get(&id).cloned() else {
         return;
     };
@@ -354,12 +366,12 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
         return;
     }
     // Ranks often fail because a peer is unreachable. That does not count as a workload failure.
-    let peers_heard = placement
+    let peers_reachable = placement
         .members
         .iter()
         .filter(|peer| peer.allocation.node != node)
-        .all(|peer| peer.lost.is_none() && hears(draft, peer.allocation.node));
-    if exit.implies_started() && peers_heard && !interrupted && !take_retry(draft, id) {
+        .all(|peer| peer.lost.is_none() && is_reachable(draft, peer.allocation.node));
+    if exit.implies_started() && peers_reachable && !interrupted && !take_retry(draft, id) {
         return end(draft, id, EndReason::Failed);
     }
     if !end_attempt(draft, id) {

@@ -13,13 +13,13 @@ use holdfast_proto::version::BILLING;
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
 use super::fees::post;
-use super::{account, payment, shape, tariff};
+use super::{account, payment, tariff, validate};
 
 /// Maximum months that one tick closes individually. Bounds the cost of a large forward clock jump.
 const MONTHS_MAX: u32 = 120;
 
 pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -> Result<(), Rejection> {
-    shape::level(draft.level(), BILLING, "billing")?;
+    validate::cluster_version(draft.level(), BILLING, "billing")?;
     match action {
         Action::SetTariff(change) => tariff::set(draft, change),
         Action::CancelTariff => tariff::cancel(draft),
@@ -120,7 +120,7 @@ fn import(draft: &mut Draft, batch: &Import) -> Result<(), Rejection> {
     let books = &draft.state().books;
     let head = books.head.as_ref().filter(|_| books.is_importing());
     if !head.is_some_and(|head| batch.after == head.imported && batch.after < batch.through) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "start of the import",
             batch.after.cursor,
             "where the last batch ended",

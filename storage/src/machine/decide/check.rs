@@ -11,19 +11,19 @@ use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::super::state::{Slot, State};
-use super::{fields, shape};
+use super::{fields, validate};
 
 /// One command takes GPUs out of service on at most one in this many of the nodes that run it, rounded up.
 const FAILED_NODES_ONE_IN: usize = 4;
 
 pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::ACCOUNTING, "this setting")?;
+    validate::cluster_version(draft.level(), version::ACCOUNTING, "this setting")?;
     draft.node(node)?;
-    shape::within("number of check results", reported.len(), 1..=RESULTS_MAX)?;
+    validate::within("number of check results", reported.len(), 1..=RESULTS_MAX)?;
     let mut results = draft.state().checks_on(node).to_vec();
     for mut result in reported.iter().cloned() {
-        shape::within("bytes of evidence", result.detail.len(), 0..=DETAIL_BYTES_MAX)?;
-        shape::text("evidence", &result.detail)?;
+        validate::within("bytes of evidence", result.detail.len(), 0..=DETAIL_BYTES_MAX)?;
+        validate::text("evidence", &result.detail)?;
         let is_same = |old: &mut CheckResult| (&old.check, old.device) == (&result.check, result.device);
         let old = results.extract_if(.., is_same).next();
         result.at = Some(draft.at());
@@ -50,7 +50,7 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
         }
         results.push(result);
     }
-    shape::within("number of check results", results.len(), 0..=RESULTS_MAX)?;
+    validate::within("number of check results", results.len(), 0..=RESULTS_MAX)?;
     results.sort_by(|left, right| (left.device, &left.check).cmp(&(right.device, &right.check)));
     // Before the results change: a hold is recognized by its reason.
     let healthy = passively_healthy(draft.state(), node);

@@ -15,9 +15,9 @@ use holdfast_proto::version;
 
 use super::super::checkpoints::update;
 use super::super::draft::{Draft, owns};
-use super::node::is_present;
+use super::node::check_incarnation;
 use super::settle::migrate;
-use super::{fees, shape};
+use super::{fees, validate};
 
 /// Most holders of a shard: two replicas, and some unreachable ones that may return.
 const HOLDERS_MAX: usize = 8;
@@ -32,7 +32,7 @@ pub(super) fn decide(
     lease: LeaseId,
     change: &CheckpointChange,
 ) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, version::SHARDS, "sharded checkpoints")?;
+    validate::cluster_version(draft.state().cluster.level, version::SHARDS, "sharded checkpoints")?;
     match (change, who) {
         (
             CheckpointChange::Commit {
@@ -43,13 +43,13 @@ pub(super) fn decide(
             },
             Principal::Node(node),
         ) => {
-            is_present(&*draft.node(*node)?, *incarnation)?;
+            check_incarnation(&*draft.node(*node)?, *incarnation)?;
             check_writer(draft, *node, lease, *fence)?;
             commit(draft, lease, *fence, *since, checkpoint.clone())
         }
         (CheckpointChange::Warn { fence, step, text }, Principal::Node(node)) => {
             check_writer(draft, *node, lease, *fence)?;
-            shape::text("warning", text)?;
+            validate::text("warning", text)?;
             warn(draft, lease, *fence, *step, text);
             Ok(())
         }
@@ -80,7 +80,7 @@ pub(super) fn decide(
         (CheckpointChange::Purge, _) if draft.state().array(lease).is_some() => super::array::purge(draft, who, lease),
         // Its nodes may still have its scratch.
         (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
-            shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
+            validate::cluster_version(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
             let is_ended = draft.own_lease(lease, who)?.status.is_ended();
             is_ended.then_some(()).ok_or(Rejection::CheckpointsInUse { lease })
         }
@@ -91,7 +91,7 @@ pub(super) fn decide(
 }
 
 fn purge(draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
+    validate::cluster_version(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
     set_of(draft, lease)?
         .expires
         .ok_or(Rejection::CheckpointsInUse { lease })?;
@@ -142,7 +142,7 @@ fn set_or_empty(draft: &Draft, lease: LeaseId) -> Result<CheckpointSet, Rejectio
 }
 
 pub(super) fn check_holders(draft: &Draft, shard: &Shard) -> Result<(), Rejection> {
-    shape::within("holders", shard.holders.len(), 1..=HOLDERS_MAX)?;
+    validate::within("holders", shard.holders.len(), 1..=HOLDERS_MAX)?;
     shard
         .holders
         .iter()
@@ -186,13 +186,13 @@ fn save_output(
     rank: u32,
     shard: Option<&Shard>,
 ) -> Result<(), Rejection> {
-    shape::level(
+    validate::cluster_version(
         draft.level(),
         shard.map_or(version::ACCOUNTING, |_| version::JOBS),
         "outputs",
     )?;
     let ranks = draft.lease(lease)?.nodes().count();
-    shape::within("rank", rank as usize + 1, 1..=ranks)?;
+    validate::within("rank", rank as usize + 1, 1..=ranks)?;
     let mut set = set_or_empty(draft, lease)?;
     if let Some(shard) = shard {
         check_holders(draft, shard)?;
@@ -255,21 +255,21 @@ fn commit(
     mut checkpoint: ShardedCheckpoint,
 ) -> Result<(), Rejection> {
     let found = draft.lease(lease)?;
-    shape::text("name", &checkpoint.name)?;
-    shape::within("shards", checkpoint.shards.len(), 1..=found.nodes().count())?;
+    validate::text("name", &checkpoint.name)?;
+    validate::within("shards", checkpoint.shards.len(), 1..=found.nodes().count())?;
     checkpoint
         .shards
         .iter()
         .try_for_each(|shard| check_holders(draft, shard))?;
     let mut added = checkpoint.shards.clone();
     if let Some(contents) = &checkpoint.contents {
-        shape::level(draft.level(), version::ACCOUNTING, "checkpoints of whole directories")?;
-        shape::within("added sizes", contents.added_bytes.len(), added.len()..=added.len())?;
-        shape::within("incomplete saves", contents.incomplete.len(), 0..=INCOMPLETE_MAX)?;
+        validate::cluster_version(draft.level(), version::ACCOUNTING, "checkpoints of whole directories")?;
+        validate::within("added sizes", contents.added_bytes.len(), added.len()..=added.len())?;
+        validate::within("incomplete saves", contents.incomplete.len(), 0..=INCOMPLETE_MAX)?;
         contents
             .incomplete
             .iter()
-            .try_for_each(|path| shape::text("incomplete save", path))?;
+            .try_for_each(|path| validate::text("incomplete save", path))?;
         for (shard, bytes) in added.iter_mut().zip(&contents.added_bytes) {
             shard.bytes = *bytes;
         }
@@ -298,9 +298,9 @@ fn commit(
 }
 
 fn evacuate(draft: &mut Draft, node: NodeId, lease: LeaseId, fence: Fence) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::ACCOUNTING, "migration at a shutdown")?;
+    validate::cluster_version(draft.level(), version::ACCOUNTING, "migration at a shutdown")?;
     check_writer(draft, node, lease, fence)?;
-    if draft.lease(lease)?.stays() {
+    if draft.lease(lease)?.keeps_placement() {
         let (epoch, avoid) = (fence.epoch, vec![node]);
         draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
         migrate(draft, lease, "its node is shutting down");
@@ -374,7 +374,7 @@ fn release(
     node: NodeId,
     verified: Option<NodeId>,
 ) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::ACCOUNTING, "releasing replicas")?;
+    validate::cluster_version(draft.level(), version::ACCOUNTING, "releasing replicas")?;
     let (mut set, state) = (set_of(draft, lease)?, draft.state());
     let other = verified.filter(|other| *other != node && state.is_in_service(*other));
     let is_covered = |shard: &Shard| other.is_some_and(|other| shard.holders.contains(&other));
@@ -402,13 +402,13 @@ fn release(
 
 /// Moves a lease as after a node fault, so that the end of its workload is no failure and uses no retry.
 fn evict(draft: &mut Draft, lease: LeaseId, fence: Fence, node: NodeId, cause: &str) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::ACCOUNTING, "disk evictions")?;
+    validate::cluster_version(draft.level(), version::ACCOUNTING, "disk evictions")?;
     check_writer(draft, node, lease, fence)?;
-    if !draft.lease(lease)?.stays() {
+    if !draft.lease(lease)?.keeps_placement() {
         return Ok(());
     }
     let evictions = draft.state().lease_fields(lease).disk_evictions.unwrap_or(0) + 1;
-    shape::within("disk evictions", evictions, 1..=DISK_EVICTIONS_MAX)?;
+    validate::within("disk evictions", evictions, 1..=DISK_EVICTIONS_MAX)?;
     let reason = format!("{cause} node {}", draft.node(node)?.spec.label);
     let mut fields = Fields::default();
     fields.disk_evictions = Some(evictions);

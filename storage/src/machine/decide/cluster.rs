@@ -8,7 +8,7 @@ use holdfast_proto::silence;
 use holdfast_proto::tenant::{AccessToken, Quota, Role};
 
 use super::super::draft::Draft;
-use super::{node, shape, tenant};
+use super::{node, tenant, validate};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
     match command {
@@ -24,7 +24,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             Ok(())
         }
         // A no-op whose timestamp advances cluster time.
-        Command::KeepTime => shape::level(draft.state().cluster.level, silence::LEVEL, "keeping time"),
+        Command::KeepTime => validate::cluster_version(draft.state().cluster.level, silence::LEVEL, "keeping time"),
         Command::SetTime { time } => {
             let last = draft.at();
             if *time < last {
@@ -34,8 +34,8 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             Ok(())
         }
         Command::Annotate { subject, text } => {
-            shape::name(draft.level(), "subject", subject)?;
-            shape::text("text", text)?;
+            validate::name(draft.level(), "subject", subject)?;
+            validate::text("text", text)?;
             draft.emit(Event::Annotated {
                 subject: subject.clone(),
                 text: text.clone(),
@@ -52,7 +52,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
 /// On an existing cluster, only starts a new era and adds an operator token.
 fn init_cluster(draft: &mut Draft, init: &InitCluster) -> Result<(), Rejection> {
     if draft.state().cluster.id.is_some() {
-        operator_token(&init.operator)?;
+        check_operator_token(&init.operator)?;
         draft.emit(Event::ClusterInitialized {
             cluster: init.cluster,
             era: init.era,
@@ -62,7 +62,7 @@ fn init_cluster(draft: &mut Draft, init: &InitCluster) -> Result<(), Rejection> 
     }
     // The first node is the only replica, and its cluster version rises before another can join.
     node::check_spec(holdfast_proto::version::FLEETS, &init.node)?;
-    operator_token(&init.operator)?;
+    check_operator_token(&init.operator)?;
     tenant::check_tariff(&init.tariff)?;
     draft.emit(Event::ClusterInitialized {
         cluster: init.cluster,
@@ -86,10 +86,10 @@ fn init_cluster(draft: &mut Draft, init: &InitCluster) -> Result<(), Rejection> 
     Ok(())
 }
 
-fn operator_token(token: &AccessToken) -> Result<(), Rejection> {
-    shape::text("note", &token.note)?;
+fn check_operator_token(token: &AccessToken) -> Result<(), Rejection> {
+    validate::text("note", &token.note)?;
     if token.role != Role::Operator || token.token == TokenId(0) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "first token",
             token.token,
             "an operator's, with a random id",
@@ -98,13 +98,13 @@ fn operator_token(token: &AccessToken) -> Result<(), Rejection> {
     token
         .tenant
         .iter()
-        .try_for_each(|tenant| shape::dns_label("tenant", tenant))
+        .try_for_each(|tenant| validate::dns_label("tenant", tenant))
 }
 
 fn record_voters(draft: &mut Draft, voters: &[NodeId]) -> Result<(), Rejection> {
     let ordered = voters.windows(2).all(|pair| pair[0] < pair[1]);
     if voters.is_empty() || !ordered {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "voters",
             voters.len(),
             "one or more nodes, in order, each once",
@@ -127,11 +127,11 @@ fn record_state_hash(draft: &mut Draft, at: Cursor, hash: Digest) -> Result<(), 
     let cluster = &draft.state().cluster;
     if at > cluster.cursor {
         let allowed = format!("at most {}", cluster.cursor);
-        return Err(shape::out_of_range("position of the hash", at, &allowed));
+        return Err(validate::out_of_range("position of the hash", at, &allowed));
     }
     if let Some(last) = cluster.hashed.filter(|last| at < last.at) {
         let allowed = format!("at least {}, which was the last", last.at);
-        return Err(shape::out_of_range("position of the hash", at, &allowed));
+        return Err(validate::out_of_range("position of the hash", at, &allowed));
     }
     let recorded = cluster.hashed.filter(|recorded| recorded.at == at);
     let differs = match recorded {

@@ -9,10 +9,10 @@ use holdfast_proto::tenant::Principal;
 use holdfast_proto::version::SELF_SERVICE;
 
 use super::super::draft::Draft;
-use super::{account, fields, mail, member, owner, payment, shape, sign_up, token};
+use super::{account, fields, mail, member, owner, payment, sign_up, token, validate};
 
 pub(super) fn decide(draft: &mut Draft, who: &Principal, action: &CustomerAction) -> Result<(), Rejection> {
-    shape::level(draft.level(), SELF_SERVICE, "self-service")?;
+    validate::cluster_version(draft.level(), SELF_SERVICE, "self-service")?;
     match action {
         CustomerAction::SetStorefront(settings) => sign_up::set_storefront(draft, settings)?,
         CustomerAction::SignUp(person, application, contact) => sign_up::apply(draft, person, application, contact)?,
@@ -39,7 +39,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, action: &CustomerAction
         CustomerAction::SetLanguage(language) => {
             let person = draft
                 .state()
-                .person_of(token::bearer(draft, who)?.token)
+                .person_of(token::caller_token(draft, who)?.token)
                 .ok_or(CustomerProblem::NoEmail)?;
             let email = draft
                 .state()

@@ -15,9 +15,9 @@ use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::super::state::{Node, Slot};
-use super::node::is_present;
+use super::node::check_incarnation;
 use super::settle::migrate;
-use super::{check, shape};
+use super::{check, validate};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
     match command {
@@ -32,11 +32,11 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             node,
             incarnation,
             labels,
-        } => labelled(draft, *node, *incarnation, labels),
+        } => set_labels(draft, *node, *incarnation, labels),
         Command::GradeDevice { node, edge } => {
             draft.node(*node)?;
             let slot = slot(draft, *node, edge.device)?;
-            shape::text("reason", &edge.reason)?;
+            validate::text("reason", &edge.reason)?;
             if edge.grade == Grade::Healthy {
                 check::clear(draft, &slot, &edge.reason);
             }
@@ -68,10 +68,10 @@ fn slot(draft: &Draft, node: NodeId, device: DeviceId) -> Result<Arc<Slot>, Reje
 }
 
 /// Sets a node's labels. Running leases stay, even if their selectors no longer match.
-fn labelled(draft: &mut Draft, node: NodeId, incarnation: Incarnation, labels: &[Label]) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, LEVEL, "labels")?;
-    is_present(&*draft.node(node)?, incarnation)?;
-    shape::labels(draft.level(), labels)?;
+fn set_labels(draft: &mut Draft, node: NodeId, incarnation: Incarnation, labels: &[Label]) -> Result<(), Rejection> {
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "labels")?;
+    check_incarnation(&*draft.node(node)?, incarnation)?;
+    validate::labels(draft.level(), labels)?;
     if draft.state().labels_of(node) != labels {
         let labels = labels.to_vec();
         draft.emit(Event::NodeLabelled { node, labels });
@@ -86,7 +86,7 @@ fn inventory_reported(
     inventory: &Inventory,
 ) -> Result<(), Rejection> {
     let known = draft.node(node)?;
-    is_present(&known, incarnation)?;
+    check_incarnation(&known, incarnation)?;
     check_inventory(draft, &known, inventory)?;
     let same = known.inventory.as_ref() == Some(inventory) && known.inventory_known();
     if !same {
@@ -99,15 +99,15 @@ fn inventory_reported(
     for slot in known {
         let id = slot.device.id;
         let reported = inventory.devices.binary_search_by_key(&id, |device| device.id).is_ok();
-        let (now, reason) = match (reported, slot.grade) {
-            (true, _) if came_back(&slot) => (Grade::Healthy, "the node reports it again"),
+        let (new_grade, reason) = match (reported, slot.grade) {
+            (true, _) if is_only_missing(&slot) => (Grade::Healthy, "the node reports it again"),
             // Keep the quarantine: a GPU regraded as missing would become healthy when it reappears.
             (true, _) | (false, Grade::Missing | Grade::Quarantined) => continue,
             (false, _) => (Grade::Missing, "the node no longer reports it"),
         };
         let edge = HealthEdge {
             device: id,
-            grade: now,
+            grade: new_grade,
             xid: None,
             reason: reason.to_owned(),
         };
@@ -120,23 +120,23 @@ fn inventory_reported(
 
 /// Whether a GPU was out of service only because it was absent from the inventory. One that fell off the bus with an
 /// Xid needs an operator, or else restarting the daemon would clear the fault.
-fn came_back(slot: &Slot) -> bool {
+fn is_only_missing(slot: &Slot) -> bool {
     slot.grade == Grade::Missing && slot.xid.is_none()
 }
 
 fn check_inventory(draft: &Draft, node: &Node, inventory: &Inventory) -> Result<(), Rejection> {
     let id = node.spec.node;
     let devices = &inventory.devices;
-    shape::within("number of devices", devices.len(), 0..=NODE_DEVICES_MAX)?;
-    shape::text("version", &inventory.version)?;
+    validate::within("number of devices", devices.len(), 0..=NODE_DEVICES_MAX)?;
+    validate::text("version", &inventory.version)?;
     if node.spec.role == NodeRole::Witness && !devices.is_empty() {
-        return Err(shape::out_of_range("devices of a witness", devices.len(), "none"));
+        return Err(validate::out_of_range("devices of a witness", devices.len(), "none"));
     }
     let had = node.inventory.as_ref().map_or(0, |inventory| inventory.devices.len());
     if devices.is_empty() && had > 0 {
         // A driver can return an empty list while it starts. Accepting that would migrate every lease.
         let allowed = format!("a measured list: the node had {had}, and an empty one says that it cannot tell");
-        return Err(shape::out_of_range("devices", 0, &allowed));
+        return Err(validate::out_of_range("devices", 0, &allowed));
     }
     if let Some(pair) = devices.windows(2).find(|pair| pair[0].id >= pair[1].id) {
         return Err(conflict(id, pair[1].id, "devices must be in order, each once"));
@@ -145,7 +145,7 @@ fn check_inventory(draft: &Draft, node: &Node, inventory: &Inventory) -> Result<
 }
 
 fn check_device(draft: &Draft, node: NodeId, device: &Device) -> Result<(), Rejection> {
-    shape::dns_label("model", &device.model)?;
+    validate::dns_label("model", &device.model)?;
     let Some(slot) = draft.state().devices.get(&device.id).filter(|slot| slot.node != node) else {
         return Ok(());
     };
@@ -160,18 +160,18 @@ fn check_device(draft: &Draft, node: NodeId, device: &Device) -> Result<(), Reje
 
 fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), Rejection> {
     draft.node(node)?;
-    shape::within("number of changes", edges.len(), 1..=NODE_DEVICES_MAX)?;
+    validate::within("number of changes", edges.len(), 1..=NODE_DEVICES_MAX)?;
     for edge in edges {
         slot(draft, node, edge.device)?;
-        shape::text("reason", &edge.reason)?;
+        validate::text("reason", &edge.reason)?;
     }
     for edge in edges {
         let slot = slot(draft, node, edge.device)?;
         // A quarantine lasts until an operator clears it, even if a restarted daemon reports the GPU healthy.
-        let stays_out = slot.grade == Grade::Quarantined && edge.grade != Grade::Missing;
+        let stays_quarantined = slot.grade == Grade::Quarantined && edge.grade != Grade::Missing;
         let is_contained = draft.level() >= version::ACCOUNTING
             && (slot.xid, edge.xid) == (Some(XID_UNCORRECTABLE), Some(XID_CONTAINED));
-        if stays_out && is_contained && !edge.grade.ends_work() {
+        if stays_quarantined && is_contained && !edge.grade.ends_work() {
             // Omit the Xid, because a grade with an Xid persists until it is cleared.
             grade(
                 draft,
@@ -181,7 +181,7 @@ fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), R
                     ..edge.clone()
                 },
             );
-        } else if draft.state().passive_grade(&slot) != edge.grade && !stays_out {
+        } else if draft.state().passive_grade(&slot) != edge.grade && !stays_quarantined {
             grade(draft, node, edge.clone());
         }
     }
@@ -216,7 +216,7 @@ fn grade_name(grade: Grade) -> &'static str {
 
 fn rollup(draft: &mut Draft, node: NodeId, rollups: &[Rollup]) -> Result<(), Rejection> {
     draft.node(node)?;
-    shape::within("number of rollups", rollups.len(), 1..=NODE_DEVICES_MAX)?;
+    validate::within("number of rollups", rollups.len(), 1..=NODE_DEVICES_MAX)?;
     for rollup in rollups {
         slot(draft, node, rollup.device)?;
     }

@@ -20,17 +20,17 @@ use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
-use super::attempt::{in_epoch, wrong_state};
-use super::preempt::{has_had, yields};
+use super::attempt::{check_epoch, wrong_state};
+use super::preempt::{check_min_run, check_preemptible};
 use super::service::evict::drain_first;
 use super::settle::{migrate, preempt};
-use super::{fees, lease, shape};
+use super::{fees, lease, validate};
 
 pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cause) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, cause.level(), "displacement")?;
+    validate::cluster_version(draft.state().cluster.level, cause.level(), "displacement")?;
     let lease = draft.lease(id)?;
-    in_epoch(&lease, epoch)?;
-    if !lease.stays() {
+    check_epoch(&lease, epoch)?;
+    if !lease.keeps_placement() {
         return Err(wrong_state(&lease, "only a lease that has its devices leaves them"));
     }
     let mut eviction = None;
@@ -42,39 +42,39 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let members = lease.placement.iter().flat_map(|placement| &placement.members);
             let has = |part: &Allocation| reserved.has_any(part.node, &part.devices);
             let claims = draft.state().claim_of(id) == Some(reservation);
-            let on_it = !claims && members.map(|member| &member.allocation).any(has);
+            let conflicts = !claims && members.map(|member| &member.allocation).any(has);
             let has_time = !lease.outstays(reserved.made.window.from, draft.at());
             eviction = has_time.then_some(Eviction::Reserved(reservation));
-            if !on_it || !draft.state().must_leave(&lease, reserved.made.window.from, draft.at()) {
+            if !conflicts || !draft.state().must_leave(&lease, reserved.made.window.from, draft.at()) {
                 return Err(wrong_state(&lease, "it is in nobody's way, or ends in time"));
             }
             format!("its devices are reserved from {} on", reserved.made.window.from)
         }
         Cause::Room(room) => {
-            let waits = draft.lease(room.by)?;
-            if waits.requested.terms.plan == Plan::Spot || waits.queue_key().is_none() {
+            let queued = draft.lease(room.by)?;
+            if queued.requested.terms.plan == Plan::Spot || queued.queue_key().is_none() {
                 return Err(wrong_state(
-                    &waits,
+                    &queued,
                     "room is made for a lease that waits and is not spot",
                 ));
             }
-            settled(draft, &lease)?;
+            check_movable(draft, &lease)?;
             format!("it makes room for {}", room.by)
         }
         Cause::Outranked(cause) => {
-            let waits = draft.lease(cause.by)?;
+            let queued = draft.lease(cause.by)?;
             let needed = "only a lease that waits and has a higher priority takes devices, where operators let it";
-            yields(draft, &lease, &waits, needed)?;
+            check_preemptible(draft, &lease, &queued, needed)?;
             eviction = Some(Eviction::Outranked(OutrankedCause::clone(cause)));
             format!("{} has a higher priority", cause.by)
         }
         Cause::Resized(size) => {
-            elastic(&lease, size.devices)?;
+            check_size(&lease, size.devices)?;
             let granted = lease.placement.as_ref().map(|placement| placement.granted);
-            let asked = draft.state().sizes.get(&id).map(|size| size.asked);
+            let resized_at = draft.state().sizes.get(&id).map(|size| size.asked);
             // A resize that the tenant requested since this placement is exempt from the thrashing check.
-            if asked < granted {
-                settled(draft, &lease)?;
+            if resized_at < granted {
+                check_movable(draft, &lease)?;
             }
             format!("it goes on with {} devices", size.devices)
         }
@@ -111,27 +111,27 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
 }
 
 /// Checks that a lease has a checkpoint to resume from and has held its GPUs for the minimum time.
-fn settled(draft: &Draft, lease: &Lease) -> Result<(), Rejection> {
+fn check_movable(draft: &Draft, lease: &Lease) -> Result<(), Rejection> {
     if lease.checkpoints.is_empty() {
         return Err(wrong_state(lease, "only a lease with a saved state is moved"));
     }
-    has_had(draft, lease, Span(DISPLACED_RUN_MS_MIN))
+    check_min_run(draft, lease, Span(DISPLACED_RUN_MS_MIN))
 }
 
-fn elastic(lease: &Lease, devices: u32) -> Result<(), Rejection> {
+fn check_size(lease: &Lease, devices: u32) -> Result<(), Rejection> {
     let request = &lease.requested.request;
-    shape::within("devices", devices, request.devices_min..=request.devices_max)
+    validate::within("devices", devices, request.devices_min..=request.devices_max)
 }
 
 /// Records an elastic lease's target size. The scheduler performs the resize.
-pub(super) fn resize(draft: &mut Draft, who: &Principal, id: LeaseId, devices: u32) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, LEVEL, "resizing")?;
-    let found = draft.own_lease(id, who)?;
-    lease::goes_on(&found)?;
+pub(super) fn resize(draft: &mut Draft, principal: &Principal, id: LeaseId, devices: u32) -> Result<(), Rejection> {
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "resizing")?;
+    let found = draft.own_lease(id, principal)?;
+    lease::check_not_ending(&found)?;
     if draft.state().array(id).is_some() {
         return Err(holdfast_proto::gate::GateProblem::Fixed.into());
     }
-    elastic(&found, devices)?;
+    check_size(&found, devices)?;
     draft.emit(Event::LeaseResized { lease: id, devices });
     Ok(())
 }
@@ -139,14 +139,14 @@ pub(super) fn resize(draft: &mut Draft, who: &Principal, id: LeaseId, devices: u
 /// Migrates a lease at its owner's request, away from `from` or else from all its current nodes.
 pub(super) fn on_request(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     lease: LeaseId,
     from: Option<NodeId>,
 ) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, version::SHARDS, "migration")?;
-    let found = draft.own_lease(lease, who)?;
+    validate::cluster_version(draft.state().cluster.level, version::SHARDS, "migration")?;
+    let found = draft.own_lease(lease, principal)?;
     let (status, epoch) = (found.status, found.epoch);
-    if !found.stays() {
+    if !found.keeps_placement() {
         return Err(Rejection::LeaseNotRunning { lease, status });
     }
     let avoid: Vec<_> = found

@@ -13,9 +13,9 @@ use holdfast_proto::time::Span;
 
 use super::super::draft::Draft;
 use super::super::state::Drain;
-use super::attempt::{in_epoch, wrong_state};
+use super::attempt::{check_epoch, wrong_state};
 use super::settle::migrate;
-use super::shape;
+use super::validate;
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
     match command {
@@ -29,11 +29,11 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
 /// Starts a drain, or changes the deadline of one in progress.
 pub(super) fn begin(draft: &mut Draft, node: NodeId, span: Span, reason: &str) -> Result<(), Rejection> {
     draft.node(node)?;
-    shape::text("reason", reason)?;
-    shape::level(draft.state().cluster.level, LEVEL, "drain")?;
+    validate::text("reason", reason)?;
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "drain")?;
     if span.0 > DRAIN_MS_MAX {
         let allowed = format!("at most {}", Span(DRAIN_MS_MAX));
-        return Err(shape::out_of_range("deadline", span, &allowed));
+        return Err(validate::out_of_range("deadline", span, &allowed));
     }
     draft.emit(Event::NodeCordoned {
         node,
@@ -61,12 +61,12 @@ fn draining(draft: &Draft, node: NodeId) -> Result<Drain, Rejection> {
 fn evict(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId) -> Result<(), Rejection> {
     draining(draft, node)?;
     let lease = draft.lease(id)?;
-    in_epoch(&lease, epoch)?;
+    check_epoch(&lease, epoch)?;
     let member = lease.placement.as_ref().and_then(|placement| placement.member(node));
     if member.is_none_or(|member| member.released) {
         return Err(Rejection::NotAMember { lease: id, node });
     }
-    if !lease.stays() {
+    if !lease.keeps_placement() {
         return Err(wrong_state(&lease, "only a lease that stays is sent away"));
     }
     let label = draft.node(node)?.spec.label.clone();

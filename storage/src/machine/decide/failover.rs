@@ -10,8 +10,8 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version::RESILIENCE;
 
 use super::super::draft::Draft;
-use super::attempt::{in_epoch, wrong_state};
-use super::{fields, shape};
+use super::attempt::{check_epoch, wrong_state};
+use super::{fields, validate};
 
 pub(super) fn check_wait(create: &CreateLease, wait: Span) -> Result<(), Rejection> {
     let (most, case) = match (create.kind, create.terms.isolation, create.terms.plan) {
@@ -21,20 +21,20 @@ pub(super) fn check_wait(create: &CreateLease, wait: Span) -> Result<(), Rejecti
         (.., Plan::Spot) => (WAIT_DEFAULT, "failover wait of a spot lease"),
         _ => (WAIT_MAX, "failover wait"),
     };
-    shape::within(case, wait, Span(0)..=most)
+    validate::within(case, wait, Span(0)..=most)
 }
 
 pub(super) fn set_standby(draft: &mut Draft, id: LeaseId, epoch: Epoch, nodes: &[NodeId]) -> Result<(), Rejection> {
-    shape::level(draft.level(), RESILIENCE, "standby nodes")?;
+    validate::cluster_version(draft.level(), RESILIENCE, "standby nodes")?;
     let lease = draft.lease(id)?;
-    in_epoch(&lease, epoch)?;
+    check_epoch(&lease, epoch)?;
     if lease.status != LeaseStatus::Migrating {
         return Err(wrong_state(
             &lease,
             "only a lease that has lost a node has standby nodes",
         ));
     }
-    shape::within("number of standby nodes", nodes.len(), 0..=draft.state().nodes.len())?;
+    validate::within("number of standby nodes", nodes.len(), 0..=draft.state().nodes.len())?;
     nodes.iter().try_for_each(|node| draft.node(*node).map(drop))?;
     fields::change(draft, Entity::Lease(id), |fields| fields.standby = Some(nodes.to_vec()));
     Ok(())

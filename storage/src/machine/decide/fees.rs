@@ -35,13 +35,13 @@ pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
     let (Some(stop), Some(lease)) = (state.books.tab(id).stopping, state.leases.get(&id)) else {
         return;
     };
-    let proven = |member: &Member| {
+    let exit_confirmed = |member: &Member| {
         let node = state.nodes.get(&member.allocation.node);
-        let heard = node.is_some_and(|node| node.status == NodeStatus::Ready && node.since <= stop);
-        heard && matches!(&member.run, Run::Exited(exit) if *exit != Exit::Vanished)
+        let reachable = node.is_some_and(|node| node.status == NodeStatus::Ready && node.since <= stop);
+        reachable && matches!(&member.run, Run::Exited(exit) if *exit != Exit::Vanished)
     };
     let placement = lease.placements().find(|placement| placement.epoch == epoch);
-    if placement.is_some_and(|placement| placement.activated && placement.members.iter().all(proven)) {
+    if placement.is_some_and(|placement| placement.activated && placement.members.iter().all(exit_confirmed)) {
         let from = stop.plus(FREE_GRACE);
         let span = draft.at().since(from).min(state.billed_grace(lease));
         if let Some(line) = meter::extra(lease, GRACE_TIME, from, span, state.cluster.cursor) {
@@ -70,11 +70,11 @@ pub(super) fn finish(draft: &mut Draft, lease: &Lease) {
 
 /// Warns a lease's workload that it will be stopped, unless it has already been warned.
 pub(super) fn warn(draft: &mut Draft, lease: &Lease, cause: Cause, stop: Timestamp) {
-    let told = draft
+    let already_warned = draft
         .state()
         .notice_of(lease)
         .is_some_and(|given| given.cause == Some(cause) && given.stop <= stop);
-    if !told && draft.state().books.month().is_some() {
+    if !already_warned && draft.state().books.month().is_some() {
         let (epoch, cause) = (lease.epoch, Some(cause));
         notify(draft, lease.id(), Notice { epoch, cause, stop });
     }

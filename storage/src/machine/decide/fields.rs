@@ -20,7 +20,7 @@ use holdfast_proto::{stall, version};
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::volume::mount;
-use super::{checkpoint, job, shape};
+use super::{checkpoint, job, validate};
 
 /// More than a cgroup has controllers.
 const UNENFORCED_LIMITS_MAX: usize = 16;
@@ -80,7 +80,7 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
         Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), TENANT_FIELDS)),
         Command::CreateJoinToken { token, .. } => Some((Entity::Token(*token), &["uses"])),
-        Command::RotateWebhook(asked) => Some((Entity::Webhook(asked.key.clone()), &["overlap"])),
+        Command::RotateWebhook(rotation) => Some((Entity::Webhook(rotation.key.clone()), &["overlap"])),
         _ => None,
     }
 }
@@ -90,7 +90,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let Command::Extended(extended) = command else {
         return Ok(());
     };
-    shape::level(draft.state().cluster.level, command.level(), "fields")?;
+    validate::cluster_version(draft.state().cluster.level, command.level(), "fields")?;
     let (base, fields) = (&extended.base, &extended.fields);
     let accepted = match base {
         // Their rules read these, and nothing stores them.
@@ -108,7 +108,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         let field = field.to_owned();
         return Err(Rejection::FieldUnexpected { field });
     }
-    shape::within(
+    validate::within(
         "storage quota",
         fields.storage_bytes_max.unwrap_or(0),
         0..=STORAGE_BYTES_MAX,
@@ -119,12 +119,12 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         _ => return fields.host.as_deref().map_or(Ok(()), check_host),
     };
     let request = &create.request;
-    shape::request(draft.level(), request)?;
+    validate::request(draft.level(), request)?;
     check_failover(draft, create, fields)?;
     if let Some(timeout) = fields.stall_ms.map(Span) {
-        shape::within("stall timeout", timeout, stall::TIMEOUTS)?;
+        validate::within("stall timeout", timeout, stall::TIMEOUTS)?;
         if create.kind != LeaseKind::Job {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "stall timeout",
                 timeout,
                 "unset for a session or a service",
@@ -132,14 +132,18 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         }
     }
     if let Some(ceiling) = fields.spot_ceiling_micros.filter(|_| create.terms.plan != Plan::Spot) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "price ceiling",
             ceiling,
             "absent unless the plan is spot",
         ));
     }
     if fields.unbilled == Some(true) && create.terms.plan == Plan::Spot {
-        return Err(shape::out_of_range("plan", "spot", "on-demand for an unbilled lease"));
+        return Err(validate::out_of_range(
+            "plan",
+            "spot",
+            "on-demand for an unbilled lease",
+        ));
     }
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;
@@ -162,9 +166,9 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
 
 fn check_failover(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     super::failover::check_wait(create, Span(fields.failover_after_ms.unwrap_or(0)))?;
-    shape::text("checkpoint_dir", fields.checkpoint_dir.as_deref().unwrap_or_default())?;
-    shape::within("retries", fields.retries.unwrap_or(0), 0..=RETRIES_MAX)?;
-    shape::within(
+    validate::text("checkpoint_dir", fields.checkpoint_dir.as_deref().unwrap_or_default())?;
+    validate::within("retries", fields.retries.unwrap_or(0), 0..=RETRIES_MAX)?;
+    validate::within(
         "keep_checkpoints",
         fields.keep_checkpoints.unwrap_or(Span(0)),
         Span(0)..=RETENTION_MAX,
@@ -175,28 +179,28 @@ fn check_failover(draft: &Draft, create: &CreateLease, fields: &Fields) -> Resul
 }
 
 fn check_host(host: &HostReport) -> Result<(), Rejection> {
-    shape::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
-    shape::text("network", host.network_problem.as_deref().unwrap_or_default())?;
-    shape::text("rdma", host.rdma_problem.as_deref().unwrap_or_default())?;
+    validate::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
+    validate::text("network", host.network_problem.as_deref().unwrap_or_default())?;
+    validate::text("rdma", host.rdma_problem.as_deref().unwrap_or_default())?;
     for text in host.ssh.iter().flat_map(|ssh| ssh.address.iter().chain(&ssh.host_key)) {
-        shape::text("ssh", text)?;
+        validate::text("ssh", text)?;
     }
     if let Some(fabric) = &host.fabric {
-        shape::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
+        validate::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
         let ports = fabric.ports.iter().flat_map(|port| [&port.device, &port.link_layer]);
         ports
             .chain([&fabric.name])
-            .try_for_each(|text| shape::text("fabric", text))?;
+            .try_for_each(|text| validate::text("fabric", text))?;
     }
     if let Some(containers) = &host.containers {
-        shape::within("volumes", containers.volumes.len(), 0..=VOLUMES_MAX)?;
+        validate::within("volumes", containers.volumes.len(), 0..=VOLUMES_MAX)?;
         let problems = containers.sandbox_problem.iter().chain(&containers.image_problem);
         let paths = containers.volumes.iter().map(|shared| &shared.path);
         let mut texts = problems.chain(paths).chain([&containers.architecture]);
-        texts.try_for_each(|text| shape::text("containers", text))?;
+        texts.try_for_each(|text| validate::text("containers", text))?;
     }
-    shape::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
-    shape::within(
+    validate::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
+    validate::within(
         "unenforced_limits",
         host.unenforced_limits.len(),
         0..=UNENFORCED_LIMITS_MAX,
@@ -207,7 +211,7 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
         .iter()
         .flat_map(|gpu| gpu.pci_bus_id.iter().chain([&gpu.product_name]));
     let mut texts = driver.into_iter().flatten().chain(&host.unenforced_limits).chain(gpus);
-    texts.try_for_each(|text| shape::text("host", text))
+    texts.try_for_each(|text| validate::text("host", text))
 }
 
 /// Stores the fields of an accepted command.

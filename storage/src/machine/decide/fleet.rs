@@ -11,22 +11,22 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 
 use super::super::draft::Draft;
-use super::attempt::{in_epoch, wrong_state};
+use super::attempt::{check_epoch, wrong_state};
 use super::settle::{abandon, end};
-use super::{fields, maintenance, shape, stall};
+use super::{fields, maintenance, stall, validate};
 
 /// Far more than one node runs.
 const IDLE_LEASES_MAX: usize = 10_000;
 
 pub(super) fn decide(draft: &mut Draft, action: &FleetAction) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::FLEET_HEALTH, "fleet health")?;
+    validate::cluster_version(draft.level(), version::FLEET_HEALTH, "fleet health")?;
     match action {
         FleetAction::Policy(policy) => set_policy(draft, *policy),
         FleetAction::Report(node, health) => report(draft, *node, health),
         FleetAction::ReportQuiet(node, quiet) => stall::report(draft, *node, quiet),
         FleetAction::Evacuate(id, epoch) => {
             let lease = draft.lease(*id)?;
-            in_epoch(&lease, *epoch)?;
+            check_epoch(&lease, *epoch)?;
             let device = draft
                 .state()
                 .evacuates(&lease)
@@ -53,10 +53,10 @@ pub(super) fn decide(draft: &mut Draft, action: &FleetAction) -> Result<(), Reje
 
 fn set_policy(draft: &mut Draft, policy: HealthPolicy) -> Result<(), Rejection> {
     for ms in policy.idle_warn_ms.into_iter().chain(policy.idle_release_ms) {
-        shape::within("idle time", Span(ms), Span::seconds(1)..=Span::seconds(30 * 86_400))?;
+        validate::within("idle time", Span(ms), Span::seconds(1)..=Span::seconds(30 * 86_400))?;
     }
     if policy.idle_warn_ms.is_none() && policy.idle_release_ms.is_some() {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "the idle warning",
             "off",
             "set before idle leases can be released",
@@ -95,8 +95,8 @@ fn warn_idle(draft: &mut Draft, node: NodeId, lease: LeaseId, text: String) {
 
 fn report(draft: &mut Draft, node: NodeId, health: &NodeHealth) -> Result<(), Rejection> {
     draft.node(node)?;
-    shape::within("number of risks", health.risks.len(), 0..=NODE_DEVICES_MAX)?;
-    shape::within("number of idle leases", health.idle.len(), 0..=IDLE_LEASES_MAX)?;
+    validate::within("number of risks", health.risks.len(), 0..=NODE_DEVICES_MAX)?;
+    validate::within("number of idle leases", health.idle.len(), 0..=IDLE_LEASES_MAX)?;
     let mut warnings = Vec::new();
     for risk in &health.risks {
         if draft
@@ -105,13 +105,13 @@ fn report(draft: &mut Draft, node: NodeId, health: &NodeHealth) -> Result<(), Re
             .get(&risk.device)
             .is_none_or(|slot| slot.node != node)
         {
-            return Err(shape::out_of_range("device", risk.device, "one of this node"));
+            return Err(validate::out_of_range("device", risk.device, "one of this node"));
         }
-        shape::within("score", risk.score, 0..=100)?;
-        shape::within("number of reasons", risk.evidence.len(), 1..=EVIDENCE_MAX)?;
+        validate::within("score", risk.score, 0..=100)?;
+        validate::within("number of reasons", risk.evidence.len(), 1..=EVIDENCE_MAX)?;
         risk.evidence
             .iter()
-            .try_for_each(|text| shape::text("evidence", text))?;
+            .try_for_each(|text| validate::text("evidence", text))?;
         if risk.warned.is_some()
             && draft
                 .state()

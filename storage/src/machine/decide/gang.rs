@@ -16,10 +16,10 @@ use holdfast_proto::rejection::Rejection;
 
 use super::super::draft::Draft;
 use super::super::state::{Node, Slot};
-use super::super::view::MachineLeft;
+use super::super::view::FreeResources;
 
 /// A request to validate against, and the caller's definition of free capacity.
-pub(super) struct Gang<'a> {
+pub(super) struct GangValidator<'a> {
     pub(super) draft: &'a Draft<'a>,
     pub(super) request: &'a ResourceRequest,
     /// Additional placement conditions.
@@ -27,57 +27,57 @@ pub(super) struct Gang<'a> {
     /// Checks that a GPU is available, or describes the conflict.
     pub(super) free: &'a dyn Fn(&Slot) -> Result<(), String>,
     /// Returns a node's available CPU and memory.
-    pub(super) left: &'a dyn Fn(&Node) -> MachineLeft,
+    pub(super) available: &'a dyn Fn(&Node) -> FreeResources,
     /// Wraps a problem description in a rejection.
-    pub(super) refuse: &'a dyn Fn(String) -> Rejection,
+    pub(super) reject: &'a dyn Fn(String) -> Rejection,
 }
 
-impl Gang<'_> {
+impl GangValidator<'_> {
     /// Checks the whole gang, and returns its devices.
     pub(super) fn check(&self, allocations: &[Allocation]) -> Result<Vec<Arc<Slot>>, Rejection> {
         let mut slots = Vec::new();
         for (rank, allocation) in (0_u32..).zip(allocations) {
             if allocation.rank != rank {
-                return Err((self.refuse)(format!(
+                return Err((self.reject)(format!(
                     "rank {} stands in place {rank}",
                     allocation.rank
                 )));
             }
             let same = |other: &Allocation| other.node == allocation.node;
             if allocations[..rank as usize].iter().any(same) {
-                return Err((self.refuse)(format!("node {} is named twice", allocation.node)));
+                return Err((self.reject)(format!("node {} is named twice", allocation.node)));
             }
-            slots.extend(self.member(allocation)?);
+            slots.extend(self.check_rank(allocation)?);
         }
         let request = self.request;
         let devices = u32::try_from(slots.len()).unwrap_or(u32::MAX);
         if !(request.devices_min..=request.devices_max).contains(&devices) {
             let requested = format!("{} to {}", request.devices_min, request.devices_max);
-            return Err((self.refuse)(format!("{devices} devices granted, {requested} asked")));
+            return Err((self.reject)(format!("{devices} devices granted, {requested} asked")));
         }
         // A CPU-only lease is priced by its request but limited by its allocation, so the two must match.
         let requested = (request.cpu_milli_per_device, request.memory_mib_per_device);
         if request.is_cpu_only() && !matches!(allocations, [one] if (one.cpu_milli, one.memory_mib) == requested) {
             let problem = "a lease without GPUs gets exactly its CPU and memory, on one node";
-            return Err((self.refuse)(problem.to_owned()));
+            return Err((self.reject)(problem.to_owned()));
         }
         if request.single_node && allocations.len() > 1 {
-            return Err((self.refuse)("all devices must be on one node".to_owned()));
+            return Err((self.reject)("all devices must be on one node".to_owned()));
         }
         let model = slots.first().map(|slot| &slot.device.model);
         if request.same_model && slots.iter().any(|slot| Some(&slot.device.model) != model) {
-            return Err((self.refuse)("all devices must be of one model".to_owned()));
+            return Err((self.reject)("all devices must be of one model".to_owned()));
         }
-        self.nodes(allocations, &slots)?;
+        self.check_conditions(allocations, &slots)?;
         Ok(slots)
     }
 
     /// Checks each node's labels and, if required, that its GPUs share one interconnect island.
-    fn nodes(&self, allocations: &[Allocation], slots: &[Arc<Slot>]) -> Result<(), Rejection> {
+    fn check_conditions(&self, allocations: &[Allocation], slots: &[Arc<Slot>]) -> Result<(), Rejection> {
         let requested = condition::labels(self.conditions);
         let lacks = |part: &&Allocation| !has_all(self.draft.state().labels_of(part.node), requested);
         if let Some(part) = allocations.iter().find(lacks) {
-            return Err((self.refuse)(format!(
+            return Err((self.reject)(format!(
                 "node {} lacks a label that was asked for",
                 part.node
             )));
@@ -85,61 +85,63 @@ impl Gang<'_> {
         let together = condition::only(self.conditions).is_some_and(|only| only.same_island);
         let apart = |pair: &[Arc<Slot>]| pair[0].node == pair[1].node && pair[0].device.island != pair[1].device.island;
         match together && slots.windows(2).any(apart) {
-            true => Err((self.refuse)(
+            true => Err((self.reject)(
                 "the devices of each node must be of one island".to_owned(),
             )),
             false => Ok(()),
         }
     }
 
-    fn member(&self, allocation: &Allocation) -> Result<Vec<Arc<Slot>>, Rejection> {
+    fn check_rank(&self, allocation: &Allocation) -> Result<Vec<Arc<Slot>>, Rejection> {
         let node = self.draft.node(allocation.node)?;
         let label = &node.spec.label;
-        if let Some(problem) = refuses_work(&node) {
-            return Err((self.refuse)(format!("node {label} {problem}")));
+        if let Some(problem) = unschedulable_reason(&node) {
+            return Err((self.reject)(format!("node {label} {problem}")));
         }
         let zones = &self.request.zones;
         if !zones.is_empty() && !zones.contains(&node.spec.zone) {
-            return Err((self.refuse)(format!("node {label} is in zone {}", node.spec.zone)));
+            return Err((self.reject)(format!("node {label} is in zone {}", node.spec.zone)));
         }
         if allocation.devices.is_empty() && !self.request.is_cpu_only() {
-            return Err((self.refuse)(format!("nothing is granted on node {label}")));
+            return Err((self.reject)(format!("nothing is granted on node {label}")));
         }
         if !allocation.devices.windows(2).all(|pair| pair[0] < pair[1]) {
             let problem = format!("devices of node {label} are not in order, each once");
-            return Err((self.refuse)(problem));
+            return Err((self.reject)(problem));
         }
-        self.machine(&node, allocation)?;
+        self.check_cpu_and_memory(&node, allocation)?;
         let slots = allocation.devices.iter();
-        slots.map(|device| self.device(allocation.node, *device)).collect()
+        slots
+            .map(|device| self.check_device(allocation.node, *device))
+            .collect()
     }
 
-    fn device(&self, node: NodeId, device: DeviceId) -> Result<Arc<Slot>, Rejection> {
+    fn check_device(&self, node: NodeId, device: DeviceId) -> Result<Arc<Slot>, Rejection> {
         let known = self.draft.state().devices.get(&device);
         let Some(slot) = known.filter(|slot| slot.node == node) else {
-            return Err((self.refuse)(format!("device {device} is not in node {node}")));
+            return Err((self.reject)(format!("device {device} is not in node {node}")));
         };
         if slot.grade != Grade::Healthy {
-            return Err((self.refuse)(format!("device {device} is out: {}", slot.reason)));
+            return Err((self.reject)(format!("device {device} is out: {}", slot.reason)));
         }
-        (self.free)(slot).map_err(self.refuse)?;
+        (self.free)(slot).map_err(self.reject)?;
         if condition::only(self.conditions).is_some_and(|only| !only.takes(device, slot.device.traits())) {
-            return Err((self.refuse)(format!(
+            return Err((self.reject)(format!(
                 "device {device} is none of those that were asked for"
             )));
         }
         let models = &self.request.models;
         if !models.is_empty() && !models.contains(&slot.device.model) {
-            return Err((self.refuse)(format!("device {device} is a {}", slot.device.model)));
+            return Err((self.reject)(format!("device {device} is a {}", slot.device.model)));
         }
         Ok(Arc::clone(slot))
     }
 
     /// Checks that the allocated CPU and memory cover the request and fit on the node.
-    fn machine(&self, node: &Node, allocation: &Allocation) -> Result<(), Rejection> {
+    fn check_cpu_and_memory(&self, node: &Node, allocation: &Allocation) -> Result<(), Rejection> {
         let request = self.request;
         let devices = allocation.devices.len() as u64;
-        let left = (self.left)(node);
+        let left = (self.available)(node);
         for (what, granted, each, left) in [
             (
                 "cpu",
@@ -156,12 +158,12 @@ impl Gang<'_> {
         ] {
             if u64::from(granted) < devices * u64::from(each) {
                 let problem = format!("{granted} of {what} are too little for {devices} devices");
-                return Err((self.refuse)(problem));
+                return Err((self.reject)(problem));
             }
             if granted > left {
                 let label = &node.spec.label;
                 let problem = format!("{granted} of {what} granted on node {label}, {left} left");
-                return Err((self.refuse)(problem));
+                return Err((self.reject)(problem));
             }
         }
         Ok(())
@@ -169,7 +171,7 @@ impl Gang<'_> {
 }
 
 /// Returns the reason a node cannot accept new workloads, if any.
-fn refuses_work(node: &Node) -> Option<String> {
+fn unschedulable_reason(node: &Node) -> Option<String> {
     if node.status != NodeStatus::Ready {
         return Some("cannot be heard".to_owned());
     }

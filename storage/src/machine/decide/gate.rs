@@ -16,7 +16,7 @@ use super::super::draft::Draft;
 use super::super::gate::{Room, Step};
 use super::super::state::Lease;
 use super::volume::mount;
-use super::{array, checkpoint, fields, job, owner, settle, shape};
+use super::{array, checkpoint, fields, job, owner, settle, validate};
 
 /// The memory that a tenant's gates and arrays may take before new ones are rejected: about 13 arrays of the largest size.
 const TENANT_BYTES_MAX: u64 = 128 << 20;
@@ -29,8 +29,8 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
     }
     let (state, tenant) = (draft.state(), &create.tenant);
     let inputs = fields.lease_inputs.as_deref().unwrap_or_default();
-    shape::within("number of inputs", inputs.len(), 0..=PATHS_MAX)?;
-    shape::within(
+    validate::within("number of inputs", inputs.len(), 0..=PATHS_MAX)?;
+    validate::within(
         "number of dependencies",
         fields.dependencies().count(),
         0..=DEPENDENCIES_MAX,
@@ -48,7 +48,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
         return Err(Rejection::LeaseUnknown { lease });
     }
     if let Some(array) = fields.late_resume().filter(|id| state.array(*id).is_some()) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "resume_from",
             array,
             "a single lease or task, not a whole array",
@@ -56,7 +56,11 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
     }
     inputs.iter().try_for_each(|input| check_input(state, input))?;
     if let Some(folder) = create.workload.folder.as_ref().filter(|_| !inputs.is_empty()) {
-        return Err(shape::out_of_range("folder", folder, "absent with an upload or inputs"));
+        return Err(validate::out_of_range(
+            "folder",
+            folder,
+            "absent with an upload or inputs",
+        ));
     }
     if fields
         .mounts
@@ -64,7 +68,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
         .flatten()
         .any(|mount| mount.is_root() && mount.writable)
     {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "a workspace",
             "told to wait",
             "started without an array, dependencies or a wait for quota",
@@ -127,7 +131,7 @@ fn check_input(
 }
 
 pub(super) fn decide(draft: &mut Draft, who: &Principal, action: GateAction) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::ARRAYS, "arrays and dependencies")?;
+    validate::cluster_version(draft.level(), version::ARRAYS, "arrays and dependencies")?;
     match action {
         GateAction::Advance(id) => advance(draft, &*draft.lease(id)?),
         GateAction::ReleaseTask(task) => array::release_task(draft, who, task)?,

@@ -16,8 +16,8 @@ use holdfast_proto::version;
 
 use super::super::State;
 use super::super::draft::Draft;
-use super::attempt::{in_epoch, wrong_state};
-use super::{checkpoint, fields, shape, token};
+use super::attempt::{check_epoch, wrong_state};
+use super::{checkpoint, fields, token, validate};
 
 /// Tenants are never removed, so the next number is unused.
 pub(super) fn next_uid(state: &State) -> u32 {
@@ -32,10 +32,10 @@ pub(super) fn next_uid(state: &State) -> u32 {
 }
 
 fn require(valid: bool, field: &str, given: &str, allowed: &str) -> Result<(), Rejection> {
-    shape::text(field, given)?;
+    validate::text(field, given)?;
     valid
         .then_some(())
-        .ok_or_else(|| shape::out_of_range(field, given, allowed))
+        .ok_or_else(|| validate::out_of_range(field, given, allowed))
 }
 
 pub(super) fn check_path(path: &str) -> Result<(), Rejection> {
@@ -44,12 +44,12 @@ pub(super) fn check_path(path: &str) -> Result<(), Rejection> {
 }
 
 pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<(), Rejection> {
-    shape::within("number of inputs", job.inputs.len(), 0..=PATHS_MAX)?;
-    shape::within("number of outputs", job.outputs.len(), 0..=PATHS_MAX)?;
-    shape::within("number of volumes", job.volumes.len(), 0..=PATHS_MAX)?;
-    shape::within("number of secrets", job.secrets.len(), 0..=SECRETS_MAX)?;
+    validate::within("number of inputs", job.inputs.len(), 0..=PATHS_MAX)?;
+    validate::within("number of outputs", job.outputs.len(), 0..=PATHS_MAX)?;
+    validate::within("number of volumes", job.volumes.len(), 0..=PATHS_MAX)?;
+    validate::within("number of secrets", job.secrets.len(), 0..=SECRETS_MAX)?;
     if let Some(interval) = job.sync_interval {
-        shape::within("sync interval", interval, Span::seconds(1)..=Span::seconds(86_400))?;
+        validate::within("sync interval", interval, Span::seconds(1)..=Span::seconds(86_400))?;
     }
     check_secrets(draft, create, job)?;
     let inputs = job.inputs.iter().map(|input| &input.path).chain(&job.bitstream);
@@ -60,7 +60,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
         require(split_url(url).is_some(), "URL", url, "s3://BUCKET/KEY")?;
     }
     for volume in &job.volumes {
-        shape::text("volume", &volume.source)?;
+        validate::text("volume", &volume.source)?;
         require(
             is_mount_point(&volume.target),
             "volume target",
@@ -69,7 +69,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
         )?;
     }
     if let Some(image) = &job.image {
-        shape::text("image", &image.name)?;
+        validate::text("image", &image.name)?;
         require(
             image.pinned.is_some() != image.archive.is_some(),
             "image",
@@ -83,7 +83,11 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
         .as_ref()
         .filter(|_| job.upload.is_some() || !job.inputs.is_empty())
     {
-        return Err(shape::out_of_range("folder", folder, "absent with an upload or inputs"));
+        return Err(validate::out_of_range(
+            "folder",
+            folder,
+            "absent with an upload or inputs",
+        ));
     }
     job.uploads()
         .try_for_each(|shard| checkpoint::check_holders(draft, shard))
@@ -111,7 +115,7 @@ pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<
     )?;
     let outputs = fields.job.as_ref().map_or(&[][..], |job| &job.outputs);
     let named = fields.workspace_outputs.as_deref().unwrap_or_default();
-    shape::within("number of workspace_outputs", named.len(), 0..=outputs.len())?;
+    validate::within("number of workspace_outputs", named.len(), 0..=outputs.len())?;
     for path in named {
         // Outputs are saved under their relative paths, so one path cannot be in both directories.
         let (all, own) = (
@@ -136,7 +140,7 @@ pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<
 }
 
 pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, version::JOBS, "this setting")?;
+    validate::cluster_version(draft.state().cluster.level, version::JOBS, "this setting")?;
     let mut changed = Fields::default();
     let entity = match setting {
         Setting::Secret { tenant, name, sealed } => {
@@ -151,29 +155,29 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         }
         Setting::Progress { lease, epoch, text } => {
             check_progress(draft, who, *lease, *epoch)?;
-            shape::text("progress", text)?;
+            validate::text("progress", text)?;
             changed.progress = Some(text.clone());
             Entity::Lease(*lease)
         }
         Setting::Hold { tenant, causes } => {
-            shape::level(draft.level(), version::TENANCY, "this setting")?;
+            validate::cluster_version(draft.level(), version::TENANCY, "this setting")?;
             draft.tenant(tenant)?;
-            shape::within("number of causes", causes.len(), 0..=2)?;
+            validate::within("number of causes", causes.len(), 0..=2)?;
             changed.holds = Some(causes.clone());
             Entity::Tenant(tenant.clone())
         }
         Setting::RegistryReached(lease) => {
-            shape::level(draft.level(), version::TENANCY, "this setting")?;
+            validate::cluster_version(draft.level(), version::TENANCY, "this setting")?;
             draft.lease(*lease)?;
             fields::forget_image_nodes(draft, *lease);
             return Ok(());
         }
         Setting::Downloads(node, cached) => {
-            shape::level(draft.level(), version::ACCOUNTING, "this setting")?;
+            validate::cluster_version(draft.level(), version::ACCOUNTING, "this setting")?;
             draft.node(*node)?;
-            shape::within("number of downloads", cached.len(), 0..=CACHED_MAX)?;
+            validate::within("number of downloads", cached.len(), 0..=CACHED_MAX)?;
             for source in cached.keys() {
-                shape::within("bytes of a source ID", source.len(), 1..=SOURCE_ID_BYTES)?;
+                validate::within("bytes of a source ID", source.len(), 1..=SOURCE_ID_BYTES)?;
             }
             changed.downloads = Some(cached.clone());
             Entity::Node(*node)
@@ -183,7 +187,7 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         Setting::Standby(lease, epoch, nodes) => return super::failover::set_standby(draft, *lease, *epoch, nodes),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
-        Setting::OwnToken(asked) => return token::create_own(draft, who, asked, None),
+        Setting::OwnToken(requested) => return token::create_own(draft, who, requested, None),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
         Setting::Fleet(_)
         | Setting::Volume(..)
@@ -212,8 +216,8 @@ fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Se
     let Some(sealed) = sealed else {
         return require(exists, "secret", name, "one of `holdfast secret list`");
     };
-    shape::text("key", &sealed.key)?;
-    shape::within(
+    validate::text("key", &sealed.key)?;
+    validate::within(
         "bytes of the encrypted secret",
         sealed.data.len(),
         1..=2 * SECRET_BYTES_MAX,
@@ -225,13 +229,13 @@ fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Se
             .map(|(name, _)| split_secret(name).1)
             .chain((!exists).then_some(user))
     };
-    shape::within(
+    validate::within(
         "number of members' secrets",
         users().flatten().count(),
         0..=ALL_MEMBER_SECRETS_MAX,
     )?;
     let most = user.map_or(SECRETS_MAX, |_| MEMBER_SECRETS_MAX);
-    shape::within(
+    validate::within(
         "number of secrets",
         users().filter(|other| *other == user).count(),
         0..=most,
@@ -239,8 +243,8 @@ fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Se
 }
 
 fn check_image(state: &State, name: &Name, variants: &[Variant]) -> Result<(), Rejection> {
-    shape::name(state.cluster.level, "image", name)?;
-    shape::within("number of variants", variants.len(), 0..=VARIANTS_MAX)?;
+    validate::name(state.cluster.level, "image", name)?;
+    validate::within("number of variants", variants.len(), 0..=VARIANTS_MAX)?;
     for variant in variants {
         let ordered = variant.compute_min.unwrap_or(0) <= variant.compute_max.unwrap_or(u16::MAX);
         require(ordered, "variant", &variant.requirements(), "an ascending range")?;
@@ -252,12 +256,12 @@ fn check_image(state: &State, name: &Name, variants: &[Variant]) -> Result<(), R
         )?;
     }
     let others = state.images().filter(|(other, _)| *other != name).count();
-    shape::within("number of images", others + 1, 0..=CATALOG_MAX)
+    validate::within("number of images", others + 1, 0..=CATALOG_MAX)
 }
 
 fn check_progress(draft: &Draft, who: &Principal, id: LeaseId, epoch: Epoch) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
-    in_epoch(&lease, epoch)?;
+    check_epoch(&lease, epoch)?;
     match who {
         Principal::Node(node) if lease.nodes().all(|member| member != *node) => {
             Err(Rejection::NotAMember { lease: id, node: *node })

@@ -21,12 +21,12 @@ use holdfast_proto::workload::Checkpoint;
 
 use super::super::array::{Array, precedes_tasks};
 use super::super::draft::Draft;
-use super::super::quota::Used;
+use super::super::quota::LimitUsage;
 use super::super::state::{Lease, State};
 use super::attempt::wrong_state;
 use super::fields::set;
 use super::settle::end;
-use super::{account, admission, mail, owner, shape};
+use super::{account, admission, mail, owner, validate};
 
 /// Maximum number of nodes that a checkpoint may list as holders.
 const HOLDERS_MAX: usize = 64;
@@ -38,7 +38,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> R
             let found = draft
                 .own_lease(latest, who)
                 .map_err(|_| Rejection::LeaseUnknown { lease: *lease })?;
-            goes_on(&found)?;
+            check_not_ending(&found)?;
             end(draft, latest, EndReason::Released);
             Ok(())
         }
@@ -55,9 +55,9 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> R
             step,
             reason,
         } => {
-            shape::level(draft.state().cluster.level, LEVEL, "checkpoints that are passed over")?;
-            of_member(draft, who, *lease, *fence)?;
-            shape::text("reason", reason)?;
+            validate::cluster_version(draft.state().cluster.level, LEVEL, "checkpoints that are passed over")?;
+            check_reporting_rank(draft, who, *lease, *fence)?;
+            validate::text("reason", reason)?;
             draft.emit(Event::CheckpointPassedOver {
                 lease: *lease,
                 fence: *fence,
@@ -71,7 +71,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> R
 }
 
 /// Rejects a change to a lease that is ending or has ended.
-pub(super) fn goes_on(lease: &Lease) -> Result<(), Rejection> {
+pub(super) fn check_not_ending(lease: &Lease) -> Result<(), Rejection> {
     match lease.status {
         LeaseStatus::Ending(_) | LeaseStatus::Ended(_) => {
             Err(wrong_state(lease, "only a lease that goes on can be changed"))
@@ -87,12 +87,12 @@ pub(super) fn create(
     create: &CreateLease,
     fields: &Fields,
 ) -> Result<(), Rejection> {
-    conditioned(draft, project, create, Vec::new(), fields)
+    request_with_conditions(draft, project, create, Vec::new(), fields)
 }
 
 /// Decides a request and records its conditions. For the reserved plan, the reservation is chosen here, so that the
 /// choice cannot race with another request.
-fn conditioned(
+fn request_with_conditions(
     draft: &mut Draft,
     project: Option<&ProjectId>,
     create: &CreateLease,
@@ -107,7 +107,7 @@ fn conditioned(
     }
     if draft.level() >= version::ACCOUNTING && terms.plan == Plan::Reserved && condition::claimed(&conditions).is_none()
     {
-        shape::request(draft.level(), &create.request)?;
+        validate::request(draft.level(), &create.request)?;
         let lengths = (terms.duration, terms.grace);
         let choose =
             |state: &State| state.reservation_for(&create.tenant, &create.request, &conditions, lengths, draft.at());
@@ -139,25 +139,25 @@ fn request(
         return request(draft, project, &on_demand, conditions, fields);
     }
     draft.tenant(&create.tenant)?;
-    shape::request(draft.level(), &create.request)?;
-    shape::terms(&create.terms)?;
+    validate::request(draft.level(), &create.request)?;
+    validate::terms(&create.terms)?;
     let has_image = fields.job.as_ref().is_some_and(|job| job.image.is_some());
-    shape::workload(&create.workload, has_image && draft.level() >= version::TENANCY)?;
+    validate::workload(&create.workload, has_image && draft.level() >= version::TENANCY)?;
     if let Some(label) = &create.label {
-        shape::name(draft.level(), "label", label)?;
+        validate::name(draft.level(), "label", label)?;
     }
     if let Some(project) = project {
-        shape::name(draft.level(), "project", project)?;
+        validate::name(draft.level(), "project", project)?;
     }
-    priority(draft, create)?;
+    check_priority(draft, create)?;
     owner::check_lease(draft, create, fields)?;
     if fields.notify == Some(true) {
         mail::check_reachable(draft, &create.tenant)?;
     }
-    quota(draft, create, conditions, fields)?;
+    check_quota(draft, create, conditions, fields)?;
     if !create.request.is_cpu_only() {
-        models(draft, create)?;
-        fits(draft, create, conditions)?;
+        check_models(draft, create)?;
+        check_capacity(draft, create, conditions)?;
     }
     let mut derived = Fields::default();
     derived.nodes = draft
@@ -168,8 +168,8 @@ fn request(
     let billed_milli = *draft.state().billed_range(&create.request, conditions, None).end();
     derived.billed_milli_max = Some(billed_milli).filter(|billed| *billed > condition::milli(conditions).into());
     match condition::claimed(conditions) {
-        Some(reservation) => claim(draft, create, reservation)?,
-        None => limits(draft, create, billed_milli, fields.is_gated())?,
+        Some(reservation) => check_claim(draft, create, reservation)?,
+        None => check_limits(draft, create, billed_milli, fields.is_gated())?,
     }
     if billed {
         admission::admit_lease(draft, project, create, conditions, fields.unbilled == Some(true))?;
@@ -203,27 +203,27 @@ fn request(
 pub(super) fn create_with(
     draft: &mut Draft,
     project: Option<&ProjectId>,
-    asked: &CreateLeaseWith,
+    command: &CreateLeaseWith,
     fields: &Fields,
 ) -> Result<(), Rejection> {
-    shape::conditions(draft.state().cluster.level, &asked.lease.request, &asked.conditions)?;
-    if let Some(late) = condition::start_by(&asked.conditions).filter(|at| *at <= draft.at()) {
+    validate::conditions(draft.state().cluster.level, &command.lease.request, &command.conditions)?;
+    if let Some(late) = condition::start_by(&command.conditions).filter(|at| *at <= draft.at()) {
         let allowed = format!("after {}", draft.at());
-        return Err(shape::out_of_range("latest start", late, &allowed));
+        return Err(validate::out_of_range("latest start", late, &allowed));
     }
-    conditioned(draft, project, &asked.lease, asked.conditions.clone(), fields)
+    request_with_conditions(draft, project, &command.lease, command.conditions.clone(), fields)
 }
 
 /// Checks that a lease fits the reservation that it claims. Model and spend limits were checked when the reservation
 /// was created.
-fn claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) -> Result<(), Rejection> {
+fn check_claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) -> Result<(), Rejection> {
     let known = draft.state().reservations.get(&reservation);
     let reserved = known
         .filter(|known| known.made.tenant == create.tenant)
         .ok_or(Rejection::ReservationUnknown { reservation })?;
     if create.terms.plan == Plan::Spot {
         let allowed = "on-demand: nobody else can have the devices of a reservation";
-        return Err(shape::out_of_range("plan", "spot", allowed));
+        return Err(validate::out_of_range("plan", "spot", allowed));
     }
     let (asked, most) = (create.request.devices_min, reserved.made.request.devices_min);
     if asked > most {
@@ -268,14 +268,14 @@ fn fits_reserved(request: &ResourceRequest, reservation: ReservationId, parts: &
 }
 
 /// Checks the requested priority against the tenant's maximum.
-fn priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
+fn check_priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     let tenant = &create.tenant;
     let most = draft.state().limits_of(tenant).iter().find_map(|limit| match limit {
         Limit::Priority(limit) => limit.priority_max,
         Limit::Model(_) | Limit::Spend(_) => None,
     });
     let most = most.unwrap_or(u8::MAX);
-    shape::within(
+    validate::within(
         &format!("priority for tenant {tenant}"),
         create.terms.priority,
         0..=most,
@@ -283,7 +283,12 @@ fn priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
 }
 
 /// Checks the tenant's device quota. A gated lease only has to fit the quota on its own.
-fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition], fields: &Fields) -> Result<(), Rejection> {
+fn check_quota(
+    draft: &Draft,
+    create: &CreateLease,
+    conditions: &[Condition],
+    fields: &Fields,
+) -> Result<(), Rejection> {
     let Some(tenant) = draft.state().tenants.get(&create.tenant) else {
         return Ok(());
     };
@@ -307,7 +312,7 @@ fn quota(draft: &Draft, create: &CreateLease, conditions: &[Condition], fields: 
 }
 
 /// Checks that the models exist, and that each one that may be granted has a price.
-fn models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
+fn check_models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     let state = draft.state();
     let present = state.models();
     let asked = &create.request.models;
@@ -333,13 +338,13 @@ fn models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
 
 /// Checks the tenant's limits: one accepted model must have quota for all devices, and the lowest possible rate must
 /// fit the spend limit.
-fn limits(draft: &Draft, create: &CreateLease, billed_milli: u32, is_gated: bool) -> Result<(), Rejection> {
+fn check_limits(draft: &Draft, create: &CreateLease, billed_milli: u32, is_gated: bool) -> Result<(), Rejection> {
     let (state, tenant, request) = (draft.state(), &create.tenant, &create.request);
     if state.limits_of(tenant).is_empty() {
         return Ok(());
     }
     let used = if is_gated {
-        Used::default()
+        LimitUsage::default()
     } else {
         state.used_by(tenant)
     };
@@ -368,7 +373,7 @@ fn limits(draft: &Draft, create: &CreateLease, billed_milli: u32, is_gated: bool
     }
 }
 
-fn fits(draft: &Draft, create: &CreateLease, conditions: &[Condition]) -> Result<(), Rejection> {
+fn check_capacity(draft: &Draft, create: &CreateLease, conditions: &[Condition]) -> Result<(), Rejection> {
     let most = draft.state().most_that_fits(&create.request, conditions);
     let asked = create.request.devices_min;
     match most < asked {
@@ -396,7 +401,7 @@ fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<
 /// Renews a lease without checking ownership.
 pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
-    goes_on(&lease)?;
+    check_not_ending(&lease)?;
     if draft.state().lease_fields(id).unbilled == Some(true) {
         return Err(wrong_state(&lease, "an unbilled lease cannot be renewed"));
     }
@@ -404,9 +409,9 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
         // The supervisors already stopped the workload at the expiry time.
         return Err(wrong_state(&lease, "its time was up before this renewal"));
     }
-    shape::duration(more)?;
+    validate::duration(more)?;
     let duration = Span(lease.duration.0.saturating_add(more.0));
-    shape::duration(duration)?;
+    validate::duration(duration)?;
     let expires = lease.expires.map(|expires| expires.plus(more));
     let leaves_by = draft.state().leaves_by(&lease, draft.at());
     if let Some((expires, by)) = expires.zip(leaves_by) {
@@ -430,10 +435,10 @@ pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), R
 /// compared with the entry's timestamp, not the proposer's clock.
 fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
-    goes_on(&lease)?;
+    check_not_ending(&lease)?;
     if !matches!(reason, EndReason::Expired | EndReason::Capped | EndReason::NotStarted) {
         // The text omits `NotStarted`, but it is hashed and must not change: old logs have to replay identically.
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "reason",
             format!("{reason:?}"),
             "expired or capped",
@@ -467,7 +472,7 @@ fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64)
 
 /// Returns the lease if the calling node may report its checkpoints. Ranks that are lost, released or part of an
 /// earlier placement are fenced off.
-fn of_member(draft: &Draft, who: &Principal, id: LeaseId, fence: Fence) -> Result<Arc<Lease>, Rejection> {
+fn check_reporting_rank(draft: &Draft, who: &Principal, id: LeaseId, fence: Fence) -> Result<Arc<Lease>, Rejection> {
     let lease = draft.lease(id)?;
     check_fence(draft, &lease, fence)?;
     let Principal::Node(node) = *who else {
@@ -488,8 +493,8 @@ fn commit_checkpoint(
     fence: Fence,
     checkpoint: &Checkpoint,
 ) -> Result<(), Rejection> {
-    let lease = of_member(draft, who, id, fence)?;
-    shape::within("holders", checkpoint.holders.len(), 1..=HOLDERS_MAX)?;
+    let lease = check_reporting_rank(draft, who, id, fence)?;
+    validate::within("holders", checkpoint.holders.len(), 1..=HOLDERS_MAX)?;
     for holder in &checkpoint.holders {
         draft.node(*holder)?;
     }

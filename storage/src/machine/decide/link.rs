@@ -7,7 +7,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version;
 
 use super::super::draft::Draft;
-use super::{fields, shape};
+use super::{fields, validate};
 
 /// A title is shown on a button.
 const TITLE_BYTES_MAX: usize = 63;
@@ -15,47 +15,53 @@ const TITLE_BYTES_MAX: usize = 63;
 const SCRIPT_BYTES_MAX: usize = 4_096;
 
 pub(super) fn set_template(draft: &mut Draft, name: &Name, template: Option<&Template>) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::WORKSPACES, "templates")?;
+    validate::cluster_version(draft.level(), version::WORKSPACES, "templates")?;
     let (entity, mut changed) = (Entity::Template(name.clone()), Fields::default());
     let exists = draft.state().fields_of(&entity).template.is_some();
     match template {
         // Commands take a template's name or a port in the same place.
         Some(_) if name.as_str() == "none" || name.as_str().bytes().all(|byte| byte.is_ascii_digit()) => {
-            return Err(shape::out_of_range("template", name, "neither a number nor `none`"));
+            return Err(validate::out_of_range("template", name, "neither a number nor `none`"));
         }
         Some(template) => check_template(template)?,
         None if exists => {}
-        None => return Err(shape::out_of_range("template", name, "one that an operator has added")),
+        None => {
+            return Err(validate::out_of_range(
+                "template",
+                name,
+                "one that an operator has added",
+            ));
+        }
     }
     let count = draft.state().templates().count() + usize::from(!exists);
-    shape::within("number of templates", count, 0..=TEMPLATES_MAX)?;
+    validate::within("number of templates", count, 0..=TEMPLATES_MAX)?;
     changed.template = Some(Box::new(template.cloned().unwrap_or_default()));
     fields::set(draft, entity, changed);
     Ok(())
 }
 
 fn check_template(template: &Template) -> Result<(), Rejection> {
-    shape::within("port", template.port, 1..=u16::MAX)?;
-    shape::within("bytes of the title", template.title.len(), 0..=TITLE_BYTES_MAX)?;
-    shape::within("bytes of the command", template.command.len(), 1..=SCRIPT_BYTES_MAX)?;
-    shape::within("bytes of the setup", template.setup.len(), 0..=SCRIPT_BYTES_MAX)?;
-    shape::without_nul("command", &template.command)?;
-    shape::without_nul("setup", &template.setup)?;
-    shape::within("number of images", template.default_for.len(), 0..=DEFAULT_IMAGES_MAX)
+    validate::within("port", template.port, 1..=u16::MAX)?;
+    validate::within("bytes of the title", template.title.len(), 0..=TITLE_BYTES_MAX)?;
+    validate::within("bytes of the command", template.command.len(), 1..=SCRIPT_BYTES_MAX)?;
+    validate::within("bytes of the setup", template.setup.len(), 0..=SCRIPT_BYTES_MAX)?;
+    validate::without_nul("command", &template.command)?;
+    validate::without_nul("setup", &template.setup)?;
+    validate::within("number of images", template.default_for.len(), 0..=DEFAULT_IMAGES_MAX)
 }
 
 pub(super) fn check_ports(ports: &[Port]) -> Result<(), Rejection> {
-    shape::within("number of ports", ports.len(), 0..=PORTS_MAX)?;
+    validate::within("number of ports", ports.len(), 0..=PORTS_MAX)?;
     for (at, port) in ports.iter().enumerate() {
-        shape::within("port", port.port, 1..=u16::MAX)?;
+        validate::within("port", port.port, 1..=u16::MAX)?;
         if ports[..at].iter().any(|other| other.port == port.port) {
-            return Err(shape::out_of_range("port", port.port, "used by one template only"));
+            return Err(validate::out_of_range("port", port.port, "used by one template only"));
         }
         let Some(template) = &port.template else { continue };
         check_template(template)?;
         if port.public && !template.allow_public {
             let allowed = "private, because its template lets visitors run code";
-            return Err(shape::out_of_range("port", port.port, allowed));
+            return Err(validate::out_of_range("port", port.port, allowed));
         }
     }
     Ok(())

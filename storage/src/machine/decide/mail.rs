@@ -16,7 +16,7 @@ use holdfast_proto::volume::UnpaidStage;
 
 use super::super::State;
 use super::super::draft::Draft;
-use super::{fields, shape};
+use super::{fields, validate};
 
 /// RFC 5321's limit.
 const ADDRESS_BYTES_MAX: usize = 254;
@@ -25,8 +25,8 @@ const LOW_INTERVAL: Span = Span::seconds(24 * 3_600);
 
 pub(super) fn check_contact(contact: &Contact) -> Result<(), Rejection> {
     contact.email.iter().try_for_each(|email| {
-        shape::within("bytes of the email address", email.len(), 3..=ADDRESS_BYTES_MAX)?;
-        shape::text("email address", email)
+        validate::within("bytes of the email address", email.len(), 3..=ADDRESS_BYTES_MAX)?;
+        validate::text("email address", email)
     })
 }
 

@@ -13,7 +13,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
 
 use super::super::draft::Draft;
-use super::{drain, fields, shape};
+use super::{drain, fields, validate};
 
 /// With fewer voters, there is no quorum without one of them.
 const VOTERS_MIN: usize = 3;
@@ -27,21 +27,21 @@ fn store(draft: &mut Draft, run: Maintenance) {
 fn active(draft: &Draft) -> Result<Maintenance, Rejection> {
     let run = draft.state().maintenance().filter(|run| run.is_active());
     run.cloned()
-        .ok_or_else(|| shape::out_of_range("maintenance", "not in progress", "started first"))
+        .ok_or_else(|| validate::out_of_range("maintenance", "not in progress", "started first"))
 }
 
 pub(super) fn start(draft: &mut Draft, nodes: &[NodeId], terms: &MaintenanceTerms) -> Result<(), Rejection> {
     if active(draft).is_ok() {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "maintenance",
             "in progress",
             "finished or stopped first",
         ));
     }
-    shape::within("number of nodes", nodes.len(), 1..=draft.state().nodes.len())?;
-    shape::within("nodes at a time", terms.parallel, 1..=1_024)?;
-    shape::within("deadline", Span(terms.deadline_ms), Span(0)..=Span(DRAIN_MS_MAX))?;
-    shape::within(
+    validate::within("number of nodes", nodes.len(), 1..=draft.state().nodes.len())?;
+    validate::within("nodes at a time", terms.parallel, 1..=1_024)?;
+    validate::within("deadline", Span(terms.deadline_ms), Span(0)..=Span(DRAIN_MS_MAX))?;
+    validate::within(
         "timeout",
         Span(terms.timeout_ms),
         Span::seconds(1)..=Span::seconds(86_400),
@@ -50,14 +50,14 @@ pub(super) fn start(draft: &mut Draft, nodes: &[NodeId], terms: &MaintenanceTerm
     for node in nodes.iter().copied().filter(|node| seen.insert(*node)) {
         let (label, voters) = (draft.node(node)?.spec.label.clone(), &draft.state().cluster.voters);
         if !draft.state().health_of(node).is_some_and(|health| health.maintainable) {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 &format!("the maintenance command of {label}"),
                 "missing",
                 "set in the node's configuration",
             ));
         }
         if voters.contains(&node) && voters.len() < VOTERS_MIN {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "node",
                 label,
                 "one that the quorum can spare; a voter needs two others",
@@ -101,13 +101,13 @@ pub(super) fn advance(draft: &mut Draft) -> Result<(), Rejection> {
 }
 
 pub(super) fn finish(draft: &mut Draft, node: NodeId, number: u64, problem: Option<&str>) -> Result<(), Rejection> {
-    shape::text("problem", problem.unwrap_or_default())?;
+    validate::text("problem", problem.unwrap_or_default())?;
     let run = active(draft)?;
     let at = run
         .steps
         .iter()
         .position(|step| step.node == node && step.phase == StepPhase::Running && run.run == number);
-    let at = at.ok_or_else(|| shape::out_of_range("node", node, "running its maintenance command"))?;
+    let at = at.ok_or_else(|| validate::out_of_range("node", node, "running its maintenance command"))?;
     enter(draft, run, at, problem.map_or(Ok(StepPhase::Done), Err))
 }
 

@@ -13,7 +13,7 @@ use holdfast_proto::tenant::{AccessToken, Principal, Role};
 
 use super::super::State;
 use super::super::draft::Draft;
-use super::{account, fields, mail, shape, token};
+use super::{account, fields, mail, token, validate};
 
 /// Maximum number of users of a self-service tenant before its first payment.
 const TRIAL_MEMBERS_MAX: usize = 20;
@@ -94,7 +94,7 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         false => ("number of members", MEMBERS_MAX),
     };
     if known.is_none() {
-        shape::within(counted, state.members_of(tenant).count() + 1, 1..=most)?;
+        validate::within(counted, state.members_of(tenant).count() + 1, 1..=most)?;
     }
     let (mut member, mut account) = (
         known.unwrap_or_default(),
@@ -124,7 +124,7 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
     match change.budget_micros {
         Some(u64::MAX) => drop(account.members.remove(user)),
         Some(micros) => {
-            shape::within("budget in micro-units", micros, 0..=CAP_MICROS_MAX)?;
+            validate::within("budget in micro-units", micros, 0..=CAP_MICROS_MAX)?;
             account.members.insert(user.to_owned(), micros);
         }
         None => {}
@@ -164,14 +164,14 @@ pub(super) fn issue_token(
         .filter(|tenant| draft.state().is_member(tenant, user));
     let tenant = tenant.ok_or(CustomerProblem::MemberUnknown)?;
     if token.role != Role::Member || !draft.state().is_restricted(tenant, user) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "role",
             "administrator",
             "member for an invitation with a token",
         ));
     }
     account::check_open(draft, tenant)?;
-    if token::bearer(draft, who)?.role != Role::Operator {
+    if token::caller_token(draft, who)?.role != Role::Operator {
         return token::create_own(draft, who, token, Some(user));
     }
     token::create_access_token(draft, token)?;

@@ -15,7 +15,7 @@ use super::super::draft::Draft;
 use super::super::state::{Lease, Node};
 use super::node_lease::carry_quiet;
 use super::settle::{migrate, settle};
-use super::{fields, removal, shape};
+use super::{fields, removal, validate};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> Result<(), Rejection> {
     match command {
@@ -27,8 +27,10 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             boot,
             address,
         } => register(draft, *node, *incarnation, *replaces, *boot, address),
-        Command::MarkNodeUnreachable { node, generation } => unreachable(draft, *node, *generation, fields.last_heard),
-        Command::MarkNodeLost { node, generation } => lost(draft, *node, *generation),
+        Command::MarkNodeUnreachable { node, generation } => {
+            mark_unreachable(draft, *node, *generation, fields.last_heard)
+        }
+        Command::MarkNodeLost { node, generation } => mark_lost(draft, *node, *generation),
         // The leader has checked the nonce. Only it knows which one it sent when it rejected the renewal.
         Command::ReturnNode {
             node,
@@ -36,7 +38,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             generation,
             nonce: _,
             work,
-        } => returned(draft, *node, *incarnation, *generation, work),
+        } => mark_returned(draft, *node, *incarnation, *generation, work),
         Command::CordonNode { node, cordoned, reason } => cordon(draft, *node, *cordoned, reason),
         Command::RemoveNode { node } => removal::remove(draft, *node, fields.accept_data_loss == Some(true)),
         Command::QuietNode {
@@ -57,7 +59,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
 }
 
 /// Checks that `given` is the node's current incarnation.
-pub(super) fn is_present(node: &Node, given: Incarnation) -> Result<(), Rejection> {
+pub(super) fn check_incarnation(node: &Node, given: Incarnation) -> Result<(), Rejection> {
     match node.incarnation == Some(given) {
         true => Ok(()),
         false => Err(Rejection::IncarnationStale {
@@ -70,9 +72,9 @@ pub(super) fn is_present(node: &Node, given: Incarnation) -> Result<(), Rejectio
 
 /// Validates a node spec. The ID must be a prefix of the key's digest, so that no node can claim another's ID.
 pub(super) fn check_spec(level: u32, spec: &NodeSpec) -> Result<(), Rejection> {
-    shape::name(level, "label", &spec.label)?;
-    shape::name(level, "zone", &spec.zone)?;
-    shape::address(&spec.address)?;
+    validate::name(level, "label", &spec.label)?;
+    validate::name(level, "zone", &spec.zone)?;
+    validate::address(&spec.address)?;
     let of_key = spec.key.0.first_chunk().map(|head| u64::from_be_bytes(*head));
     match of_key == Some(spec.node.0) {
         true => Ok(()),
@@ -101,18 +103,18 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
     if join.revoked {
         return Err(Rejection::TokenRevoked { token });
     }
-    let fleet = draft.state().fleet_token(token);
+    let token_uses = draft.state().fleet_token(token);
     // Joining is idempotent, because a node retries if the response is lost.
     let repeats = match draft.level() {
         ..FLEETS => join.used_by == Some(spec.node),
         _ => is_admitted(draft, spec) && (join.used_by == Some(spec.node) || join.token.expires > draft.at()),
     };
-    match (join.used_by, fleet) {
+    match (join.used_by, token_uses) {
         _ if repeats => return Ok(()),
         (Some(by), None) => return Err(Rejection::TokenUsed { token, by }),
         (_, Some((used, uses))) if used >= uses => {
             let allowed = format!("at most {uses}; create another token with `holdfast token create`");
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "number of nodes joined with this token",
                 used + 1,
                 &allowed,
@@ -137,12 +139,12 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
         Err(Rejection::NodeUnknown { .. }) => {}
         Err(removed) => return Err(removed),
     }
-    label_is_free(draft, &spec.label)?;
+    check_label_unused(draft, &spec.label)?;
     draft.emit(Event::NodeJoined {
         spec: spec.clone(),
         token: Some(token),
     });
-    if let Some((used, _)) = fleet {
+    if let Some((used, _)) = token_uses {
         let mut count = Fields::default();
         count.used = Some(used + 1);
         fields::set(draft, Entity::Token(token), count);
@@ -162,7 +164,7 @@ fn is_admitted(draft: &Draft, spec: &NodeSpec) -> bool {
     })
 }
 
-fn label_is_free(draft: &Draft, label: &Name) -> Result<(), Rejection> {
+fn check_label_unused(draft: &Draft, label: &Name) -> Result<(), Rejection> {
     let mut present = draft
         .state()
         .nodes
@@ -183,7 +185,7 @@ fn register(
     address: &NodeAddress,
 ) -> Result<(), Rejection> {
     let known = draft.node(node)?;
-    shape::address(address)?;
+    validate::address(address)?;
     if known.incarnation == Some(incarnation) {
         return Ok(());
     }
@@ -204,7 +206,7 @@ fn register(
     Ok(())
 }
 
-fn in_generation(node: &Node, given: Generation) -> Result<(), Rejection> {
+fn check_generation(node: &Node, given: Generation) -> Result<(), Rejection> {
     match node.generation == given {
         true => Ok(()),
         false => Err(Rejection::GenerationStale {
@@ -236,14 +238,14 @@ pub(super) fn wrong_state(node: &Node, needed: &str) -> Rejection {
 
 /// Marks a node unreachable and suspends billing for its leases. They are not rescheduled yet, because their workloads
 /// may still be running.
-fn unreachable(
+fn mark_unreachable(
     draft: &mut Draft,
     node: NodeId,
     generation: Generation,
     last_heard: Option<Timestamp>,
 ) -> Result<(), Rejection> {
     let known = draft.node(node)?;
-    in_generation(&known, generation)?;
+    check_generation(&known, generation)?;
     match known.status {
         NodeStatus::Ready => {}
         NodeStatus::Unreachable | NodeStatus::Lost => return Ok(()),
@@ -256,16 +258,16 @@ fn unreachable(
     }
     let credits = last_heard
         .filter(|_| draft.level() >= ACCOUNTING)
-        .map(|heard| draft.state().failed_at(heard, draft.at()))
+        .map(|last_contact| draft.state().failed_at(last_contact, draft.at()))
         .map(|failed| draft.state().posted_after(node, failed));
     draft.emit(Event::NodeUnreachable { node, generation });
     super::fees::post(draft, credits.unwrap_or_default());
     for lease in draft.state().leases_on(node) {
-        let silent = |lease: &Lease| {
+        let is_affected = |lease: &Lease| {
             let member = lease.placement.as_ref().and_then(|placement| placement.member(node));
             lease.status == LeaseStatus::Active && member.is_some_and(|member| member.may_run())
         };
-        if draft.state().leases.get(&lease).is_some_and(|lease| silent(lease)) {
+        if draft.state().leases.get(&lease).is_some_and(|lease| is_affected(lease)) {
             draft.emit(Event::LeaseFrozen { lease, node });
         }
     }
@@ -274,9 +276,9 @@ fn unreachable(
 
 /// Marks a node lost. Its node lease has expired, so its workloads are stopped or frozen and can safely resume
 /// elsewhere.
-fn lost(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), Rejection> {
+fn mark_lost(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), Rejection> {
     let known = draft.node(node)?;
-    in_generation(&known, generation)?;
+    check_generation(&known, generation)?;
     match known.status {
         NodeStatus::Unreachable => {}
         NodeStatus::Lost => return Ok(()),
@@ -294,7 +296,7 @@ fn lost(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), R
 }
 
 /// Marks a node ready again and resumes its workloads, except those whose new placement was committed first.
-fn returned(
+fn mark_returned(
     draft: &mut Draft,
     node: NodeId,
     incarnation: Incarnation,
@@ -302,22 +304,22 @@ fn returned(
     work: &[NodeWork],
 ) -> Result<(), Rejection> {
     let known = draft.node(node)?;
-    is_present(&known, incarnation)?;
-    in_generation(&known, generation)?;
+    check_incarnation(&known, incarnation)?;
+    check_generation(&known, generation)?;
     if !matches!(known.status, NodeStatus::Unreachable | NodeStatus::Lost) {
         return Err(wrong_state(&known, "only an unreachable or lost node can return"));
     }
-    let mut goes_on: Vec<NodeWork> = work
+    let mut resumed: Vec<NodeWork> = work
         .iter()
-        .filter(|done| is_current(draft, node, done))
+        .filter(|reported| is_current(draft, node, reported))
         .copied()
         .collect();
-    goes_on.sort();
-    goes_on.dedup_by_key(|done| done.lease);
+    resumed.sort();
+    resumed.dedup_by_key(|reported| reported.lease);
     draft.emit(Event::NodeReturned {
         node,
         generation: generation.next(),
-        work: goes_on,
+        work: resumed,
     });
     carry_quiet(draft, &known);
     for lease in draft.state().leases_on(node) {
@@ -325,7 +327,7 @@ fn returned(
             .state()
             .leases
             .get(&lease)
-            .is_some_and(|lease| thaws(draft, lease))
+            .is_some_and(|lease| can_thaw(draft, lease))
         {
             draft.emit(Event::LeaseThawed { lease, node });
             super::failover::clear_standby(draft, lease);
@@ -336,17 +338,17 @@ fn returned(
 }
 
 /// Whether a workload that a node reports is the current epoch and attempt of a lease placed there.
-fn is_current(draft: &Draft, node: NodeId, done: &NodeWork) -> bool {
-    let lease = draft.state().leases.get(&done.lease);
+fn is_current(draft: &Draft, node: NodeId, reported: &NodeWork) -> bool {
+    let lease = draft.state().leases.get(&reported.lease);
     let placement = lease.and_then(|lease| lease.placement.as_ref());
     placement.is_some_and(|placement| {
         let member = placement.member(node).is_some_and(|member| !member.released);
-        placement.epoch == done.epoch && placement.attempt == done.attempt && member
+        placement.epoch == reported.epoch && placement.attempt == reported.attempt && member
     })
 }
 
 /// Whether a frozen or migrating lease can resume in place, because every node that it waits for is ready.
-fn thaws(draft: &Draft, lease: &Lease) -> bool {
+fn can_thaw(draft: &Draft, lease: &Lease) -> bool {
     let waits = matches!(lease.status, LeaseStatus::Frozen | LeaseStatus::Migrating);
     let Some(placement) = lease
         .placement
@@ -357,14 +359,14 @@ fn thaws(draft: &Draft, lease: &Lease) -> bool {
     };
     placement.members.iter().all(|member| {
         let node = draft.state().nodes.get(&member.allocation.node);
-        let heard = member.lost.is_none() && node.is_some_and(|node| node.status == NodeStatus::Ready);
-        heard || !lease.awaits(member.allocation.node)
+        let is_ready = member.lost.is_none() && node.is_some_and(|node| node.status == NodeStatus::Ready);
+        is_ready || !lease.awaits(member.allocation.node)
     })
 }
 
 fn cordon(draft: &mut Draft, node: NodeId, cordoned: bool, reason: &str) -> Result<(), Rejection> {
     draft.node(node)?;
-    shape::text("reason", reason)?;
+    validate::text("reason", reason)?;
     draft.emit(Event::NodeCordoned {
         node,
         cordoned,
@@ -375,10 +377,10 @@ fn cordon(draft: &mut Draft, node: NodeId, cordoned: bool, reason: &str) -> Resu
 
 fn quiet(draft: &mut Draft, node: NodeId, incarnation: Incarnation, span: Span) -> Result<(), Rejection> {
     let known = draft.node(node)?;
-    is_present(&known, incarnation)?;
+    check_incarnation(&known, incarnation)?;
     if span.0 > NODE_QUIET_MS_MAX {
         let allowed = format!("at most {}", Span(NODE_QUIET_MS_MAX));
-        return Err(shape::out_of_range("quiet time", span, &allowed));
+        return Err(validate::out_of_range("quiet time", span, &allowed));
     }
     let until = draft.at().plus(span);
     draft.emit(Event::NodeQuieted { node, until });

@@ -8,14 +8,14 @@ use holdfast_proto::version::RESILIENCE;
 
 use super::super::draft::Draft;
 use super::super::state::Node;
-use super::node::is_present;
-use super::{fields, shape};
+use super::node::check_incarnation;
+use super::{fields, validate};
 
 pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), Rejection> {
-    shape::level(draft.level(), RESILIENCE, "node lease settings")?;
+    validate::cluster_version(draft.level(), RESILIENCE, "node lease settings")?;
     match action {
         NodeLeaseAction::ReportWan(node, incarnation, wan) => {
-            is_present(&*draft.node(node)?, incarnation)?;
+            check_incarnation(&*draft.node(node)?, incarnation)?;
             fields::change(draft, Entity::Node(node), |fields| fields.wan = Some(wan));
         }
         NodeLeaseAction::LeaveTiming(from) => {
@@ -24,12 +24,12 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
             fields::change(draft, Entity::Cluster, |fields| fields.lease_timing = next);
         }
         NodeLeaseAction::Stopping(node, incarnation) => {
-            is_present(&*draft.node(node)?, incarnation)?;
+            check_incarnation(&*draft.node(node)?, incarnation)?;
             fields::change(draft, Entity::Node(node), |fields| fields.stopping = Some(incarnation));
         }
         NodeLeaseAction::Reconnect(node, incarnation, until) | NodeLeaseAction::EndQuiet(node, incarnation, until) => {
             let known = draft.node(node)?;
-            is_present(&known, incarnation)?;
+            check_incarnation(&known, incarnation)?;
             // A delayed command must not end a later announced downtime.
             if draft.state().quiet_of(node) != Some(until) {
                 return Ok(());

@@ -17,7 +17,7 @@ use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName};
 use super::super::State;
 use super::super::draft::Draft;
 use super::super::owner::entity_of;
-use super::{fields, shape};
+use super::{fields, validate};
 
 /// Finds the owner of what a command creates, and checks a member's right to issue it.
 pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejection> {
@@ -253,7 +253,7 @@ fn unknown(entity: &Entity) -> Rejection {
         Entity::Service(tenant, name) => Rejection::ServiceUnknown {
             service: ServiceName { tenant, name }.to_string(),
         },
-        Entity::Secret(_, name) => shape::out_of_range("secret", name, "one of `holdfast secret list`"),
+        Entity::Secret(_, name) => validate::out_of_range("secret", name, "one of `holdfast secret list`"),
         _ => CustomerProblem::OwnerOnly.into(),
     }
 }
@@ -284,7 +284,7 @@ pub(super) fn share(
             "shared through its workspace or service",
             |_| "shared through its array",
         );
-        return Err(shape::out_of_range("lease", id, allowed));
+        return Err(validate::out_of_range("lease", id, allowed));
     }
     if state.ownership(&entity).is_shared != is_shared {
         let mut fields = Fields::default();

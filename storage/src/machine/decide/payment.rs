@@ -10,7 +10,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version::SELF_SERVICE;
 
 use super::super::draft::Draft;
-use super::{account, fees, fields, shape};
+use super::{account, fees, fields, validate};
 
 fn load(draft: &Draft, reference: &str) -> Result<OnlinePayment, Rejection> {
     check_reference(reference)?;
@@ -19,8 +19,8 @@ fn load(draft: &Draft, reference: &str) -> Result<OnlinePayment, Rejection> {
 }
 
 fn check_reference(reference: &str) -> Result<(), Rejection> {
-    shape::within("bytes of the reference", reference.len(), 1..=REFERENCE_BYTES_MAX)?;
-    shape::text("reference", reference)
+    validate::within("bytes of the reference", reference.len(), 1..=REFERENCE_BYTES_MAX)?;
+    validate::text("reference", reference)
 }
 
 pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Result<(), Rejection> {
@@ -100,13 +100,17 @@ fn convert(draft: &Draft, of: &str, receipt: &Receipt, reversal: &mut Reversal) 
 pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &Reversal) -> Result<(), Rejection> {
     let mut payment = load(draft, of)?;
     check_reference(reference)?;
-    shape::within("amount in micro-units", reversal.micros, 1..=CAP_MICROS_MAX)?;
-    shape::within("bytes of the currency", reversal.currency.len(), 3..=3)?;
+    validate::within("amount in micro-units", reversal.micros, 1..=CAP_MICROS_MAX)?;
+    validate::within("bytes of the currency", reversal.currency.len(), 3..=3)?;
     let mut reversal = reversal.clone();
     if let Some(receipt) = &payment.receipt {
         convert(draft, of, receipt, &mut reversal);
         if receipt.currency != reversal.currency {
-            return Err(shape::out_of_range("currency", &reversal.currency, &receipt.currency));
+            return Err(validate::out_of_range(
+                "currency",
+                &reversal.currency,
+                &receipt.currency,
+            ));
         }
     }
     let known = payment
@@ -114,7 +118,7 @@ pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &R
         .entry(reference.to_owned())
         .or_insert_with(|| reversal.clone());
     known.is_returned |= reversal.is_returned;
-    shape::within("number of refunds", payment.reversals.len(), 1..=REVERSALS_MAX)?;
+    validate::within("number of refunds", payment.reversals.len(), 1..=REVERSALS_MAX)?;
     settle(draft, of, payment);
     Ok(())
 }

@@ -21,13 +21,13 @@ use holdfast_proto::workload::Checkpoint;
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Node, Slot};
-use super::super::view::MachineLeft;
+use super::super::view::FreeResources;
 use super::attempt::wrong_state;
 use super::checkpoint::roll_back;
 use super::fields::{assign_master_port, assign_network, forget_image_nodes};
-use super::gang::Gang;
+use super::gang::GangValidator;
 use super::settle::release;
-use super::{account, shape};
+use super::{account, validate};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
     match command {
@@ -61,7 +61,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     }
     let slots = check(draft, &lease, allocations)?;
     let micros_per_hour = rate(draft, &lease, &slots, allocations)?;
-    limits(draft, &lease, &slots, micros_per_hour)?;
+    check_limits(draft, &lease, &slots, micros_per_hour)?;
     let (state, tenant) = (draft.state(), &lease.requested.tenant);
     let affordable = state.affordable_rate(&lease, || state.funds_of(tenant, draft.at()));
     if let Some((_, cause)) = affordable.filter(|(most, _)| micros_per_hour > *most) {
@@ -108,13 +108,13 @@ fn conflict(lease: &Lease, problem: impl Into<String>) -> Rejection {
 
 /// Checks the whole gang, and returns its devices.
 fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec<Arc<Slot>>, Rejection> {
-    let gang = Gang {
+    let gang = GangValidator {
         draft,
         request: &lease.requested.request,
         conditions: draft.state().conditions_of(lease.id()),
         free: &|slot| check_share(draft, lease, slot),
-        left: &|node| machine_left(draft, lease, node),
-        refuse: &|problem| conflict(lease, problem),
+        available: &|node| available_resources(draft, lease, node),
+        reject: &|problem| conflict(lease, problem),
     };
     let slots = gang.check(allocations)?;
     let needs = draft.state().needs_of(lease);
@@ -140,14 +140,14 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
             nodes,
         });
     }
-    fabric(draft, lease, allocations)?;
-    quota(draft, lease, u32::try_from(slots.len()).unwrap_or(u32::MAX))?;
-    calendar(draft, lease, allocations)?;
+    check_fabric(draft, lease, allocations)?;
+    check_quota(draft, lease, u32::try_from(slots.len()).unwrap_or(u32::MAX))?;
+    check_reservations(draft, lease, allocations)?;
     Ok(slots)
 }
 
 /// Checks that all nodes of an RDMA lease are on one fabric.
-fn fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
+fn check_fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
     let state = draft.state();
     let together = |nodes: &Vec<NodeId>| allocations.iter().all(|member| nodes.contains(&member.node));
     match state.lease_fields(lease.id()).rdma != Some(true) || state.fabrics().iter().any(together) {
@@ -157,7 +157,7 @@ fn fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<()
 }
 
 /// Returns the CPU and memory that a node has available for the lease's whole duration.
-fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
+fn available_resources(draft: &Draft, lease: &Lease, node: &Node) -> FreeResources {
     let (state, now, id) = (draft.state(), draft.at(), lease.id());
     let window = Window {
         from: now,
@@ -167,7 +167,7 @@ fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
         return state.cpu_left(node, &lease.requested.tenant, id, window);
     }
     if state.reservations.is_empty() {
-        return state.machine_left(node, Some(id));
+        return state.free_resources(node, Some(id));
     }
     let claimed = state.claim_of(id).and_then(|claimed| state.reservations.get(&claimed));
     if let Some(reserved) = claimed {
@@ -178,10 +178,10 @@ fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
 
 /// Checks that a lease stays within the reservation that it claims. Without a claim, it must end before any reservation
 /// of its devices begins.
-fn calendar(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
+fn check_reservations(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
     let (state, now) = (draft.state(), draft.at());
     if let Some(claimed) = state.claim_of(lease.id()) {
-        return claim(draft, lease, claimed, allocations);
+        return check_claim(draft, lease, claimed, allocations);
     }
     if state.reservations.is_empty() {
         return Ok(());
@@ -196,7 +196,7 @@ fn calendar(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<
     }
 }
 
-fn claim(draft: &Draft, lease: &Lease, id: ReservationId, allocations: &[Allocation]) -> Result<(), Rejection> {
+fn check_claim(draft: &Draft, lease: &Lease, id: ReservationId, allocations: &[Allocation]) -> Result<(), Rejection> {
     let Some(reserved) = draft.state().reservations.get(&id) else {
         return Err(conflict(lease, format!("{id} is over")));
     };
@@ -218,7 +218,7 @@ fn claim(draft: &Draft, lease: &Lease, id: ReservationId, allocations: &[Allocat
 
 /// Checks the quota only if the placement has more devices than the lease was admitted with, so that lowering a quota
 /// does not strand running workloads.
-fn quota(draft: &Draft, lease: &Lease, devices: u32) -> Result<(), Rejection> {
+fn check_quota(draft: &Draft, lease: &Lease, devices: u32) -> Result<(), Rejection> {
     let name = &lease.requested.tenant;
     let tenant = draft
         .state()
@@ -242,7 +242,7 @@ fn quota(draft: &Draft, lease: &Lease, devices: u32) -> Result<(), Rejection> {
 }
 
 /// Checks the placement against the tenant's model and spend limits.
-fn limits(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], micros_per_hour: u64) -> Result<(), Rejection> {
+fn check_limits(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], micros_per_hour: u64) -> Result<(), Rejection> {
     let (state, tenant) = (draft.state(), &lease.requested.tenant);
     // Reserved devices were checked against the limits when the reservation was created.
     if state.limits_of(tenant).is_empty() || state.claim_of(lease.id()).is_some() {
@@ -277,9 +277,9 @@ fn check_share(draft: &Draft, lease: &Lease, slot: &Slot) -> Result<(), String> 
     if let Some(holder) = slot.holder.filter(|holder| holder.lease != id) {
         return Err(format!("device {device} belongs to {}", holder.lease));
     }
-    let (asked, free) = (draft.state().milli_of(id), draft.state().milli_free(slot, id));
-    match asked > free {
-        true => Err(format!("{asked} thousandths of device {device} granted, {free} left")),
+    let (needed, free) = (draft.state().milli_of(id), draft.state().milli_free(slot, id));
+    match needed > free {
+        true => Err(format!("{needed} thousandths of device {device} granted, {free} left")),
         false => Ok(()),
     }
 }
@@ -321,13 +321,13 @@ fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rej
     if let Some(found) = lease.checkpoints.iter().rev().find(held) {
         return Ok(Some(found.clone()));
     }
-    let away = |checkpoint: &Checkpoint| {
+    let may_return = |checkpoint: &Checkpoint| {
         checkpoint
             .holders
             .iter()
             .any(|node| status(node) != NodeStatus::Removed)
     };
-    match lease.checkpoints.iter().any(away) {
+    match lease.checkpoints.iter().any(may_return) {
         true => Err(unreachable()),
         false => Ok(None),
     }
@@ -335,7 +335,7 @@ fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rej
 
 fn defer(draft: &mut Draft, id: LeaseId, reason: &str) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
-    shape::text("reason", reason)?;
+    validate::text("reason", reason)?;
     if !matches!(lease.status, LeaseStatus::Pending | LeaseStatus::Migrating) {
         return Err(wrong_state(&lease, "only a lease that waits has a reason to"));
     }

@@ -1,6 +1,6 @@
 //! Decides spot preemption and the priority preemption policy.
 //!
-//! The scheduler picks victims as a last resort; [`super::super::right`] defines which leases are eligible. A victim is
+//! The scheduler picks victims as a last resort; [`super::super::precedence`] defines which leases are eligible. A victim is
 //! guaranteed a minimum run time and is preempted only for a queued lease. It then queues behind that lease, so the two
 //! cannot preempt each other in a loop.
 
@@ -16,25 +16,25 @@ use holdfast_proto::time::Span;
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
-use super::attempt::{in_epoch, wrong_state};
+use super::attempt::{check_epoch, wrong_state};
 use super::service::evict::drain_first;
-use super::{fees, settle, shape};
+use super::{fees, settle, validate};
 
 /// Preempts a spot lease in favour of `by`.
 pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, condition::LEVEL, "preemption")?;
-    let (lease, better) = (draft.lease(id)?, draft.lease(by)?);
-    in_epoch(&lease, epoch)?;
-    if lease.requested.terms.plan != Plan::Spot || !lease.stays() {
+    validate::cluster_version(draft.state().cluster.level, condition::LEVEL, "preemption")?;
+    let (lease, preemptor) = (draft.lease(id)?, draft.lease(by)?);
+    check_epoch(&lease, epoch)?;
+    if lease.requested.terms.plan != Plan::Spot || !lease.keeps_placement() {
         return Err(wrong_state(
             &lease,
             "only a spot lease that has its devices gives them up",
         ));
     }
-    yields(
+    check_preemptible(
         draft,
         &lease,
-        &better,
+        &preemptor,
         "only a lease that waits and is not spot has a better right",
     )?;
     // The scheduler repeats the proposal until the notice period ends.
@@ -56,16 +56,21 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
 
 /// Checks that `lease` may be preempted now for another, queued lease. `needed` is the rejection text if that lease
 /// does not qualify.
-pub(super) fn yields(draft: &Draft, lease: &Lease, better: &Lease, needed: &str) -> Result<(), Rejection> {
-    let kept = draft.state().yields_after(lease, better.right());
-    let Some(kept) = kept.filter(|_| better.queue_key().is_some()) else {
-        return Err(wrong_state(better, needed));
+pub(super) fn check_preemptible(
+    draft: &Draft,
+    lease: &Lease,
+    preemptor: &Lease,
+    needed: &str,
+) -> Result<(), Rejection> {
+    let min_run = draft.state().yields_after(lease, preemptor.precedence());
+    let Some(min_run) = min_run.filter(|_| preemptor.queue_key().is_some()) else {
+        return Err(wrong_state(preemptor, needed));
     };
-    has_had(draft, lease, kept)
+    check_min_run(draft, lease, min_run)
 }
 
 /// Checks that a lease has held its devices for at least `run`.
-pub(super) fn has_had(draft: &Draft, lease: &Lease, run: Span) -> Result<(), Rejection> {
+pub(super) fn check_min_run(draft: &Draft, lease: &Lease, run: Span) -> Result<(), Rejection> {
     let granted = lease.placement.as_ref().map(|placement| placement.granted);
     let due = granted.unwrap_or_default().plus(run);
     match draft.at() < due {
@@ -76,10 +81,10 @@ pub(super) fn has_had(draft: &Draft, lease: &Lease, run: Span) -> Result<(), Rej
 
 /// Sets the priority preemption policy. `None` disables it.
 pub(super) fn set(draft: &mut Draft, preemption: Option<Preemption>) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, LEVEL, "preemption by priority")?;
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "preemption by priority")?;
     if let Some(terms) = preemption.filter(|terms| !(RUN_MS_MIN..=RUN_MS_MAX).contains(&terms.run.0)) {
         let allowed = format!("{} to {}", Span(RUN_MS_MIN), Span(RUN_MS_MAX));
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "time that a lease keeps its devices",
             terms.run,
             &allowed,

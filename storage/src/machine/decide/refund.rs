@@ -10,9 +10,9 @@ use super::super::billing::Books;
 use super::super::draft::Draft;
 
 /// Returns the charges that a transaction can refund, oldest first.
-pub(super) fn sources(books: &Books, asked: &Transaction, tax_ppm: Option<u32>) -> Vec<(Month, TaxRate, u64)> {
-    let (tenant, currency) = (&asked.tenant, asked.currency.as_str());
-    let (months, own) = match asked.movement {
+pub(super) fn sources(books: &Books, refund: &Transaction, tax_ppm: Option<u32>) -> Vec<(Month, TaxRate, u64)> {
+    let (tenant, currency) = (&refund.tenant, refund.currency.as_str());
+    let (months, own) = match refund.movement {
         Movement::RefundMonth(month) => (month..=month, None),
         Movement::RefundLease { lease, months, .. } => (months.0..=months.1, Some(books.tax_at(tenant, lease.index))),
         _ => return Vec::new(),
@@ -31,11 +31,11 @@ pub(super) fn sources(books: &Books, asked: &Transaction, tax_ppm: Option<u32>) 
 }
 
 /// Returns one part of the `whole` entry for each source that it draws on.
-pub(super) fn split(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>, whole: &Entry) -> Vec<Entry> {
+pub(super) fn split(draft: &Draft, refund: &Transaction, tax_ppm: Option<u32>, whole: &Entry) -> Vec<Entry> {
     let (books, mut done, mut parts) = (&draft.state().books, 0, Vec::new());
-    let rounded = |micros| round(signed(micros), &asked.currency);
-    for (month, rate, left) in sources(books, asked, tax_ppm) {
-        let micros = left.min(asked.micros - done);
+    let rounded = |micros| round(signed(micros), &refund.currency);
+    for (month, rate, left) in sources(books, refund, tax_ppm) {
+        let micros = left.min(refund.micros - done);
         parts.extend((micros > 0).then(|| Entry {
             from: books.month_start(month),
             until: books.month_end(month).min(draft.at()),
@@ -47,6 +47,6 @@ pub(super) fn split(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>, wh
         }));
         done += micros;
     }
-    debug_assert_eq!(done, asked.micros, "a refund is checked against its sources");
+    debug_assert_eq!(done, refund.micros, "a refund is checked against its sources");
     parts
 }

@@ -11,14 +11,14 @@ use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::draft::Draft;
 use super::settle::migrate;
-use super::{fields, shape};
+use super::{fields, validate};
 
 /// If the removal does not follow within this time, the node may vote again.
 const LEAVING_FOR: Span = Span(60_000);
 
 /// Cordons a voter that is otherwise removable, and marks it for the leader to demote.
 pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
-    shape::level(draft.level(), RESILIENCE, "removing a voter")?;
+    validate::cluster_version(draft.level(), RESILIENCE, "removing a voter")?;
     let known = draft.node(node)?;
     if draft.state().successors().all(|other| other == node) {
         let next = "no other node can take its vote, so join, start or uncordon one that is not a worker";

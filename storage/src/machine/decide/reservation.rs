@@ -24,11 +24,11 @@ use holdfast_proto::tenant::{Limit, Principal, Role};
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
 
-use super::super::calendar::{Reserved, peak};
+use super::super::calendar::{ReservationRecord, peak};
 use super::super::draft::{Draft, owns};
 use super::super::state::Slot;
-use super::gang::Gang;
-use super::{account, admission, fields, settle, shape};
+use super::gang::GangValidator;
+use super::{account, admission, fields, settle, validate};
 
 pub(super) fn decide(
     draft: &mut Draft,
@@ -38,12 +38,12 @@ pub(super) fn decide(
     fields: &Fields,
 ) -> Result<(), Rejection> {
     let months = fields.months;
-    shape::level(draft.state().cluster.level, LEVEL, "reservations")?;
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "reservations")?;
     match command {
-        Command::ReserveDevices(asked) => reserve(draft, project, asked, &[], months),
-        Command::ReserveDevicesWith(asked) => reserve_with(draft, project, asked, months),
+        Command::ReserveDevices(args) => reserve(draft, project, args, &[], months),
+        Command::ReserveDevicesWith(args) => reserve_with(draft, project, args, months),
         Command::CancelReservation { reservation } => cancel(draft, who, *reservation, fields),
-        Command::MoveReservation(asked) => relocate(draft, asked),
+        Command::MoveReservation(args) => relocate(draft, args),
         Command::EndReservation { reservation } => end(draft, *reservation),
         _ => unreachable!("decide.rs routes reservation commands only"),
     }
@@ -53,7 +53,7 @@ fn conflict(problem: String) -> Rejection {
     Rejection::ReservationConflict { problem }
 }
 
-fn found(draft: &Draft, reservation: ReservationId) -> Result<Arc<Reserved>, Rejection> {
+fn find(draft: &Draft, reservation: ReservationId) -> Result<Arc<ReservationRecord>, Rejection> {
     let known = draft.state().reservations.get(&reservation).cloned();
     known.ok_or(Rejection::ReservationUnknown { reservation })
 }
@@ -61,26 +61,26 @@ fn found(draft: &Draft, reservation: ReservationId) -> Result<Arc<Reserved>, Rej
 fn reserve_with(
     draft: &mut Draft,
     project: Option<&ProjectId>,
-    asked: &ReserveDevicesWith,
+    args: &ReserveDevicesWith,
     months: Option<u32>,
 ) -> Result<(), Rejection> {
-    let (level, conditions) = (draft.state().cluster.level, &asked.conditions);
-    shape::level(level, CONDITIONS_LEVEL, "conditions of reservations")?;
-    shape::conditions(level, &asked.reserve.request, conditions)?;
-    let about_work =
+    let (level, conditions) = (draft.state().cluster.level, &args.conditions);
+    validate::cluster_version(level, CONDITIONS_LEVEL, "conditions of reservations")?;
+    validate::conditions(level, &args.reserve.request, conditions)?;
+    let is_lease_only =
         |one: &&Condition| matches!(one, Condition::Share(_) | Condition::Claim(_) | Condition::StartBy(_));
-    if conditions.iter().any(|one| about_work(&one)) {
+    if conditions.iter().any(|one| is_lease_only(&one)) {
         let allowed = "what is preferred, what devices have to be, or labels: the rest is for leases";
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "condition of the reservation",
             "another one",
             allowed,
         ));
     }
-    reserve(draft, project, &asked.reserve, conditions, months)?;
+    reserve(draft, project, &args.reserve, conditions, months)?;
     draft.emit(Event::ReservationConditioned {
         reservation: ReservationId(draft.index()),
-        tenant: asked.reserve.tenant.clone(),
+        tenant: args.reserve.tenant.clone(),
         conditions: conditions.clone(),
     });
     Ok(())
@@ -89,84 +89,84 @@ fn reserve_with(
 fn reserve(
     draft: &mut Draft,
     project: Option<&ProjectId>,
-    asked: &ReserveDevices,
+    args: &ReserveDevices,
     conditions: &[Condition],
     months: Option<u32>,
 ) -> Result<(), Rejection> {
-    let ReserveDevices { tenant, request, .. } = asked;
+    let ReserveDevices { tenant, request, .. } = args;
     draft.tenant(tenant)?;
-    shape::request(draft.level(), request)?;
+    validate::request(draft.level(), request)?;
     if request.is_cpu_only() {
-        return Err(shape::out_of_range("devices", 0, "at least 1 for a reservation"));
+        return Err(validate::out_of_range("devices", 0, "at least 1 for a reservation"));
     }
     let exact = request.devices_min..=request.devices_min;
-    shape::within("devices at most in a reservation", request.devices_max, exact)?;
-    for (field, name) in [("label", asked.label.as_ref()), ("project", project)] {
-        name.map_or(Ok(()), |name| shape::name(draft.level(), field, name))?;
+    validate::within("devices at most in a reservation", request.devices_max, exact)?;
+    for (field, name) in [("label", args.label.as_ref()), ("project", project)] {
+        name.map_or(Ok(()), |name| validate::name(draft.level(), field, name))?;
     }
-    let window = window(draft, asked, months)?;
-    let own: Vec<Arc<Reserved>> = draft.state().reservations_of(tenant).cloned().collect();
+    let window = window(draft, args, months)?;
+    let own: Vec<Arc<ReservationRecord>> = draft.state().reservations_of(tenant).cloned().collect();
     if own.len() >= RESERVATIONS_MAX {
         let problem = format!("tenant {tenant} has {RESERVATIONS_MAX} reservations, and no more are kept; cancel one");
         return Err(conflict(problem));
     }
-    let slots = devices(draft, (request, conditions), &asked.allocations, window)?;
-    let micros_per_hour = draft.state().reservation_rate(tenant, &asked.allocations, months)?;
-    bounds(draft, asked, window, &own, &slots, micros_per_hour)?;
+    let slots = check_devices(draft, (request, conditions), &args.allocations, window)?;
+    let micros_per_hour = draft.state().reservation_rate(tenant, &args.allocations, months)?;
+    check_limits(draft, args, window, &own, &slots, micros_per_hour)?;
     admission::admit_reservation(draft, tenant, project, window, micros_per_hour)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),
         project: project.cloned(),
-        label: asked.label.clone(),
+        label: args.label.clone(),
         request: request.clone(),
         window,
         micros_per_hour,
-        allocations: asked.allocations.clone(),
+        allocations: args.allocations.clone(),
     })));
     Ok(())
 }
 
-fn window(draft: &Draft, asked: &ReserveDevices, months: Option<u32>) -> Result<Window, Rejection> {
-    let from = asked.from.max(draft.at());
+fn window(draft: &Draft, args: &ReserveDevices, months: Option<u32>) -> Result<Window, Rejection> {
+    let from = args.from.max(draft.at());
     if from.since(draft.at()).0 > AHEAD_MS_MAX {
         let allowed = format!("at most {} ahead", Span(AHEAD_MS_MAX));
-        return Err(shape::out_of_range("begin of the reservation", from, &allowed));
+        return Err(validate::out_of_range("begin of the reservation", from, &allowed));
     }
     if let Some(months) = months {
-        shape::within("months", months, 1..=COMMITMENT_MONTHS_MAX)?;
+        validate::within("months", months, 1..=COMMITMENT_MONTHS_MAX)?;
         let term = Span(STANDARD_MONTH.0 * u64::from(months));
-        shape::within("length of the commitment", asked.span, term..=term)?;
-    } else if !(WINDOW_MS_MIN..=WINDOW_MS_MAX).contains(&asked.span.0) {
+        validate::within("length of the commitment", args.span, term..=term)?;
+    } else if !(WINDOW_MS_MIN..=WINDOW_MS_MAX).contains(&args.span.0) {
         let allowed = format!("{} to {}", Span(WINDOW_MS_MIN), Span(WINDOW_MS_MAX));
-        return Err(shape::out_of_range("length of the reservation", asked.span, &allowed));
+        return Err(validate::out_of_range("length of the reservation", args.span, &allowed));
     }
     Ok(Window {
         from,
-        until: from.plus(asked.span),
+        until: from.plus(args.span),
     })
 }
 
 /// Checks that the devices are available for the whole window, and returns them.
-fn devices(
+fn check_devices(
     draft: &Draft,
     (request, conditions): (&ResourceRequest, &[Condition]),
     allocations: &[Allocation],
     window: Window,
 ) -> Result<Vec<Arc<Slot>>, Rejection> {
     let (state, now) = (draft.state(), draft.at());
-    let gang = Gang {
+    let gang = GangValidator {
         draft,
         request,
         conditions,
-        free: &|slot| free(draft, slot, window),
-        left: &|node| state.left_within(node, None, window, now),
-        refuse: &|problem| conflict(format!("it cannot be reserved: {problem}")),
+        free: &|slot| check_free(draft, slot, window),
+        available: &|node| state.left_within(node, None, window, now),
+        reject: &|problem| conflict(format!("it cannot be reserved: {problem}")),
     };
     gang.check(allocations)
 }
 
-fn free(draft: &Draft, slot: &Slot, window: Window) -> Result<(), String> {
+fn check_free(draft: &Draft, slot: &Slot, window: Window) -> Result<(), String> {
     let (state, device) = (draft.state(), slot.device.id);
     let mut reserved = state.reserved_on(slot.node, window);
     if let Some(other) = reserved.find(|one| one.has_any(slot.node, &[device])) {
@@ -183,16 +183,16 @@ fn free(draft: &Draft, slot: &Slot, window: Window) -> Result<(), String> {
 }
 
 /// Checks the tenant's quota and limits against the peak of its reservations within the window.
-fn bounds(
+fn check_limits(
     draft: &Draft,
     args: &ReserveDevices,
     window: Window,
-    own: &[Arc<Reserved>],
+    own: &[Arc<ReservationRecord>],
     slots: &[Arc<Slot>],
     micros_per_hour: u64,
 ) -> Result<(), Rejection> {
     let (state, tenant) = (draft.state(), &args.tenant);
-    let booked = |amount: &dyn Fn(&Reserved) -> u64| {
+    let booked = |amount: &dyn Fn(&ReservationRecord) -> u64| {
         let all: Vec<_> = own.iter().map(|one| (one.made.window, amount(one))).collect();
         peak(&all, window)
     };
@@ -241,7 +241,7 @@ fn bounds(
 
 /// Cancels a reservation. Leases that claim it must be released first, or they would be left without devices.
 fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields) -> Result<(), Rejection> {
-    let reserved = found(draft, id)?;
+    let reserved = find(draft, id)?;
     if !owns(who, &reserved.made.tenant) {
         return Err(Rejection::ReservationUnknown { reservation: id });
     }
@@ -272,7 +272,7 @@ fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields
 }
 
 /// Checks that a tenant's funds cover the remaining term of a commitment, which comes to `total_micros` in all.
-fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<(), Rejection> {
+fn cover_fee(draft: &Draft, reserved: &ReservationRecord, total_micros: u64) -> Result<(), Rejection> {
     let (state, made) = (draft.state(), &reserved.made);
     let used = made
         .price_micros(state.served(reserved, draft.at()))
@@ -295,11 +295,11 @@ fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<()
 }
 
 /// Moves a reservation to other devices, or leaves it with none if no suitable ones exist.
-fn relocate(draft: &mut Draft, asked: &MoveReservation) -> Result<(), Rejection> {
-    let id = asked.reservation;
-    let reserved = found(draft, id)?;
-    shape::text("reason", &asked.reason)?;
-    let stays = draft.state().claimants(id).find(|lease| lease.stays());
+fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> {
+    let id = args.reservation;
+    let reserved = find(draft, id)?;
+    validate::text("reason", &args.reason)?;
+    let stays = draft.state().claimants(id).find(|lease| lease.keeps_placement());
     if let Some(lease) = stays.map(|lease| lease.id()) {
         return Err(conflict(format!("{lease} runs on the devices of {id}")));
     }
@@ -314,19 +314,19 @@ fn relocate(draft: &mut Draft, asked: &MoveReservation) -> Result<(), Rejection>
         reservation: id,
         tenant: reserved.made.tenant.clone(),
         allocations: allocations.to_vec(),
-        reason: asked.reason.clone(),
+        reason: args.reason.clone(),
     };
-    if reserved.made.allocations == asked.allocations {
+    if reserved.made.allocations == args.allocations {
         return Ok(());
     }
     // Release the old devices first, so that the new allocation can reuse them.
     if !reserved.made.allocations.is_empty() {
-        draft.suppose(moved(&[]));
+        draft.emit_tentative(moved(&[]));
     }
-    if !asked.allocations.is_empty() {
-        let asked_for = (&reserved.made.request, draft.state().reserved_with(id));
-        devices(draft, asked_for, &asked.allocations, window)?;
-        draft.emit(moved(&asked.allocations));
+    if !args.allocations.is_empty() {
+        let requirements = (&reserved.made.request, draft.state().reserved_with(id));
+        check_devices(draft, requirements, &args.allocations, window)?;
+        draft.emit(moved(&args.allocations));
     }
     if draft.level() >= ACCOUNTING {
         abandon_placements(draft, id);
@@ -348,13 +348,13 @@ fn abandon_placements(draft: &mut Draft, id: ReservationId) {
 
 /// Ends a reservation whose window has passed, and the leases that still claim it.
 fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
-    let reserved = found(draft, id)?;
+    let reserved = find(draft, id)?;
     let until = reserved.made.window.until;
     if draft.at() < until {
         return Err(conflict(format!("{id} lasts until {until}")));
     }
-    let goes_on = |lease: &LeaseStatus| !matches!(lease, LeaseStatus::Ending(_));
-    let claimants = draft.state().claimants(id).filter(|lease| goes_on(&lease.status));
+    let is_live = |lease: &LeaseStatus| !matches!(lease, LeaseStatus::Ending(_));
+    let claimants = draft.state().claimants(id).filter(|lease| is_live(&lease.status));
     let claimants: Vec<LeaseId> = claimants.map(|lease| lease.id()).collect();
     for lease in claimants {
         settle::end(draft, lease, EndReason::Expired);
@@ -364,7 +364,7 @@ fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
 }
 
 /// Charges and ends a reservation. One that is cancelled costs at least `cancelled_micros`.
-fn close(draft: &mut Draft, reserved: &Reserved, cancelled_micros: Option<u64>) {
+fn close(draft: &mut Draft, reserved: &ReservationRecord, cancelled_micros: Option<u64>) {
     let made = &reserved.made;
     let had = draft.state().served(reserved, draft.at());
     let (cancelled, least) = (cancelled_micros.is_some(), cancelled_micros.unwrap_or(0));

@@ -10,23 +10,23 @@ use holdfast_proto::version::ACCOUNTING;
 use super::super::billing::reopen::NOTE;
 use super::super::draft::Draft;
 use super::super::state::State;
-use super::{fees, shape};
+use super::{fees, validate};
 
 /// The command has no request id. This is longer than its retries last, so a second copy is rejected.
 const REWIND_MIN: Span = Span::seconds(50);
 
 pub(super) fn decide(draft: &mut Draft, to: Timestamp, overbilled: &[(Item, u64)]) -> Result<(), Rejection> {
-    shape::level(draft.level(), ACCOUNTING, "rewinding time")?;
+    validate::cluster_version(draft.level(), ACCOUNTING, "rewinding time")?;
     let (state, at) = (draft.state(), draft.at());
     if at.since(to) < REWIND_MIN {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "time",
             to,
             &format!("at least {REWIND_MIN} before {at}"),
         ));
     }
     if state.books.is_importing() {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "the import of earlier bills",
             "running",
             "complete",
@@ -40,7 +40,7 @@ pub(super) fn decide(draft: &mut Draft, to: Timestamp, overbilled: &[(Item, u64)
     let mut entries = Vec::new();
     for (item, micros) in overbilled {
         draft.tenant(&item.tenant)?;
-        shape::within("amount in micro-units", *micros, 1..=CAP_MICROS_MAX)?;
+        validate::within("amount in micro-units", *micros, 1..=CAP_MICROS_MAX)?;
         entries.push(reversal(item.clone(), Kind::Adjustment, 0, signed(*micros)));
     }
     for (id, booking) in &state.books.bookings {

@@ -196,7 +196,7 @@ impl Unsettled {
 
     fn report(&mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
         let report = RankReport::new(self.node, self.epoch, time, exited);
-        let completes = self.tab.take(&report);
+        let completes = self.tab.record_report(&report);
         if draft.state().takes_run_time(self.lease, self.epoch) {
             let (entity, mut fields) = (Entity::Lease(self.lease), Fields::default());
             fields.rank_report = Some(Box::new(report));

@@ -20,7 +20,7 @@ use holdfast_proto::service::{
 use holdfast_proto::version::{SERVICES, UNATTENDED};
 
 use super::super::draft::Draft;
-use super::{checkpoint, shape};
+use super::{checkpoint, validate};
 
 /// Bounds a service's size when it is updated faster than its instances drain.
 const RUNNING_REVISIONS_MAX: usize = 10;
@@ -38,7 +38,7 @@ pub(super) fn decide(
     action: &ServiceAction,
     fields: &Fields,
 ) -> Result<(), Rejection> {
-    shape::level(draft.level(), SERVICES, "services")?;
+    validate::cluster_version(draft.level(), SERVICES, "services")?;
     let options = fields.service_options.as_deref().cloned().unwrap_or_default();
     check::options(&options)?;
     let Some(service) = draft.state().services.get(name).cloned() else {
@@ -66,7 +66,7 @@ pub(super) fn decide(
             }
         }
         ServiceAction::Scale { to, reason } => {
-            shape::text("reason", reason)?;
+            validate::text("reason", reason)?;
             scale(draft, name, *to, reason);
         }
         ServiceAction::Delete => subject.delete(draft, "deleted"),
@@ -75,7 +75,7 @@ pub(super) fn decide(
         }
         ServiceAction::RevokeKey(id) => subject.set_key(draft, *id, None),
         _ if subject.service.status.deleting => {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "service",
                 "being deleted",
                 "gone before its name is used again",
@@ -92,7 +92,7 @@ pub(super) fn decide(
         ServiceAction::Rollback(to) => subject.roll_back(draft, *to)?,
         ServiceAction::CreateKey { key, secret, note } => {
             check::key(draft.state(), *key, note)?;
-            shape::within("number of API keys", subject.service.keys.len() + 1, 0..=KEYS_MAX)?;
+            validate::within("number of API keys", subject.service.keys.len() + 1, 0..=KEYS_MAX)?;
             let (secret, note, created) = (*secret, note.clone(), draft.at());
             subject.set_key(draft, *key, Some(ApiKey { secret, note, created }));
         }
@@ -108,9 +108,9 @@ fn create(
     options: ServiceOptions,
     template: &InstanceTemplate,
 ) -> Result<(), Rejection> {
-    shape::name(draft.level(), "service", &name.name)?;
+    validate::name(draft.level(), "service", &name.name)?;
     let count = draft.state().services_of(&name.tenant).count();
-    shape::within("number of services", count + 1, 0..=SERVICES_MAX)?;
+    validate::within("number of services", count + 1, 0..=SERVICES_MAX)?;
     check::settings(draft.state(), name, settings)?;
     check::template(draft, project, name, template, &[])?;
     let configured = ServiceConfigured {
@@ -222,7 +222,7 @@ impl Subject<'_> {
             let own: Vec<LeaseId> = service.instances.keys().copied().collect();
             check::template(draft, service.project.as_ref(), self.name, template, &own)?;
             let running: BTreeSet<u32> = service.instances.values().map(|instance| instance.revision).collect();
-            shape::within(
+            validate::within(
                 "number of revisions that still run",
                 running.len(),
                 0..=RUNNING_REVISIONS_MAX,
@@ -263,7 +263,7 @@ impl Subject<'_> {
         let lower = || numbers().rfind(|number| *number < status.revision && status.served.is_empty());
         let target = to.or(stable).or(self.service.previous()).or_else(lower);
         if target.is_none() && numbers().any(|number| number < status.revision) {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "revision",
                 "the first that served",
                 "named, to return to one that did not",
@@ -275,7 +275,7 @@ impl Subject<'_> {
             let allowed = to.map_or("preceded by another to roll back to".to_owned(), |_| {
                 format!("one of {}", kept.join(", "))
             });
-            return Err(shape::out_of_range("revision", given, &allowed));
+            return Err(validate::out_of_range("revision", given, &allowed));
         };
         if let Some(job) = template.fields.job.as_ref().filter(|_| draft.level() >= UNATTENDED) {
             super::job::check_secrets(draft, &template.lease, job)?;
@@ -351,9 +351,9 @@ impl Subject<'_> {
         let (mut instance, before) = (member.instance.clone(), member.health().cloned());
         let problem = match finding {
             Finding::Healthy => None,
-            Finding::Unhealthy(problem) => shape::text("problem", problem).map(|()| Some(problem.clone()))?,
+            Finding::Unhealthy(problem) => validate::text("problem", problem).map(|()| Some(problem.clone()))?,
             Finding::Serving | Finding::Failing(..) => {
-                shape::level(draft.level(), UNATTENDED, "probation")?;
+                validate::cluster_version(draft.level(), UNATTENDED, "probation")?;
                 self.count_requests(draft, lease, finding);
                 return Ok(());
             }

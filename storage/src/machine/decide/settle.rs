@@ -96,8 +96,9 @@ fn accept(draft: &mut Draft, id: LeaseId) {
     let ready = |member: &Member| {
         let node = draft.state().nodes.get(&member.allocation.node);
         let prepared = |incarnation| member.prepared == Some(incarnation);
-        let heard = node.is_some_and(|node| node.status == NodeStatus::Ready && node.incarnation.is_some_and(prepared));
-        heard && !member.may_run() && member.lost.is_none()
+        let node_ready =
+            node.is_some_and(|node| node.status == NodeStatus::Ready && node.incarnation.is_some_and(prepared));
+        node_ready && !member.may_run() && member.lost.is_none()
     };
     // Do the check that needs no lookups first, because this runs once per rank.
     let reported = placement.members.iter().all(|member| member.prepared.is_some());

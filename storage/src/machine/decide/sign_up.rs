@@ -18,22 +18,22 @@ use holdfast_proto::time::Span;
 
 use super::super::State;
 use super::super::draft::Draft;
-use super::{account, fees, fields, job, mail, member, shape, token};
+use super::{account, fees, fields, job, mail, member, token, validate};
 
 /// Leaves room in a name for the number that makes it unique.
 const TENANT_BYTES_MAX: usize = 48;
 const IDENTITIES_MAX: usize = 4;
 
 pub(super) fn set_storefront(draft: &mut Draft, settings: &Storefront) -> Result<(), Rejection> {
-    shape::text("name", &settings.name)?;
-    shape::within("number of domains", settings.domains.len(), 0..=DOMAINS_MAX)?;
+    validate::text("name", &settings.name)?;
+    validate::within("number of domains", settings.domains.len(), 0..=DOMAINS_MAX)?;
     for text in settings.domains.iter().chain(&settings.support) {
-        shape::text("address", text)?;
+        validate::text("address", text)?;
     }
     for url in settings.url.iter().chain(&settings.terms_url) {
-        shape::text("URL", url)?;
+        validate::text("URL", url)?;
         if !url.starts_with("https://") {
-            return Err(shape::out_of_range("URL", url, "an https:// address"));
+            return Err(validate::out_of_range("URL", url, "an https:// address"));
         }
     }
     fields::change(draft, Entity::Cluster, |fields| {
@@ -42,7 +42,12 @@ pub(super) fn set_storefront(draft: &mut Draft, settings: &Storefront) -> Result
     Ok(())
 }
 
-pub(super) fn apply(draft: &mut Draft, person: &str, asked: &Application, contact: &Contact) -> Result<(), Rejection> {
+pub(super) fn apply(
+    draft: &mut Draft,
+    person: &str,
+    submitted: &Application,
+    contact: &Contact,
+) -> Result<(), Rejection> {
     let state = draft.state();
     if state.application_of(person).is_some() {
         return Ok(());
@@ -53,12 +58,12 @@ pub(super) fn apply(draft: &mut Draft, person: &str, asked: &Application, contac
         .ok_or(CustomerProblem::SignUpClosed)?;
     token::check_person(person)?;
     mail::check_contact(contact)?;
-    shape::within(
+    validate::within(
         "bytes of the tenant's name",
-        asked.tenant.as_str().len(),
+        submitted.tenant.as_str().len(),
         1..=TENANT_BYTES_MAX,
     )?;
-    shape::within("number of identities", asked.identities.len(), 1..=IDENTITIES_MAX)?;
+    validate::within("number of identities", submitted.identities.len(), 1..=IDENTITIES_MAX)?;
     let domain = contact.email.as_ref().and_then(|email| email.rsplit_once('@'));
     if !settings.domains.is_empty()
         && !domain.is_some_and(|(_, domain)| settings.domains.contains(&domain.to_ascii_lowercase()))
@@ -78,7 +83,7 @@ pub(super) fn apply(draft: &mut Draft, person: &str, asked: &Application, contac
     {
         return Err(CustomerProblem::SignUpBusy.into());
     }
-    let mut application = asked.clone();
+    let mut application = submitted.clone();
     (application.status, application.created) = (ApplicationStatus::Pending, draft.at());
     mail::set_contact(draft, Entity::Person(person.to_owned()), contact.clone());
     if is_open {

@@ -8,7 +8,7 @@ use holdfast_proto::tenant::Principal;
 use holdfast_proto::version;
 
 use super::super::draft::Draft;
-use super::{account, fields, shape, token};
+use super::{account, fields, token, validate};
 
 /// Adding a key again binds it to the caller's token, so that tokens can be rotated.
 pub(super) fn set_key(
@@ -18,22 +18,26 @@ pub(super) fn set_key(
     name: &Name,
     line: Option<&str>,
 ) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::WORKSPACES, "SSH keys")?;
+    validate::cluster_version(draft.level(), version::WORKSPACES, "SSH keys")?;
     draft.tenant(tenant)?;
     let (state, mut key) = (draft.state(), SshKey::default());
     let existing = state.ssh_key(tenant, name);
     if let Some(line) = line {
         account::check_open(draft, tenant)?;
-        shape::within("bytes of the SSH key", line.len(), 1..=KEY_BYTES_MAX)?;
+        validate::within("bytes of the SSH key", line.len(), 1..=KEY_BYTES_MAX)?;
         if line.chars().any(char::is_control) {
-            return Err(shape::out_of_range("SSH key", name, "free of control characters"));
+            return Err(validate::out_of_range("SSH key", name, "free of control characters"));
         }
-        let token = token::bearer(draft, who)?.token;
+        let token = token::caller_token(draft, who)?.token;
         (key.line, key.created) = (line.to_owned(), existing.map_or(draft.at(), |old| old.created));
         (key.token, key.person) = (Some(token), state.person_of(token).map(str::to_owned));
         check_unique(draft, tenant, name, &key)?;
     } else if existing.is_none() {
-        return Err(shape::out_of_range("SSH key", name, "one of `holdfast ssh-key list`"));
+        return Err(validate::out_of_range(
+            "SSH key",
+            name,
+            "one of `holdfast ssh-key list`",
+        ));
     }
     store(draft, Entity::SshKey(tenant.clone(), name.clone()), key);
     Ok(())
@@ -46,14 +50,14 @@ fn check_unique(draft: &Draft, tenant: &TenantId, name: &Name, key: &SshKey) -> 
         match (other == name, stored.public_key() == key.public_key()) {
             (true, true) => {}
             (false, false) => count += 1,
-            (true, false) => return Err(shape::out_of_range("name", name, "one that no other SSH key has")),
+            (true, false) => return Err(validate::out_of_range("name", name, "one that no other SSH key has")),
             (false, true) => {
                 let allowed = format!("{other}, under which this key is already stored");
-                return Err(shape::out_of_range("name", name, &allowed));
+                return Err(validate::out_of_range("name", name, &allowed));
             }
         }
     }
-    shape::within("number of SSH keys", count, 0..=KEYS_MAX)
+    validate::within("number of SSH keys", count, 0..=KEYS_MAX)
 }
 
 /// A leaked token must not live on in the keys that it added.

@@ -13,13 +13,13 @@ use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
-use super::node::is_present;
+use super::node::check_incarnation;
 use super::settle::{abandon, end, end_attempt, leave_faulty_gpu, settle};
-use super::{fields, shape};
+use super::{fields, validate};
 
 pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::ACCOUNTING, "stall detection")?;
-    is_present(&*draft.node(node)?, quiet.incarnation)?;
+    validate::cluster_version(draft.level(), version::ACCOUNTING, "stall detection")?;
+    check_incarnation(&*draft.node(node)?, quiet.incarnation)?;
     let (leases, mut kept, mut changed) = (draft.state().leases_on(node), quiet.clone(), Fields::default());
     kept.since.retain(|lease, _| leases.contains(lease));
     changed.quiet_ranks = Some(Box::new(kept));
@@ -52,7 +52,7 @@ fn all_quiet_since(state: &State, lease: &Lease) -> Option<Timestamp> {
     };
     let mut ranks = lease.nodes().filter(|node| lease.awaits(*node));
     let since = ranks.try_fold(lease.since, |latest, node| Some(latest.max(of_rank(node)?)));
-    since.filter(|_| lease.status == LeaseStatus::Active && lease.stays())
+    since.filter(|_| lease.status == LeaseStatus::Active && lease.keeps_placement())
 }
 
 fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {

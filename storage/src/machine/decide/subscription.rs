@@ -12,16 +12,16 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::subscription::{EventFilter, LEVEL, SUBSCRIPTIONS_MAX, Subscription, SubscriptionKey, TYPES_MAX};
 
 use super::super::draft::Draft;
-use super::super::state::Subscribed;
-use super::shape;
+use super::super::state::SubscriptionState;
+use super::validate;
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, LEVEL, "subscriptions")?;
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "subscriptions")?;
     match command {
-        Command::CreateSubscription(asked) => create(draft, asked),
+        Command::CreateSubscription(args) => create(draft, args),
         Command::AcknowledgeEvents { key, through } => acknowledge(draft, key, *through),
         Command::RemoveSubscription { key } => {
-            found(draft, key)?;
+            find(draft, key)?;
             draft.emit(Event::SubscriptionRemoved { key: key.clone() });
             Ok(())
         }
@@ -29,14 +29,14 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
     }
 }
 
-pub(super) fn create(draft: &mut Draft, asked: &Subscription) -> Result<(), Rejection> {
-    let Subscription { key, filter, after } = asked;
-    shape::name(draft.level(), "subscription", &key.subscription)?;
+pub(super) fn create(draft: &mut Draft, args: &Subscription) -> Result<(), Rejection> {
+    let Subscription { key, filter, after } = args;
+    validate::name(draft.level(), "subscription", &key.subscription)?;
     if let Some(tenant) = &key.tenant {
         draft.tenant(tenant)?;
     }
-    check(draft, filter)?;
-    happened(draft, *after)?;
+    check_filter(draft, filter)?;
+    check_position(draft, *after)?;
     let state = draft.state();
     if state.subscriptions.contains_key(key) {
         return Err(Rejection::SubscriptionExists {
@@ -49,14 +49,14 @@ pub(super) fn create(draft: &mut Draft, asked: &Subscription) -> Result<(), Reje
             most: SUBSCRIPTIONS_MAX as u32,
         });
     }
-    draft.emit(Event::SubscriptionCreated(Box::new(asked.clone())));
+    draft.emit(Event::SubscriptionCreated(Box::new(args.clone())));
     Ok(())
 }
 
 /// Idempotent, so a retry needs no request ID.
 pub(super) fn acknowledge(draft: &mut Draft, key: &SubscriptionKey, through: Cursor) -> Result<(), Rejection> {
-    let acknowledged = found(draft, key)?.acknowledged;
-    happened(draft, through)?;
+    let acknowledged = find(draft, key)?.acknowledged;
+    check_position(draft, through)?;
     if through < acknowledged {
         return Err(Rejection::AcknowledgedBeyond {
             given: through,
@@ -72,7 +72,7 @@ pub(super) fn acknowledge(draft: &mut Draft, key: &SubscriptionKey, through: Cur
     Ok(())
 }
 
-pub(super) fn found(draft: &Draft, key: &SubscriptionKey) -> Result<Arc<Subscribed>, Rejection> {
+pub(super) fn find(draft: &Draft, key: &SubscriptionKey) -> Result<Arc<SubscriptionState>, Rejection> {
     let unknown = || Rejection::SubscriptionUnknown {
         subscription: key.subscription.clone(),
     };
@@ -80,33 +80,37 @@ pub(super) fn found(draft: &Draft, key: &SubscriptionKey) -> Result<Arc<Subscrib
 }
 
 /// Checks that a position is not past the last event.
-pub(super) fn happened(draft: &Draft, position: Cursor) -> Result<(), Rejection> {
+pub(super) fn check_position(draft: &Draft, position: Cursor) -> Result<(), Rejection> {
     let last = draft.state().cluster.cursor;
     match position > last {
-        true => Err(shape::out_of_range("position", position, &format!("at most {last}"))),
+        true => Err(validate::out_of_range("position", position, &format!("at most {last}"))),
         false => Ok(()),
     }
 }
 
 /// Validates a filter. The types, leases and nodes that it names need not exist yet.
-fn check(draft: &Draft, filter: &EventFilter) -> Result<(), Rejection> {
+fn check_filter(draft: &Draft, filter: &EventFilter) -> Result<(), Rejection> {
     if !filter.topics.is_sorted_by(|a, b| a < b) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "topics",
             filter.topics.len(),
             "in order, each once",
         ));
     }
-    shape::within("number of types", filter.types.len(), 0..=TYPES_MAX)?;
+    validate::within("number of types", filter.types.len(), 0..=TYPES_MAX)?;
     filter
         .types
         .iter()
-        .try_for_each(|kind| shape::dns_label("type", kind))?;
+        .try_for_each(|kind| validate::dns_label("type", kind))?;
     if !filter.types.is_sorted_by(|a, b| a < b) {
-        return Err(shape::out_of_range("types", filter.types.len(), "in order, each once"));
+        return Err(validate::out_of_range(
+            "types",
+            filter.types.len(),
+            "in order, each once",
+        ));
     }
     filter
         .tenant
         .iter()
-        .try_for_each(|tenant| shape::name(draft.level(), "tenant", tenant))
+        .try_for_each(|tenant| validate::name(draft.level(), "tenant", tenant))
 }

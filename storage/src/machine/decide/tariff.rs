@@ -20,7 +20,7 @@ use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::tenant::{PRICE_MICROS_MAX, check_tariff};
-use super::{account, fees, shape};
+use super::{account, fees, validate};
 
 const HOUR: Span = Span::seconds(3_600);
 const DAY: Span = Span::seconds(86_400);
@@ -31,14 +31,14 @@ const AHEAD_MAX: Span = Span(400 * DAY.0);
 pub(super) fn set(draft: &mut Draft, change: &TariffChange) -> Result<(), Rejection> {
     check_tariff(&change.tariff)?;
     let next = draft.state().cluster.tariff.saturating_add(1);
-    shape::within("version", change.tariff.version, next..=next)?;
+    validate::within("version", change.tariff.version, next..=next)?;
     check_policy(draft, &change.policy)?;
     let Some(effective) = change.effective.filter(|effective| *effective != draft.at()) else {
         check_currency(draft, &change.tariff, false)?;
         apply(draft, change);
         return Ok(());
     };
-    shape::within("effective date", effective, draft.at()..=draft.at().plus(AHEAD_MAX))?;
+    validate::within("effective date", effective, draft.at()..=draft.at().plus(AHEAD_MAX))?;
     check_currency(draft, &change.tariff, true)?;
     let change = Some(Box::new(change.clone()));
     draft.emit(Event::TariffScheduled { change });
@@ -47,7 +47,11 @@ pub(super) fn set(draft: &mut Draft, change: &TariffChange) -> Result<(), Reject
 
 pub(super) fn cancel(draft: &mut Draft) -> Result<(), Rejection> {
     if draft.state().books.scheduled().is_none() {
-        return Err(shape::out_of_range("scheduled tariff", "absent", "set to be cancelled"));
+        return Err(validate::out_of_range(
+            "scheduled tariff",
+            "absent",
+            "set to be cancelled",
+        ));
     }
     draft.emit(Event::TariffScheduled { change: None });
     Ok(())
@@ -63,7 +67,7 @@ pub(super) fn check_currency(draft: &Draft, tariff: &Tariff, scheduled: bool) ->
         false if scheduled => "the change has an effective date or another is scheduled",
         false => return Ok(()),
     };
-    Err(shape::out_of_range(
+    Err(validate::out_of_range(
         "currency",
         &tariff.currency,
         &format!("{current} while {reason}"),
@@ -71,26 +75,26 @@ pub(super) fn check_currency(draft: &Draft, tariff: &Tariff, scheduled: bool) ->
 }
 
 fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
-    shape::within(
+    validate::within(
         "storage price in micro-units",
         policy.storage_micros_per_gb_month,
         0..=PRICE_MICROS_MAX,
     )?;
-    shape::within(
+    validate::within(
         "transfer price in micro-units",
         policy.transfer_micros_per_gb,
         0..=PRICE_MICROS_MAX,
     )?;
-    shape::within("minimum charge", policy.minimum, Span(0)..=DAY)?;
-    shape::within("longest grace period", policy.grace_max, FREE_GRACE..=HOUR)?;
-    shape::within("notice of spot prices", policy.spot_notice, Span::seconds(1)..=DAY)?;
-    shape::within("reclaim notice", policy.reclaim_notice, Span(0)..=HOUR)?;
-    shape::within("stop notice", policy.stop_notice, Span(0)..=DAY)?;
-    shape::within("months of retention", policy.keep_months.unwrap_or(1), 1..=u32::MAX)?;
+    validate::within("minimum charge", policy.minimum, Span(0)..=DAY)?;
+    validate::within("longest grace period", policy.grace_max, FREE_GRACE..=HOUR)?;
+    validate::within("notice of spot prices", policy.spot_notice, Span::seconds(1)..=DAY)?;
+    validate::within("reclaim notice", policy.reclaim_notice, Span(0)..=HOUR)?;
+    validate::within("stop notice", policy.stop_notice, Span(0)..=DAY)?;
+    validate::within("months of retention", policy.keep_months.unwrap_or(1), 1..=u32::MAX)?;
     let mut shortest = 1;
     for term in &policy.commitments {
-        shape::within("months of a commitment", term.months, shortest..=COMMITMENT_MONTHS_MAX)?;
-        shape::within(
+        validate::within("months of a commitment", term.months, shortest..=COMMITMENT_MONTHS_MAX)?;
+        validate::within(
             "commitment discount in parts per million",
             term.discount_ppm,
             if draft.level() >= ACCOUNTING {
@@ -103,24 +107,24 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
     }
     for (tenant, ppm) in policy.discounts.iter().chain(&policy.tenant_tax) {
         draft.tenant(tenant)?;
-        shape::within("discount or tax in parts per million", *ppm, 0..=WHOLE_PPM)?;
+        validate::within("discount or tax in parts per million", *ppm, 0..=WHOLE_PPM)?;
     }
-    shape::within("tax in parts per million", policy.tax_ppm, 0..=WHOLE_PPM)?;
-    shape::text("name of the tax", &policy.tax_name)?;
+    validate::within("tax in parts per million", policy.tax_ppm, 0..=WHOLE_PPM)?;
+    validate::text("name of the tax", &policy.tax_name)?;
     account::check_address("seller", &policy.seller)?;
-    shape::level(draft.level(), policy.version(), "this tariff")?;
-    shape::within(
+    validate::cluster_version(draft.level(), policy.version(), "this tariff")?;
+    validate::within(
         "trial credit in micro-units",
         policy.trial_credit_micros.unwrap_or(0),
         0..=CAP_MICROS_MAX,
     )?;
     let limit = policy.new_tenant_credit_limit_micros.unwrap_or(0);
-    shape::within("credit limit in micro-units", limit, 0..=CAP_MICROS_MAX)?;
+    validate::within("credit limit in micro-units", limit, 0..=CAP_MICROS_MAX)?;
     for price in [policy.cpu.core_micros_per_hour, policy.cpu.gib_micros_per_hour] {
-        shape::within("CPU price in micro-units", price.unwrap_or(0), 0..=PRICE_MICROS_MAX)?;
+        validate::within("CPU price in micro-units", price.unwrap_or(0), 0..=PRICE_MICROS_MAX)?;
     }
     if let Some(keep) = policy.keep_unpaid {
-        shape::within("retention of unpaid volumes", keep, KEEP_UNPAID)?;
+        validate::within("retention of unpaid volumes", keep, KEEP_UNPAID)?;
     }
     check_credits(policy)?;
     check_zone(policy)?;
@@ -129,35 +133,35 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
 
 fn check_credits(policy: &Policy) -> Result<(), Rejection> {
     let objective = policy.sla_objective();
-    shape::within(
+    validate::within(
         "credited lost work",
         policy.lost_work_max.unwrap_or_default(),
         Span(0)..=LOST_WORK_MAX,
     )?;
-    shape::within("SLA objective in parts per million", objective, 0..=WHOLE_PPM)?;
-    shape::within("number of SLA tiers", policy.sla_tiers.len(), 0..=SLA_TIERS_MAX)?;
+    validate::within("SLA objective in parts per million", objective, 0..=WHOLE_PPM)?;
+    validate::within("number of SLA tiers", policy.sla_tiers.len(), 0..=SLA_TIERS_MAX)?;
     // Better availability never earns a larger credit.
     let (mut lowest, mut most) = (1, WHOLE_PPM);
     for tier in &policy.sla_tiers {
-        shape::within("SLA tier in parts per million", tier.below_ppm, lowest..=objective)?;
-        shape::within("SLA credit in parts per million", tier.credit_ppm, 0..=most)?;
+        validate::within("SLA tier in parts per million", tier.below_ppm, lowest..=objective)?;
+        validate::within("SLA credit in parts per million", tier.credit_ppm, 0..=most)?;
         (lowest, most) = (tier.below_ppm + 1, tier.credit_ppm);
     }
     Ok(())
 }
 
 fn check_zone(policy: &Policy) -> Result<(), Rejection> {
-    shape::text("time zone", policy.time_zone.as_deref().unwrap_or_default())?;
+    validate::text("time zone", policy.time_zone.as_deref().unwrap_or_default())?;
     let count = if policy.time_zone.is_none() {
         0..=0
     } else {
         1..=OFFSETS_MAX
     };
-    shape::within("number of UTC offsets", policy.utc_offsets.len(), count)?;
+    validate::within("number of UTC offsets", policy.utc_offsets.len(), count)?;
     let mut earliest = 0;
     for offset in &policy.utc_offsets {
-        shape::within("start of a UTC offset", offset.from.0, earliest..=u64::MAX)?;
-        shape::within(
+        validate::within("start of a UTC offset", offset.from.0, earliest..=u64::MAX)?;
+        validate::within(
             "UTC offset in seconds",
             offset.seconds,
             -OFFSET_SECONDS_MAX..=OFFSET_SECONDS_MAX,
@@ -168,21 +172,21 @@ fn check_zone(policy: &Policy) -> Result<(), Rejection> {
 }
 
 fn check_invoicing(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
-    shape::within(
+    validate::within(
         "days until payment is due",
         policy.due_days.unwrap_or(0),
         0..=DUE_DAYS_MAX,
     )?;
-    shape::text("tax ID", policy.seller_tax_id.as_deref().unwrap_or_default())?;
+    validate::text("tax ID", policy.seller_tax_id.as_deref().unwrap_or_default())?;
     for (tenant, id) in &policy.tenant_tax_ids {
         draft.tenant(tenant)?;
-        shape::text("tax ID", id)?;
+        validate::text("tax ID", id)?;
     }
     if let Some(first) = &policy.first_invoice_number
         && split_invoice_number(first).is_none()
     {
         let allowed = "up to 40 letters, digits and -_./ that end in digits, such as INV-000001";
-        return Err(shape::out_of_range("first invoice number", first, allowed));
+        return Err(validate::out_of_range("first invoice number", first, allowed));
     }
     Ok(())
 }
@@ -227,13 +231,13 @@ pub(super) fn announce(draft: &mut Draft, model: &ModelName, micros: u64) -> Res
     let list = state.price(state.cluster.tariff, model, Plan::OnDemand);
     let list = list.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
     if !policy.spot_floating || state.books.spot(model).is_some_and(|spot| spot.next.is_some()) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "model",
             model,
             "one whose spot price floats and has no pending change",
         ));
     }
-    shape::within("spot price in micro-units", micros, part(list, SPOT_FLOOR_PPM)..=list)?;
+    validate::within("spot price in micro-units", micros, part(list, SPOT_FLOOR_PPM)..=list)?;
     let (model, from) = (model.clone(), draft.at().plus(policy.spot_notice));
     draft.emit(Event::SpotPriceAnnounced(Box::new(SpotPrice { model, micros, from })));
     Ok(())

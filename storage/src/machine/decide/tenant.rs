@@ -13,7 +13,7 @@ use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::{Limit, Role};
 
 use super::super::draft::Draft;
-use super::{account, shape, token};
+use super::{account, token, validate};
 
 /// Maximum number of prices in a tariff.
 const PRICES_MAX: usize = 1024;
@@ -34,7 +34,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
         Command::CreateAccessToken(token) => token::create_access_token(draft, token),
         Command::RevokeToken { token } => token::revoke(draft, *token),
         Command::SetTenant { tenant, quota } => {
-            shape::name(draft.level(), "tenant", tenant)?;
+            validate::name(draft.level(), "tenant", tenant)?;
             let is_new = !draft.state().tenants.contains_key(tenant);
             draft.emit(Event::TenantSet {
                 tenant: tenant.clone(),
@@ -49,7 +49,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
         Command::SetTariff(tariff) => {
             check_tariff(tariff)?;
             let next = draft.state().cluster.tariff.saturating_add(1);
-            shape::within("version", tariff.version, next..=next)?;
+            validate::within("version", tariff.version, next..=next)?;
             super::tariff::check_currency(draft, tariff, draft.state().books.scheduled().is_some())?;
             let policy = draft.state().current_policy().clone();
             super::tariff::post_volumes(draft, tariff, &policy, draft.at());
@@ -64,18 +64,22 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
 /// other.
 fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<(), Rejection> {
     draft.tenant(tenant)?;
-    shape::level(draft.state().cluster.level, LEVEL, "limits")?;
-    shape::within("number of limits", limits.len(), 1..=TENANT_LIMITS_MAX)?;
-    for (place, limit) in limits.iter().enumerate() {
-        shape::level(draft.state().cluster.level, limit.level(), "this limit")?;
-        if limits[..place].iter().any(|other| other.has_same_target(limit)) {
-            return Err(shape::out_of_range("limits", "the same one twice", "each named once"));
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "limits")?;
+    validate::within("number of limits", limits.len(), 1..=TENANT_LIMITS_MAX)?;
+    for (index, limit) in limits.iter().enumerate() {
+        validate::cluster_version(draft.state().cluster.level, limit.level(), "this limit")?;
+        if limits[..index].iter().any(|other| other.has_same_target(limit)) {
+            return Err(validate::out_of_range(
+                "limits",
+                "the same one twice",
+                "each named once",
+            ));
         }
         match limit {
-            Limit::Model(limit) => shape::dns_label("model", &limit.model)?,
+            Limit::Model(limit) => validate::dns_label("model", &limit.model)?,
             Limit::Spend(limit) => {
                 let most = limit.micros_per_hour_max.unwrap_or(0);
-                shape::within("micro-units for one hour", most, 0..=CAP_MICROS_MAX)?;
+                validate::within("micro-units for one hour", most, 0..=CAP_MICROS_MAX)?;
             }
             Limit::Priority(_) => {}
         }
@@ -83,8 +87,8 @@ fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<
     let mut all = draft.state().limits_of(tenant).to_vec();
     all.retain(|old| !limits.iter().any(|new| new.has_same_target(old)));
     all.extend(limits.iter().filter(|limit| limit.is_bounded()).cloned());
-    all.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
-    shape::within("number of limits in all", all.len(), 0..=TENANT_LIMITS_MAX)?;
+    all.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
+    validate::within("number of limits in all", all.len(), 0..=TENANT_LIMITS_MAX)?;
     draft.emit(Event::LimitsSet {
         tenant: tenant.clone(),
         limits: all,
@@ -93,7 +97,7 @@ fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<
 }
 
 /// Orders a tenant's limits: models by name, then spend, then priority.
-fn place_of(limit: &Limit) -> (u8, Option<&Name>) {
+fn sort_key(limit: &Limit) -> (u8, Option<&Name>) {
     match limit {
         Limit::Model(limit) => (0, Some(&limit.model)),
         Limit::Spend(_) => (1, None),
@@ -105,17 +109,17 @@ fn place_of(limit: &Limit) -> (u8, Option<&Name>) {
 pub(super) fn check_tariff(tariff: &Tariff) -> Result<(), Rejection> {
     let currency = tariff.currency.as_bytes();
     if currency.len() != 3 || !currency.iter().all(u8::is_ascii_uppercase) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "currency",
             &tariff.currency,
             "a code of three capitals such as USD",
         ));
     }
-    shape::within("version", tariff.version, 1..=u32::MAX)?;
-    shape::within("number of prices", tariff.prices.len(), 0..=PRICES_MAX)?;
+    validate::within("version", tariff.version, 1..=u32::MAX)?;
+    validate::within("number of prices", tariff.prices.len(), 0..=PRICES_MAX)?;
     for price in &tariff.prices {
-        shape::dns_label("model", &price.model)?;
-        shape::within(
+        validate::dns_label("model", &price.model)?;
+        validate::within(
             "price in micro-units",
             price.micros_per_device_hour,
             0..=PRICE_MICROS_MAX,
@@ -124,7 +128,7 @@ pub(super) fn check_tariff(tariff: &Tariff) -> Result<(), Rejection> {
     let in_order =
         |pair: &[holdfast_proto::tariff::Price]| (&pair[0].model, pair[0].plan) < (&pair[1].model, pair[1].plan);
     match tariff.prices.windows(2).find(|pair| !in_order(pair)) {
-        Some(pair) => Err(shape::out_of_range(
+        Some(pair) => Err(validate::out_of_range(
             "prices",
             &pair[1].model,
             "in order of model and plan, each once",

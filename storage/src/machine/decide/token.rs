@@ -12,7 +12,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{FLEETS, SIGN_IN};
 
 use super::super::draft::Draft;
-use super::{account, fields, shape, ssh};
+use super::{account, fields, ssh, validate};
 
 /// The longest email address.
 const PERSON_BYTES_MAX: usize = 254;
@@ -44,10 +44,10 @@ pub(super) fn create_join_token(
 ) -> Result<(), Rejection> {
     is_new(draft, token)?;
     if let Some(uses) = uses {
-        shape::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
-        shape::within("life", life, Span(1)..=Span(REUSABLE_JOIN_TOKEN_MS_MAX))?;
+        validate::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
+        validate::within("life", life, Span(1)..=Span(REUSABLE_JOIN_TOKEN_MS_MAX))?;
     } else if life == Span(0) || life > Span(JOIN_TOKEN_MS_MAX) {
-        return Err(shape::out_of_range("life", life, "more than 0s and at most 24h"));
+        return Err(validate::out_of_range("life", life, "more than 0s and at most 24h"));
     }
     draft.emit(Event::JoinTokenCreated(JoinToken {
         token,
@@ -60,26 +60,26 @@ pub(super) fn create_join_token(
 
 pub(super) fn create_access_token(draft: &mut Draft, token: &AccessToken) -> Result<(), Rejection> {
     is_new(draft, token.token)?;
-    shape::text("note", &token.note)?;
+    validate::text("note", &token.note)?;
     if let Some(project) = &token.project {
-        shape::name(draft.level(), "project", project)?;
+        validate::name(draft.level(), "project", project)?;
     }
     if token.role == Role::Metrics {
-        shape::level(draft.level(), FLEETS, "the metrics role")?;
+        validate::cluster_version(draft.level(), FLEETS, "the metrics role")?;
     }
     match &token.tenant {
         Some(tenant) if token.role == Role::Metrics => {
-            return Err(shape::out_of_range("tenant", tenant, "absent for a metrics token"));
+            return Err(validate::out_of_range("tenant", tenant, "absent for a metrics token"));
         }
         Some(tenant) => draft.tenant(tenant)?,
         None if token.role == Role::Tenant => {
-            return Err(shape::out_of_range("tenant", "absent", "named for a tenant's token"));
+            return Err(validate::out_of_range("tenant", "absent", "named for a tenant's token"));
         }
         None => {}
     }
     if let Some(expires) = token.expires.filter(|expires| *expires <= draft.at()) {
         let allowed = format!("after {}", draft.at());
-        return Err(shape::out_of_range("expires", expires, &allowed));
+        return Err(validate::out_of_range("expires", expires, &allowed));
     }
     draft.emit(Event::AccessTokenCreated(token.clone()));
     Ok(())
@@ -116,18 +116,18 @@ pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection>
 }
 
 pub(super) fn check_person(person: &str) -> Result<(), Rejection> {
-    shape::within("bytes of the person's name", person.len(), 1..=PERSON_BYTES_MAX)?;
-    shape::text("person", person)
+    validate::within("bytes of the person's name", person.len(), 1..=PERSON_BYTES_MAX)?;
+    validate::text("person", person)
 }
 
 pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> Result<(), Rejection> {
-    shape::level(draft.level(), SIGN_IN, "signing in")?;
+    validate::cluster_version(draft.level(), SIGN_IN, "signing in")?;
     check_person(person)?;
     check_expiry(token, Some(draft.at().plus(PERSONAL_TOKEN_LIFE_MAX)))?;
     let kept = draft.state().kept_tokens(draft.at()).map(|other| other.token.token);
     let sessions =
         kept.filter(|id| draft.state().person_of(*id) == Some(person) && draft.state().parent_of(*id).is_none());
-    shape::within(
+    validate::within(
         "number of the person's recent sign-ins",
         sessions.count() + 1,
         1..=SESSIONS_KEPT_MAX,
@@ -149,8 +149,8 @@ pub(super) fn create_own(
     token: &AccessToken,
     member: Option<&str>,
 ) -> Result<(), Rejection> {
-    shape::level(draft.level(), SIGN_IN, "a tenant's own tokens")?;
-    let (state, creator) = (draft.state(), bearer(draft, who)?);
+    validate::cluster_version(draft.level(), SIGN_IN, "a tenant's own tokens")?;
+    let (state, creator) = (draft.state(), caller_token(draft, who)?);
     let mut fields = Fields::default();
     (fields.parent, fields.person) = (Some(creator.token), state.person_of(creator.token).map(str::to_owned));
     let is_role_within = match (creator.role, member) {
@@ -177,7 +177,7 @@ pub(super) fn create_own(
     let own = kept.filter(|other| other.token.tenant == token.tenant && state.parent_of(other.token.token).is_some());
     let own: Vec<_> = own.collect();
     if token.tenant.as_ref().is_some_and(|tenant| state.is_on_trial(tenant)) {
-        shape::within(
+        validate::within(
             "number of tokens before the first payment",
             own.len() + 1,
             1..=TRIAL_TOKENS_MAX,
@@ -186,12 +186,12 @@ pub(super) fn create_own(
     let valid = own
         .iter()
         .filter(|other| !other.revoked && other.token.expires.is_none_or(|at| at > draft.at()));
-    shape::within(
+    validate::within(
         "number of the tenant's valid tokens",
         valid.count() + 1,
         1..=OWN_TOKENS_MAX,
     )?;
-    shape::within(
+    validate::within(
         "number of the tenant's recent tokens",
         own.len() + 1,
         1..=OWN_TOKENS_KEPT_MAX,
@@ -202,8 +202,8 @@ pub(super) fn create_own(
 }
 
 pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> Result<(), Rejection> {
-    shape::level(draft.level(), SIGN_IN, "a tenant's own tokens")?;
-    let own = bearer(draft, who)?.token;
+    validate::cluster_version(draft.level(), SIGN_IN, "a tenant's own tokens")?;
+    let own = caller_token(draft, who)?.token;
     match draft.state().manages_token(own, token) {
         // A person who signs out keeps their SSH keys for the next session.
         true if own == token => {
@@ -215,7 +215,7 @@ pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> 
     }
 }
 
-pub(super) fn bearer(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
+pub(super) fn caller_token(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
     let Principal::Bearer { token, .. } = who else {
         unreachable!("authorization admits only token holders");
     };
@@ -229,7 +229,7 @@ fn check_expiry(token: &AccessToken, latest: Option<Timestamp>) -> Result<(), Re
     match latest.filter(|latest| token.expires.is_none_or(|expires| expires > *latest)) {
         Some(latest) => {
             let given = token.expires.map_or("absent".to_owned(), |at| at.to_string());
-            Err(shape::out_of_range("expires", given, &format!("at most {latest}")))
+            Err(validate::out_of_range("expires", given, &format!("at most {latest}")))
         }
         None => Ok(()),
     }

@@ -22,7 +22,7 @@ use super::super::State;
 use super::super::billing::funds::Spender;
 use super::super::draft::Draft;
 use super::super::volume::{VolumeRef, history};
-use super::{checkpoint, fields, shape};
+use super::{checkpoint, fields, validate};
 
 /// A pending change to a volume.
 struct Change {
@@ -60,7 +60,7 @@ pub(super) fn decide(
     name: &VolumeName,
     action: &VolumeAction,
 ) -> Result<(), Rejection> {
-    shape::level(draft.level(), version::WORKSPACES, "workspaces and volumes")?;
+    validate::cluster_version(draft.level(), version::WORKSPACES, "workspaces and volumes")?;
     if let VolumeAction::Create { image, request, source } = action {
         return create(draft, project, name, image.as_ref(), request, source.as_ref());
     }
@@ -76,9 +76,9 @@ pub(super) fn decide(
         }
         VolumeAction::SetRequest(request) => change.record.request = checked_request(request)?,
         VolumeAction::SetMirror(mirror) => {
-            shape::text("mirror", mirror.as_deref().unwrap_or_default())?;
+            validate::text("mirror", mirror.as_deref().unwrap_or_default())?;
             if let Some(url) = mirror.as_ref().filter(|url| split_url(url).is_none()) {
-                return Err(shape::out_of_range("mirror", url, "s3://BUCKET/PREFIX"));
+                return Err(validate::out_of_range("mirror", url, "s3://BUCKET/PREFIX"));
             }
             change.record.mirror.clone_from(mirror);
             // Setting the same URL again has the bucket compared and repaired.
@@ -119,7 +119,7 @@ pub(super) fn decide(
 }
 
 fn checked_request(request: &str) -> Result<String, Rejection> {
-    shape::within("bytes of the request", request.len(), 0..=REQUEST_BYTES_MAX).map(|()| request.to_owned())
+    validate::within("bytes of the request", request.len(), 0..=REQUEST_BYTES_MAX).map(|()| request.to_owned())
 }
 
 fn create(
@@ -131,14 +131,14 @@ fn create(
     source: Option<&VolumeSource>,
 ) -> Result<(), Rejection> {
     check_name(draft, name)?;
-    project.map_or(Ok(()), |project| shape::name(draft.level(), "project", project))?;
+    project.map_or(Ok(()), |project| validate::name(draft.level(), "project", project))?;
     let (state, mut record, mut status) = (draft.state(), Volume::default(), VolumeStatus::default());
     (record.index, record.created, record.project) = (draft.index(), draft.at(), project.cloned());
     (record.image, record.request, status.saved) = (image.cloned(), checked_request(request)?, draft.at());
     if let Some(image) = image {
-        shape::text("image", &image.name)?;
+        validate::text("image", &image.name)?;
         if name.kind == VolumeKind::Volume || source.is_some() || image.pinned.is_some() == image.archive.is_some() {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "image",
                 &image.name,
                 "pinned or uploaded, and absent for a volume or a copy",
@@ -153,7 +153,7 @@ fn create(
     if let Some(source) = source {
         let original = state.volume(&VolumeName::new(&name.tenant, source.kind, &source.name))?;
         if (source.kind == VolumeKind::Volume) != (name.kind == VolumeKind::Volume) {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "source",
                 original.name,
                 "a volume only if the copy is one",
@@ -197,10 +197,10 @@ fn create(
 
 fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
     draft.tenant(&name.tenant)?;
-    shape::name(draft.level(), "name", &name.name)?;
+    validate::name(draft.level(), "name", &name.name)?;
     // Commands take either in the same place.
     if name.name.as_str().parse::<LeaseId>().is_ok() {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "name",
             &name.name,
             "something other than a lease ID",
@@ -217,7 +217,7 @@ fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
     };
     match own().find(|volume| collides(volume.name)) {
         Some(existing) => Err(existing.conflict(VolumeProblem::Exists)),
-        None => shape::within(
+        None => validate::within(
             "number of volumes, workspaces and saved images",
             own().count() + 1,
             0..=VOLUMES_MAX,

@@ -19,22 +19,22 @@ use holdfast_proto::webhook::{
 };
 
 use super::super::draft::Draft;
-use super::super::state::Hooked;
-use super::{fields, shape, subscription};
+use super::super::state::WebhookState;
+use super::{fields, subscription, validate};
 
 pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command, fields: &Fields) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, LEVEL, "webhooks")?;
+    validate::cluster_version(draft.state().cluster.level, LEVEL, "webhooks")?;
     match command {
-        Command::CreateWebhook(asked) => create(draft, who, asked),
-        Command::RotateWebhook(asked) => rotate(draft, who, asked, fields.overlap),
+        Command::CreateWebhook(args) => create(draft, who, args),
+        Command::RotateWebhook(args) => rotate(draft, who, args, fields.overlap),
         Command::ReportDelivery { key, delivery } => report(draft, key, delivery),
         Command::TestWebhook { key } => {
-            found(draft, key)?;
+            find(draft, key)?;
             draft.emit(Event::WebhookTested { key: key.clone() });
             Ok(())
         }
         Command::RetryDeliveries { key } => {
-            found(draft, key)?;
+            find(draft, key)?;
             draft.emit(Event::DeliveriesRetried { key: key.clone() });
             Ok(())
         }
@@ -50,31 +50,31 @@ fn token(who: &Principal) -> TokenId {
     *token
 }
 
-fn create(draft: &mut Draft, who: &Principal, asked: &CreateWebhook) -> Result<(), Rejection> {
-    url(&asked.url)?;
-    subscription::create(draft, &asked.subscription)?;
+fn create(draft: &mut Draft, who: &Principal, args: &CreateWebhook) -> Result<(), Rejection> {
+    check_url(&args.url)?;
+    subscription::create(draft, &args.subscription)?;
     draft.emit(Event::WebhookCreated(Box::new(Webhook {
-        key: asked.subscription.key.clone(),
-        url: asked.url.clone(),
-        salt: asked.salt,
-        secret: asked.secret,
+        key: args.subscription.key.clone(),
+        url: args.url.clone(),
+        salt: args.salt,
+        secret: args.secret,
         token: token(who),
     })));
     Ok(())
 }
 
-fn rotate(draft: &mut Draft, who: &Principal, asked: &RotateWebhook, overlap: Option<Span>) -> Result<(), Rejection> {
-    let old = found(draft, &asked.key)?;
+fn rotate(draft: &mut Draft, who: &Principal, args: &RotateWebhook, overlap: Option<Span>) -> Result<(), Rejection> {
+    let old = find(draft, &args.key)?;
     let span = overlap.unwrap_or(Span(0));
-    shape::within("overlap", span, Span(0)..=OVERLAP_MAX)?;
+    validate::within("overlap", span, Span(0)..=OVERLAP_MAX)?;
     draft.emit(Event::WebhookRotated(Box::new(Webhook {
-        key: asked.key.clone(),
+        key: args.key.clone(),
         url: old.url.clone(),
-        salt: asked.salt,
-        secret: asked.secret,
+        salt: args.salt,
+        secret: args.secret,
         token: token(who),
     })));
-    let entity = Entity::Webhook(asked.key.clone());
+    let entity = Entity::Webhook(args.key.clone());
     let earlier = draft.state().fields_of(&entity).retired_secrets.as_ref();
     if overlap.is_some() || earlier.is_some() {
         let (salt, secret, until) = (old.salt, old.secret, draft.at().plus(span));
@@ -94,31 +94,31 @@ fn rotate(draft: &mut Draft, who: &Principal, asked: &RotateWebhook, overlap: Op
 }
 
 /// Checks a URL's syntax. Its destination is checked by the node that delivers to it.
-fn url(given: &str) -> Result<(), Rejection> {
+fn check_url(given: &str) -> Result<(), Rejection> {
     let plain = given.bytes().all(|byte| byte.is_ascii_graphic());
     let web = given.starts_with("https://") || given.starts_with("http://");
     match plain && web && given.len() <= URL_BYTES_MAX {
         true => Ok(()),
         false => {
             let allowed = format!("https://HOST/…, at most {URL_BYTES_MAX} printable characters");
-            Err(shape::out_of_range("URL", given, &allowed))
+            Err(validate::out_of_range("URL", given, &allowed))
         }
     }
 }
 
 /// Records a delivery result. A late report from a former leader is for an acknowledged event, and changes nothing.
 fn report(draft: &mut Draft, key: &SubscriptionKey, delivery: &Delivery) -> Result<(), Rejection> {
-    let hook = found(draft, key)?;
-    let is_letter = |event: Cursor| hook.letters.iter().any(|letter| letter.event == event);
-    let acknowledged = subscription::found(draft, key)?.acknowledged;
+    let hook = find(draft, key)?;
+    let is_dead_letter = |event: Cursor| hook.letters.iter().any(|letter| letter.event == event);
+    let acknowledged = subscription::find(draft, key)?.acknowledged;
     match delivery {
         Delivery::Through(position) => return subscription::acknowledge(draft, key, *position),
-        Delivery::Recovered(event) if is_letter(*event) => draft.emit(Event::DeliveryRecovered {
+        Delivery::Recovered(event) if is_dead_letter(*event) => draft.emit(Event::DeliveryRecovered {
             key: key.clone(),
             event: *event,
         }),
         Delivery::Failed(undelivered) if undelivered.event > acknowledged => {
-            let (event, attempts, reason) = checked(draft, undelivered)?;
+            let (event, attempts, reason) = check_failure(draft, undelivered)?;
             draft.emit(Event::DeliveryFailed {
                 key: key.clone(),
                 event,
@@ -126,10 +126,10 @@ fn report(draft: &mut Draft, key: &SubscriptionKey, delivery: &Delivery) -> Resu
                 reason,
             });
         }
-        Delivery::GivenUp(undelivered) if undelivered.event > acknowledged || is_letter(undelivered.event) => {
-            let (event, attempts, reason) = checked(draft, undelivered)?;
-            if hook.letters.len() >= DEAD_LETTERS_MAX && !is_letter(event) {
-                return Err(shape::out_of_range(
+        Delivery::GivenUp(undelivered) if undelivered.event > acknowledged || is_dead_letter(undelivered.event) => {
+            let (event, attempts, reason) = check_failure(draft, undelivered)?;
+            if hook.letters.len() >= DEAD_LETTERS_MAX && !is_dead_letter(event) {
+                return Err(validate::out_of_range(
                     "number of dead letters",
                     DEAD_LETTERS_MAX + 1,
                     &format!("at most {DEAD_LETTERS_MAX}"),
@@ -151,13 +151,13 @@ fn report(draft: &mut Draft, key: &SubscriptionKey, delivery: &Delivery) -> Resu
     Ok(())
 }
 
-fn checked(draft: &Draft, undelivered: &Undelivered) -> Result<(Cursor, u32, String), Rejection> {
-    subscription::happened(draft, undelivered.event)?;
-    shape::text("reason", &undelivered.reason)?;
+fn check_failure(draft: &Draft, undelivered: &Undelivered) -> Result<(Cursor, u32, String), Rejection> {
+    subscription::check_position(draft, undelivered.event)?;
+    validate::text("reason", &undelivered.reason)?;
     Ok((undelivered.event, undelivered.attempts, undelivered.reason.clone()))
 }
 
-fn found(draft: &Draft, key: &SubscriptionKey) -> Result<Arc<Hooked>, Rejection> {
+fn find(draft: &Draft, key: &SubscriptionKey) -> Result<Arc<WebhookState>, Rejection> {
     let unknown = || Rejection::WebhookUnknown {
         webhook: key.subscription.clone(),
     };

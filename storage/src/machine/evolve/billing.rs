@@ -21,9 +21,9 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{ACCOUNTING, BILLING, RESILIENCE};
 
 use super::super::billing::import::{past_end, past_entry};
-use super::super::billing::{Accrued, Books, Head, Refunded, Store, Tab, update};
+use super::super::billing::{Accrued, Books, Head, RefundTarget, Store, Tab, update};
 use super::super::map::Map;
-use super::super::state::{Lease, State, Stretch};
+use super::super::state::{BillingInterval, Lease, State};
 use super::outage;
 
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
@@ -206,7 +206,7 @@ fn repriced(state: &mut State, id: LeaseId, micros_per_hour: u64, from: Timestam
         let Some(placement) = &mut lease.placement else { return };
         placement.micros_per_hour = micros_per_hour;
         let metered = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
-        lease.meter.open = metered.then_some(Stretch {
+        lease.meter.open = metered.then_some(BillingInterval {
             epoch: placement.epoch,
             from,
             unpaid: Span(0),
@@ -356,7 +356,7 @@ fn refunded(books: &mut Books, entry: &Entry) {
     let (Item { tenant, currency, .. }, mut rest) = (&entry.item, entry.amount_micros.unsigned_abs());
     let mut parts = Vec::new();
     if let Subject::Lease(lease) = entry.item.subject {
-        parts.push((Refunded::Lease(lease), rest));
+        parts.push((RefundTarget::Lease(lease), rest));
     }
     let (first, rate) = (books.month_of(entry.from), books.tax_on(entry));
     if let Some(tally) = books.tallies.get_mut(&(first, tenant.clone(), currency.clone())) {
@@ -364,7 +364,7 @@ fn refunded(books: &mut Books, entry: &Entry) {
         band.refunded_micros = band.refunded_micros.saturating_add(rest);
     } else {
         for (month, left) in books.refundable(tenant, currency, first..=books.month_of(entry.until)) {
-            parts.push((Refunded::Month(month, currency.clone()), left.min(rest)));
+            parts.push((RefundTarget::Month(month, currency.clone()), left.min(rest)));
             rest -= left.min(rest);
         }
     }

@@ -53,7 +53,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::StateHashRecorded { at, hash } => {
             state.cluster.hashed = Some(StateHash { at: *at, hash: *hash });
         }
-        Event::MachineLevelRaised { level } => level_raised(state, *level, record.at),
+        Event::MachineLevelRaised { level } => version_raised(state, *level, record.at),
         Event::PreemptionSet { preemption } => state.preemption = *preemption,
         Event::TimeSet { time } if *time < record.at => super::rewind::fold(state, record.at, *time),
         Event::TimeSet { time } => state.cluster.time_floor = *time,
@@ -61,8 +61,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             let running = state.live_leases().filter(|lease| lease.meter.runs());
             let running: Vec<_> = running.map(|lease| lease.id()).collect();
             for lease in running {
-                let silence = state.pause_end(lease, record.at).since(*since);
-                state.change_lease(lease, |lease| meter::leave_out(lease, silence));
+                let downtime = state.pause_end(lease, record.at).since(*since);
+                state.change_lease(lease, |lease| meter::exclude_downtime(lease, downtime));
             }
         }
         _ => {}
@@ -70,16 +70,17 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
 }
 
 /// Raises the cluster version. Fair-share usage is tracked from [`LEVEL`] on, starting with the current placements.
-fn level_raised(state: &mut State, level: u32, at: Timestamp) {
-    let counts = state.cluster.level < LEVEL && level >= LEVEL;
+fn version_raised(state: &mut State, level: u32, at: Timestamp) {
+    let starts_tracking = state.cluster.level < LEVEL && level >= LEVEL;
     state.cluster.level = level;
-    if !counts {
+    if !starts_tracking {
         return;
     }
-    let had = |lease: &Arc<Lease>| Some((lease.requested.tenant.clone(), lease.placement.as_ref()?.devices()));
-    let have: Vec<_> = state.live_leases().filter_map(had).collect();
-    for (tenant, devices) in have {
-        super::lease::have(state, &tenant, 0, devices, at);
+    let placed_devices =
+        |lease: &Arc<Lease>| Some((lease.requested.tenant.clone(), lease.placement.as_ref()?.devices()));
+    let placed: Vec<_> = state.live_leases().filter_map(placed_devices).collect();
+    for (tenant, devices) in placed {
+        super::lease::update_fair_share(state, &tenant, 0, devices, at);
     }
 }
 

@@ -95,8 +95,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                 change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
             }
         }
-        Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
-            let fault = state.failed_at(heard, at);
+        Event::FieldsSet(set) if let Some(last_contact) = set.fields.last_heard => {
+            let fault = state.failed_at(last_contact, at);
             change_all(state, |coverage| coverage.backdate(at, fault));
         }
         Event::FieldsSet(set) if set.fields.host.is_some() || set.fields.reconnected.is_some() => {

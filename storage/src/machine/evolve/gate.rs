@@ -14,7 +14,7 @@ use holdfast_proto::lease::EndReason;
 use super::super::array::{Array, Task, Template};
 use super::super::gate::Gate;
 use super::super::state::{Lease, State};
-use super::lease::hold;
+use super::lease::update_quota_usage;
 
 /// Roughly what a record takes in memory beside its request, and what each task adds.
 const RECORD_BYTES: u64 = 4_096;
@@ -91,7 +91,7 @@ fn gated(state: &mut State, id: LeaseId, fields: &Fields) {
     lease
         .queue_key()
         .into_iter()
-        .for_each(|key| state.index.leave(key, tenant));
+        .for_each(|key| state.index.dequeue(key, tenant));
     count(state, &lease, 0);
     if fields.array.is_some() {
         start_run(state, template, bytes);
@@ -114,7 +114,7 @@ fn resolve(state: &State, Gate { awaited, failure, .. }: &mut Gate) {
 
 /// Sets how many GPUs of the quota a pending lease takes.
 fn count(state: &mut State, lease: &Lease, devices: u32) {
-    hold(state, &lease.requested.tenant, lease.devices, devices);
+    update_quota_usage(state, &lease.requested.tenant, lease.devices, devices);
     state.change_lease(lease.id(), |lease| (lease.devices, lease.reason) = (devices, None));
 }
 
@@ -195,7 +195,7 @@ fn changed(state: &mut State, id: LeaseId, change: GateChange) {
             lease
                 .queue_key()
                 .into_iter()
-                .for_each(|key| state.index.enter(key, tenant));
+                .for_each(|key| state.index.enqueue(key, tenant));
             count(state, &lease, lease.requested.request.devices_min);
         }
         GateChange::Skipped(index) if let Some(array) = state.array(id) => {

@@ -15,7 +15,7 @@ impl State {
         let mut index = Index::default();
         for (id, lease) in &self.leases {
             if let Some(key) = lease.queue_key().filter(|_| self.gate(lease).is_none()) {
-                index.enter(self.inherited_key(key), &lease.requested.tenant);
+                index.enqueue(self.inherited_key(key), &lease.requested.tenant);
             }
             index.share(self.milli_of(*id), lease);
             for member in lease.placements().flat_map(|placement| &placement.members) {
@@ -84,24 +84,24 @@ impl State {
 
 impl Index {
     /// Indexes a reservation by the nodes of its devices.
-    pub(super) fn reserve(&mut self, made: &Reservation) {
-        for part in &made.allocations {
-            self.reserved_on.insert((part.node, made.reservation), ());
+    pub(super) fn reserve(&mut self, reservation: &Reservation) {
+        for part in &reservation.allocations {
+            self.reserved_on.insert((part.node, reservation.reservation), ());
         }
     }
 
-    pub(super) fn unreserve(&mut self, made: &Reservation) {
-        for part in &made.allocations {
-            self.reserved_on.remove(&(part.node, made.reservation));
+    pub(super) fn unreserve(&mut self, reservation: &Reservation) {
+        for part in &reservation.allocations {
+            self.reserved_on.remove(&(part.node, reservation.reservation));
         }
     }
 
-    pub(super) fn enter(&mut self, (class, lease): (u16, LeaseId), tenant: &TenantId) {
+    pub(super) fn enqueue(&mut self, (class, lease): (u16, LeaseId), tenant: &TenantId) {
         self.waiting.insert((class, lease), ());
         self.queues.insert((class, tenant.clone(), lease), ());
     }
 
-    pub(super) fn leave(&mut self, (class, lease): (u16, LeaseId), tenant: &TenantId) {
+    pub(super) fn dequeue(&mut self, (class, lease): (u16, LeaseId), tenant: &TenantId) {
         self.waiting.remove(&(class, lease));
         self.queues.remove(&(class, tenant.clone(), lease));
     }

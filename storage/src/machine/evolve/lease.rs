@@ -26,7 +26,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }
         Event::LeaseActivated { lease, expires, .. } => state.change_lease(*lease, |lease| {
             lease.expires = Some(*expires);
-            lease.enter(LeaseStatus::Active, at);
+            lease.set_status(LeaseStatus::Active, at);
             lease.failed_attempts = 0;
             lease.failed_on.clear();
             if let Some(placement) = &mut lease.placement {
@@ -35,12 +35,12 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             meter::open(lease, at, record.cursor);
         }),
         Event::LeaseFrozen { lease, .. } => state.change_lease(*lease, |lease| {
-            lease.enter(LeaseStatus::Frozen, at);
+            lease.set_status(LeaseStatus::Frozen, at);
             meter::suspend(lease, at);
         }),
         Event::LeaseThawed { lease, .. } => thawed(state, *lease, record),
         Event::LeaseMigrating { lease, reason, .. } => state.change_lease(*lease, |lease| {
-            lease.enter(LeaseStatus::Migrating, at);
+            lease.set_status(LeaseStatus::Migrating, at);
             lease.reason = Some(reason.clone());
             lease.meter.open = None;
         }),
@@ -74,7 +74,7 @@ fn ending(state: &mut State, id: LeaseId, reason: EndReason, record: &EventRecor
     let timed_out =
         reason == EndReason::Failed && state.leases.get(&id).is_some_and(|lease| state.has_timed_out(lease));
     state.change_lease(id, |lease| {
-        lease.enter(LeaseStatus::Ending(reason), record.at);
+        lease.set_status(LeaseStatus::Ending(reason), record.at);
         lease.reason = None;
         lease.meter.open = None;
         // A rank that has finished, or that exits cleanly on SIGTERM, must not make this look like a success.
@@ -102,7 +102,7 @@ fn thawed(state: &mut State, lease: LeaseId, record: &EventRecord) {
     let pause_end = state.pause_end(lease, record.at);
     state.change_lease(lease, |lease| {
         let status = lease.resumed_status();
-        lease.enter(status, record.at);
+        lease.set_status(status, record.at);
         lease.reason = None;
         if status == LeaseStatus::Active {
             let at = lease.meter.open.map_or(record.at, |_| pause_end);
@@ -133,14 +133,14 @@ fn lease_requested(state: &mut State, requested: &LeaseRequested, record: &Event
         exit_code: None,
     };
     if let Some(key) = lease.queue_key() {
-        state.index.enter(key, &requested.tenant);
+        state.index.enqueue(key, &requested.tenant);
     }
     state.leases.insert(requested.lease, Arc::new(lease));
-    hold(state, &requested.tenant, 0, devices);
+    update_quota_usage(state, &requested.tenant, 0, devices);
 }
 
 /// Updates a tenant's quota usage when a lease's device count changes from `before` to `now`.
-pub(super) fn hold(state: &mut State, tenant: &TenantId, before: u32, now: u32) {
+pub(super) fn update_quota_usage(state: &mut State, tenant: &TenantId, before: u32, now: u32) {
     if let Some(tenant) = state.tenants.get_mut(tenant) {
         tenant.held = tenant.held.saturating_sub(before).saturating_add(now);
     }
@@ -148,7 +148,7 @@ pub(super) fn hold(state: &mut State, tenant: &TenantId, before: u32, now: u32) 
 
 /// Updates a tenant's fair-share usage when a lease's placed devices change from `before` to `now`. Does nothing below
 /// cluster version [`LEVEL`].
-pub(super) fn have(state: &mut State, tenant: &TenantId, before: u32, now: u32, at: Timestamp) {
+pub(super) fn update_fair_share(state: &mut State, tenant: &TenantId, before: u32, now: u32, at: Timestamp) {
     if state.cluster.level < LEVEL || (before == now && !state.usage.contains_key(tenant)) {
         return;
     }
@@ -160,12 +160,12 @@ pub(super) fn have(state: &mut State, tenant: &TenantId, before: u32, now: u32, 
 fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRecord) {
     let Some(known) = state.leases.get(&lease) else { return };
     let (tenant, devices) = (known.requested.tenant.clone(), known.devices);
-    let had = known.placement.as_ref().map_or(0, Placement::devices);
-    hold(state, &tenant, devices, 0);
-    have(state, &tenant, had, 0, record.at);
-    super::owner::count_devices(state, lease, had, 0, record.at);
+    let placed = known.placement.as_ref().map_or(0, Placement::devices);
+    update_quota_usage(state, &tenant, devices, 0);
+    update_fair_share(state, &tenant, placed, 0, record.at);
+    super::owner::count_devices(state, lease, placed, 0, record.at);
     state.change_lease(lease, |lease| {
-        lease.enter(LeaseStatus::Ended(reason), record.at);
+        lease.set_status(LeaseStatus::Ended(reason), record.at);
         lease.earlier.clear();
     });
     state.record_end(lease);

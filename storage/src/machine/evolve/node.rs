@@ -24,7 +24,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             address,
         } => registered(state, *node, *incarnation, *boot, address, at),
         Event::InventoryReported { node, inventory } => inventory_reported(state, *node, inventory, at),
-        Event::NodeUnreachable { node, .. } => enter(state, *node, NodeStatus::Unreachable, at),
+        Event::NodeUnreachable { node, .. } => set_status(state, *node, NodeStatus::Unreachable, at),
         Event::NodeLost { node, generation } => lost(state, *node, *generation, at),
         Event::NodeReturned { node, generation, work } => returned(state, *node, *generation, work, at),
         Event::NodeCordoned { node, cordoned, reason } => {
@@ -74,7 +74,7 @@ fn clear_fields(state: &mut State, node: NodeId) {
     }
 }
 
-fn enter(state: &mut State, node: NodeId, status: NodeStatus, at: Timestamp) {
+fn set_status(state: &mut State, node: NodeId, status: NodeStatus, at: Timestamp) {
     state.change_node(node, |node| {
         node.status = status;
         node.since = at;
@@ -184,7 +184,7 @@ fn put_device(state: &mut State, node: NodeId, device: &Device, at: Timestamp) {
 
 /// Marks the node and its ranks as lost. They are stopped or frozen, and may resume only if the node returns.
 fn lost(state: &mut State, node: NodeId, generation: Generation, at: Timestamp) {
-    enter(state, node, NodeStatus::Lost, at);
+    set_status(state, node, NodeStatus::Lost, at);
     for lease in state.leases_on(node) {
         state.change_lease(lease, |lease| {
             for placement in lease.earlier.iter_mut().chain(lease.placement.as_mut()) {
@@ -215,10 +215,10 @@ fn returned(state: &mut State, node: NodeId, generation: Generation, work: &[Nod
             }
         });
     }
-    for done in work {
-        state.change_lease(done.lease, |lease| {
-            if let Some(open) = lease.meter.open.as_mut().filter(|open| open.epoch == done.epoch) {
-                open.frozen = Some(done.frozen);
+    for reported in work {
+        state.change_lease(reported.lease, |lease| {
+            if let Some(open) = lease.meter.open.as_mut().filter(|open| open.epoch == reported.epoch) {
+                open.frozen = Some(reported.frozen);
             }
         });
     }
@@ -227,7 +227,7 @@ fn returned(state: &mut State, node: NodeId, generation: Generation, work: &[Nod
 /// Removes a node and its devices. Placements on it can never resume, so they are abandoned.
 fn removed(state: &mut State, node: NodeId, at: Timestamp) {
     state.drop_shape(node);
-    enter(state, node, NodeStatus::Removed, at);
+    set_status(state, node, NodeStatus::Removed, at);
     for lease in state.leases_on(node) {
         state.change_lease(lease, |lease| {
             if let Some(placement) = lease

@@ -30,10 +30,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 }
             }
         }
-        Event::FieldsSet(set) if let Some((node, heard)) = set.node().zip(set.fields.last_heard) => {
+        Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
             for id in state.leases_on(node) {
                 if state.books.tab(id).down_since.is_some() {
-                    state.begin_outage(id, heard, OutageCause::Unreachable(node));
+                    state.begin_outage(id, last_contact, OutageCause::Unreachable(node));
                 }
             }
         }

@@ -7,7 +7,7 @@ use holdfast_proto::placement::{Allocation, Exit};
 use holdfast_proto::workload::Checkpoint;
 
 use super::super::state::{Holder, Lease, Member, Placement, Run, State};
-use super::lease::{have, hold};
+use super::lease::{update_fair_share, update_quota_usage};
 
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     match &record.event {
@@ -19,7 +19,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             micros_per_hour,
             restore,
         } => {
-            let placement = granted(record, *epoch, *token, allocations, *micros_per_hour, restore.clone());
+            let placement = new_placement(record, *epoch, *token, allocations, *micros_per_hour, restore.clone());
             committed(state, *lease, placement);
         }
         Event::AllocationPrepared {
@@ -33,7 +33,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }),
         Event::StartAccepted { lease, attempt, .. } => state.change_lease(*lease, |lease| {
             lease.exit_code = None;
-            lease.enter(LeaseStatus::Starting, record.at);
+            lease.set_status(LeaseStatus::Starting, record.at);
             if let Some(placement) = &mut lease.placement {
                 accept(placement, *attempt);
             }
@@ -58,14 +58,14 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         } => exited(state, *lease, *epoch, *attempt, *node, exit),
         Event::AttemptEnded { lease, .. } => state.change_lease(*lease, |lease| attempt_ended(lease, record)),
         Event::LeaseEvicted { lease, epoch, .. } | Event::LeasePreempted { lease, epoch, .. } => {
-            sent_away(state, *lease, *epoch);
+            abandoned(state, *lease, *epoch);
         }
         Event::PlacementAbandoned { lease, epoch, avoid } => {
-            sent_away(state, *lease, *epoch);
+            abandoned(state, *lease, *epoch);
             state.change_lease(*lease, |lease| lease.failed_on.clone_from(avoid));
         }
         Event::LeaseDisplaced { lease, epoch, cause } => {
-            sent_away(state, *lease, *epoch);
+            abandoned(state, *lease, *epoch);
             if state.leases.contains_key(lease) {
                 state.displaced.insert(*lease, cause.clone());
             }
@@ -75,7 +75,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-fn granted(
+fn new_placement(
     record: &EventRecord,
     epoch: Epoch,
     token: FencingToken,
@@ -108,10 +108,10 @@ fn granted(
 fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
     let Some(known) = state.leases.get(&lease) else { return };
     let (tenant, before, now) = (known.requested.tenant.clone(), known.devices, placement.devices());
-    let had = known.placement.as_ref().map_or(0, Placement::devices);
-    hold(state, &tenant, before, now);
-    have(state, &tenant, had, now, placement.granted);
-    super::owner::count_devices(state, lease, had, now, placement.granted);
+    let placed = known.placement.as_ref().map_or(0, Placement::devices);
+    update_quota_usage(state, &tenant, before, now);
+    update_fair_share(state, &tenant, placed, now, placement.granted);
+    super::owner::count_devices(state, lease, placed, now, placement.granted);
     state.displaced.remove(&lease);
     let epoch = placement.epoch;
     for member in &placement.members {
@@ -127,7 +127,7 @@ fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
         lease.checkpoints.retain(|saved| Some(saved.step) <= step);
         lease.epoch = epoch;
         lease.reason = None;
-        lease.enter(LeaseStatus::Placed, placement.granted);
+        lease.set_status(LeaseStatus::Placed, placement.granted);
         let last = lease.placement.replace(placement);
         lease
             .earlier
@@ -136,7 +136,7 @@ fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
 }
 
 /// Abandons a placement. The lease is not at fault, so this never uses up its attempts.
-fn sent_away(state: &mut State, lease: LeaseId, epoch: Epoch) {
+fn abandoned(state: &mut State, lease: LeaseId, epoch: Epoch) {
     state.change_lease(lease, |lease| {
         lease.failed_attempts = 0;
         if let Some(placement) = lease.placement_mut(epoch) {
@@ -160,8 +160,8 @@ fn exited(state: &mut State, lease: LeaseId, epoch: Epoch, attempt: Attempt, nod
     let failed_launch = matches!(exit, Exit::LaunchFailed(_));
     state.change_lease(lease, |lease| {
         // The first rank to fail determines the lease's exit code.
-        let speaks = lease.epoch == epoch && lease.exit_code.is_none_or(|earlier| earlier == 0);
-        lease.exit_code = exit_code(exit).filter(|_| speaks).or(lease.exit_code);
+        let sets_code = lease.epoch == epoch && lease.exit_code.is_none_or(|earlier| earlier == 0);
+        lease.exit_code = exit_code(exit).filter(|_| sets_code).or(lease.exit_code);
         if failed_launch && !lease.failed_on.contains(&node) {
             lease.failed_on.push(node);
         }
@@ -213,7 +213,7 @@ fn attempt_ended(lease: &mut Lease, record: &EventRecord) {
         lease.status,
         LeaseStatus::Starting | LeaseStatus::Active | LeaseStatus::Frozen
     ) {
-        lease.enter(LeaseStatus::Placed, record.at);
+        lease.set_status(LeaseStatus::Placed, record.at);
     }
 }
 

@@ -11,11 +11,11 @@ use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
 
-use super::super::state::{Answer, RequestName, State};
+use super::super::state::{RequestName, RequestOutcome, State};
 
 impl State {
     /// Records a request's outcome, and evicts entries older than a day.
-    pub(super) fn remember(&mut self, record: &EventRecord) {
+    pub(super) fn record_outcome(&mut self, record: &EventRecord) {
         let Some(key) = record.request else { return };
         let name = RequestName {
             id: key.id,
@@ -23,28 +23,28 @@ impl State {
         };
         // The entry's first event creates the outcome. Later ones only add to its count.
         if record.cursor.sub > 0
-            && let Some(answer) = self.requests.get_mut(&name)
+            && let Some(outcome) = self.requests.get_mut(&name)
         {
-            answer.events += 1;
+            outcome.events += 1;
             return;
         }
         let refused = match &record.event {
             Event::RequestRefused { rejection } => Some(Box::new(rejection.clone())),
             _ => None,
         };
-        let answer = Answer {
+        let outcome = RequestOutcome {
             index: record.cursor.index,
             events: 1,
             refused,
         };
-        self.requests.insert(name, answer);
-        self.forget(record.at, REQUESTS_REMEMBERED_MAX);
+        self.requests.insert(name, outcome);
+        self.evict_requests(record.at, REQUESTS_REMEMBERED_MAX);
     }
 
-    fn forget(&mut self, at: Timestamp, most: usize) {
+    fn evict_requests(&mut self, at: Timestamp, capacity: usize) {
         let floor_ms = at.0.saturating_sub(REQUEST_MEMORY_MS);
         while let Some((&oldest, _)) = self.requests.first() {
-            let full = self.requests.len() > most && self.cluster.level < version::TENANCY;
+            let full = self.requests.len() > capacity && self.cluster.level < version::TENANCY;
             if oldest.id.client_ms >= floor_ms && !full {
                 break;
             }
@@ -55,15 +55,15 @@ impl State {
             }
             self.requests.remove(&oldest);
         }
-        if self.requests.len() > most {
+        if self.requests.len() > capacity {
             // Evict 10 % at a time, because each eviction scans the whole table.
-            self.forget_fairly(most - most / 10);
+            self.evict_requests_fairly(capacity - capacity / 10);
         }
     }
 
     /// Shrinks the table to the given size by max-min fairness: each owner keeps its newest requests, up to a common
     /// limit.
-    fn forget_fairly(&mut self, most: usize) {
+    fn evict_requests_fairly(&mut self, capacity: usize) {
         let mut by_principal: BTreeMap<u64, Vec<RequestName>> = BTreeMap::new();
         for name in self.requests.keys() {
             by_principal.entry(name.principal).or_default().push(*name);
@@ -74,9 +74,9 @@ impl State {
         }
         let mut owners = Vec::from_iter(by_owner);
         owners.sort_by_key(|(_, names)| names.len());
-        let (mut room, count) = (most, owners.len());
-        for (place, (owner, mut names)) in owners.into_iter().enumerate() {
-            let kept = names.len().min(room / (count - place));
+        let (mut room, count) = (capacity, owners.len());
+        for (index, (owner, mut names)) in owners.into_iter().enumerate() {
+            let kept = names.len().min(room / (count - index));
             room -= kept;
             names.sort_unstable();
             names.truncate(names.len() - kept);
@@ -134,10 +134,10 @@ mod tests {
         state.cluster.level = version::TENANCY;
         for (token, tenant) in [(1, Some("red")), (2, Some("red")), (3, Some("blue")), (4, None)] {
             let role = tenant.map_or("operator", |_| "tenant");
-            let made = serde_json::json!({
+            let json = serde_json::json!({
                 "token": TokenId(token), "secret": "0".repeat(64), "role": role, "tenant": tenant, "note": "",
             });
-            let (token, created) = (serde_json::from_value(made).unwrap(), Timestamp(0));
+            let (token, created) = (serde_json::from_value(json).unwrap(), Timestamp(0));
             let access = Access {
                 token,
                 created,
@@ -150,14 +150,14 @@ mod tests {
             state.access_tokens.insert(access.token.token, Arc::new(access));
         }
         let mut remember = |principal, client_ms| {
-            let answer = Answer {
+            let outcome = RequestOutcome {
                 index: 1,
                 events: 1,
                 refused: None,
             };
             let id = RequestId { client_ms, random: 0 };
-            state.requests.insert(RequestName { id, principal }, answer);
-            state.forget(Timestamp(1_000), 100);
+            state.requests.insert(RequestName { id, principal }, outcome);
+            state.evict_requests(Timestamp(1_000), 100);
         };
         (0..20).for_each(|at| remember(3 + at % 2, 900 + at));
         (0..500).for_each(|at| remember(1 + at % 2, 5_000 + at));

@@ -6,13 +6,13 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::time::Span;
 
-use super::super::calendar::Reserved;
+use super::super::calendar::ReservationRecord;
 use super::super::state::State;
 
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     match &record.event {
         Event::ReservationMade(made) => {
-            let reserved = Reserved {
+            let reserved = ReservationRecord {
                 made: (**made).clone(),
                 had: Span(0),
                 counted: record.at,
@@ -26,7 +26,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             ..
         } => {
             if let Some(reserved) = state.reservations.get_mut(reservation).map(Arc::make_mut) {
-                reserved.had = reserved.had(record.at);
+                reserved.had = reserved.served_time(record.at);
                 reserved.counted = record.at;
                 state.index.unreserve(&reserved.made);
                 reserved.made.allocations.clone_from(allocations);

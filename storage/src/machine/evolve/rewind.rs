@@ -186,7 +186,7 @@ impl Rewind {
                 hook.failing
                     .iter_mut()
                     .chain(&mut hook.letters)
-                    .map(|refused| &mut refused.at),
+                    .map(|failure| &mut failure.at),
             );
         });
     }

@@ -127,7 +127,7 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
             for key in state.books.attempts.clone().keys() {
                 change(state, *key, |tab| {
                     tab.gap = Some(*since);
-                    tab.ask();
+                    tab.request_reports();
                 });
             }
         }
@@ -142,7 +142,7 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
 
 fn request_reports(state: &mut State, node: NodeId) {
     for key in running_on(state, node) {
-        change(state, key, AttemptTab::ask);
+        change(state, key, AttemptTab::request_reports);
         // The reports settle the gap, within the tenant's funds.
         state.change_lease(key.0, |lease| {
             lease.meter.open.iter_mut().for_each(|open| open.frozen = None)
@@ -154,9 +154,9 @@ fn fields_set(state: &mut State, set: &FieldsSet, record: &EventRecord) {
     if let Some(node) = record.event.reconnected() {
         request_reports(state, node);
     }
-    if let Some((node, heard)) = set.node().zip(set.fields.last_heard) {
+    if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) {
         for key in running_on(state, node) {
-            backdate(state, key, state.failed_at(heard, record.at));
+            backdate(state, key, state.failed_at(last_contact, record.at));
         }
     }
     if let Some(status) = &set.fields.volume_status
@@ -284,7 +284,7 @@ fn backdate(state: &mut State, key: Key, fault: Timestamp) {
 fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventRecord) {
     let key = (id, report.epoch);
     change(state, key, |tab| {
-        tab.take(report);
+        tab.record_report(report);
     });
     let is_complete = state
         .books
@@ -306,7 +306,7 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
 /// report.
 fn abandoned(state: &mut State, key: Key, node: NodeId) {
     if state.books.attempts.get(&key).is_some_and(|tab| tab.awaits(node)) {
-        change(state, key, AttemptTab::ask);
+        change(state, key, AttemptTab::request_reports);
         let continues = state.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
         remove_if(state, key, |_| !continues);
     }

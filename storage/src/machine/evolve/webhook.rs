@@ -6,36 +6,36 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::Cursor;
 use holdfast_proto::subscription::SubscriptionKey;
 
-use super::super::state::{Hooked, Refused, State};
+use super::super::state::{FailedDelivery, State, WebhookState};
 
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     match &record.event {
-        Event::WebhookCreated(made) => {
-            let hooked = Hooked {
-                url: made.url.clone(),
-                salt: made.salt,
-                secret: made.secret,
-                token: made.token,
+        Event::WebhookCreated(webhook) => {
+            let hooked = WebhookState {
+                url: webhook.url.clone(),
+                salt: webhook.salt,
+                secret: webhook.secret,
+                token: webhook.token,
                 failing: None,
                 letters: Vec::new(),
             };
-            state.webhooks.insert(made.key.clone(), Arc::new(hooked));
+            state.webhooks.insert(webhook.key.clone(), Arc::new(hooked));
         }
-        Event::WebhookRotated(made) => state.change_webhook(&made.key, |hook| {
-            (hook.salt, hook.secret, hook.token) = (made.salt, made.secret, made.token);
+        Event::WebhookRotated(webhook) => state.change_webhook(&webhook.key, |hook| {
+            (hook.salt, hook.secret, hook.token) = (webhook.salt, webhook.secret, webhook.token);
         }),
         Event::DeliveryFailed { key, .. } => {
-            state.change_webhook(key, |hook| hook.failing = refused(record));
+            state.change_webhook(key, |hook| hook.failing = delivery_failure(record));
         }
         Event::DeliveryGivenUp { key, event, .. } => state.change_webhook(key, |hook| {
-            hook.settle(*event);
-            hook.letters.extend(refused(record));
+            hook.clear_failure(*event);
+            hook.letters.extend(delivery_failure(record));
             hook.letters.sort_by_key(|letter| letter.event);
         }),
-        Event::DeliveryRecovered { key, event } => state.change_webhook(key, |hook| hook.settle(*event)),
-        Event::WebhookTested { key } => state.change_webhook(key, Hooked::hurry),
+        Event::DeliveryRecovered { key, event } => state.change_webhook(key, |hook| hook.clear_failure(*event)),
+        Event::WebhookTested { key } => state.change_webhook(key, WebhookState::skip_backoff),
         Event::DeliveriesRetried { key } => state.change_webhook(key, |hook| {
-            hook.hurry();
+            hook.skip_backoff();
             hook.letters.iter_mut().for_each(|letter| letter.due = true);
         }),
         _ => {}
@@ -43,7 +43,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
 }
 
 /// Returns the delivery failure that an event reports, if any.
-fn refused(record: &EventRecord) -> Option<Refused> {
+fn delivery_failure(record: &EventRecord) -> Option<FailedDelivery> {
     match &record.event {
         Event::DeliveryFailed {
             event,
@@ -56,7 +56,7 @@ fn refused(record: &EventRecord) -> Option<Refused> {
             attempts,
             reason,
             ..
-        } => Some(Refused {
+        } => Some(FailedDelivery {
             event: *event,
             attempts: *attempts,
             reason: reason.clone(),
@@ -67,14 +67,14 @@ fn refused(record: &EventRecord) -> Option<Refused> {
     }
 }
 
-impl Hooked {
+impl WebhookState {
     /// Clears the failure or dead letter recorded for an event.
-    fn settle(&mut self, event: Cursor) {
+    fn clear_failure(&mut self, event: Cursor) {
         self.letters.retain(|letter| letter.event != event);
         self.failing = self.failing.take().filter(|failing| failing.event != event);
     }
 
-    fn hurry(&mut self) {
+    fn skip_backoff(&mut self) {
         if let Some(failing) = &mut self.failing {
             failing.due = true;
         }
@@ -83,15 +83,15 @@ impl Hooked {
 
 impl State {
     /// Updates a webhook, if it exists.
-    fn change_webhook(&mut self, key: &SubscriptionKey, change: impl FnOnce(&mut Hooked)) {
+    fn change_webhook(&mut self, key: &SubscriptionKey, change: impl FnOnce(&mut WebhookState)) {
         if let Some(hook) = self.webhooks.get_mut(key) {
             change(Arc::make_mut(hook));
         }
     }
 
     /// Clears a webhook's current failure once that event is acknowledged.
-    pub(super) fn pass_webhook(&mut self, key: &SubscriptionKey, through: Cursor) {
-        let passed = |hook: &Arc<Hooked>| hook.failing.as_ref().is_some_and(|failing| failing.event <= through);
+    pub(super) fn advance_webhook(&mut self, key: &SubscriptionKey, through: Cursor) {
+        let passed = |hook: &Arc<WebhookState>| hook.failing.as_ref().is_some_and(|failing| failing.event <= through);
         if self.webhooks.get(key).is_some_and(passed) {
             self.change_webhook(key, |hook| hook.failing = None);
         }

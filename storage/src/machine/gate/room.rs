@@ -8,7 +8,7 @@ use holdfast_proto::limits::DEVICE_MILLI;
 
 use super::Wait;
 use crate::machine::State;
-use crate::machine::quota::Used;
+use crate::machine::quota::LimitUsage;
 use crate::machine::state::Lease;
 
 /// The usage of a tenant's leases, computed once for all its gates.
@@ -19,7 +19,7 @@ pub struct Room<'a> {
     devices: u32,
     by_owner: BTreeMap<&'a str, u32>,
     cpu_only: u32,
-    used: Used,
+    used: LimitUsage,
     /// Reserved GPUs that no lease claims: all of them, and those outside each reservation.
     unclaimed: BTreeMap<Option<ReservationId>, u32>,
 }

@@ -1,11 +1,11 @@
 //! The invariants of gates and arrays.
 
-use super::Found;
+use super::Violations;
 use crate::machine::State;
 use crate::machine::array::Array;
 
 /// 1: a gated lease holds nothing and waits only for what can still end, and only live leases keep files from expiring.
-pub(super) fn check(state: &State, found: &mut Found) {
+pub(super) fn check(state: &State, violations: &mut Violations) {
     let live = |id| state.leases.get(id).filter(|lease| !lease.status.is_ended());
     for ((_, id), gate) in &state.books.gates.gated {
         let is_idle = live(id).is_some_and(|lease| lease.devices == 0 && lease.placement.is_none());
@@ -13,22 +13,22 @@ pub(super) fn check(state: &State, found: &mut Found) {
             .awaited
             .iter()
             .all(|(awaited, _)| awaited < id && live(awaited).is_some());
-        found.unless(is_idle && can_open, 1, || format!("{id} cannot have {gate:?}"));
+        violations.require(is_idle && can_open, 1, || format!("{id} cannot have {gate:?}"));
     }
     for (source, reader) in state.books.gates.readers.keys() {
-        found.unless(live(reader).is_some(), 5, || {
+        violations.require(live(reader).is_some(), 5, || {
             format!("{reader} has ended and still reads {source}")
         });
     }
-    state.arrays().for_each(|array| tasks(state, array, found));
+    state.arrays().for_each(|array| tasks(state, array, violations));
 }
 
 /// 2 and 8: a task is repeated only after it has failed, and an array's totals are those of its tasks and within its limits.
-fn tasks(state: &State, array: &Array, found: &mut Found) {
+fn tasks(state: &State, array: &Array, violations: &mut Violations) {
     let (id, history) = (array.id, Vec::from_iter(state.task_history(array.id, 0)));
     let runs_once =
         history.is_sorted_by(|one, next| one.index < next.index || (one.end_reason.is_some() && !one.has_succeeded()));
-    found.unless(runs_once, 2, || format!("a task of {id} has run twice"));
+    violations.require(runs_once, 2, || format!("a task of {id} has run twice"));
     let open = history
         .iter()
         .filter(|task| task.end_reason.is_none())
@@ -40,7 +40,7 @@ fn tasks(state: &State, array: &Array, found: &mut Found) {
         && history.iter().filter(|task| task.has_succeeded()).count() == array.succeeded as usize
         && array.next.is_some() == (array.unstarted() > 0)
         && array.live.len() <= array.ended.map_or(array.spec().running_max.unwrap_or(u32::MAX), |_| 0) as usize;
-    found.unless(is_counted, 2, || format!("{id} has miscounted its tasks"));
+    violations.require(is_counted, 2, || format!("{id} has miscounted its tasks"));
     let charged = history
         .iter()
         .map(|task| task.charged_micros)
@@ -55,7 +55,7 @@ fn tasks(state: &State, array: &Array, found: &mut Found) {
         .terms
         .cap_micros
         .is_none_or(|cap| committed <= cap);
-    found.unless(charged == array.charged_micros && is_capped, 8, || {
+    violations.require(charged == array.charged_micros && is_capped, 8, || {
         format!(
             "{id} costs {} and may cost {committed}; its tasks cost {charged}",
             array.charged_micros

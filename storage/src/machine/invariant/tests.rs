@@ -10,7 +10,7 @@ use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::workload::Workload;
 
-use super::super::state::{Member, Meter, Stretch};
+use super::super::state::{BillingInterval, Member, Meter};
 use super::*;
 
 fn lease(index: u64) -> Lease {
@@ -212,7 +212,7 @@ fn detects_exceeded_cap_and_billing_after_end() {
     lease.meter = Meter::default();
     lease.status = LeaseStatus::Ended(EndReason::Completed);
     assert_eq!(broken([lease.clone()]), [0; 0]);
-    lease.meter.open = Some(Stretch {
+    lease.meter.open = Some(BillingInterval {
         epoch: Epoch(1),
         from: Timestamp(0),
         unpaid: Span(0),

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::fields::Entity;
 
-use super::Found;
+use super::Violations;
 use crate::machine::State;
 use crate::machine::state::Lease;
 
-pub(super) fn check(state: &State, found: &mut Found) {
-    records(state, found);
-    meters(state, found);
-    state.live_leases().for_each(|lease| mounts(state, lease, found));
+pub(super) fn check(state: &State, violations: &mut Violations) {
+    records(state, violations);
+    meters(state, violations);
+    state.live_leases().for_each(|lease| mounts(state, lease, violations));
 }
 
 /// 5: a volume and its snapshots exist together and never expire, and a node has at most one working copy of it.
-fn records(state: &State, found: &mut Found) {
+fn records(state: &State, violations: &mut Violations) {
     for (entity, fields) in &state.fields {
         let is_whole = match entity {
             Entity::Volume(name) => state.volume(name).is_ok_and(|volume| volume.name == name),
@@ -25,7 +25,7 @@ fn records(state: &State, found: &mut Found) {
                 .is_some_and(|volume| volume.id() == *id && volume.files.expires.is_none()),
             _ => true,
         };
-        found.unless(is_whole, 5, || format!("{entity:?} is not part of a whole volume"));
+        violations.require(is_whole, 5, || format!("{entity:?} is not part of a whole volume"));
     }
     for volume in state.volumes() {
         let (status, mut nodes) = (volume.status, BTreeSet::new());
@@ -37,31 +37,31 @@ fn records(state: &State, found: &mut Found) {
             && status
                 .clean_on
                 .is_none_or(|node| status.dirty.is_none() && nodes.insert(node));
-        found.unless(is_sound, 5, || {
+        violations.require(is_sound, 5, || {
             format!("{} has conflicting working copies: {status:?}", volume.name)
         });
     }
 }
 
 /// 2: what a live lease mounts exists, it is the only writer, and no other node's working copy is current while it is placed.
-fn mounts(state: &State, lease: &Lease, found: &mut Found) {
+fn mounts(state: &State, lease: &Lease, violations: &mut Violations) {
     let id = lease.id();
     let exist = state.mounted_by(id).count() == state.mounts_of(id).len();
-    found.unless(exist, 2, || format!("{id} mounts a deleted volume"));
+    violations.require(exist, 2, || format!("{id} mounts a deleted volume"));
     for (_, volume) in state
         .mounted_by(id)
         .filter(|(mount, _)| mount.writable && state.gate(lease).is_none())
     {
         let status = volume.status;
-        let is_fenced = !lease.stays() || status.dirty.is_none_or(|copy| lease.nodes().eq([copy.node]));
-        found.unless(status.writer == Some(id) && is_fenced, 2, || {
+        let is_fenced = !lease.keeps_placement() || status.dirty.is_none_or(|copy| lease.nodes().eq([copy.node]));
+        violations.require(status.writer == Some(id) && is_fenced, 2, || {
             format!("{id} is not the only writer of {}: {status:?}", volume.name)
         });
     }
 }
 
 /// 7: a volume is metered at its size under the current tariff, and not after its deletion or its tenant's closing.
-fn meters(state: &State, found: &mut Found) {
+fn meters(state: &State, violations: &mut Violations) {
     let (books, tariff) = (&state.books, state.cluster.tariff);
     for volume in state.volumes() {
         let (store, bytes) = (books.stores.get(&volume.id()), state.billed_bytes(volume));
@@ -70,13 +70,13 @@ fn meters(state: &State, found: &mut Found) {
                 && store.item.currency == state.currency(tariff)
         });
         let is_open = books.account(&volume.name.tenant).status != Status::Closed;
-        found.unless(is_metered && is_open, 7, || {
+        violations.require(is_metered && is_open, 7, || {
             format!("{} has {bytes} bytes and the meter {store:?}", volume.name)
         });
     }
     for (id, store) in books.stores.iter().filter(|(_, store)| store.item.volume().is_some()) {
         let exists = state.volume_by_id(*id).is_some();
-        found.unless(exists || store.bytes == 0, 7, || {
+        violations.require(exists || store.bytes == 0, 7, || {
             format!("a deleted volume is billed: {store:?}")
         });
     }

@@ -35,7 +35,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
             Kind::Branch(_) => Arc::make_mut(root).push_leaf(leaf),
         };
         if let Some(right) = right {
-            self.root = Some(Arc::new(Tree::over(Arc::clone(root), right)));
+            self.root = Some(Arc::new(Tree::new_root(Arc::clone(root), right)));
         }
     }
 }
@@ -52,7 +52,7 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
             Kind::Leaf(_) => Some(leaf),
             Kind::Branch(_) => Arc::make_mut(last).push_leaf(leaf),
         }?;
-        children.push((right.least().clone(), Arc::new(right)));
+        children.push((right.min_key().clone(), Arc::new(right)));
         split(children, children.len() - 1).map(|right| Self::of(Kind::Branch(right)))
     }
 }

@@ -12,39 +12,39 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
     pub fn changes<'a>(&'a self, before: &'a Self) -> Vec<&'a K> {
         let (mut own, mut other, mut changed) = (Walk::new(self), Walk::new(before), Vec::new());
         loop {
-            let (here, there) = (own.next(), other.next());
+            let (here, there) = (own.peek(), other.peek());
             // Descend into the taller subtree first, so that both walks reach a shared subtree together.
             match (here.height(), there.height()) {
                 (0, 0) => match (here, there) {
                     (Next::Entry(key, value), Next::Entry(old, before)) if key == old => {
                         changed.extend((value != before).then_some(key));
-                        own.pass();
-                        other.pass();
+                        own.skip();
+                        other.skip();
                     }
                     (Next::Entry(key, _), Next::Entry(old, _)) if old < key => {
                         changed.push(old);
-                        other.pass();
+                        other.skip();
                     }
                     (Next::Entry(key, _), _) => {
                         changed.push(key);
-                        own.pass();
+                        own.skip();
                     }
                     (_, Next::Entry(old, _)) => {
                         changed.push(old);
-                        other.pass();
+                        other.skip();
                     }
                     _ => return changed,
                 },
                 _ if here.is_same(&there) => {
-                    own.pass();
-                    other.pass();
+                    own.skip();
+                    other.skip();
                 }
                 (high, low) => {
                     if high >= low {
-                        own.enter();
+                        own.descend();
                     }
                     if low >= high {
-                        other.enter();
+                        other.descend();
                     }
                 }
             }
@@ -64,7 +64,7 @@ struct Walk<'a, K, V> {
 /// The next item of a [`Walk`].
 enum Next<'a, K, V> {
     /// A subtree with its height.
-    Part(usize, &'a Arc<Tree<K, V>>),
+    Subtree(usize, &'a Arc<Tree<K, V>>),
     Entry(&'a K, &'a V),
     End,
 }
@@ -72,22 +72,22 @@ enum Next<'a, K, V> {
 impl<K, V> Next<'_, K, V> {
     fn height(&self) -> usize {
         match self {
-            Next::Part(height, _) => *height,
+            Next::Subtree(height, _) => *height,
             Next::Entry(..) | Next::End => 0,
         }
     }
 
     fn is_same(&self, other: &Self) -> bool {
-        matches!((self, other), (Next::Part(_, own), Next::Part(_, other)) if Arc::ptr_eq(own, other))
+        matches!((self, other), (Next::Subtree(_, own), Next::Subtree(_, other)) if Arc::ptr_eq(own, other))
     }
 }
 
 impl<'a, K, V> Walk<'a, K, V> {
     fn new(map: &'a Map<K, V>) -> Self {
         let (mut height, mut tree) = (0, map.root.as_deref());
-        while let Some(part) = tree {
+        while let Some(subtree) = tree {
             height += 1;
-            tree = match &part.kind {
+            tree = match &subtree.kind {
                 Kind::Leaf(_) => None,
                 Kind::Branch(children) => children.first().map(|(_, child)| &**child),
             };
@@ -99,16 +99,16 @@ impl<'a, K, V> Walk<'a, K, V> {
         }
     }
 
-    fn next(&mut self) -> Next<'a, K, V> {
+    fn peek(&mut self) -> Next<'a, K, V> {
         if let Some(root) = self.root {
-            return Next::Part(self.height, root);
+            return Next::Subtree(self.height, root);
         }
         while let Some((tree, at)) = self.path.last() {
             let next = match &tree.kind {
                 Kind::Leaf(entries) => entries.get(*at).map(|(key, value)| Next::Entry(key, value)),
                 Kind::Branch(children) => {
                     let height = self.height - self.path.len();
-                    children.get(*at).map(|(_, child)| Next::Part(height, child))
+                    children.get(*at).map(|(_, child)| Next::Subtree(height, child))
                 }
             };
             match next {
@@ -120,7 +120,7 @@ impl<'a, K, V> Walk<'a, K, V> {
     }
 
     /// Skips the next entry or subtree.
-    fn pass(&mut self) {
+    fn skip(&mut self) {
         if self.root.take().is_none()
             && let Some((_, at)) = self.path.last_mut()
         {
@@ -129,10 +129,10 @@ impl<'a, K, V> Walk<'a, K, V> {
     }
 
     /// Descends into the next subtree.
-    fn enter(&mut self) {
-        if let Next::Part(_, part) = self.next() {
-            self.pass();
-            self.path.push((part, 0));
+    fn descend(&mut self) {
+        if let Next::Subtree(_, subtree) = self.peek() {
+            self.skip();
+            self.path.push((subtree, 0));
         }
     }
 }
@@ -142,7 +142,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::super::FANOUT_MAX;
-    use super::super::tests::step;
+    use super::super::tests::next_random;
     use super::*;
 
     #[test]
@@ -151,9 +151,9 @@ mod tests {
             let keys = [4, 100, 3000][usize::try_from(seed % 3).unwrap()];
             let mut now: Map<u64, u64> = (0..keys).filter(|key| key % 3 != 1).map(|key| (key, 0)).collect();
             let before = now.clone();
-            for _ in 0..step(&mut seed) % 60 {
-                let key = step(&mut seed) % keys;
-                match step(&mut seed) % 3 {
+            for _ in 0..next_random(&mut seed) % 60 {
+                let key = next_random(&mut seed) % keys;
+                match next_random(&mut seed) % 3 {
                     0 => now.remove(&key),
                     value => now.insert(key, value - 1),
                 };
@@ -168,22 +168,22 @@ mod tests {
 
     #[test]
     fn changes_skip_shared_subtrees() {
-        let looked = Cell::new(0);
+        let comparisons = Cell::new(0);
         /// Counts how often it is compared.
         #[derive(Clone)]
-        struct Counted<'a>(&'a Cell<u32>);
-        impl PartialEq for Counted<'_> {
+        struct CountingValue<'a>(&'a Cell<u32>);
+        impl PartialEq for CountingValue<'_> {
             fn eq(&self, _: &Self) -> bool {
                 self.0.set(self.0.get() + 1);
                 false
             }
         }
-        let mut map: Map<u64, Counted<'_>> = (0..100_000).map(|key| (key, Counted(&looked))).collect();
+        let mut map: Map<u64, CountingValue<'_>> = (0..100_000).map(|key| (key, CountingValue(&comparisons))).collect();
         let before = map.clone();
-        map.insert(50_000, Counted(&looked));
-        map.insert(100_000, Counted(&looked));
+        map.insert(50_000, CountingValue(&comparisons));
+        map.insert(100_000, CountingValue(&comparisons));
         // At most the two modified leaves and a new one are visited. Every comparison reports a difference.
         let most = 3 * FANOUT_MAX;
-        assert!(map.changes(&before).len() <= most && looked.get() as usize <= most);
+        assert!(map.changes(&before).len() <= most && comparisons.get() as usize <= most);
     }
 }

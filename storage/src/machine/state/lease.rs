@@ -49,23 +49,23 @@ impl Lease {
     /// Returns the lease's sort key in the queue, (class, id), or `None` if it is not queued.
     #[must_use]
     pub fn queue_key(&self) -> Option<(u16, LeaseId)> {
-        let waits = matches!(self.status, LeaseStatus::Pending | LeaseStatus::Migrating);
+        let is_queued = matches!(self.status, LeaseStatus::Pending | LeaseStatus::Migrating);
         let class = queue_class(
             self.requested.terms.plan,
             self.requested.terms.priority,
             self.epoch > Epoch(0),
         );
-        waits.then(|| (class, self.id()))
+        is_queued.then(|| (class, self.id()))
     }
 
     /// Whether the lease has a placement that it is not required to vacate.
     #[must_use]
-    pub fn stays(&self) -> bool {
-        let stays = matches!(
+    pub fn keeps_placement(&self) -> bool {
+        let is_placed = matches!(
             self.status,
             LeaseStatus::Placed | LeaseStatus::Starting | LeaseStatus::Active | LeaseStatus::Frozen
         );
-        stays && self.placement.as_ref().is_some_and(|placement| !placement.given_up)
+        is_placed && self.placement.as_ref().is_some_and(|placement| !placement.given_up)
     }
 
     /// Whether the workload still depends on `node`. A rank that has exited successfully does not count.
@@ -93,3 +93,5 @@ impl Lease {
         }
     }
 }
+
+released_names!(machine::state::lease);

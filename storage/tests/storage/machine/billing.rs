@@ -197,38 +197,38 @@ pub(super) fn audit(state: &State) -> Result<(), String> {
 }
 
 /// A cluster with one leader, for histories that are too long for a script.
-pub(super) struct Desk(pub World);
+pub(super) struct TestCluster(pub World);
 
-impl Desk {
+impl TestCluster {
     /// Starts at `at_ms` with nodes n1 to n3 in zones of their own, each with `devices`.
     pub(super) fn new(at_ms: u64, devices: &str, prices: &str, level: u32) -> Self {
-        let mut desk = Self(World {
+        let mut sim = Self(World {
             now_ms: at_ms,
             ..World::default()
         });
-        desk.say(&format!("init-cluster node=z1/n1 prices={prices}"));
+        sim.apply(&format!("init-cluster node=z1/n1 prices={prices}"));
         for node in 1..=3 {
             if node > 1 {
-                desk.say(&format!("create-join-token token=10{node}"));
-                desk.say(&format!("admit-node node=z{node}/n{node} token=10{node}"));
+                sim.apply(&format!("create-join-token token=10{node}"));
+                sim.apply(&format!("admit-node node=z{node}/n{node} token=10{node}"));
             }
-            desk.say(&format!("register-node node=n{node} incarnation=1"));
-            desk.say(&format!("report-inventory node=n{node} devices={devices} cpu=1000000"));
+            sim.apply(&format!("register-node node=n{node} incarnation=1"));
+            sim.apply(&format!("report-inventory node=n{node} devices={devices} cpu=1000000"));
         }
-        desk.say("set-tenant tenant=blue devices=1000");
-        desk.say(&format!(
+        sim.apply("set-tenant tenant=blue devices=1000");
+        sim.apply(&format!(
             "create-access-token token={} tenant=blue",
             super::world::tenant_token("blue").0
         ));
-        (2..=level).for_each(|level| desk.say(&format!("raise-machine-level level={level}")));
-        desk
+        (2..=level).for_each(|level| sim.apply(&format!("raise-machine-level level={level}")));
+        sim
     }
 
     pub(super) fn state(&self) -> &State {
         self.0.machine.state()
     }
 
-    pub(super) fn say(&mut self, line: &str) {
+    pub(super) fn apply(&mut self, line: &str) {
         let envelope = self.0.envelope(&Words::parse(line).unwrap()).unwrap();
         if let Err(rejection) = self.0.apply(&envelope).outcome {
             panic!("{line}: {rejection}");
@@ -242,7 +242,7 @@ impl Desk {
         } else {
             "create-lease"
         };
-        self.say(&format!("{verb} for=9000000 {request}"));
+        self.apply(&format!("{verb} for=9000000 {request}"));
         let lease = LeaseId::from_index(self.0.index);
         self.place(lease, on);
         lease
@@ -251,15 +251,15 @@ impl Desk {
     pub(super) fn place(&mut self, lease: LeaseId, on: &str) {
         let epoch = self.state().leases.get(&lease).unwrap().epoch.next();
         let head = format!("lease={lease} epoch={epoch} node={}", &on[..2]);
-        self.say(&format!("commit-placement lease={lease} epoch={epoch} on={on}"));
-        self.say(&format!("report-prepared {head} follows=0 incarnation=1"));
-        self.say(&format!("report-started {head} attempt=1"));
+        self.apply(&format!("commit-placement lease={lease} epoch={epoch} on={on}"));
+        self.apply(&format!("report-prepared {head} follows=0 incarnation=1"));
+        self.apply(&format!("report-started {head} attempt=1"));
     }
 
     pub(super) fn exit(&mut self, lease: LeaseId, exit: &str) {
         let found = self.state().leases.get(&lease).unwrap();
         let (epoch, node) = (found.epoch, found.nodes().next().unwrap().0);
-        self.say(&format!(
+        self.apply(&format!(
             "report-exited lease={lease} epoch={epoch} node=n{node} exit={exit}"
         ));
     }
@@ -281,7 +281,7 @@ impl Desk {
             self.0.now_ms = until.min(self.0.now_ms + step);
             keep_time.stamp = Timestamp(self.0.now_ms);
             if self.state().is_tick_due(keep_time.stamp) {
-                self.say("tick");
+                self.apply("tick");
             }
             self.0.index += 1;
             assert_eq!(self.0.machine.apply(self.0.index, &keep_time).records, []);

@@ -13,14 +13,14 @@ use holdfast_storage::machine::{State, invariant};
 use holdfast_storage::types::{Entry, LeaderId, LogId, Payload, Proposal};
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
-use super::billing::{Desk, audit, entries, records};
+use super::billing::{TestCluster, audit, entries, records};
 use crate::support::open_adapter;
 
 const JANUARY: Month = Month(57 * 12);
 
 /// One GPU costs a cent a second.
-fn desk(seconds_before_february: u64, level: u32) -> Desk {
-    Desk::new(
+fn new_cluster(seconds_before_february: u64, level: u32) -> TestCluster {
+    TestCluster::new(
         JANUARY.end().0 - seconds_before_february * 1_000,
         "8xh100",
         "h100:36",
@@ -28,11 +28,11 @@ fn desk(seconds_before_february: u64, level: u32) -> Desk {
     )
 }
 
-fn short_leases(desk: &mut Desk, count: usize) -> Vec<LeaseId> {
+fn short_leases(sim: &mut TestCluster, count: usize) -> Vec<LeaseId> {
     let one = |_| {
-        let lease = desk.start("devices=1", "n1:0");
-        desk.0.now_ms += 1_000;
-        desk.exit(lease, "code:0");
+        let lease = sim.start("devices=1", "n1:0");
+        sim.0.now_ms += 1_000;
+        sim.exit(lease, "code:0");
         lease
     };
     (0..count).map(one).collect()
@@ -64,34 +64,34 @@ fn uptimes(state: &State) -> Vec<Uptime> {
 
 #[test]
 fn an_upgrade_imports_every_charge_once_although_the_leader_changes_after_each_batch() {
-    let mut desk = desk(2_100, 12);
-    let moved = desk.start("devices=1", "n1:1");
+    let mut sim = new_cluster(2_100, 12);
+    let moved = sim.start("devices=1", "n1:1");
     for _ in 0..2_000 {
-        desk.0.now_ms += 1_000;
-        desk.say(&format!("migrate-lease lease={moved}"));
-        desk.exit(moved, "stopped");
-        desk.place(moved, "n1:1");
+        sim.0.now_ms += 1_000;
+        sim.apply(&format!("migrate-lease lease={moved}"));
+        sim.exit(moved, "stopped");
+        sim.place(moved, "n1:1");
     }
-    desk.exit(moved, "code:0");
-    desk.say("reserve-devices devices=1 for=1000 on=n2:0");
-    desk.say(&format!("cancel-reservation reservation=reservation-{}", desk.0.index));
-    let leases = short_leases(&mut desk, ENDED_LEASES_MAX + 200);
-    let running = desk.start("devices=1", "n1:1");
-    desk.wait(10);
-    desk.say("raise-machine-level level=13");
-    assert!(!desk.state().books.is_closed(JANUARY));
-    while desk.state().books.is_importing() {
-        desk.say("import");
+    sim.exit(moved, "code:0");
+    sim.apply("reserve-devices devices=1 for=1000 on=n2:0");
+    sim.apply(&format!("cancel-reservation reservation=reservation-{}", sim.0.index));
+    let leases = short_leases(&mut sim, ENDED_LEASES_MAX + 200);
+    let running = sim.start("devices=1", "n1:1");
+    sim.wait(10);
+    sim.apply("raise-machine-level level=13");
+    assert!(!sim.state().books.is_closed(JANUARY));
+    while sim.state().books.is_importing() {
+        sim.apply("import");
     }
     assert!(
-        desk.0
+        sim.0
             .log
             .iter()
             .all(|(_, envelope)| envelope.encode().len() < COMMAND_BYTES_MAX / 2)
     );
-    desk.exit(running, "code:0");
+    sim.exit(running, "code:0");
 
-    let state = desk.state();
+    let state = sim.state();
     audit(state).unwrap();
     assert!(state.books.is_closed(JANUARY));
     assert_eq!(billed(state, moved), [10_000; 2_000]);
@@ -106,25 +106,25 @@ fn an_upgrade_imports_every_charge_once_although_the_leader_changes_after_each_b
 
 #[test]
 fn charges_that_are_imported_after_their_month_has_closed_go_to_the_next() {
-    let mut desk = desk(ENDED_LEASES_MAX as u64 + 100, 12);
-    short_leases(&mut desk, ENDED_LEASES_MAX + 20);
-    desk.say("raise-machine-level level=13");
-    desk.wait(200);
-    while desk.state().books.is_importing() {
-        desk.say("import");
+    let mut sim = new_cluster(ENDED_LEASES_MAX as u64 + 100, 12);
+    short_leases(&mut sim, ENDED_LEASES_MAX + 20);
+    sim.apply("raise-machine-level level=13");
+    sim.wait(200);
+    while sim.state().books.is_importing() {
+        sim.apply("import");
     }
-    audit(desk.state()).unwrap();
-    let months = desk.state().books.statements();
+    audit(sim.state()).unwrap();
+    let months = sim.state().books.statements();
     let months: Vec<_> = months.map(|(.., totals)| totals.lines_micros / 10_000).collect();
     assert_eq!(months, [ENDED_LEASES_MAX as i64, 20]);
 }
 
 #[tokio::test]
 async fn sealed_records_survive_snapshots_their_replacement_transfer_and_a_restore() {
-    let mut desk = desk(1_200, 13);
-    let leases = short_leases(&mut desk, 1_200);
-    desk.say("tick");
-    let expected = records(desk.state());
+    let mut sim = new_cluster(1_200, 13);
+    let leases = short_leases(&mut sim, 1_200);
+    sim.apply("tick");
+    let expected = records(sim.state());
     assert_eq!(expected.len(), 2 * 1_200 + 1);
 
     let disk = MemoryDisk::new(1);
@@ -139,7 +139,7 @@ async fn sealed_records_survive_snapshots_their_replacement_transfer_and_a_resto
             None,
         ))
     };
-    let log = desk
+    let log = sim
         .0
         .log
         .iter()
@@ -149,15 +149,12 @@ async fn sealed_records_survive_snapshots_their_replacement_transfer_and_a_resto
     // The third snapshot deletes the first.
     for index in 1..=3 {
         adapter
-            .apply(futures_util::stream::iter([entry(
-                desk.0.index + index,
-                Payload::Blank,
-            )]))
+            .apply(futures_util::stream::iter([entry(sim.0.index + index, Payload::Blank)]))
             .await
             .unwrap();
         adapter.get_snapshot_builder().await.build_snapshot().await.unwrap();
     }
-    let name = format!("{:020}-{:020}-{:016x}.snap", desk.0.index + 3, 1, 1);
+    let name = format!("{:020}-{:020}-{:016x}.snap", sim.0.index + 3, 1, 1);
     let path = std::path::Path::new("/data/snapshots").join(name);
     let flip = || {
         disk.corrupt(&path, disk.bytes(&path).unwrap().len() as u64 - 100, |bytes| {
@@ -190,31 +187,31 @@ async fn sealed_records_survive_snapshots_their_replacement_transfer_and_a_resto
 
 #[test]
 fn the_reserved_plan_alone_earns_no_discount_and_a_reservation_keeps_its_currency() {
-    let mut desk = desk(9_000, 13);
-    let lease = desk.start("devices=1 plan=reserved", "n1:0");
+    let mut sim = new_cluster(9_000, 13);
+    let lease = sim.start("devices=1 plan=reserved", "n1:0");
     assert_eq!(
-        desk.state().leases.get(&lease).unwrap().requested.terms.plan,
+        sim.state().leases.get(&lease).unwrap().requested.terms.plan,
         Plan::OnDemand
     );
-    desk.say("reserve-devices devices=1 for=100 on=n2:0");
-    let reservation = desk.0.index;
-    desk.say("set-tariff version=2 prices=h100:250 currency=CNY");
-    desk.wait(100);
-    desk.say(&format!("end-reservation reservation=reservation-{reservation}"));
-    let entry = entries(desk.state()).remove(0);
+    sim.apply("reserve-devices devices=1 for=100 on=n2:0");
+    let reservation = sim.0.index;
+    sim.apply("set-tariff version=2 prices=h100:250 currency=CNY");
+    sim.wait(100);
+    sim.apply(&format!("end-reservation reservation=reservation-{reservation}"));
+    let entry = entries(sim.state()).remove(0);
     assert_eq!((entry.amount_micros, &*entry.item.currency), (1_000_000, "USD"));
 }
 
 #[test]
 fn an_hourly_limit_counts_the_discounted_price() {
-    let mut desk = desk(9_000, 13);
-    desk.say("set-policy policy={'discounts':{'blue':500000}}");
-    desk.say("set-limits tenant=blue limits=spend:36");
-    desk.say("create-lease devices=1");
-    let lease = desk.start("devices=1", "n1:0");
+    let mut sim = new_cluster(9_000, 13);
+    sim.apply("set-policy policy={'discounts':{'blue':500000}}");
+    sim.apply("set-limits tenant=blue limits=spend:36");
+    sim.apply("create-lease devices=1");
+    let lease = sim.start("devices=1", "n1:0");
     assert_eq!(
-        desk.state()
-            .used(desk.state().leases.get(&lease).unwrap())
+        sim.state()
+            .used(sim.state().leases.get(&lease).unwrap())
             .micros_per_hour,
         18_000_000
     );
@@ -222,27 +219,27 @@ fn an_hourly_limit_counts_the_discounted_price() {
 
 #[test]
 fn retention_deletes_old_records_and_keeps_their_totals() {
-    let mut desk = desk(100, 13);
-    desk.say("set-policy policy={'keep_months':1}");
-    short_leases(&mut desk, 3);
-    desk.wait(27 * 86_400);
-    assert!(desk.state().books.has_records(JANUARY));
-    desk.wait(2 * 86_400);
-    assert!(!desk.state().books.has_records(JANUARY));
-    assert_eq!(desk.state().books.statements().next().unwrap().3.lines_micros, 30_000);
-    assert_eq!(invariant::check(desk.state()), []);
+    let mut sim = new_cluster(100, 13);
+    sim.apply("set-policy policy={'keep_months':1}");
+    short_leases(&mut sim, 3);
+    sim.wait(27 * 86_400);
+    assert!(sim.state().books.has_records(JANUARY));
+    sim.wait(2 * 86_400);
+    assert!(!sim.state().books.has_records(JANUARY));
+    assert_eq!(sim.state().books.statements().next().unwrap().3.lines_micros, 30_000);
+    assert_eq!(invariant::check(sim.state()), []);
 }
 
 #[test]
 fn an_outage_across_a_month_end_is_split_and_billed_to_neither_month() {
-    let mut desk = desk(100, 13);
-    let lease = desk.start("devices=1", "n1:0");
-    desk.wait(60);
-    desk.0.now_ms += 100_000;
-    desk.say("tick");
-    desk.wait(20);
-    desk.exit(lease, "code:0");
-    let amounts: Vec<_> = entries(desk.state())
+    let mut sim = new_cluster(100, 13);
+    let lease = sim.start("devices=1", "n1:0");
+    sim.wait(60);
+    sim.0.now_ms += 100_000;
+    sim.apply("tick");
+    sim.wait(20);
+    sim.exit(lease, "code:0");
+    let amounts: Vec<_> = entries(sim.state())
         .iter()
         .map(|entry| (entry.month.0 % 12, entry.amount_micros))
         .collect();
@@ -252,77 +249,77 @@ fn an_outage_across_a_month_end_is_split_and_billed_to_neither_month() {
         down: Span::seconds(down),
         outages: 1,
     };
-    assert_eq!(uptimes(desk.state()), [uptime(100, 40), uptime(80, 60)]);
+    assert_eq!(uptimes(sim.state()), [uptime(100, 40), uptime(80, 60)]);
 }
 
 #[test]
 fn only_the_latest_outages_are_listed_but_all_are_counted() {
-    let mut desk = desk(90_000, 24);
-    let lease = desk.start("devices=1", "n1:0");
+    let mut sim = new_cluster(90_000, 24);
+    let lease = sim.start("devices=1", "n1:0");
     for _ in 0..40 {
-        desk.wait(2);
-        desk.0.now_ms += 10_000;
-        desk.say("tick");
+        sim.wait(2);
+        sim.0.now_ms += 10_000;
+        sim.apply("tick");
     }
-    let outages = desk.state().lease_fields(lease).outages.clone().unwrap();
-    assert_eq!((outages.len(), outages[31].until.unwrap().0), (32, desk.0.now_ms));
-    desk.exit(lease, "code:0");
-    assert_eq!(uptimes(desk.state())[0].outages, 40);
+    let outages = sim.state().lease_fields(lease).outages.clone().unwrap();
+    assert_eq!((outages.len(), outages[31].until.unwrap().0), (32, sim.0.now_ms));
+    sim.exit(lease, "code:0");
+    assert_eq!(uptimes(sim.state())[0].outages, 40);
 }
 
 #[test]
 fn a_month_from_before_the_ledger_is_rounded_and_not_taxed() {
-    let mut desk = desk(100, 12);
-    let lease = desk.start("devices=1", "n1:0");
-    desk.0.now_ms += 1_234;
-    desk.exit(lease, "code:0");
-    desk.wait(200);
-    desk.say("raise-machine-level level=13");
-    desk.say("set-policy policy={'tax_ppm':500000}");
-    desk.say("import");
-    let totals = desk.state().books.statements().next().unwrap().3;
+    let mut sim = new_cluster(100, 12);
+    let lease = sim.start("devices=1", "n1:0");
+    sim.0.now_ms += 1_234;
+    sim.exit(lease, "code:0");
+    sim.wait(200);
+    sim.apply("raise-machine-level level=13");
+    sim.apply("set-policy policy={'tax_ppm':500000}");
+    sim.apply("import");
+    let totals = sim.state().books.statements().next().unwrap().3;
     assert_eq!((totals.lines_micros, totals.posted_micros), (12_340, 10_000));
 }
 
 #[test]
 fn an_outage_that_outlasts_a_lease_does_not_cancel_its_bill() {
-    let mut desk = desk(90_000, 13);
+    let mut sim = new_cluster(90_000, 13);
     let (silent, frozen) = (
-        desk.start("devices=1 for=100", "n1:0"),
-        desk.start("devices=1 for=100", "n2:0"),
+        sim.start("devices=1 for=100", "n1:0"),
+        sim.start("devices=1 for=100", "n2:0"),
     );
-    desk.wait(90);
-    desk.say("mark-node-unreachable node=n2");
-    desk.0.now_ms += 7_200_000;
-    desk.say("return-node node=n2 generation=1");
+    sim.wait(90);
+    sim.apply("mark-node-unreachable node=n2");
+    sim.0.now_ms += 7_200_000;
+    sim.apply("return-node node=n2 generation=1");
     for lease in [silent, frozen] {
-        desk.exit(lease, "code:0");
-        assert_eq!(billed(desk.state(), lease), [900_000]);
+        sim.exit(lease, "code:0");
+        assert_eq!(billed(sim.state(), lease), [900_000]);
     }
 }
 
 #[test]
 fn downtime_counts_from_the_fault_and_a_requested_move_is_none() {
-    let mut desk = desk(9_000, 13);
-    let lease = desk.start("devices=1", "n2:0");
-    desk.wait(100);
-    let heard = desk.0.now_ms;
-    desk.wait(4);
-    desk.say(&format!(
-        "mark-node-unreachable node=n2 fields={{'last_heard':{heard}}}"
+    let mut sim = new_cluster(9_000, 13);
+    let lease = sim.start("devices=1", "n2:0");
+    sim.wait(100);
+    let last_contact = sim.0.now_ms;
+    sim.wait(4);
+    sim.apply(&format!(
+        "mark-node-unreachable node=n2 fields={{'last_heard':{last_contact}}}"
     ));
-    desk.wait(5);
-    desk.say("mark-node-lost node=n2");
-    desk.wait(1);
-    desk.place(lease, "n3:0");
-    desk.wait(50);
-    desk.say(&format!("migrate-lease lease={lease}"));
-    desk.exit(lease, "stopped");
-    desk.wait(40);
-    desk.place(lease, "n1:0");
-    desk.exit(lease, "code:0");
+    sim.wait(5);
+    sim.apply("mark-node-lost node=n2");
+    sim.wait(1);
+    sim.place(lease, "n3:0");
+    sim.wait(50);
+    sim.apply(&format!("migrate-lease lease={lease}"));
+    sim.exit(lease, "stopped");
+    sim.wait(40);
+    sim.place(lease, "n1:0");
+    sim.exit(lease, "code:0");
     assert_eq!(
-        uptimes(desk.state()),
+        uptimes(sim.state()),
         [Uptime {
             covered: Span::seconds(200),
             down: Span::seconds(10),
@@ -333,13 +330,13 @@ fn downtime_counts_from_the_fault_and_a_requested_move_is_none() {
 
 #[test]
 fn a_commitment_is_billed_month_by_month_although_the_cluster_was_off() {
-    let mut desk = desk(3_600, 13);
-    desk.say("reserve-devices devices=1 for=31536000 on=n1:0 fields={'months':12}");
-    let reservation = desk.0.index;
-    desk.0.now_ms = Month(JANUARY.0 + 3).start().0;
-    desk.say("tick");
-    desk.say(&format!("cancel-reservation reservation=reservation-{reservation}"));
-    let hours: Vec<_> = entries(desk.state())
+    let mut sim = new_cluster(3_600, 13);
+    sim.apply("reserve-devices devices=1 for=31536000 on=n1:0 fields={'months':12}");
+    let reservation = sim.0.index;
+    sim.0.now_ms = Month(JANUARY.0 + 3).start().0;
+    sim.apply("tick");
+    sim.apply(&format!("cancel-reservation reservation=reservation-{reservation}"));
+    let hours: Vec<_> = entries(sim.state())
         .iter()
         .map(|entry| (entry.kind, entry.amount_micros / 21_600_000))
         .collect();
@@ -353,35 +350,35 @@ fn a_commitment_is_billed_month_by_month_although_the_cluster_was_off() {
 /// If nothing triggered settlement, an overdrawn workload would run for free.
 #[test]
 fn funds_for_ten_minutes_buy_exactly_ten_although_the_leader_changes() {
-    let mut desk = desk(9_000, 13);
-    desk.say("post amount=6 reference=first");
-    desk.say("set-account change={'credit-limit':0}");
-    let lease = desk.start("devices=1", "n1:0");
-    desk.wait(540);
-    desk.0.now_ms += 7_300;
-    desk.say("keep-time");
-    desk.wait(90);
-    desk.exit(lease, "stopped");
-    assert_eq!(billed(desk.state(), lease), [6_000_000]);
+    let mut sim = new_cluster(9_000, 13);
+    sim.apply("post amount=6 reference=first");
+    sim.apply("set-account change={'credit-limit':0}");
+    let lease = sim.start("devices=1", "n1:0");
+    sim.wait(540);
+    sim.0.now_ms += 7_300;
+    sim.apply("keep-time");
+    sim.wait(90);
+    sim.exit(lease, "stopped");
+    assert_eq!(billed(sim.state(), lease), [6_000_000]);
 }
 
 #[test]
 fn a_commitments_outage_across_a_month_end_is_free_and_counted_in_both_months() {
-    let mut desk = desk(100, 19);
-    desk.say("reserve-devices devices=1 on=n2:0 for=2628000 fields={'months':1}");
-    let reservation = *desk.state().reservations.keys().next().unwrap();
-    desk.wait(60);
-    desk.0.now_ms += 70_000;
-    desk.say("tick");
-    desk.wait(20);
-    desk.say(&format!(
+    let mut sim = new_cluster(100, 19);
+    sim.apply("reserve-devices devices=1 on=n2:0 for=2628000 fields={'months':1}");
+    let reservation = *sim.state().reservations.keys().next().unwrap();
+    sim.wait(60);
+    sim.0.now_ms += 70_000;
+    sim.apply("tick");
+    sim.wait(20);
+    sim.apply(&format!(
         "cancel-reservation reservation={reservation} as=operator fields={{'waive_fee':true}}"
     ));
-    let months = uptimes(desk.state())
+    let months = uptimes(sim.state())
         .into_iter()
         .map(|month| (month.covered.0, month.down.0, month.outages));
     assert_eq!(months.collect::<Vec<_>>(), [(100_000, 40_000, 1), (50_000, 30_000, 1)]);
-    let charges = entries(desk.state())
+    let charges = entries(sim.state())
         .into_iter()
         .map(|entry| (entry.month, entry.amount_micros));
     assert_eq!(
@@ -400,45 +397,45 @@ fn an_announced_restart_is_an_outage_only_if_the_workload_did_not_survive_it() {
         ),
         ("report-exited exit=vanished", 10, Span::seconds(30)),
     ] {
-        let mut desk = desk(1_000, 19);
-        let lease = desk.start("devices=1", "n1:0");
-        desk.wait(10);
-        desk.say("quiet-node node=n1 span=120");
-        desk.0.now_ms += 30_000;
-        desk.say("register-node node=n1 incarnation=2 replaces=1");
-        desk.say(&format!("{report} lease={lease} node=n1"));
-        desk.say(&format!("release-lease lease={lease}"));
-        desk.exit(lease, "stopped");
-        assert_eq!(billed(desk.state(), lease).iter().sum::<u64>(), paid_seconds * 10_000);
-        assert_eq!(uptimes(desk.state())[0].down, down);
+        let mut sim = new_cluster(1_000, 19);
+        let lease = sim.start("devices=1", "n1:0");
+        sim.wait(10);
+        sim.apply("quiet-node node=n1 span=120");
+        sim.0.now_ms += 30_000;
+        sim.apply("register-node node=n1 incarnation=2 replaces=1");
+        sim.apply(&format!("{report} lease={lease} node=n1"));
+        sim.apply(&format!("release-lease lease={lease}"));
+        sim.exit(lease, "stopped");
+        assert_eq!(billed(sim.state(), lease).iter().sum::<u64>(), paid_seconds * 10_000);
+        assert_eq!(uptimes(sim.state())[0].down, down);
     }
 }
 
 #[test]
 fn a_lease_is_remembered_until_its_isolated_node_has_reported() {
-    let mut desk = desk(100_000, 19);
-    let lease = desk.start("devices=1 isolation=keep", "n2:0");
-    desk.say("mark-node-unreachable node=n2");
-    desk.say("mark-node-lost node=n2");
-    desk.wait(50);
-    desk.say(&format!("release-lease lease={lease}"));
-    short_leases(&mut desk, ENDED_LEASES_MAX + 1);
-    desk.exit(lease, "code:0 fields={'run_time':{'alive':30000,'frozen':0}}");
-    assert_eq!(desk.state().leases.get(&lease).unwrap().meter.charged_micros, 300_000);
-    short_leases(&mut desk, 1);
-    assert!(!desk.state().leases.contains_key(&lease));
-    assert_eq!(audit(desk.state()), Ok(()));
+    let mut sim = new_cluster(100_000, 19);
+    let lease = sim.start("devices=1 isolation=keep", "n2:0");
+    sim.apply("mark-node-unreachable node=n2");
+    sim.apply("mark-node-lost node=n2");
+    sim.wait(50);
+    sim.apply(&format!("release-lease lease={lease}"));
+    short_leases(&mut sim, ENDED_LEASES_MAX + 1);
+    sim.exit(lease, "code:0 fields={'run_time':{'alive':30000,'frozen':0}}");
+    assert_eq!(sim.state().leases.get(&lease).unwrap().meter.charged_micros, 300_000);
+    short_leases(&mut sim, 1);
+    assert!(!sim.state().leases.contains_key(&lease));
+    assert_eq!(audit(sim.state()), Ok(()));
 }
 
 #[test]
 fn a_jump_of_the_clock_expires_no_records() {
-    let mut desk = desk(100, 19);
-    desk.say("set-policy policy={'keep_months':1}");
-    short_leases(&mut desk, 1);
-    desk.0.now_ms += 100 * 86_400_000;
-    desk.say("tick");
-    assert!(desk.state().books.has_records(JANUARY));
-    desk.0.now_ms = desk.state().books.month().unwrap().end().0;
-    desk.say("tick");
-    assert!(!desk.state().books.has_records(JANUARY));
+    let mut sim = new_cluster(100, 19);
+    sim.apply("set-policy policy={'keep_months':1}");
+    short_leases(&mut sim, 1);
+    sim.0.now_ms += 100 * 86_400_000;
+    sim.apply("tick");
+    assert!(sim.state().books.has_records(JANUARY));
+    sim.0.now_ms = sim.state().books.month().unwrap().end().0;
+    sim.apply("tick");
+    assert!(!sim.state().books.has_records(JANUARY));
 }

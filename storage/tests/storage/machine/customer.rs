@@ -6,13 +6,13 @@ use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::id::Digest;
 use serde_json::{Value, json};
 
-use super::billing::{Desk, entries, micros, records};
+use super::billing::{TestCluster, entries, micros, records};
 use super::words::Words;
 use super::world::{World, name, tenant_token};
 
 /// `customer VERB NAME key=value …`. After `enter` or `token`, `as=@NAME` authenticates with the new token.
 pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
-    let [verb, subject] = &words.bare[..] else {
+    let [verb, subject] = &words.positional[..] else {
         return Err("customer VERB NAME".to_owned());
     };
     let or = |key, default| words.opt(key).unwrap_or(default);
@@ -53,7 +53,7 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
 #[test]
 fn every_order_and_repetition_of_reports_gives_one_ledger() {
     for order in 0..24 {
-        let (mut desk, mut rest) = (Desk::new(100_000, "8xh100", "h100:36", 22), order);
+        let (mut sim, mut rest) = (TestCluster::new(100_000, "8xh100", "h100:36", 22), order);
         let mut reports = vec![
             "pay pi amount=10",
             "take refund amount=3",
@@ -62,14 +62,14 @@ fn every_order_and_repetition_of_reports_gives_one_ledger() {
         ];
         let all = reports.clone();
         for count in (1..=4).rev() {
-            desk.say(&format!("customer {}", reports.remove(rest % count)));
+            sim.apply(&format!("customer {}", reports.remove(rest % count)));
             rest /= count;
         }
-        let posted = entries(desk.state());
+        let posted = entries(sim.state());
         for report in all {
-            desk.say(&format!("customer {report}"));
+            sim.apply(&format!("customer {report}"));
         }
-        assert_eq!(entries(desk.state()), posted);
+        assert_eq!(entries(sim.state()), posted);
         let mut amounts = Vec::from_iter(posted.iter().map(|entry| entry.amount_micros / 1_000_000));
         amounts.sort_unstable();
         assert_eq!(amounts, [-10, -7, 3, 7], "order {order}");
@@ -78,15 +78,15 @@ fn every_order_and_repetition_of_reports_gives_one_ledger() {
 
 #[test]
 fn members_take_turns_and_one_who_has_gpus_goes_last() {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 22);
     for user in ["a", "b", "c"] {
-        desk.say(&format!("customer enter {user}"));
+        sim.apply(&format!("customer enter {user}"));
     }
-    desk.start("devices=4 as=@c", "n1:0-3");
+    sim.start("devices=4 as=@c", "n1:0-3");
     for user in ["c", "a", "a", "a", "b", "b"] {
-        desk.say(&format!("create-lease devices=1 as=@{user}"));
+        sim.apply(&format!("create-lease devices=1 as=@{user}"));
     }
-    let state = desk.state();
+    let state = sim.state();
     let queue = state.queue(state.applied.stamp, 10).into_iter();
     assert_eq!(
         queue
@@ -98,29 +98,27 @@ fn members_take_turns_and_one_who_has_gpus_goes_last() {
 
 #[test]
 fn the_ledger_keeps_the_owner_that_a_closed_month_forgets() {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
-    desk.say("customer enter a");
-    desk.say("workspace create dev as=@a");
-    let index = desk.state().applied.index;
-    desk.say("workspace delete dev as=@a");
-    assert_eq!(desk.state().owner_of(index), Some("a"));
-    desk.say("t=2678401 tick");
-    assert_eq!(desk.state().owner_of(index), None);
-    assert!(
-        matches!(&records(desk.state())[..], [Record::Owner(owner)] if (owner.index, &*owner.user) == (index, "a"))
-    );
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 22);
+    sim.apply("customer enter a");
+    sim.apply("workspace create dev as=@a");
+    let index = sim.state().applied.index;
+    sim.apply("workspace delete dev as=@a");
+    assert_eq!(sim.state().owner_of(index), Some("a"));
+    sim.apply("t=2678401 tick");
+    assert_eq!(sim.state().owner_of(index), None);
+    assert!(matches!(&records(sim.state())[..], [Record::Owner(owner)] if (owner.index, &*owner.user) == (index, "a")));
 }
 
 #[test]
 fn a_colleagues_spending_does_not_shorten_a_members_budget() {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
-    desk.say("customer enter a");
-    desk.say("customer set a value={'budget_micros':36000000}");
-    let lease = desk.start("devices=1 grace=1 as=@a", "n1:0");
-    desk.start("devices=7", "n1:1-7");
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 22);
+    sim.apply("customer enter a");
+    sim.apply("customer set a value={'budget_micros':36000000}");
+    let lease = sim.start("devices=1 grace=1 as=@a", "n1:0");
+    sim.start("devices=7", "n1:1-7");
     assert_eq!(
-        desk.state()
-            .funded_span(desk.state().leases.get(&lease).unwrap())
+        sim.state()
+            .funded_span(sim.state().leases.get(&lease).unwrap())
             .unwrap()
             .0,
         3_600_000
@@ -129,23 +127,23 @@ fn a_colleagues_spending_does_not_shorten_a_members_budget() {
 
 #[test]
 fn low_funds_are_reported_once_a_day_and_an_imminent_stop_always() {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
-    desk.say("customer enter admin role=tenant");
-    desk.say("customer storefront - value={'email':true}");
-    desk.say("customer pay pi amount=100");
-    desk.start("devices=1 grace=1", "n1:0");
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 22);
+    sim.apply("customer enter admin role=tenant");
+    sim.apply("customer storefront - value={'email':true}");
+    sim.apply("customer pay pi amount=100");
+    sim.start("devices=1 grace=1", "n1:0");
     for (line, messages) in [
         ("set-account change={'credit-limit':0}", 1),
         ("customer take refund amount=99.9", 1),
         ("customer pay second amount=100", 0),
         ("customer take dispute of=second amount=100", 1),
     ] {
-        desk.say(line);
+        sim.apply(line);
         assert_eq!(
-            desk.state().outbox_of(&name("blue").unwrap()).count(),
+            sim.state().outbox_of(&name("blue").unwrap()).count(),
             messages,
             "{line}"
         );
-        desk.say("customer delivered blue");
+        sim.apply("customer delivered blue");
     }
 }

@@ -6,179 +6,180 @@ use holdfast_proto::id::ReservationId;
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
 
-use super::billing::{Desk, audit, entries, records};
+use super::billing::{TestCluster, audit, entries, records};
 
 const HOUR: u64 = 3_600;
 
 /// A cluster with a minimum charge of 60 s, at the given second of a day.
-fn desk(month: &str, day: u64, seconds: u64, prices: &str, policy: &str) -> Desk {
+fn new_cluster(month: &str, day: u64, seconds: u64, prices: &str, policy: &str) -> TestCluster {
     let start = month.parse::<Month>().unwrap().start().0 + ((day - 1) * 24 * HOUR + seconds) * 1_000;
     let model = prices.split(':').next().unwrap();
-    let mut desk = Desk::new(start, &format!("100x{model}"), prices, 13);
-    desk.say(&format!("set-policy policy={{'minimum':60000{policy}}}"));
-    desk
+    let mut sim = TestCluster::new(start, &format!("100x{model}"), prices, 13);
+    sim.apply(&format!("set-policy policy={{'minimum':60000{policy}}}"));
+    sim
 }
 
-fn h100(policy: &str) -> Desk {
-    desk("2026-03", 2, 10 * HOUR, "h100:2.95/1.25", policy)
+fn h100(policy: &str) -> TestCluster {
+    new_cluster("2026-03", 2, 10 * HOUR, "h100:2.95/1.25", policy)
 }
 
-fn run(mut desk: Desk, devices: u32, seconds: u64) -> Desk {
-    let lease = desk.start(&format!("devices={devices}"), &format!("n1:0-{}", devices - 1));
-    desk.wait(seconds);
-    desk.exit(lease, "code:0");
-    desk
+fn run(mut sim: TestCluster, devices: u32, seconds: u64) -> TestCluster {
+    let lease = sim.start(&format!("devices={devices}"), &format!("n1:0-{}", devices - 1));
+    sim.wait(seconds);
+    sim.exit(lease, "code:0");
+    sim
 }
 
-fn cents(desk: &Desk, counts: impl Fn(Kind, Month) -> bool) -> i64 {
-    audit(desk.state()).unwrap();
-    let lines = entries(desk.state())
+fn cents(sim: &TestCluster, counts: impl Fn(Kind, Month) -> bool) -> i64 {
+    audit(sim.state()).unwrap();
+    let lines = entries(sim.state())
         .into_iter()
         .filter(|entry| counts(entry.kind, entry.month));
     lines.map(|entry| entry.rounded_micros).sum::<i64>() / 10_000
 }
 
-fn total(desk: &Desk) -> i64 {
-    cents(desk, |kind, _| kind.is_line())
+fn total(sim: &TestCluster) -> i64 {
+    cents(sim, |kind, _| kind.is_line())
 }
 
 fn never_started() -> i64 {
-    let mut desk = h100("");
-    desk.say("create-lease devices=1");
-    let lease = format!("lease-{}", desk.0.index);
-    desk.say(&format!("commit-placement lease={lease} on=n1:0"));
-    desk.say(&format!("release-lease lease={lease}"));
-    assert_eq!(desk.state().live_leases().count(), 0);
-    total(&desk)
+    let mut sim = h100("");
+    sim.apply("create-lease devices=1");
+    let lease = format!("lease-{}", sim.0.index);
+    sim.apply(&format!("commit-placement lease={lease} on=n1:0"));
+    sim.apply(&format!("release-lease lease={lease}"));
+    assert_eq!(sim.state().live_leases().count(), 0);
+    total(&sim)
 }
 
 fn month_end() -> i64 {
-    let desk = run(desk("2026-01", 31, 23 * HOUR, "h100:1.333333", ""), 3, 4_800);
+    let sim = run(new_cluster("2026-01", 31, 23 * HOUR, "h100:1.333333", ""), 3, 4_800);
     assert_eq!(
-        cents(&desk, |kind, month| kind.is_line() && month.to_string() == "2026-01"),
+        cents(&sim, |kind, month| kind.is_line() && month.to_string() == "2026-01"),
         400
     );
-    total(&desk)
+    total(&sim)
 }
 
 fn failovers() -> i64 {
-    let mut desk = desk("2026-03", 2, 0, "a100:1.39", "");
-    let lease = desk.start("devices=1", "n2:0");
+    let mut sim = new_cluster("2026-03", 2, 0, "a100:1.39", "");
+    let lease = sim.start("devices=1", "n2:0");
     for (moves, seconds) in [1234, 2, 777, 3600, 59, 4001, 600, 1111, 77, 999, 1333, 1205]
         .into_iter()
         .enumerate()
     {
         let (from, to, generation) = (2 + moves % 2, 3 - moves % 2, 1 + moves / 2);
-        desk.wait(seconds);
-        desk.say(&format!("mark-node-unreachable node=n{from} generation={generation}"));
-        desk.wait(5);
-        desk.say(&format!("mark-node-lost node=n{from} generation={generation}"));
-        desk.place(lease, &format!("n{to}:0"));
-        desk.say(&format!("return-node node=n{from} generation={generation}"));
+        sim.wait(seconds);
+        sim.apply(&format!("mark-node-unreachable node=n{from} generation={generation}"));
+        sim.wait(5);
+        sim.apply(&format!("mark-node-lost node=n{from} generation={generation}"));
+        sim.place(lease, &format!("n{to}:0"));
+        sim.apply(&format!("return-node node=n{from} generation={generation}"));
     }
-    desk.wait(2);
-    desk.exit(lease, "code:0");
-    total(&desk)
+    sim.wait(2);
+    sim.exit(lease, "code:0");
+    total(&sim)
 }
 
 /// Eight GPUs that are frozen for 30 minutes, from `after` seconds of `seconds`.
-fn frozen(mut desk: Desk, after: u64, seconds: u64) -> Desk {
-    let lease = desk.start("devices=8", "n2:0-7");
-    desk.wait(after);
-    let heard = desk.0.now_ms;
-    desk.say(&format!(
-        "mark-node-unreachable node=n2 fields={{'last_heard':{heard}}}"
+fn frozen(mut sim: TestCluster, after: u64, seconds: u64) -> TestCluster {
+    let lease = sim.start("devices=8", "n2:0-7");
+    sim.wait(after);
+    let last_contact = sim.0.now_ms;
+    sim.apply(&format!(
+        "mark-node-unreachable node=n2 fields={{'last_heard':{last_contact}}}"
     ));
-    desk.wait(1_800);
-    desk.say("return-node node=n2 generation=1");
-    desk.wait(seconds - after - 1_800);
-    desk.exit(lease, "code:0");
-    desk
+    sim.wait(1_800);
+    sim.apply("return-node node=n2 generation=1");
+    sim.wait(seconds - after - 1_800);
+    sim.exit(lease, "code:0");
+    sim
 }
 
 fn capped() -> i64 {
-    let mut desk = h100("");
-    let lease = desk.start("devices=8 cap=50000000", "n1:0-7");
-    desk.wait(7_627);
-    assert_eq!(desk.state().due(Timestamp(desk.0.now_ms)), []);
-    desk.wait(1);
-    assert_eq!(desk.state().due(Timestamp(desk.0.now_ms))[0].reason, EndReason::Capped);
-    desk.say(&format!("end-lease lease={lease} reason=capped"));
-    desk.wait(30);
-    desk.exit(lease, "stopped");
-    assert!(desk.state().leases.get(&lease).unwrap().meter.charged_micros <= 50_000_000);
-    total(&desk)
+    let mut sim = h100("");
+    let lease = sim.start("devices=8 cap=50000000", "n1:0-7");
+    sim.wait(7_627);
+    assert_eq!(sim.state().due(Timestamp(sim.0.now_ms)), []);
+    sim.wait(1);
+    assert_eq!(sim.state().due(Timestamp(sim.0.now_ms))[0].reason, EndReason::Capped);
+    sim.apply(&format!("end-lease lease={lease} reason=capped"));
+    sim.wait(30);
+    sim.exit(lease, "stopped");
+    assert!(sim.state().leases.get(&lease).unwrap().meter.charged_micros <= 50_000_000);
+    total(&sim)
 }
 
 fn spot_change() -> i64 {
-    let mut desk = h100(",'spot_floating':true");
-    let lease = desk.start("devices=1 plan=spot", "n1:0");
-    desk.wait(1_498);
-    desk.wait(2);
-    desk.say("announce-spot model=h100 price=1.60");
-    desk.wait(1);
-    desk.wait(2_099);
-    desk.exit(lease, "code:0");
-    total(&desk)
+    let mut sim = h100(",'spot_floating':true");
+    let lease = sim.start("devices=1 plan=spot", "n1:0");
+    sim.wait(1_498);
+    sim.wait(2);
+    sim.apply("announce-spot model=h100 price=1.60");
+    sim.wait(1);
+    sim.wait(2_099);
+    sim.exit(lease, "code:0");
+    total(&sim)
 }
 
 fn spot_reclaimed() -> i64 {
-    let mut desk = h100(",'free_first_hour':true");
-    let lease = desk.start("devices=1 plan=spot", "n1:0");
-    desk.wait(1_800);
-    desk.say("create-lease devices=1");
-    desk.say(&format!("preempt-lease lease={lease} by=lease-{}", desk.0.index));
-    desk.exit(lease, "stopped");
-    desk.say(&format!("release-lease lease={lease}"));
-    assert_eq!(cents(&desk, |kind, _| kind == Kind::Gpu), 62);
-    total(&desk)
+    let mut sim = h100(",'free_first_hour':true");
+    let lease = sim.start("devices=1 plan=spot", "n1:0");
+    sim.wait(1_800);
+    sim.apply("create-lease devices=1");
+    sim.apply(&format!("preempt-lease lease={lease} by=lease-{}", sim.0.index));
+    sim.exit(lease, "stopped");
+    sim.apply(&format!("release-lease lease={lease}"));
+    assert_eq!(cents(&sim, |kind, _| kind == Kind::Gpu), 62);
+    total(&sim)
 }
 
 fn commitment(used: bool) -> i64 {
-    let mut desk = h100(",'commitments':[{'months':1,'discount_ppm':400000}]");
-    desk.say("reserve-devices devices=8 for=2628000 on=n1:0-7 fields={'months':1}");
-    let reservation = ReservationId(desk.0.index);
+    let mut sim = h100(",'commitments':[{'months':1,'discount_ppm':400000}]");
+    sim.apply("reserve-devices devices=8 for=2628000 on=n1:0-7 fields={'months':1}");
+    let reservation = ReservationId(sim.0.index);
     if used {
-        let inside = desk.start(&format!("devices=8 claim={reservation}"), "n1:0-7");
-        let overage = desk.start("devices=4 plan=reserved", "n2:0-3");
-        desk.wait(2 * HOUR);
-        desk.exit(inside, "code:0");
-        desk.exit(overage, "code:0");
+        let inside = sim.start(&format!("devices=8 claim={reservation}"), "n1:0-7");
+        let overage = sim.start("devices=4 plan=reserved", "n2:0-3");
+        sim.wait(2 * HOUR);
+        sim.exit(inside, "code:0");
+        sim.exit(overage, "code:0");
     }
-    desk.wait(730 * HOUR);
-    desk.say(&format!("end-reservation reservation={reservation}"));
+    sim.wait(730 * HOUR);
+    sim.apply(&format!("end-reservation reservation={reservation}"));
     // It began on 2 March at 10:00, so April has its last 20 hours.
     assert_eq!(
-        cents(&desk, |kind, month| kind.is_line() && month.to_string() == "2026-04"),
+        cents(&sim, |kind, month| kind.is_line() && month.to_string() == "2026-04"),
         20 * 8 * 177
     );
-    total(&desk)
+    total(&sim)
 }
 
 fn sla_credit() -> i64 {
-    let desk = frozen(
-        desk("2026-04", 1, 0, "h100:2.95", ",'sla_credits':true"),
+    let sim = frozen(
+        new_cluster("2026-04", 1, 0, "h100:2.95", ",'sla_credits':true"),
         HOUR,
         720 * HOUR,
     );
-    let uptime = records(desk.state()).into_iter().find_map(|record| match record {
+    let uptime = records(sim.state()).into_iter().find_map(|record| match record {
         Record::Lease(month) => Some(month.uptime),
         _ => None,
     });
     assert_eq!(uptime.map(|uptime| uptime.availability_ppm() / 100), Some(9_993));
-    cents(&desk, |kind, _| kind == Kind::SlaCredit)
+    cents(&sim, |kind, _| kind == Kind::SlaCredit)
 }
 
 fn ties() -> i64 {
-    let desk = run(desk("2026-03", 2, 0, "h100:0.005", ""), 1, HOUR);
-    assert_eq!(total(&desk), 0);
-    total(&run(desk, 3, HOUR))
+    let sim = run(new_cluster("2026-03", 2, 0, "h100:0.005", ""), 1, HOUR);
+    assert_eq!(total(&sim), 0);
+    total(&run(sim, 3, HOUR))
 }
 
 /// Each example's name, the cents that the state machine charged, and the right amount.
 fn examples() -> Vec<(&'static str, i64, i64)> {
-    let simple =
-        |month, day, at, prices, devices, seconds| total(&run(desk(month, day, at, prices, ""), devices, seconds));
+    let simple = |month, day, at, prices, devices, seconds| {
+        total(&run(new_cluster(month, day, at, prices, ""), devices, seconds))
+    };
     vec![
         ("B01", total(&run(h100(""), 1, HOUR)), 295),
         ("B02", total(&run(h100(""), 1, 37)), 5),

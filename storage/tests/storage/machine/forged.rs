@@ -6,11 +6,11 @@ use holdfast_proto::frame;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::{Machine, invariant};
 
-use super::random::Author;
+use super::random::Generator;
 use super::words::Words;
 use super::world::World;
 
-fn step(seed: &mut u64) -> usize {
+fn next_random(seed: &mut u64) -> usize {
     *seed = seed
         .wrapping_mul(6_364_136_223_846_793_005)
         .wrapping_add(1_442_695_040_888_963_407);
@@ -22,13 +22,13 @@ fn forge(envelope: &Envelope, seed: &mut u64) -> Option<Envelope> {
     let frame = envelope.encode();
     let (kind, payload) = frame::open(&frame).unwrap();
     let mut payload = payload.to_vec();
-    for _ in 0..=step(seed) % 4 {
-        let at = step(seed) % payload.len();
-        payload[at] = match step(seed) % 4 {
+    for _ in 0..=next_random(seed) % 4 {
+        let at = next_random(seed) % payload.len();
+        payload[at] = match next_random(seed) % 4 {
             0 => 0,
             1 => 0xff,
-            2 => payload[at] ^ (1 << (step(seed) % 8)),
-            _ => payload[step(seed) % payload.len()],
+            2 => payload[at] ^ (1 << (next_random(seed) % 8)),
+            _ => payload[next_random(seed) % payload.len()],
         };
     }
     Envelope::decode(&frame::encode_payload(kind, &payload)).ok()
@@ -38,14 +38,14 @@ fn forge(envelope: &Envelope, seed: &mut u64) -> Option<Envelope> {
 fn forged_commands_never_panic_or_violate_invariants() {
     let (mut seed, mut applied, mut accepted) = (7, 0, 0);
     for history in 0..6 {
-        let mut author = Author::new(1000 + history);
+        let mut generator = Generator::new(1000 + history);
         let mut world = World::default();
         for text in super::random::cluster() {
             let envelope = world.envelope(&Words::parse(&text).unwrap()).unwrap();
             world.apply(&envelope);
         }
         for _ in 0..300 {
-            let text = author.line(&world);
+            let text = generator.line(&world);
             let envelope = world.envelope(&Words::parse(&text).unwrap()).unwrap();
             for _ in 0..6 {
                 let Some(mut forged) = forge(&envelope, &mut seed) else {

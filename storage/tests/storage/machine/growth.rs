@@ -9,18 +9,18 @@ use holdfast_proto::limits::FRAME_BYTES_MAX;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::{LEVEL_MAX, State, invariant};
 
-use super::billing::Desk;
+use super::billing::TestCluster;
 
 const DAY_MS: u64 = 86_400_000;
 /// The frames of billing records, whose compressed size varies.
 const RECORDS: u16 = frame::kind::DISK + 0x14f;
 
 /// Creates and ends one of everything.
-fn churn(desk: &mut Desk, day: u64) {
-    let (token, now) = (1_000 + 10 * day, desk.0.now_ms / 1_000);
+fn churn(sim: &mut TestCluster, day: u64) {
+    let (token, now) = (1_000 + 10 * day, sim.0.now_ms / 1_000);
     let meter = format!(
         "{{'node':'{}','serial':1,'usage':[],'latency':[0{}]}}",
-        desk.0.node(&format!("d{day:03}")),
+        sim.0.node(&format!("d{day:03}")),
         ",0".repeat(15)
     );
     let script = format!(
@@ -45,23 +45,23 @@ fn churn(desk: &mut Desk, day: u64) {
         reserve-devices devices=2 from={end} for=7200 on=n2:0-1",
         end = now + 3_600
     );
-    script.lines().for_each(|line| desk.say(line.trim()));
-    let reservation = *desk.state().reservations.keys().next().unwrap();
-    desk.say(&format!("cancel-reservation reservation={reservation} as=blue"));
-    let lease = desk.start(&format!("devices=1 as=@s{day}"), "n1:0");
-    desk.say("create-lease devices=1 fields={'array':{'ranges':[{'first':0,'last':0,'step':1}]}}");
+    script.lines().for_each(|line| sim.apply(line.trim()));
+    let reservation = *sim.state().reservations.keys().next().unwrap();
+    sim.apply(&format!("cancel-reservation reservation={reservation} as=blue"));
+    let lease = sim.start(&format!("devices=1 as=@s{day}"), "n1:0");
+    sim.apply("create-lease devices=1 fields={'array':{'ranges':[{'first':0,'last':0,'step':1}]}}");
     let gate = |action, array| format!("set value={{'gate':{{'{action}':'{array}'}}}} as=n1");
-    let array = LeaseId::from_index(desk.0.index);
-    desk.say(&gate("advance", array));
-    desk.wait(8);
-    desk.exit(lease, "code:0");
-    desk.say(&format!("release-lease lease={array}"));
-    let state = desk.state().clone();
+    let array = LeaseId::from_index(sim.0.index);
+    sim.apply(&gate("advance", array));
+    sim.wait(8);
+    sim.exit(lease, "code:0");
+    sim.apply(&format!("release-lease lease={array}"));
+    let state = sim.state().clone();
     for old in state
         .arrays()
         .filter(|array| state.is_forgettable(array, Timestamp(now * 1_000)))
     {
-        desk.say(&gate("forget", old.id));
+        sim.apply(&gate("forget", old.id));
     }
 }
 
@@ -79,28 +79,28 @@ fn sizes(state: &State) -> BTreeMap<u16, i64> {
 
 /// Returns what grew from 1 August to 1 January. Both follow three months of 92 days.
 fn growth(level: u32) -> (State, BTreeMap<u16, i64>) {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", level);
-    desk.say("import");
-    desk.say("set-policy policy={'keep_months':1,'storage_micros_per_gb_month':1000000}");
-    desk.say("customer storefront - value={'sign_up':'approval','email':true}");
-    desk.say("create-service devices=1 for=3600 settings={}");
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", level);
+    sim.apply("import");
+    sim.apply("set-policy policy={'keep_months':1,'storage_micros_per_gb_month':1000000}");
+    sim.apply("customer storefront - value={'sign_up':'approval','email':true}");
+    sim.apply("create-service devices=1 for=3600 settings={}");
     let mut summer = BTreeMap::new();
     for day in 0..=365 {
-        desk.0.now_ms = day * DAY_MS + 100_000;
-        desk.say("tick");
-        churn(&mut desk, day);
+        sim.0.now_ms = day * DAY_MS + 100_000;
+        sim.apply("tick");
+        churn(&mut sim, day);
         if day == 212 {
-            summer = sizes(desk.state());
+            summer = sizes(sim.state());
         }
     }
-    assert_eq!(invariant::check(desk.state()), []);
-    let mut grown = sizes(desk.state());
+    assert_eq!(invariant::check(sim.state()), []);
+    let mut grown = sizes(sim.state());
     assert!(grown.remove(&RECORDS) < Some(summer[&RECORDS] * 11 / 10));
     grown
         .iter_mut()
         .for_each(|(kind, bytes)| *bytes -= summer.get(kind).unwrap_or(&0));
     grown.retain(|_, bytes| *bytes > 0);
-    (desk.state().clone(), grown)
+    (sim.state().clone(), grown)
 }
 
 #[test]
@@ -117,11 +117,11 @@ fn a_year_of_churn_leaves_only_tombstones_and_invoice_totals() {
 
 #[test]
 fn leases_whose_lines_exceed_a_frame_together_are_read_back() {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", LEVEL_MAX);
-    let leases = ["n1:0", "n1:1"].map(|on| desk.start("devices=1", on));
-    desk.wait(8);
-    leases.iter().for_each(|lease| desk.exit(*lease, "code:0"));
-    let mut state = desk.state().clone();
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", LEVEL_MAX);
+    let leases = ["n1:0", "n1:1"].map(|on| sim.start("devices=1", on));
+    sim.wait(8);
+    leases.iter().for_each(|lease| sim.exit(*lease, "code:0"));
+    let mut state = sim.state().clone();
     for lease in leases {
         // As large as half a million lines, and quicker to encode.
         Arc::make_mut(state.leases.get_mut(&lease).unwrap()).reason = Some("x".repeat(FRAME_BYTES_MAX / 2));

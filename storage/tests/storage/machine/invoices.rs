@@ -3,28 +3,28 @@
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::invariant;
 
-use super::billing::Desk;
+use super::billing::TestCluster;
 use super::world::name;
 
 #[test]
 fn rounding_and_tax_changes_never_overdraw_a_prepaid_account() {
     for case in 0..60 {
-        let mut desk = Desk::new(1_000_000, "8xh100", "h100:37", ACCOUNTING);
+        let mut sim = TestCluster::new(1_000_000, "8xh100", "h100:37", ACCOUNTING);
         let tax = |choice: usize| format!("set-policy policy={{'tax_ppm':{}}}", [0, 190_000, 270_000][choice % 3]);
-        desk.say(&tax(case));
-        desk.say(&format!("post amount=0.{} reference=wire", 20 + case));
-        desk.say("set-account change={'credit-limit':0}");
+        sim.apply(&tax(case));
+        sim.apply(&format!("post amount=0.{} reference=wire", 20 + case));
+        sim.apply("set-account change={'credit-limit':0}");
         // Each costs just over half a cent, and rounds up.
         for _ in 0..case % 5 {
-            let lease = desk.start("devices=1", "n1:0");
-            desk.0.now_ms += 520;
-            desk.exit(lease, "code:0");
+            let lease = sim.start("devices=1", "n1:0");
+            sim.0.now_ms += 520;
+            sim.exit(lease, "code:0");
         }
-        desk.start("devices=1", "n1:0");
-        desk.say(&tax(case / 3));
-        desk.start("devices=1", "n1:1");
-        desk.wait(60);
-        let state = desk.state();
+        sim.start("devices=1", "n1:0");
+        sim.apply(&tax(case / 3));
+        sim.start("devices=1", "n1:1");
+        sim.wait(60);
+        let state = sim.state();
         let balance = state
             .funds_of(&name("blue").unwrap(), state.applied.stamp)
             .balance_micros;

@@ -8,7 +8,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::state::{Lease, Node, Run};
-use holdfast_storage::machine::view::Want;
+use holdfast_storage::machine::view::DesiredAction;
 
 use super::world::World;
 
@@ -42,22 +42,22 @@ pub fn cluster() -> Vec<String> {
     lines
 }
 
-pub struct Author {
+pub struct Generator {
     seed: u64,
     now_ms: u64,
     /// Earlier lines, to replay as delayed duplicates.
-    said: Vec<String>,
+    history: Vec<String>,
     incarnation: u64,
     /// Whether to include billing commands and jumps to the end of the month.
     billing: bool,
 }
 
-impl Author {
+impl Generator {
     pub fn new(seed: u64) -> Self {
         Self {
             seed: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1),
             now_ms: 1000,
-            said: Vec::new(),
+            history: Vec::new(),
             incarnation: 1,
             billing: false,
         }
@@ -68,7 +68,7 @@ impl Author {
     }
 
     /// Generates a billing command from an operator or the leader.
-    fn money(&mut self, world: &World) -> String {
+    fn billing_command(&mut self, world: &World) -> String {
         let (tenant, number) = (["blue", "green"][self.below(2)], self.below(50));
         let (on, amount) = (number % 2 == 0, number * 20_000);
         match self.below(12) {
@@ -122,8 +122,8 @@ impl Author {
         if self.below(12) == 0 {
             // Simulate a delayed duplicate from the network.
             if let Some(late) = self
-                .said
-                .get(self.said.len().saturating_sub(1 + self.seed as usize % 60))
+                .history
+                .get(self.history.len().saturating_sub(1 + self.seed as usize % 60))
                 .cloned()
             {
                 return format!("{late} t={}.{:03}", self.now_ms / 1000, self.now_ms % 1000);
@@ -131,8 +131,8 @@ impl Author {
         }
         let text = loop {
             let tried = match self.below(if self.billing { 29 } else { 23 }) {
-                23.. => Some(self.money(world)),
-                0..=8 => self.member(world),
+                23.. => Some(self.billing_command(world)),
+                0..=8 => self.executor_report(world),
                 9..=10 => self.place(world),
                 11..=13 => self.node(world),
                 14..=15 => Some(self.request()),
@@ -141,8 +141,8 @@ impl Author {
                 18 => self.tenant(world),
                 19 => Some(self.subscription(world)),
                 20 => self.reservation(world),
-                21 => self.displaced(world),
-                _ => Some(self.nonsense(world)),
+                21 => self.displacement(world),
+                _ => Some(self.arbitrary_command(world)),
             };
             if let Some(text) = tried {
                 break text;
@@ -153,7 +153,7 @@ impl Author {
         } else {
             text
         };
-        self.said.push(text.clone());
+        self.history.push(text.clone());
         format!("{text} t={}.{:03}", self.now_ms / 1000, self.now_ms % 1000)
     }
 
@@ -214,40 +214,46 @@ impl Author {
     }
 
     /// Generates an executor's report for one assignment.
-    fn member(&mut self, world: &World) -> Option<String> {
+    fn executor_report(&mut self, world: &World) -> Option<String> {
         let node = self.some_node(world, |_| true)?;
         let state = world.machine.state();
         let all = state.assignments(node.spec.node);
-        let one = self.pick(&all)?.clone();
-        let (lease, epoch, attempt) = (one.lease.id(), one.placement.epoch, one.placement.attempt);
+        let assignment = self.pick(&all)?.clone();
+        let (lease, epoch, attempt) = (
+            assignment.lease.id(),
+            assignment.placement.epoch,
+            assignment.placement.attempt,
+        );
         let label = Self::label(world, node.spec.node);
         let incarnation = node.incarnation?.0;
         let head = format!("lease={lease} epoch={epoch} node={label}");
         let exits = ["code:0", "code:0", "code:1", "signal:9", "out-of-memory", "vanished"];
-        Some(match one.want {
-            Want::Prepare { follows } if self.below(12) == 0 => {
+        Some(match assignment.want {
+            DesiredAction::Prepare { follows } if self.below(12) == 0 => {
                 format!("report-exited {head} attempt={} exit=launch-failed:no", follows.next())
             }
-            Want::Prepare { follows } => format!("report-prepared {head} follows={follows} incarnation={incarnation}"),
-            Want::Start { incarnation: by } if by.0 != incarnation => {
+            DesiredAction::Prepare { follows } => {
+                format!("report-prepared {head} follows={follows} incarnation={incarnation}")
+            }
+            DesiredAction::Start { incarnation: by } if by.0 != incarnation => {
                 format!("report-exited {head} attempt={attempt} exit=not-started")
             }
-            Want::Start { .. } => match self.below(10) {
+            DesiredAction::Start { .. } => match self.below(10) {
                 0 => format!("report-exited {head} attempt={attempt} exit=launch-failed:no"),
                 1 => format!("report-exited {head} attempt={attempt} exit=code:0"),
                 _ => format!("report-started {head} attempt={attempt}"),
             },
-            Want::Run => match self.below(4) {
+            DesiredAction::Run => match self.below(4) {
                 0 => format!("report-exited {head} attempt={attempt} exit={}", self.pick(&exits)?),
                 1 => {
                     let holder = self.pick(&NODES)?;
-                    let step = one.lease.checkpoints.last().map_or(0, |last| last.step) + 10;
+                    let step = assignment.lease.checkpoints.last().map_or(0, |last| last.step) + 10;
                     format!("commit-checkpoint {head} attempt={attempt} step={step} holders={holder}")
                 }
                 _ => return None,
             },
-            Want::Stop { .. } => format!("report-exited {head} attempt={attempt} exit=stopped"),
-            Want::Wait => return None,
+            DesiredAction::Stop { .. } => format!("report-exited {head} attempt={attempt} exit=stopped"),
+            DesiredAction::Wait => return None,
         })
     }
 
@@ -271,7 +277,7 @@ impl Author {
                 .take(missing)
                 .map(|slot| slot.device.id.0[15].to_string())
                 .collect();
-            let takes = state.nodes.get(&id).is_some_and(|node| node.takes_work());
+            let takes = state.nodes.get(&id).is_some_and(|node| node.is_schedulable());
             if free.is_empty() || !(takes || blind) {
                 continue;
             }
@@ -411,8 +417,8 @@ impl Author {
     }
 
     /// Generates a displacement by the scheduler, or a resize by a tenant.
-    fn displaced(&mut self, world: &World) -> Option<String> {
-        let lease = self.some_lease(world, Lease::stays)?;
+    fn displacement(&mut self, world: &World) -> Option<String> {
+        let lease = self.some_lease(world, Lease::keeps_placement)?;
         let head = format!("lease={} epoch={}", lease.id(), lease.epoch);
         let reservations: Vec<_> = world.machine.state().reservations.keys().copied().collect();
         Some(match self.below(5) {
@@ -457,7 +463,7 @@ impl Author {
 
     fn tenant(&mut self, world: &World) -> Option<String> {
         let lease = self.some_lease(world, |lease| !matches!(lease.status, LeaseStatus::Ending(_)))?;
-        if lease.requested.terms.plan == Plan::Spot && lease.stays() && self.below(2) == 0 {
+        if lease.requested.terms.plan == Plan::Spot && lease.keeps_placement() && self.below(2) == 0 {
             let by = self.some_lease(world, |lease| lease.queue_key().is_some())?.id();
             return Some(format!(
                 "preempt-lease lease={} epoch={} by={by}",
@@ -496,7 +502,7 @@ impl Author {
         }
     }
 
-    fn nonsense(&mut self, world: &World) -> String {
+    fn arbitrary_command(&mut self, world: &World) -> String {
         let node = *self.pick(&NODES).unwrap();
         let leases: Vec<_> = world.machine.state().leases.keys().copied().collect();
         let lease = self.pick(&leases).map_or("lease-1".to_owned(), ToString::to_string);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use holdfast_storage::machine::{LEVEL_MAX, Machine, State, invariant};
 
 use super::billing::audit;
-use super::random::Author;
+use super::random::Generator;
 use super::words::Words;
 use super::world::World;
 
@@ -17,38 +17,38 @@ use super::world::World;
 const SEEDS: u64 = 20;
 const ENTRIES: usize = 600;
 
-fn line(world: &mut World, text: &str) -> bool {
+fn apply_line(world: &mut World, text: &str) -> bool {
     let words = Words::parse(text).unwrap();
     let envelope = world.envelope(&words).unwrap_or_else(|error| panic!("{text}: {error}"));
     world.apply(&envelope).outcome.is_ok()
 }
 
-fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
-    let mut author = Author::new(seed).with_billing(billing);
+fn play(seed: u64, billing: bool, event_counts: &mut BTreeMap<&'static str, u64>) {
+    let mut generator = Generator::new(seed).with_billing(billing);
     let mut world = World::default();
     for text in super::random::cluster() {
-        assert!(line(&mut world, &text), "{text}");
+        assert!(apply_line(&mut world, &text), "{text}");
     }
     // Half of the billing runs upgrade to the latest cluster version, at the start or midway.
     let upgrade = (billing && seed % 2 == 1).then_some(if seed % 4 == 1 { 0 } else { ENTRIES / 2 });
     for level in (8..=13).filter(|_| billing) {
-        assert!(line(&mut world, &format!("raise-machine-level level={level}")));
+        assert!(apply_line(&mut world, &format!("raise-machine-level level={level}")));
     }
-    let mut witness = super::witness::Witness::default();
-    let mut told = 0;
+    let mut checker = super::stream_checker::StreamChecker::default();
+    let mut checked = 0;
     let mut history = Vec::new();
     for entry in 0..ENTRIES {
         for level in (14..=LEVEL_MAX).filter(|_| upgrade == Some(entry)) {
-            assert!(line(&mut world, &format!("raise-machine-level level={level}")));
+            assert!(apply_line(&mut world, &format!("raise-machine-level level={level}")));
         }
-        let text = author.line(&world);
-        line(&mut world, &text);
+        let text = generator.line(&world);
+        apply_line(&mut world, &text);
         history.push(text);
-        let told_before = std::mem::replace(&mut told, world.records.len());
-        for record in &world.records[told_before..] {
-            *seen.entry(record.event.name()).or_default() += 1;
-            if let Err(wrong) = witness.see(record) {
-                panic!("seed {seed}, entry {entry}: {wrong}\n{}", history.join("\n"));
+        let checked_before = std::mem::replace(&mut checked, world.records.len());
+        for record in &world.records[checked_before..] {
+            *event_counts.entry(record.event.name()).or_default() += 1;
+            if let Err(violation) = checker.observe(record) {
+                panic!("seed {seed}, entry {entry}: {violation}\n{}", history.join("\n"));
             }
         }
         if entry % 50 == 0 {
@@ -93,10 +93,10 @@ fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
 
 #[test]
 fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
-    let mut seen = BTreeMap::new();
-    let asked = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
-    for seed in 0..asked.unwrap_or(SEEDS) {
-        play(seed, false, &mut seen);
+    let mut event_counts = BTreeMap::new();
+    let seeds = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
+    for seed in 0..seeds.unwrap_or(SEEDS) {
+        play(seed, false, &mut event_counts);
     }
     // Guard against a generator that never reaches the difficult transitions.
     for (event, least) in [
@@ -110,17 +110,20 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
         ("node-lost", 60),
         ("node-returned", 60),
     ] {
-        let count = seen.get(event).copied().unwrap_or(0);
-        assert!(count >= least, "{event}: {count} of at least {least}; all: {seen:?}");
+        let count = event_counts.get(event).copied().unwrap_or(0);
+        assert!(
+            count >= least,
+            "{event}: {count} of at least {least}; all: {event_counts:?}"
+        );
     }
 }
 
 #[test]
 fn random_histories_with_billing_keep_the_ledger_consistent() {
-    let mut seen = BTreeMap::new();
-    let asked = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
-    for seed in 0..asked.unwrap_or(2 * SEEDS) {
-        play(seed, true, &mut seen);
+    let mut event_counts = BTreeMap::new();
+    let seeds = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
+    for seed in 0..seeds.unwrap_or(2 * SEEDS) {
+        play(seed, true, &mut event_counts);
     }
     for event in [
         "month-closed",
@@ -129,6 +132,6 @@ fn random_histories_with_billing_keep_the_ledger_consistent() {
         "spot-price-changed",
         "lease-repriced",
     ] {
-        assert!(seen.contains_key(event), "no {event} in {seen:?}");
+        assert!(event_counts.contains_key(event), "no {event} in {event_counts:?}");
     }
 }

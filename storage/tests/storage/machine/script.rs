@@ -26,8 +26,8 @@ use holdfast_proto::id::Incarnation;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::gate::{Room, Step};
 use holdfast_storage::machine::state::Run;
-use holdfast_storage::machine::view::Want;
-use holdfast_storage::machine::{Applied, Machine, State, invariant};
+use holdfast_storage::machine::view::DesiredAction;
+use holdfast_storage::machine::{ApplyOutcome, Machine, State, invariant};
 use serde_json::Value;
 
 use super::words::{Words, millis};
@@ -43,10 +43,10 @@ pub struct Coverage {
     pub twins: BTreeSet<String>,
 }
 
-struct Player<'a> {
+struct Runner<'a> {
     world: World,
     coverage: &'a mut Coverage,
-    refused: Option<(Words, String)>,
+    rejected: Option<(Words, String)>,
     last: Option<Envelope>,
     out: String,
     stream: blake3::Hasher,
@@ -54,10 +54,10 @@ struct Player<'a> {
 
 /// Runs a script. Returns its text with the actual output, and a digest of its encoded events.
 pub fn play(text: &str, coverage: &mut Coverage) -> Result<(String, String), String> {
-    let mut player = Player {
+    let mut runner = Runner {
         world: World::default(),
         coverage,
-        refused: None,
+        rejected: None,
         last: None,
         out: String::new(),
         stream: blake3::Hasher::new(),
@@ -66,17 +66,17 @@ pub fn play(text: &str, coverage: &mut Coverage) -> Result<(String, String), Str
         if line.starts_with("  ") {
             continue; // Expected output, which is regenerated.
         }
-        player.out.push_str(line);
-        player.out.push('\n');
+        runner.out.push_str(line);
+        runner.out.push('\n');
         if !line.is_empty() && !line.starts_with('#') {
-            player.line(line).map_err(|error| format!("line {}: {error}", at + 1))?;
+            runner.line(line).map_err(|error| format!("line {}: {error}", at + 1))?;
         }
     }
-    verify(&player.world)?;
-    Ok((player.out, player.stream.finalize().to_hex().to_string()))
+    verify(&runner.world)?;
+    Ok((runner.out, runner.stream.finalize().to_hex().to_string()))
 }
 
-impl Player<'_> {
+impl Runner<'_> {
     fn line(&mut self, line: &str) -> Result<(), String> {
         let mut words = Words::parse(line)?;
         if let Some(at) = words.opt("t") {
@@ -95,7 +95,7 @@ impl Player<'_> {
             "reconcile" => return self.reconcile(&words),
             "advance" => return self.advance(&words),
             "hash" => {
-                self.say(&self.world.machine.state().hash().to_string());
+                self.print(&self.world.machine.state().hash().to_string());
                 return Ok(());
             }
             "boot" => return self.boot(&words),
@@ -111,14 +111,14 @@ impl Player<'_> {
                 return Ok(());
             }
             "twin" => {
-                let (refused, code) = self
-                    .refused
+                let (rejected, code) = self
+                    .rejected
                     .clone()
                     .ok_or("`twin` needs a preceding rejected command")?;
                 if words.values.len() > 1 {
                     return Err("a twin changes one value".to_owned());
                 }
-                let changed = std::mem::replace(&mut words, refused);
+                let changed = std::mem::replace(&mut words, rejected);
                 words.values.extend(changed.values);
                 let applied = self.command(&words)?;
                 if let Err(rejection) = applied.outcome {
@@ -131,17 +131,17 @@ impl Player<'_> {
         }
         let applied = self.command(&words)?;
         if let Err(rejection) = applied.outcome {
-            self.refused = Some((words, rejection.code().to_owned()));
+            self.rejected = Some((words, rejection.code().to_owned()));
         }
         Ok(())
     }
 
-    fn command(&mut self, words: &Words) -> Result<Applied, String> {
+    fn command(&mut self, words: &Words) -> Result<ApplyOutcome, String> {
         let envelope = self.world.envelope(words)?;
         self.apply(&envelope)
     }
 
-    fn apply(&mut self, envelope: &Envelope) -> Result<Applied, String> {
+    fn apply(&mut self, envelope: &Envelope) -> Result<ApplyOutcome, String> {
         let applied = self.world.apply(envelope);
         self.last = Some(envelope.clone());
         self.coverage.commands.insert(envelope.command.name().to_owned());
@@ -159,26 +159,26 @@ impl Player<'_> {
         if !broken.is_empty() {
             return Err(format!("{broken:?}"));
         }
-        let answers = |record: &&Arc<EventRecord>| Applied::is_answer(&record.event);
-        let before = applied.records.iter().filter(|record| !answers(record));
-        before.for_each(|record| self.say(&render(&record.event)));
+        let in_response = |record: &&Arc<EventRecord>| ApplyOutcome::is_response_event(&record.event);
+        let before = applied.records.iter().filter(|record| !in_response(record));
+        before.for_each(|record| self.print(&render(&record.event)));
         match &applied.outcome {
             Err(rejection) => {
                 self.coverage.rejections.insert(rejection.code().to_owned());
-                self.say(&format!("! {}: {rejection}", rejection.code()));
+                self.print(&format!("! {}: {rejection}", rejection.code()));
             }
-            Ok(events) if events.is_empty() => self.say("nothing new"),
-            Ok(events) if !applied.records.iter().any(|record| answers(&record)) => {
-                self.say(&format!("answered as entry {} was", applied.index));
-                events.iter().for_each(|event| self.say(&render(event)));
+            Ok(events) if events.is_empty() => self.print("nothing new"),
+            Ok(events) if !applied.records.iter().any(|record| in_response(&record)) => {
+                self.print(&format!("answered as entry {} was", applied.index));
+                events.iter().for_each(|event| self.print(&render(event)));
             }
-            Ok(events) => events.iter().for_each(|event| self.say(&render(event))),
+            Ok(events) => events.iter().for_each(|event| self.print(&render(event))),
         }
         Ok(applied)
     }
 
     /// Prints an output line, replacing ids with the script's names.
-    fn say(&mut self, text: &str) {
+    fn print(&mut self, text: &str) {
         let mut text = text.to_owned();
         for (at, lease) in self.world.leases.iter().enumerate().rev() {
             text = text.replace(&lease.to_string(), &format!("L{}", at + 1));
@@ -205,7 +205,7 @@ impl Player<'_> {
         let shown = words.values.contains_key("shown");
         let length = self.out.len();
         let prices = words.opt("prices").unwrap_or("a100:12,h100:24,rtx4090:1");
-        for (at, text) in words.bare.iter().enumerate() {
+        for (at, text) in words.positional.iter().enumerate() {
             let (place, devices) = text.split_once(':').ok_or("cluster ZONE/LABEL:DEVICES …")?;
             let label = place.split_once('/').ok_or("cluster ZONE/LABEL:DEVICES …")?.1;
             if at == 0 {
@@ -240,7 +240,7 @@ impl Player<'_> {
             let length = self.out.len();
             match self.world.machine.state().is_tick_due(Timestamp(self.world.now_ms)) {
                 true => {
-                    self.say(&format!("at {}:", self.world.now_ms / 1_000));
+                    self.print(&format!("at {}:", self.world.now_ms / 1_000));
                     self.accept("tick")?;
                 }
                 false => {
@@ -279,7 +279,7 @@ impl Player<'_> {
                 return Ok(());
             };
             if matches!(step, Step::Wait(_) | Step::Spawn(Some(_))) {
-                self.say(&format!("{step:?}"));
+                self.print(&format!("{step:?}"));
             }
             if matches!(step, Step::Wait(_)) {
                 return Ok(());
@@ -308,7 +308,7 @@ impl Player<'_> {
             .machine
             .state()
             .funds_of(&tenant, Timestamp(self.world.now_ms));
-        self.say(&format!(
+        self.print(&format!(
             "balance={} spent={}",
             funds.balance_micros, funds.spent_micros
         ));
@@ -318,7 +318,7 @@ impl Player<'_> {
     fn grace(&mut self, words: &Words) -> Result<(), String> {
         let state = self.world.machine.state();
         let lease = state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?;
-        self.say(&state.granted_grace(lease).to_string());
+        self.print(&state.granted_grace(lease).to_string());
         Ok(())
     }
 
@@ -329,7 +329,7 @@ impl Player<'_> {
             Some(_) => state.uptime(state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?, now),
             None => state.reservation_months(now).next().ok_or("no reservation")?.uptime,
         };
-        self.say(&format!("outages={} down={}", uptime.outages, uptime.down.0));
+        self.print(&format!("outages={} down={}", uptime.outages, uptime.down.0));
         Ok(())
     }
 
@@ -337,7 +337,7 @@ impl Player<'_> {
     fn outages(&mut self, words: &Words) -> Result<(), String> {
         let fields = self.world.machine.state().lease_fields(self.world.lease(words)?);
         for outage in fields.outages.clone().unwrap_or_default() {
-            self.say(&serde_json::to_string(&outage).unwrap());
+            self.print(&serde_json::to_string(&outage).unwrap());
         }
         self.uptime(words)
     }
@@ -403,9 +403,9 @@ impl Player<'_> {
         let state = self.world.machine.state().clone();
         for node in state.present_nodes() {
             let free = state.free_devices(node.spec.node).count();
-            let left = state.machine_left(node, None);
+            let left = state.free_resources(node, None);
             let label = &node.spec.label;
-            self.say(&format!(
+            self.print(&format!(
                 "{label} free={free} cpu={} memory={}",
                 left.cpu_milli, left.memory_mib
             ));
@@ -417,12 +417,12 @@ impl Player<'_> {
         let id = self.world.lease(words)?;
         let state = self.world.machine.state().clone();
         let Some(lease) = state.leases.get(&id) else {
-            self.say("gone");
+            self.print("gone");
             return Ok(());
         };
         let bill = state.bill(lease, Timestamp(self.world.now_ms));
         let status = serde_json::to_string(&lease.status).map_err(|error| error.to_string())?;
-        self.say(&format!(
+        self.print(&format!(
             "status={} epoch={} cost={}",
             status.replace('"', ""),
             lease.epoch,
@@ -435,13 +435,13 @@ impl Player<'_> {
                 .filter(|assignment| assignment.lease.id() == id)
             {
                 let want = match &assignment.want {
-                    Want::Prepare { follows } => format!("prepare after {follows}"),
-                    Want::Wait => "wait".to_owned(),
-                    Want::Start { incarnation } => format!("start by {}", incarnation.0),
-                    Want::Run => "run".to_owned(),
-                    Want::Stop { .. } => "stop".to_owned(),
+                    DesiredAction::Prepare { follows } => format!("prepare after {follows}"),
+                    DesiredAction::Wait => "wait".to_owned(),
+                    DesiredAction::Start { incarnation } => format!("start by {}", incarnation.0),
+                    DesiredAction::Run => "run".to_owned(),
+                    DesiredAction::Stop { .. } => "stop".to_owned(),
                 };
-                self.say(&format!(
+                self.print(&format!(
                     "{} epoch={} wants: {want}",
                     node.spec.label, assignment.placement.epoch
                 ));

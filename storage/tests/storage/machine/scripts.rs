@@ -18,8 +18,8 @@ use holdfast_proto::rejection::Rejection;
 use super::script::Coverage;
 
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<PathBuf> = std::fs::read_dir(folder)
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let mut paths: Vec<PathBuf> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();
@@ -39,21 +39,21 @@ fn run_all() -> Coverage {
             "{} must start with a description",
             path.display()
         );
-        let played = match super::script::play(&text, &mut coverage) {
-            Ok((played, stream)) => {
+        let actual = match super::script::play(&text, &mut coverage) {
+            Ok((actual, stream)) => {
                 writeln!(streams, "{stream} {}", path.file_name().unwrap().display()).unwrap();
-                played
+                actual
             }
             Err(error) => {
                 differing.push(format!("{}: {error}", path.display()));
                 continue;
             }
         };
-        if played != text {
+        if actual != text {
             if update {
-                std::fs::write(&path, &played).unwrap();
+                std::fs::write(&path, &actual).unwrap();
             } else {
-                differing.push(format!("{}\n{}", path.display(), difference(&text, &played)));
+                differing.push(format!("{}\n{}", path.display(), difference(&text, &actual)));
             }
         }
     }
@@ -72,8 +72,8 @@ fn check_streams(streams: &str, update: bool) {
     assert_eq!(golden, streams, "a script's encoded events have changed");
 }
 
-fn difference(expected: &str, played: &str) -> String {
-    let lines = expected.lines().zip(played.lines()).enumerate();
+fn difference(expected: &str, actual: &str) -> String {
+    let lines = expected.lines().zip(actual.lines()).enumerate();
     let differing = lines.filter(|(_, (a, b))| a != b).take(5);
     differing
         .map(|(at, (a, b))| format!("{:>4} expected {a}\n     actual   {b}\n", at + 1))

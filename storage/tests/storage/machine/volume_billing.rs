@@ -7,13 +7,13 @@ use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, VolumeKind, VolumeName};
 use holdfast_storage::machine::{State, invariant};
 
-use super::billing::{Desk, entries};
+use super::billing::{TestCluster, entries};
 use super::words::Words;
 use super::world::{World, name};
 
 /// `workspace create|delete|store NAME`. `store` takes `gb=`, `shared=`, `holders=`, and from a writer `node=` and `final=`.
 pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
-    let [verb, label] = &words.bare[..] else {
+    let [verb, label] = &words.positional[..] else {
         return Err("workspace VERB NAME".to_owned());
     };
     let volume = VolumeName::new(&name("blue")?, VolumeKind::Workspace, &name(label)?);
@@ -70,13 +70,13 @@ fn store(world: &mut World, words: &Words, volume: &VolumeName) -> Result<Volume
 }
 
 /// A workspace has cost a cent a second for 100 s.
-fn stored() -> Desk {
-    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 20);
-    desk.say("set-policy policy={'storage_micros_per_gb_month':26280000000}");
-    desk.say("workspace create dev");
-    desk.say("workspace store dev gb=1");
-    desk.wait(100);
-    desk
+fn stored() -> TestCluster {
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 20);
+    sim.apply("set-policy policy={'storage_micros_per_gb_month':26280000000}");
+    sim.apply("workspace create dev");
+    sim.apply("workspace store dev gb=1");
+    sim.wait(100);
+    sim
 }
 
 fn balance_at(state: &State, seconds: u64) -> i64 {
@@ -87,10 +87,10 @@ fn balance_at(state: &State, seconds: u64) -> i64 {
 
 #[test]
 fn a_cluster_restored_from_a_backup_does_not_bill_files_that_it_lacks() {
-    let desk = stored();
-    let restored = desk.state().restored();
+    let sim = stored();
+    let restored = sim.state().restored();
     assert_eq!(
-        [desk.state(), &restored].map(|state| balance_at(state, 300)),
+        [sim.state(), &restored].map(|state| balance_at(state, 300)),
         [-2_000_000, -1_000_000]
     );
     assert_eq!((restored.volumes().count(), invariant::check(&restored)), (1, vec![]));
@@ -98,12 +98,12 @@ fn a_cluster_restored_from_a_backup_does_not_bill_files_that_it_lacks() {
 
 #[test]
 fn a_new_tax_rate_applies_only_to_later_storage() {
-    let mut desk = stored();
-    desk.say("set-policy policy={'storage_micros_per_gb_month':26280000000,'tax_ppm':100000}");
-    desk.wait(100);
-    desk.say("workspace delete dev");
-    desk.say("tick");
-    let state = desk.state();
+    let mut sim = stored();
+    sim.apply("set-policy policy={'storage_micros_per_gb_month':26280000000,'tax_ppm':100000}");
+    sim.wait(100);
+    sim.apply("workspace delete dev");
+    sim.apply("tick");
+    let state = sim.state();
     let rates: Vec<_> = entries(state)
         .iter()
         .map(|entry| state.books.tax_on(entry).ppm)

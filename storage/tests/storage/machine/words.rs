@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub struct Words {
     pub verb: String,
     /// Positional arguments.
-    pub bare: Vec<String>,
+    pub positional: Vec<String>,
     pub values: BTreeMap<String, String>,
 }
 
@@ -22,7 +22,7 @@ impl Words {
                     words.values.insert(key.to_owned(), value.to_owned());
                 }
                 None if words.verb.is_empty() => words.verb = word,
-                None => words.bare.push(word),
+                None => words.positional.push(word),
             }
         }
         Ok(words)

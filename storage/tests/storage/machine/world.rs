@@ -27,7 +27,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::topic::Topic;
 use holdfast_proto::webhook::{CreateWebhook, Delivery, RotateWebhook, Undelivered};
 use holdfast_proto::workload::{Checkpoint, Workload};
-use holdfast_storage::machine::{Applied, Machine};
+use holdfast_storage::machine::{ApplyOutcome, Machine};
 
 use super::words::{Words, millis};
 
@@ -47,9 +47,9 @@ pub struct World {
     pub records: Vec<Arc<EventRecord>>,
 }
 
-type Made<T> = Result<T, String>;
+type ParseResult<T> = Result<T, String>;
 
-pub fn name(text: &str) -> Made<Name> {
+pub fn name(text: &str) -> ParseResult<Name> {
     text.parse().map_err(|error| format!("{error}"))
 }
 
@@ -66,7 +66,7 @@ pub fn tenant_token(tenant: &str) -> TokenId {
 
 impl World {
     /// Applies a command as the next entry.
-    pub fn apply(&mut self, envelope: &Envelope) -> Applied {
+    pub fn apply(&mut self, envelope: &Envelope) -> ApplyOutcome {
         self.index += 1;
         let applied = self.machine.apply(self.index, envelope);
         self.log.push((self.index, envelope.clone()));
@@ -85,7 +85,7 @@ impl World {
         NodeId(at as u64 + 1)
     }
 
-    pub fn device(&mut self, text: &str) -> Made<DeviceId> {
+    pub fn device(&mut self, text: &str) -> ParseResult<DeviceId> {
         let (label, number) = text
             .rsplit_once('.')
             .ok_or(format!("{text} is not a device such as n1.0"))?;
@@ -95,12 +95,12 @@ impl World {
         Ok(DeviceId(bytes))
     }
 
-    fn devices(&mut self, words: &Words, key: &str) -> Made<Vec<DeviceId>> {
+    fn devices(&mut self, words: &Words, key: &str) -> ParseResult<Vec<DeviceId>> {
         words.list(key).into_iter().map(|text| self.device(text)).collect()
     }
 
     /// Reads `L1`, the first lease of the script, or a full id.
-    pub fn lease(&self, words: &Words) -> Made<LeaseId> {
+    pub fn lease(&self, words: &Words) -> ParseResult<LeaseId> {
         let text = words.get("lease")?;
         match text.strip_prefix('L').and_then(|number| number.parse::<usize>().ok()) {
             Some(at) => self
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Reads `R1`, the first reservation of the script, or a full id.
-    pub fn reservation(&self, text: &str) -> Made<ReservationId> {
+    pub fn reservation(&self, text: &str) -> ParseResult<ReservationId> {
         match text.strip_prefix('R').and_then(|number| number.parse::<usize>().ok()) {
             Some(at) => self
                 .reservations
@@ -125,12 +125,12 @@ impl World {
     }
 
     /// Builds the envelope for a script line.
-    pub fn envelope(&mut self, words: &Words) -> Made<Envelope> {
+    pub fn envelope(&mut self, words: &Words) -> ParseResult<Envelope> {
         if let Some(at) = words.opt("t") {
             self.now_ms = millis(at).ok_or(format!("t={at} is not a time"))?;
         }
         let command = self.command(words)?;
-        let (principal, origin) = self.speaker(words, &command)?;
+        let (principal, origin) = self.caller(words, &command)?;
         let fields = serde_json::from_str(&self.json(words.opt("fields").unwrap_or("{}")));
         let command = command.with_fields(fields.map_err(|error| error.to_string())?);
         let request = match words.opt("request") {
@@ -157,7 +157,7 @@ impl World {
         })
     }
 
-    fn speaker(&mut self, words: &Words, command: &Command) -> Made<(Principal, NodeId)> {
+    fn caller(&mut self, words: &Words, command: &Command) -> ParseResult<(Principal, NodeId)> {
         let about = words
             .opt("node")
             .map(|text| text.rsplit('/').next().unwrap_or(text).to_owned());
@@ -223,7 +223,7 @@ impl World {
         lease.map_or("blue".to_owned(), |lease| lease.requested.tenant.to_string())
     }
 
-    fn command(&mut self, words: &Words) -> Made<Command> {
+    fn command(&mut self, words: &Words) -> ParseResult<Command> {
         match words.verb.as_str() {
             "init-cluster"
             | "record-voters"
@@ -296,12 +296,12 @@ impl World {
         }
     }
 
-    fn setting_command(&self, words: &Words) -> Made<Command> {
+    fn setting_command(&self, words: &Words) -> ParseResult<Command> {
         let setting = serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?;
         Ok(Command::Set { setting })
     }
 
-    fn cluster_command(&mut self, words: &Words) -> Made<Command> {
+    fn cluster_command(&mut self, words: &Words) -> ParseResult<Command> {
         Ok(match words.verb.as_str() {
             "init-cluster" => Command::InitCluster(Box::new(InitCluster {
                 cluster: ClusterId([0xc1; 16]),
@@ -360,7 +360,7 @@ impl World {
         })
     }
 
-    fn spec(&mut self, words: &Words) -> Made<NodeSpec> {
+    fn spec(&mut self, words: &Words) -> ParseResult<NodeSpec> {
         let (zone, label) = words.get("node")?.split_once('/').ok_or("node=ZONE/LABEL")?;
         let node = self.node(words.opt("id").unwrap_or(label));
         let key = words.opt("key").map_or(node, |label| self.node(label));
@@ -374,7 +374,7 @@ impl World {
         })
     }
 
-    fn node_command(&mut self, words: &Words) -> Made<Command> {
+    fn node_command(&mut self, words: &Words) -> ParseResult<Command> {
         if words.verb == "admit-node" {
             return Ok(Command::AdmitNode {
                 token: TokenId(words.number("token")?),
@@ -412,7 +412,7 @@ impl World {
                     .list("work")
                     .into_iter()
                     .map(|text| self.work(text))
-                    .collect::<Made<_>>()?,
+                    .collect::<ParseResult<_>>()?,
             },
             "cordon-node" => Command::CordonNode {
                 node,
@@ -444,7 +444,7 @@ impl World {
     }
 
     /// Reads `L1:EPOCH:ATTEMPT:FROZEN_SECONDS`.
-    fn work(&self, text: &str) -> Made<NodeWork> {
+    fn work(&self, text: &str) -> ParseResult<NodeWork> {
         let parts: Vec<&str> = text.split(':').collect();
         let [lease, epoch, attempt, frozen] = parts[..] else {
             return Err(format!("work={text}"));
@@ -458,7 +458,7 @@ impl World {
         })
     }
 
-    fn device_command(&mut self, words: &Words) -> Made<Command> {
+    fn device_command(&mut self, words: &Words) -> ParseResult<Command> {
         let label = words.get("node")?.to_owned();
         let node = self.node(&label);
         Ok(match words.verb.as_str() {
@@ -478,7 +478,7 @@ impl World {
                     .list("edges")
                     .into_iter()
                     .map(|text| self.edge(text))
-                    .collect::<Made<_>>()?,
+                    .collect::<ParseResult<_>>()?,
             },
             "report-rollup" => Command::ReportRollup {
                 node,
@@ -493,7 +493,7 @@ impl World {
 
     /// Reads `devices=8xh100[+4xa100]`, numbered from 0. `without=n1.3` omits devices, and `of=n2` uses another node's
     /// device ids.
-    fn inventory(&mut self, words: &Words, label: &str) -> Made<Inventory> {
+    fn inventory(&mut self, words: &Words, label: &str) -> ParseResult<Inventory> {
         let without = self.devices(words, "without")?;
         let of = words.opt("of").unwrap_or(label).to_owned();
         let mut devices = Vec::new();
@@ -527,7 +527,7 @@ impl World {
     }
 
     /// Reads `n1.3:GRADE[:XID][:REASON]`.
-    fn edge(&mut self, text: &str) -> Made<HealthEdge> {
+    fn edge(&mut self, text: &str) -> ParseResult<HealthEdge> {
         let mut parts = text.splitn(4, ':');
         let device = self.device(parts.next().ok_or("edge")?)?;
         let grade = match parts.next().ok_or("edge=DEVICE:GRADE")? {
@@ -552,7 +552,7 @@ impl World {
         })
     }
 
-    fn lease_command(&mut self, words: &Words) -> Made<Command> {
+    fn lease_command(&mut self, words: &Words) -> ParseResult<Command> {
         if words.verb == "create-lease" {
             return Ok(Command::CreateLease(Box::new(create_lease(words)?)));
         }
@@ -585,7 +585,7 @@ impl World {
                     text => text.parse().map_err(|_| "renewal=INDEX")?,
                 },
             },
-            saved => {
+            verb => {
                 let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
                 let token = placement.map_or(FencingToken::default(), |placement| placement.token);
                 let fence = Fence {
@@ -597,7 +597,7 @@ impl World {
                     attempt: Attempt(words.number_or("attempt", 1)? as u32),
                 };
                 let step = words.number("step")?;
-                if saved == "pass-over-checkpoint" {
+                if verb == "pass-over-checkpoint" {
                     let reason = words.get("reason")?.to_owned();
                     return Ok(Command::PassOverCheckpoint {
                         lease,
@@ -622,14 +622,14 @@ impl World {
         })
     }
 
-    fn create_with(&mut self, words: &Words) -> Made<Command> {
+    fn create_with(&mut self, words: &Words) -> ParseResult<Command> {
         Ok(Command::CreateLeaseWith(Box::new(CreateLeaseWith {
             lease: create_lease(words)?,
             conditions: self.conditions(words)?,
         })))
     }
 
-    fn conditions(&mut self, words: &Words) -> Made<Vec<Condition>> {
+    fn conditions(&mut self, words: &Words) -> ParseResult<Vec<Condition>> {
         let share = |text: &str| text.parse().map(|milli| Condition::Share(Box::new(Share { milli })));
         let shares: Result<Vec<_>, _> = words.list("share").into_iter().map(share).collect();
         let mut conditions = shares.map_err(|_| "share=MILLI")?;
@@ -661,7 +661,7 @@ impl World {
         Ok(conditions)
     }
 
-    fn reservation_command(&mut self, words: &Words) -> Made<Command> {
+    fn reservation_command(&mut self, words: &Words) -> ParseResult<Command> {
         if words.verb.starts_with("reserve-devices") {
             let create = create_lease(words)?;
             let reserve = ReserveDevices {
@@ -693,7 +693,7 @@ impl World {
     }
 
     /// Reads `reservation=R1`, `by=L2`, `outranked=L2` or `devices=4` as the cause.
-    fn displacing_command(&mut self, words: &Words) -> Made<Command> {
+    fn displacing_command(&mut self, words: &Words) -> ParseResult<Command> {
         let lease = self.lease(words)?;
         let devices = words.opt("devices").map(|_| words.number("devices")).transpose()?;
         let devices = devices.unwrap_or(0) as u32;
@@ -726,7 +726,7 @@ impl World {
         Ok(Command::DisplaceLease { lease, epoch, cause })
     }
 
-    fn placement_command(&mut self, words: &Words) -> Made<Command> {
+    fn placement_command(&mut self, words: &Words) -> ParseResult<Command> {
         let lease = self.lease(words)?;
         if words.verb == "defer-placement" {
             let reason = words.get("reason")?.to_owned();
@@ -767,7 +767,7 @@ impl World {
     }
 
     /// Reads `on=n1:0-3,6/n2:0`, with `cpu=` and `memory=` for each rank.
-    fn allocations(&mut self, words: &Words) -> Made<Vec<Allocation>> {
+    fn allocations(&mut self, words: &Words) -> ParseResult<Vec<Allocation>> {
         let mut all = Vec::new();
         for (rank, part) in words
             .opt("on")
@@ -809,7 +809,7 @@ fn address(words: &Words, label: &str) -> NodeAddress {
     }
 }
 
-fn role(text: &str) -> Made<NodeRole> {
+fn role(text: &str) -> ParseResult<NodeRole> {
     match text {
         "replica" => Ok(NodeRole::Replica),
         "worker" => Ok(NodeRole::Worker),
@@ -818,7 +818,7 @@ fn role(text: &str) -> Made<NodeRole> {
     }
 }
 
-fn exit(text: &str) -> Made<Exit> {
+fn exit(text: &str) -> ParseResult<Exit> {
     let (kind, value) = text.split_once(':').unwrap_or((text, ""));
     Ok(match kind {
         "code" => Exit::Code(value.parse().map_err(|_| "exit=code:N")?),
@@ -858,7 +858,7 @@ fn rollup(device: DeviceId) -> Rollup {
 
 /// Reads `prices=h100:24,a100:12/5`, in currency units per device-hour. All plans cost the same, unless a spot price
 /// follows `/`.
-pub fn tariff(words: &Words, version: u32) -> Made<Tariff> {
+pub fn tariff(words: &Words, version: u32) -> ParseResult<Tariff> {
     let mut prices = Vec::new();
     for text in words.list("prices") {
         let (model, units) = text.split_once(':').ok_or("prices=MODEL:UNITS")?;
@@ -880,7 +880,7 @@ pub fn tariff(words: &Words, version: u32) -> Made<Tariff> {
 }
 
 /// Reads `subscription=NAME [tenant=OWNER]`. Without a tenant, the subscription is cluster-wide.
-fn subscription_command(words: &Words, machine: &Machine) -> Made<Command> {
+fn subscription_command(words: &Words, machine: &Machine) -> ParseResult<Command> {
     let key = SubscriptionKey {
         tenant: words.opt("tenant").map(name).transpose()?,
         subscription: name(words.get("subscription")?)?,
@@ -898,8 +898,12 @@ fn subscription_command(words: &Words, machine: &Machine) -> Made<Command> {
         "create-subscription" => Command::CreateSubscription(Box::new(Subscription {
             key,
             filter: EventFilter {
-                topics: words.list("topics").into_iter().map(topic).collect::<Made<_>>()?,
-                types: words.list("types").into_iter().map(name).collect::<Made<_>>()?,
+                topics: words
+                    .list("topics")
+                    .into_iter()
+                    .map(topic)
+                    .collect::<ParseResult<_>>()?,
+                types: words.list("types").into_iter().map(name).collect::<ParseResult<_>>()?,
                 tenant: words.opt("of-tenant").map(name).transpose()?,
                 ..EventFilter::default()
             },
@@ -914,7 +918,7 @@ fn subscription_command(words: &Words, machine: &Machine) -> Made<Command> {
 }
 
 /// Reads `webhook=NAME [tenant=OWNER]`, and a delivery result from `through=`, `failed=`, `given-up=` or `recovered=`.
-fn webhook_command(words: &Words, machine: &Machine) -> Made<Command> {
+fn webhook_command(words: &Words, machine: &Machine) -> ParseResult<Command> {
     let key = SubscriptionKey {
         tenant: words.opt("tenant").map(name).transpose()?,
         subscription: name(words.get("webhook")?)?,
@@ -962,7 +966,7 @@ fn webhook_command(words: &Words, machine: &Machine) -> Made<Command> {
     })
 }
 
-fn tenant_command(words: &Words) -> Made<Command> {
+fn tenant_command(words: &Words) -> ParseResult<Command> {
     let token = || words.number("token").map(TokenId);
     Ok(match words.verb.as_str() {
         "create-join-token" => Command::CreateJoinToken {
@@ -999,20 +1003,24 @@ fn tenant_command(words: &Words) -> Made<Command> {
         },
         "set-limits" => Command::SetLimits {
             tenant: name(words.get("tenant")?)?,
-            limits: words.list("limits").into_iter().map(limit).collect::<Made<_>>()?,
+            limits: words
+                .list("limits")
+                .into_iter()
+                .map(limit)
+                .collect::<ParseResult<_>>()?,
         },
         _ => Command::SetTariff(tariff(words, 2)?),
     })
 }
 
 /// Reads `labels=cooling:liquid,rack:r7`.
-fn labels(words: &Words) -> Made<Vec<Label>> {
+fn labels(words: &Words) -> ParseResult<Vec<Label>> {
     let label = |text: &str| text.replace(':', "=").parse().map_err(|error| format!("{error}"));
     words.list("labels").into_iter().map(label).collect()
 }
 
 /// Reads `prefer=h100:3,zone/a:2`.
-fn prefer(words: &Words) -> Made<Condition> {
+fn prefer(words: &Words) -> ParseResult<Condition> {
     let mut prefer = Prefer {
         models: Vec::new(),
         zones: Vec::new(),
@@ -1032,7 +1040,7 @@ fn prefer(words: &Words) -> Made<Condition> {
 }
 
 /// Reads `h100:8`, or `spend:60` in currency units per hour. `any` means unlimited.
-fn limit(text: &str) -> Made<Limit> {
+fn limit(text: &str) -> ParseResult<Limit> {
     let (what, most) = text.split_once(':').ok_or("limits=MODEL:COUNT")?;
     let most = (most != "any")
         .then(|| most.parse::<u64>().map_err(|_| format!("limits={text}")))
@@ -1051,11 +1059,17 @@ fn limit(text: &str) -> Made<Limit> {
     })
 }
 
-fn create_lease(words: &Words) -> Made<CreateLease> {
+fn create_lease(words: &Words) -> ParseResult<CreateLease> {
     let devices = words.get("devices")?;
     let (least, most) = devices.split_once('-').unwrap_or((devices, devices));
     let count = |text: &str| text.parse::<u32>().map_err(|_| format!("devices={devices}"));
-    let names = |key| words.list(key).into_iter().map(name).collect::<Made<Vec<Name>>>();
+    let names = |key| {
+        words
+            .list(key)
+            .into_iter()
+            .map(name)
+            .collect::<ParseResult<Vec<Name>>>()
+    };
     Ok(CreateLease {
         tenant: name(words.opt("tenant").unwrap_or("blue"))?,
         kind: LeaseKind::Job,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use holdfast_proto::command::Envelope;
 use holdfast_storage::adapter::{Adapter, StateSnapshot};
 use holdfast_storage::disk::memory::MemoryDisk;
-use holdfast_storage::raft_log::Opened;
+use holdfast_storage::raft_log::OpenedLog;
 use holdfast_storage::snapshot::SnapshotFile;
 use holdfast_storage::types::{Peer, Proposal, Types, Vote};
 use holdfast_storage::{CommittedSource, Reply};
@@ -25,13 +25,13 @@ use super::{RAFT_LOG, Runtime, try_open_adapter};
 type T = Types<Runtime>;
 
 /// A network on which every peer is unreachable.
-struct Alone;
+struct NoNetwork;
 
-fn nobody() -> Unreachable<T> {
+fn no_peer() -> Unreachable<T> {
     Unreachable::new(&std::io::Error::other("there is no other node"))
 }
 
-impl RaftNetworkFactory<T> for Alone {
+impl RaftNetworkFactory<T> for NoNetwork {
     type Network = Self;
 
     async fn new_client(&mut self, _: u64, _: &Peer) -> Self {
@@ -39,7 +39,7 @@ impl RaftNetworkFactory<T> for Alone {
     }
 }
 
-impl RaftNetworkV2<T> for Alone {
+impl RaftNetworkV2<T> for NoNetwork {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -47,11 +47,11 @@ impl RaftNetworkV2<T> for Alone {
         _: AppendEntriesRequest<T>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<T>, RPCError<T>> {
-        Err(RPCError::Unreachable(nobody()))
+        Err(RPCError::Unreachable(no_peer()))
     }
 
     async fn vote(&mut self, _: VoteRequest<T>, _: RPCOption) -> Result<VoteResponse<T>, RPCError<T>> {
-        Err(RPCError::Unreachable(nobody()))
+        Err(RPCError::Unreachable(no_peer()))
     }
 
     async fn full_snapshot(
@@ -61,22 +61,22 @@ impl RaftNetworkV2<T> for Alone {
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<T>, StreamingError<T>> {
-        Err(StreamingError::Unreachable(nobody()))
+        Err(StreamingError::Unreachable(no_peer()))
     }
 }
 
 /// A running single-node cluster.
-pub(crate) struct Single {
+pub(crate) struct SingleNode {
     pub(crate) raft: Raft<T, Adapter<Runtime>>,
     pub(crate) source: Arc<dyn CommittedSource>,
     log: JoinHandle<()>,
 }
 
-impl Single {
+impl SingleNode {
     /// Starts the replica from the disk's contents. Fails on disk errors.
     pub(crate) async fn start(disk: &MemoryDisk) -> Result<Self, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let opened = Opened::open(Arc::new(disk.clone()), Path::new("/data/raft"), RAFT_LOG);
+        let opened = OpenedLog::open(Arc::new(disk.clone()), Path::new("/data/raft"), RAFT_LOG);
         let (log, task) = opened.map_err(|error| text(&error))?.start_task(|| Duration::ZERO);
         let log_task = tokio::spawn(task);
         let (adapter, _) = try_open_adapter(disk.clone()).map_err(|error| text(&error))?;
@@ -91,7 +91,7 @@ impl Single {
             ..Config::default()
         };
         let config = Arc::new(config.validate().unwrap());
-        let raft = Raft::new(1, config, Alone, log, adapter)
+        let raft = Raft::new(1, config, NoNetwork, log, adapter)
             .await
             .map_err(|error| text(&error))?;
         Ok(Self {

@@ -163,7 +163,7 @@ fn failed_reserved_devices_are_replaced_and_the_gap_is_not_billed() {
         .reservations
         .get(&reservation)
         .unwrap()
-        .had(Timestamp(cluster.now_ms));
+        .served_time(Timestamp(cluster.now_ms));
     assert_eq!(had, Span(1_801_000));
 }
 

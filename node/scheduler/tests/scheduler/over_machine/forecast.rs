@@ -69,7 +69,7 @@ fn an_explanation_gives_no_start_time_that_ignores_the_queue() {
     assert_eq!(explained(3), (3, Some(Timestamp(over.0 + 3 * cluster.duration.0))));
     assert_eq!(explained(299), (299, None));
 
-    let (requested, right) = (&lease(0).requested, lease(0).right());
+    let (requested, right) = (&lease(0).requested, lease(0).precedence());
     let planned = explain::order(
         state,
         &requested.tenant,

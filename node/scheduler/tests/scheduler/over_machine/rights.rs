@@ -112,7 +112,12 @@ fn usage_decays_and_an_hour_of_waiting_overrides_fair_share() {
     assert_eq!(order(&cluster), [blue, oldest]);
     cluster.now_ms += 3_600_000 - 60_000;
     assert_eq!(order(&cluster), [oldest, blue]);
-    let had = |cluster: &Cluster| cluster.state().usage_of(&name("blue")).had(Timestamp(cluster.now_ms));
+    let had = |cluster: &Cluster| {
+        cluster
+            .state()
+            .usage_of(&name("blue"))
+            .decayed(Timestamp(cluster.now_ms))
+    };
     let before = had(&cluster);
     cluster.now_ms += 6 * 3_600_000;
     assert!(

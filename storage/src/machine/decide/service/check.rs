@@ -14,43 +14,43 @@ use holdfast_proto::time::Span;
 
 use super::super::super::State;
 use super::super::super::draft::Draft;
-use super::super::{fields, lease, shape};
+use super::super::{fields, lease, validate};
 
 const MINUTES_PER_DAY: u16 = 24 * 60;
 
 pub(super) fn settings(state: &State, name: &ServiceName, settings: &ServiceSettings) -> Result<(), Rejection> {
     let most = settings.instances_max;
-    shape::within("most instances", most, 0..=INSTANCES_MAX)?;
-    shape::within("fewest instances", settings.instances_min, 0..=most)?;
-    shape::within(
+    validate::within("most instances", most, 0..=INSTANCES_MAX)?;
+    validate::within("fewest instances", settings.instances_min, 0..=most)?;
+    validate::within(
         "most concurrent requests",
         settings.concurrency_max,
         1..=CONCURRENCY_MAX,
     )?;
-    shape::within("target concurrency", settings.target_concurrency, 1..=CONCURRENCY_MAX)?;
-    shape::within("queue length", settings.queue_max, 0..=CONCURRENCY_MAX)?;
+    validate::within("target concurrency", settings.target_concurrency, 1..=CONCURRENCY_MAX)?;
+    validate::within("queue length", settings.queue_max, 0..=CONCURRENCY_MAX)?;
     timeout("scale-down delay", settings.scale_down_after_ms)?;
     timeout("queue timeout", settings.queue_timeout_ms)?;
     timeout("drain timeout", settings.drain_timeout_ms)?;
-    shape::within(
+    validate::within(
         "cap in micro-units",
         settings.cap_micros.unwrap_or(1),
         1..=CAP_MICROS_MAX,
     )?;
-    shape::within("number of schedules", settings.schedules.len(), 0..=SCHEDULES_MAX)?;
+    validate::within("number of schedules", settings.schedules.len(), 0..=SCHEDULES_MAX)?;
     for schedule in &settings.schedules {
-        shape::within("days of a schedule", schedule.days, 1..=0x7f)?;
-        shape::within("start of a schedule", schedule.from_minute, 0..=MINUTES_PER_DAY - 1)?;
-        shape::within("end of a schedule", schedule.until_minute, 0..=MINUTES_PER_DAY)?;
-        shape::within("instances of a schedule", schedule.instances, 1..=INSTANCES_MAX)?;
-        shape::text("time zone", &schedule.time_zone)?;
+        validate::within("days of a schedule", schedule.days, 1..=0x7f)?;
+        validate::within("start of a schedule", schedule.from_minute, 0..=MINUTES_PER_DAY - 1)?;
+        validate::within("end of a schedule", schedule.until_minute, 0..=MINUTES_PER_DAY)?;
+        validate::within("instances of a schedule", schedule.instances, 1..=INSTANCES_MAX)?;
+        validate::text("time zone", &schedule.time_zone)?;
     }
     let Some(model) = &settings.model else { return Ok(()) };
-    shape::text("model", model)?;
+    validate::text("model", model)?;
     let mut others = state.services_of(&name.tenant).filter(|(other, _)| *other != name);
     match others.find(|(other, service)| other.name.as_str() == model || service.settings.model.as_ref() == Some(model))
     {
-        Some((other, _)) => Err(shape::out_of_range(
+        Some((other, _)) => Err(validate::out_of_range(
             "model",
             model,
             &format!("unique, but it selects {}", other.name),
@@ -60,14 +60,14 @@ pub(super) fn settings(state: &State, name: &ServiceName, settings: &ServiceSett
 }
 
 pub(super) fn options(options: &ServiceOptions) -> Result<(), Rejection> {
-    shape::within("probation", options.probation(), Span(0)..=TIMEOUT_MAX)?;
-    shape::within(
+    validate::within("probation", options.probation(), Span(0)..=TIMEOUT_MAX)?;
+    validate::within(
         "latency goal",
         Span(options.latency_goal_ms.unwrap_or(1)),
         Span(1)..=TIMEOUT_MAX,
     )?;
     let origins = options.origins.as_deref().unwrap_or_default();
-    shape::within("number of origins", origins.len(), 0..=ORIGINS_MAX)?;
+    validate::within("number of origins", origins.len(), 0..=ORIGINS_MAX)?;
     let is_plain = |part: &str| {
         !part.is_empty()
             && part
@@ -75,12 +75,12 @@ pub(super) fn options(options: &ServiceOptions) -> Result<(), Rejection> {
                 .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b':' | b'.' | b'-' | b'[' | b']'))
     };
     for origin in origins.iter().filter(|origin| *origin != "*") {
-        shape::text("origin", origin)?;
+        validate::text("origin", origin)?;
         if !origin
             .split_once("://")
             .is_some_and(|(scheme, host)| is_plain(scheme) && is_plain(host))
         {
-            return Err(shape::out_of_range(
+            return Err(validate::out_of_range(
                 "origin",
                 origin,
                 "* or a scheme and a host, such as https://app.example.com",
@@ -91,7 +91,7 @@ pub(super) fn options(options: &ServiceOptions) -> Result<(), Rejection> {
 }
 
 fn timeout(field: &str, ms: u64) -> Result<(), Rejection> {
-    shape::within(field, Span(ms), Span::seconds(1)..=TIMEOUT_MAX)
+    validate::within(field, Span(ms), Span::seconds(1)..=TIMEOUT_MAX)
 }
 
 /// Checks that one instance could be launched if the leases in `replaced` had ended.
@@ -104,7 +104,7 @@ pub(super) fn template(
 ) -> Result<(), Rejection> {
     let require = |valid: bool, field: &str, given: &str, allowed: &str| match valid {
         true => Ok(()),
-        false => Err(shape::out_of_range(field, given, allowed)),
+        false => Err(validate::out_of_range(field, given, allowed)),
     };
     let (create, absent) = (&template.lease, "absent for an instance");
     require(
@@ -146,7 +146,7 @@ pub(super) fn template(
         )?;
     }
     if let Some(path) = &template.health.path {
-        shape::text("health path", path)?;
+        validate::text("health path", path)?;
         let valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
         require(valid, "health path", path, "a URL path such as /health")?;
     }
@@ -180,7 +180,7 @@ pub(super) fn request(draft: &mut Draft, project: Option<&ProjectId>, command: &
         return Err(Rejection::FieldUnexpected { field });
     }
     if command.split().1.is_gated() {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "an instance",
             "told to wait",
             "requested without an array, dependencies or a wait for quota",
@@ -198,11 +198,11 @@ pub(super) fn request(draft: &mut Draft, project: Option<&ProjectId>, command: &
 }
 
 pub(super) fn key(state: &State, id: TokenId, note: &str) -> Result<(), Rejection> {
-    shape::text("note", note)?;
+    validate::text("note", note)?;
     // Gateways find a key by its ID alone, and meter keys and tokens in one table.
     match state.access_tokens.contains_key(&id) || state.services.values().any(|service| service.keys.contains_key(&id))
     {
-        true => Err(shape::out_of_range("key", id, "unused")),
+        true => Err(validate::out_of_range("key", id, "unused")),
         false => Ok(()),
     }
 }

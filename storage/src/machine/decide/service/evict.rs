@@ -9,7 +9,7 @@ use holdfast_proto::service::Eviction;
 use holdfast_proto::version::UNATTENDED;
 
 use super::{Subject, check};
-use crate::machine::decide::{fees, settle, shape};
+use crate::machine::decide::{fees, settle, validate};
 use crate::machine::draft::Draft;
 use crate::machine::state::Lease;
 
@@ -38,7 +38,7 @@ impl Subject<'_> {
         let epoch = draft
             .lease(lease)
             .ok()
-            .filter(|found| found.stays())
+            .filter(|found| found.keeps_placement())
             .map(|found| found.epoch);
         let event = epoch.and_then(|epoch| {
             let cause = match self.service.instances[&lease].eviction.clone()? {
@@ -59,7 +59,7 @@ impl Subject<'_> {
 
     /// A stale or repeated proposal changes nothing.
     pub(super) fn rebalance(&self, draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
-        shape::level(draft.level(), UNATTENDED, "rebalancing")?;
+        validate::cluster_version(draft.level(), UNATTENDED, "rebalancing")?;
         let (state, service) = (draft.state(), &*self.service);
         let is_due = state.is_steady(service) && service.instances.contains_key(&lease);
         // A better spread is not worth stopping an instance before its replacement can run.

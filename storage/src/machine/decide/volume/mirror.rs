@@ -5,7 +5,7 @@ use holdfast_proto::id::NodeId;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::volume::{MirrorStatus, VolumeProblem};
 
-use crate::machine::decide::{checkpoint, shape};
+use crate::machine::decide::{checkpoint, validate};
 use crate::machine::draft::Draft;
 use crate::machine::volume::VolumeRef;
 
@@ -27,7 +27,7 @@ pub(super) fn report(
             (status.snapshot, status.at, status.error) = (Some(*id), Some(draft.at()), None);
         }
         Ok(id) => return Err(volume.conflict(VolumeProblem::SnapshotUnknown(*id))),
-        Err(why) => status.error = Some(shape::text("failure", why).map(|()| why.clone())?),
+        Err(why) => status.error = Some(validate::text("failure", why).map(|()| why.clone())?),
     }
     Ok(status)
 }
@@ -35,7 +35,7 @@ pub(super) fn report(
 /// The files were written on top of one image, so only the same archive can replace it.
 pub(super) fn archive(draft: &Draft, volume: VolumeRef<'_>, shard: &Shard) -> Result<Shard, Rejection> {
     if volume.image().and_then(|image| image.archive).map(|own| own.root) != Some(shard.root) {
-        return Err(shape::out_of_range(
+        return Err(validate::out_of_range(
             "image archive",
             shard.root.digest,
             "the one that it was created with",

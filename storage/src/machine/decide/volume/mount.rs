@@ -11,20 +11,20 @@ use holdfast_proto::volume::{Mount, SNAPSHOTS_MAX, VolumeKind, VolumeProblem, Wo
 
 use super::{Change, check_no_writer, check_quota, stored};
 use crate::machine::State;
-use crate::machine::decide::shape;
+use crate::machine::decide::validate;
 use crate::machine::draft::Draft;
 use crate::machine::volume::VolumeRef;
 
 fn require(is_valid: bool, volume: VolumeRef<'_>, given: &str, allowed: &str) -> Result<(), Rejection> {
     is_valid
         .then_some(())
-        .ok_or_else(|| shape::out_of_range(&volume.name.to_string(), given, allowed))
+        .ok_or_else(|| validate::out_of_range(&volume.name.to_string(), given, allowed))
 }
 
 pub(in crate::machine::decide) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     let Some(mounts) = &fields.mounts else { return Ok(()) };
     let (state, job) = (draft.state(), fields.job.as_deref().cloned().unwrap_or_default());
-    shape::within("number of volumes", mounts.len(), 1..=PATHS_MAX)?;
+    validate::within("number of volumes", mounts.len(), 1..=PATHS_MAX)?;
     for (at, mount) in mounts.iter().enumerate() {
         let volume = state.volume(&mount.of(&create.tenant))?;
         let is_repeated =
@@ -51,7 +51,7 @@ pub(in crate::machine::decide) fn check(draft: &Draft, create: &CreateLease, fie
         if mount.writable {
             check_writer(state, volume, create, fields)?;
         } else {
-            shape::within("number of snapshots in use", volume.files.list.len(), 0..=SNAPSHOTS_MAX)?;
+            validate::within("number of snapshots in use", volume.files.list.len(), 0..=SNAPSHOTS_MAX)?;
         }
         if let Some(head) = mount
             .snapshot
@@ -70,7 +70,7 @@ fn check_target<'a>(
     target: &str,
     mut others: impl Iterator<Item = &'a String>,
 ) -> Result<(), Rejection> {
-    shape::text("volume target", target)?;
+    validate::text("volume target", target)?;
     let given = format!("mounted at {target}");
     require(
         is_mount_point(target),

@@ -17,7 +17,7 @@ use holdfast_proto::volume::{
 
 use super::{Change, check_quota};
 use crate::machine::State;
-use crate::machine::decide::{checkpoint, fees, settle, shape};
+use crate::machine::decide::{checkpoint, fees, settle, validate};
 use crate::machine::draft::Draft;
 use crate::machine::volume::history;
 
@@ -122,7 +122,7 @@ pub(super) fn report(
     change.status.superseded.retain(|other| *other != copy);
     match report {
         SaveReport::Failed(why) | SaveReport::OverLimit(why) if is_current => {
-            shape::text("failure", why)?;
+            validate::text("failure", why)?;
             change.status.failure = Some(why.clone());
             change.status.over_limit = matches!(report, SaveReport::OverLimit(_));
         }
@@ -142,7 +142,7 @@ pub(super) fn report(
             if (is_current && *since <= volume.status.saved_index) || (!is_current && !is_final) {
                 return fenced;
             }
-            shape::text("warning", warning.as_deref().unwrap_or_default())?;
+            validate::text("warning", warning.as_deref().unwrap_or_default())?;
             snapshot
                 .iter()
                 .try_for_each(|new| checkpoint::check_holders(draft, &new.shard))?;

@@ -100,9 +100,9 @@ fn names(level: u32, field: &str, given: &[Name]) -> Result<(), Rejection> {
         let allowed = format!("at most {REQUEST_MODELS_MAX} names");
         return Err(out_of_range(field, given.len(), &allowed));
     }
-    for (place, one) in given.iter().enumerate() {
+    for (index, one) in given.iter().enumerate() {
         name(level, field, one)?;
-        if given[..place].contains(one) {
+        if given[..index].contains(one) {
             return Err(out_of_range(field, one, "named once"));
         }
     }
@@ -151,11 +151,11 @@ pub(super) fn request(level: u32, request: &ResourceRequest) -> Result<(), Rejec
 }
 
 /// Checks that the cluster version is high enough for a feature.
-pub(super) fn level(present: u32, needed: u32, what: &str) -> Result<(), Rejection> {
-    match present < needed {
+pub(super) fn cluster_version(current: u32, needed: u32, what: &str) -> Result<(), Rejection> {
+    match current < needed {
         true => Err(out_of_range(
             &format!("level of the rules for {what}"),
-            present,
+            current,
             &format!("{needed}: every node must run a version that knows them"),
         )),
         false => Ok(()),
@@ -164,12 +164,12 @@ pub(super) fn level(present: u32, needed: u32, what: &str) -> Result<(), Rejecti
 
 /// Checks that conditions are valid and consistent with their request.
 pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Rejection> {
-    self::level(level, LEVEL, "conditions")?;
+    self::cluster_version(level, LEVEL, "conditions")?;
     within("number of conditions", conditions.len(), 1..=CONDITIONS_MAX)?;
-    for (place, condition) in conditions.iter().enumerate() {
-        self::level(level, condition.level(), "this condition")?;
+    for (index, condition) in conditions.iter().enumerate() {
+        self::cluster_version(level, condition.level(), "this condition")?;
         let same = |other: &Condition| std::mem::discriminant(other) == std::mem::discriminant(condition);
-        if conditions[..place].iter().any(same) {
+        if conditions[..index].iter().any(same) {
             return Err(out_of_range("conditions", "the same one twice", "each named once"));
         }
         match condition {
@@ -200,10 +200,10 @@ pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Co
 /// Checks labels for count, syntax and duplicate keys.
 pub(super) fn labels(level: u32, labels: &[Label]) -> Result<(), Rejection> {
     within("number of labels", labels.len(), 0..=LABELS_MAX)?;
-    for (place, label) in labels.iter().enumerate() {
+    for (index, label) in labels.iter().enumerate() {
         name(level, "key of a label", &label.key)?;
         name(level, &format!("label {}", label.key), &label.value)?;
-        if let Some(other) = labels[..place].iter().find(|other| other.key == label.key) {
+        if let Some(other) = labels[..index].iter().find(|other| other.key == label.key) {
             let both = format!("{} and {}", other.value, label.value);
             return Err(out_of_range(&format!("label {}", label.key), both, "one value"));
         }
@@ -234,14 +234,14 @@ fn weights(level: u32, what: &str, weights: &[Weight], accepted: &[Name]) -> Res
         weights.len(),
         0..=PREFERRED_MAX,
     )?;
-    for (place, weight) in weights.iter().enumerate() {
+    for (index, weight) in weights.iter().enumerate() {
         name(level, &format!("preferred {what}"), &weight.name)?;
         within(
             &format!("weight of {what} {}", weight.name),
             weight.weight,
             1..=WEIGHT_MAX,
         )?;
-        if weights[..place].iter().any(|other| other.name == weight.name) {
+        if weights[..index].iter().any(|other| other.name == weight.name) {
             return Err(out_of_range(
                 &format!("preferred {what}"),
                 &weight.name,

@@ -15,12 +15,12 @@ use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::Timestamp;
 
-use super::{EventsError, Found, OpenError, Options, Retention, record};
+use super::{EventLogRecovery, EventsError, OpenError, Options, Retention, record};
 use crate::disk::Disk;
-use crate::journal::{self, Compaction, Journal, Objection, Position, RecordRef, Scan, SpareJob, WriteError};
+use crate::journal::{self, Compaction, Journal, Position, RecordRef, ReplayError, Scan, SpareJob, WriteError};
 
 /// Approximate spacing of the seek points in a segment.
-const LANDMARK_BYTES: u32 = 64 << 10;
+const SEEK_INTERVAL_BYTES: u32 = 64 << 10;
 
 /// Unsynced bytes that trigger a background sync. Raft log fsyncs queue behind it: at 4 MiB, p99 write latency doubled
 /// with 256 clients.
@@ -31,7 +31,7 @@ const SYNC_DUE_BYTES: u32 = 512 << 10;
 const WRITE_DUE_BYTES: usize = 32 << 10;
 
 #[derive(Debug)]
-pub(super) struct Chapter {
+pub(super) struct Extent {
     core: Mutex<Core>,
     reader: journal::Reader,
     /// Readers hold this while they use file offsets, which compaction invalidates. Lock it before `core`.
@@ -51,39 +51,39 @@ struct Core {
     bases: BTreeMap<u32, Cursor>,
     /// Sparse index of each segment, as (preceding cursor, offset) pairs. Built by recovery of the active segment, by
     /// appends and by reads.
-    landmarks: BTreeMap<u32, Vec<(Cursor, u32)>>,
+    seek_points: BTreeMap<u32, Vec<(Cursor, u32)>>,
     /// End positions of recent reads, oldest first.
-    stops: VecDeque<read::Stop>,
+    bookmarks: VecDeque<read::Bookmark>,
     /// Whether a background sync is in progress.
     syncing: bool,
     /// Reusable encoding buffer.
-    room: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-fn held(core: &Mutex<Core>) -> MutexGuard<'_, Core> {
+fn lock(core: &Mutex<Core>) -> MutexGuard<'_, Core> {
     core.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Chapter {
+impl Extent {
     /// Opens the extent in `dir`, or creates one that starts after the given cursor and time.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: Options,
-        beginning: (Cursor, Timestamp),
-    ) -> Result<(Self, Found), OpenError> {
+        base: (Cursor, Timestamp),
+    ) -> Result<(Self, EventLogRecovery), OpenError> {
         let layout = journal::Options {
             purpose: "events",
             segment_bytes: options.segment_bytes,
             syncs_small: false,
         };
         let mut replay = Replay {
-            last: beginning.0,
-            last_stamp: beginning.1.0,
+            last: base.0,
+            last_stamp: base.1.0,
             ..Replay::default()
         };
         let (journal, recovered) = Journal::open(disk, dir, layout, Scan::Tail, |position, record| {
-            replay.take(position, record)
+            replay.apply(position, record)
         })?;
         let mut core = Core {
             journal,
@@ -93,14 +93,14 @@ impl Chapter {
             last: replay.last,
             last_stamp: replay.last_stamp,
             bases: replay.bases,
-            landmarks: replay.landmarks,
-            stops: VecDeque::new(),
+            seek_points: replay.seek_points,
+            bookmarks: VecDeque::new(),
             syncing: false,
-            room: Vec::new(),
+            buffer: Vec::new(),
         };
-        core.settle_beginning(dir)?;
+        core.ensure_start_marker(dir)?;
         core.recent_after = core.last;
-        let found = Found {
+        let recovery = EventLogRecovery {
             repair: recovered.repair,
             last: core.last,
         };
@@ -111,7 +111,7 @@ impl Chapter {
                 reader,
                 offsets: RwLock::default(),
             },
-            found,
+            recovery,
         ))
     }
 
@@ -119,7 +119,7 @@ impl Chapter {
     /// drops the frames' trailing zeros on disk.
     pub(super) fn append(&self, events: Vec<Arc<EventRecord>>, trims: bool) -> Result<(), WriteError> {
         let Some(first) = events.first() else { return Ok(()) };
-        let mut core = held(&self.core);
+        let mut core = lock(&self.core);
         if first.cursor <= core.last {
             return Ok(());
         }
@@ -130,7 +130,7 @@ impl Chapter {
 
     /// Writes buffered events to the file once enough have accumulated, and evicts old events from the cache.
     pub(super) fn write(&self) -> Result<(), WriteError> {
-        let mut core = held(&self.core);
+        let mut core = lock(&self.core);
         if core.journal.staged_bytes() < WRITE_DUE_BYTES && core.recent.len() <= core.options.recent_max {
             return Ok(());
         }
@@ -139,9 +139,9 @@ impl Chapter {
         Ok(())
     }
 
-    /// Returns true if a sync is due and none is in progress. The caller must then run [`Chapter::sync`].
+    /// Returns true if a sync is due and none is in progress. The caller must then run [`Extent::sync`].
     pub(super) fn begin_due_sync(&self) -> bool {
-        let mut core = held(&self.core);
+        let mut core = lock(&self.core);
         let due = !core.syncing && core.journal.unsynced_bytes() >= SYNC_DUE_BYTES;
         core.syncing |= due;
         due
@@ -150,34 +150,34 @@ impl Chapter {
     /// Makes everything appended so far durable, without blocking appends.
     pub(super) fn sync(&self) -> Result<(), WriteError> {
         let synced = self.sync_written();
-        held(&self.core).syncing = false;
+        lock(&self.core).syncing = false;
         synced
     }
 
     /// Syncs and drops the cache. Afterwards only backfill adds events.
     pub(super) fn close(&self) -> Result<(), WriteError> {
         self.sync()?;
-        let mut core = held(&self.core);
+        let mut core = lock(&self.core);
         core.recent = VecDeque::new();
         core.recent_after = core.last;
         Ok(())
     }
 
     fn sync_written(&self) -> Result<(), WriteError> {
-        let job = held(&self.core).journal.sync_job()?;
+        let job = lock(&self.core).journal.sync_job()?;
         let Some(job) = job else { return Ok(()) };
         let synced = job.run();
-        held(&self.core).journal.note_synced(synced)
+        lock(&self.core).journal.note_synced(synced)
     }
 
     /// Returns a job that preallocates the next segment, at most once per segment.
     pub(super) fn spare_job(&self) -> Option<SpareJob> {
-        held(&self.core).journal.spare_job()
+        lock(&self.core).journal.spare_job()
     }
 
     /// Appends backfilled entries, ignoring those already stored.
     pub(super) fn fill(&self, entries: &[Vec<EventRecord>]) -> Result<(), WriteError> {
-        let mut core = held(&self.core);
+        let mut core = lock(&self.core);
         for events in entries {
             if events.first().is_some_and(|first| first.cursor > core.last) {
                 core.stage_events(events, false)?;
@@ -192,7 +192,7 @@ impl Chapter {
 
     /// Deletes the oldest sealed segments that exceed `retention`. `others` is the size of all later extents in bytes.
     pub(super) fn retain(&self, retention: Retention, others: u64) -> Result<(), WriteError> {
-        let mut core = held(&self.core);
+        let mut core = lock(&self.core);
         let active = core.active();
         let mut bytes = core.journal.disk_bytes() + others;
         let mut keep_from = active;
@@ -209,11 +209,11 @@ impl Chapter {
     }
 
     pub(super) fn next_compaction(&self) -> Option<Compaction> {
-        held(&self.core).journal.next_compaction()
+        lock(&self.core).journal.next_compaction()
     }
 
     pub(super) fn uncompacted_bytes(&self) -> u64 {
-        held(&self.core).journal.uncompacted_bytes()
+        lock(&self.core).journal.uncompacted_bytes()
     }
 
     /// Deletes a segment's telemetry, after `announce` has persisted the new telemetry floor.
@@ -234,37 +234,37 @@ impl Chapter {
         announce(floor)?;
         compaction.commit()?;
         let _offsets = self.offsets.write().unwrap_or_else(PoisonError::into_inner);
-        let (mut core, segment) = (held(&self.core), compaction.summary.segment);
+        let (mut core, segment) = (lock(&self.core), compaction.summary.segment);
         let replaced = core.journal.adopt(compacted);
-        core.landmarks.remove(&segment);
-        core.stops.retain(|stop| stop.segment != segment);
+        core.seek_points.remove(&segment);
+        core.bookmarks.retain(|bookmark| bookmark.segment != segment);
         // Unlock first: closing the old file frees its blocks, which should not stall appends.
         drop((core, replaced));
         Ok(())
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        held(&self.core).journal.disk_bytes()
+        lock(&self.core).journal.disk_bytes()
     }
 
     /// Returns the cursor of the last event.
     pub(super) fn last(&self) -> Cursor {
-        held(&self.core).last
+        lock(&self.core).last
     }
 
     /// Returns the timestamp of the last event.
     pub(super) fn last_stamp(&self) -> Timestamp {
-        Timestamp(held(&self.core).last_stamp)
+        Timestamp(lock(&self.core).last_stamp)
     }
 
     /// Returns the cursor just before the oldest retained event.
     pub(super) fn floor(&self) -> Cursor {
-        held(&self.core).floor()
+        lock(&self.core).floor()
     }
 
     /// Returns up to `limit` events after a cursor from the cache, or `None` if the cache does not go back that far.
     pub(super) fn recent(&self, after: Cursor, limit: usize) -> Option<Vec<Arc<EventRecord>>> {
-        let core = held(&self.core);
+        let core = lock(&self.core);
         (after >= core.recent_after).then(|| core.recent_after(after, limit).cloned().collect())
     }
 }
@@ -275,15 +275,15 @@ struct Replay {
     last: Cursor,
     last_stamp: u64,
     bases: BTreeMap<u32, Cursor>,
-    landmarks: BTreeMap<u32, Vec<(Cursor, u32)>>,
+    seek_points: BTreeMap<u32, Vec<(Cursor, u32)>>,
 }
 
 impl Replay {
-    fn take(&mut self, position: Position, record: RecordRef<'_>) -> Result<(), Objection> {
+    fn apply(&mut self, position: Position, record: RecordRef<'_>) -> Result<(), ReplayError> {
         let first = !self.bases.contains_key(&position.segment);
         let cursor = record::last_cursor(record);
         match record.kind {
-            record::MARK if first => {
+            record::START_MARKER if first => {
                 self.bases.insert(position.segment, cursor);
             }
             kind if record::has_events(kind) && !first => {
@@ -292,12 +292,12 @@ impl Replay {
                         format!("events of entry {} are out of order after {}", record.index, self.last).into(),
                     );
                 }
-                note_landmark(&mut self.landmarks, position, self.last);
+                add_seek_point(&mut self.seek_points, position, self.last);
             }
-            kind if kind == record::MARK || record::has_events(kind) => {
+            kind if kind == record::START_MARKER || record::has_events(kind) => {
                 return Err(format!("unexpected record kind {kind} at this position").into());
             }
-            kind => return Err(Objection::Newer(format!("record kind {kind} of the event log"))),
+            kind => return Err(ReplayError::Newer(format!("record kind {kind} of the event log"))),
         }
         self.last = cursor;
         self.last_stamp = record.term;
@@ -306,20 +306,20 @@ impl Replay {
 }
 
 /// Adds a seek point unless the previous one is too close. `before` is the cursor that precedes the record.
-fn note_landmark(landmarks: &mut BTreeMap<u32, Vec<(Cursor, u32)>>, position: Position, before: Cursor) {
-    let places = landmarks.entry(position.segment).or_default();
-    if places
+fn add_seek_point(seek_points: &mut BTreeMap<u32, Vec<(Cursor, u32)>>, position: Position, before: Cursor) {
+    let points = seek_points.entry(position.segment).or_default();
+    if points
         .last()
-        .is_none_or(|(_, offset)| position.offset - offset >= LANDMARK_BYTES)
+        .is_none_or(|(_, offset)| position.offset - offset >= SEEK_INTERVAL_BYTES)
     {
-        places.push((before, position.offset));
+        points.push((before, position.offset));
     }
 }
 
 impl Core {
     /// Writes the active segment's start marker if it is missing. After a crash during rotation, the cursor is
     /// recovered from the end of the previous segment.
-    fn settle_beginning(&mut self, dir: &Path) -> Result<(), OpenError> {
+    fn ensure_start_marker(&mut self, dir: &Path) -> Result<(), OpenError> {
         let active = self.active();
         if self.bases.contains_key(&active) {
             return Ok(());
@@ -338,7 +338,7 @@ impl Core {
                 source,
             })?;
         }
-        self.stage_mark();
+        self.stage_start_marker();
         self.journal.sync().map_err(|source| OpenError::Begin {
             dir: dir.to_owned(),
             source,
@@ -354,7 +354,7 @@ impl Core {
         self.bases.first_key_value().map(|(_, base)| *base).unwrap_or_default()
     }
 
-    fn check_kept(&self, after: Cursor) -> Result<(), EventsError> {
+    fn check_retained(&self, after: Cursor) -> Result<(), EventsError> {
         let gone = self.floor();
         match after < gone {
             true => Err(EventsError::Compacted { gone }),
@@ -368,9 +368,9 @@ impl Core {
     }
 
     fn stage_events(&mut self, events: &[impl Borrow<EventRecord>], trims: bool) -> Result<(), WriteError> {
-        let mut room = std::mem::take(&mut self.room);
-        let staged = self.stage(record::from_events(events, trims, &mut room));
-        self.room = room;
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let staged = self.stage(record::from_events(events, trims, &mut buffer));
+        self.buffer = buffer;
         staged
     }
 
@@ -378,10 +378,10 @@ impl Core {
         self.journal.check_size(record.payload.len())?;
         if !self.journal.fits(record.payload.len()) {
             self.journal.rotate()?;
-            self.stage_mark();
+            self.stage_start_marker();
         }
         let position = self.journal.stage(record);
-        note_landmark(&mut self.landmarks, position, self.last);
+        add_seek_point(&mut self.seek_points, position, self.last);
         self.last = Cursor {
             index: record.index,
             sub: (record.node - 1) as u32,
@@ -390,16 +390,16 @@ impl Core {
         Ok(())
     }
 
-    fn stage_mark(&mut self) {
-        let position = self.journal.stage(&record::from_mark(self.last, self.last_stamp));
+    fn stage_start_marker(&mut self) {
+        let position = self.journal.stage(&record::start_marker(self.last, self.last_stamp));
         self.bases.insert(position.segment, self.last);
     }
 
     fn remove_before(&mut self, segment: u32) -> Result<(), WriteError> {
         self.journal.remove_before(segment)?;
         self.bases = self.bases.split_off(&segment);
-        self.landmarks = self.landmarks.split_off(&segment);
-        self.stops.retain(|stop| stop.segment >= segment);
+        self.seek_points = self.seek_points.split_off(&segment);
+        self.bookmarks.retain(|bookmark| bookmark.segment >= segment);
         Ok(())
     }
 

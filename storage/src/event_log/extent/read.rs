@@ -10,30 +10,30 @@ use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 
 use super::super::{EventsError, RawEvent, record};
-use super::{Chapter, Core, LANDMARK_BYTES, held};
+use super::{Core, Extent, SEEK_INTERVAL_BYTES, lock};
 use crate::journal::{self, Position, ReadError, RecordRef};
 
-const STOPS_MAX: usize = 256;
+const BOOKMARKS_MAX: usize = 256;
 
 /// Disk read size, roughly one batch of events.
 const READ_BYTES: usize = 256 << 10;
 
 /// The file position at which the events after `last` start.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stop {
+pub(super) struct Bookmark {
     last: Cursor,
     pub(super) segment: u32,
     offset: u32,
 }
 
 /// A byte range to scan in a segment.
-struct Route {
+struct ScanRange {
     segment: u32,
     offset: u32,
     end: u32,
 }
 
-impl Chapter {
+impl Extent {
     /// Returns the next `limit` events after a cursor. Returns fewer only at the end of the extent.
     pub(in super::super) fn after(&self, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
         let _offsets = self.offsets.read().unwrap_or_else(PoisonError::into_inner);
@@ -41,17 +41,17 @@ impl Chapter {
         loop {
             let after = events.last().map_or(after, |event: &Arc<EventRecord>| event.cursor);
             let left = limit - events.len();
-            let route = {
-                let core = held(&self.core);
-                core.check_kept(after)?;
+            let range = {
+                let core = lock(&self.core);
+                core.check_retained(after)?;
                 if left == 0 || after >= core.recent_after {
                     events.extend(core.recent_after(after, left).cloned());
                     return Ok(events);
                 }
-                core.route(after)
+                core.seek(after)
             };
-            match self.read(&route, after, left) {
-                Ok(some) => events.extend(some),
+            match self.read(&range, after, left) {
+                Ok(batch) => events.extend(batch),
                 // Retention deleted the segment concurrently. The next iteration reports that.
                 Err(EventsError::Read(ReadError::Removed { .. })) => {}
                 Err(error) => return Err(error),
@@ -74,7 +74,7 @@ impl Chapter {
     }
 
     fn is_recent(&self, after: Cursor) -> bool {
-        let core = held(&self.core);
+        let core = lock(&self.core);
         after >= core.recent_after
     }
 
@@ -83,26 +83,26 @@ impl Chapter {
     pub(in super::super) fn copy_after(&self, after: Cursor, bytes: usize) -> Result<Vec<RawEvent>, EventsError> {
         let _offsets = self.offsets.read().unwrap_or_else(PoisonError::into_inner);
         loop {
-            let route = {
-                let mut core = held(&self.core);
-                core.check_kept(after)?;
+            let range = {
+                let mut core = lock(&self.core);
+                core.check_retained(after)?;
                 // Flush buffered events so that the scan sees them. A failure stops the journal, and the writer reports
                 // it.
                 let _ = core.journal.write();
-                core.route(after)
+                core.seek(after)
             };
-            match self.read_raw(&route, after, bytes) {
+            match self.read_raw(&range, after, bytes) {
                 Err(EventsError::Read(ReadError::Removed { .. })) => {}
                 read => return read,
             }
         }
     }
 
-    fn read_raw(&self, route: &Route, after: Cursor, bytes: usize) -> Result<Vec<RawEvent>, EventsError> {
+    fn read_raw(&self, range: &ScanRange, after: Cursor, bytes: usize) -> Result<Vec<RawEvent>, EventsError> {
         let mut copied = Vec::with_capacity(bytes + bytes / 8);
         let mut found: Vec<(Cursor, usize, usize)> = Vec::new();
-        let mut stop = None;
-        self.visit(route, after, |position, record| {
+        let mut bookmark = None;
+        self.visit(range, after, |position, record| {
             let mut sub = 0;
             record::frames(record, |frame| {
                 let cursor = Cursor {
@@ -115,10 +115,10 @@ impl Chapter {
                     copied.extend_from_slice(frame);
                 }
             })?;
-            stop = found.last().map(|(last, ..)| Stop::behind(*last, position));
+            bookmark = found.last().map(|(last, ..)| Bookmark::past(*last, position));
             Ok(copied.len() < bytes)
         })?;
-        self.note_stop(stop);
+        self.save_bookmark(bookmark);
         let copied = Bytes::from(copied);
         let event = |(cursor, from, length)| RawEvent {
             cursor,
@@ -127,28 +127,28 @@ impl Chapter {
         Ok(found.into_iter().map(event).collect())
     }
 
-    fn read(&self, route: &Route, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
+    fn read(&self, range: &ScanRange, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, EventsError> {
         let mut events: Vec<Arc<EventRecord>> = Vec::new();
-        let mut stop = None;
-        self.visit(route, after, |position, record| {
-            let some = record::to_events(record)?;
-            events.extend(some.into_iter().filter(|event| event.cursor > after).map(Arc::new));
+        let mut bookmark = None;
+        self.visit(range, after, |position, record| {
+            let batch = record::to_events(record)?;
+            events.extend(batch.into_iter().filter(|event| event.cursor > after).map(Arc::new));
             let cut = events.len() > limit;
             events.truncate(limit);
-            stop = events.last().map(|last| match cut {
-                true => Stop::at(last.cursor, position),
-                false => Stop::behind(last.cursor, position),
+            bookmark = events.last().map(|last| match cut {
+                true => Bookmark::at(last.cursor, position),
+                false => Bookmark::past(last.cursor, position),
             });
             Ok(events.len() < limit)
         })?;
-        self.note_stop(stop);
+        self.save_bookmark(bookmark);
         Ok(events)
     }
 
     /// Calls `take` on each record in the range that has events after the cursor, until it returns false.
     fn visit(
         &self,
-        route: &Route,
+        range: &ScanRange,
         after: Cursor,
         mut take: impl FnMut(Position, RecordRef<'_>) -> Result<bool, record::EventsError>,
     ) -> Result<(), EventsError> {
@@ -167,19 +167,19 @@ impl Chapter {
             })
         };
         self.reader
-            .scan_in_pieces(READ_BYTES, route.segment, route.offset, route.end, visit)
+            .scan_in_pieces(READ_BYTES, range.segment, range.offset, range.end, visit)
             .map_err(EventsError::Read)?;
         failed.map_or(Ok(()), Err)
     }
 
-    fn note_stop(&self, stop: Option<Stop>) {
-        if let Some(stop) = stop {
-            held(&self.core).note_stop(stop);
+    fn save_bookmark(&self, bookmark: Option<Bookmark>) {
+        if let Some(bookmark) = bookmark {
+            lock(&self.core).save_bookmark(bookmark);
         }
     }
 }
 
-impl Stop {
+impl Bookmark {
     /// Points at the record, which still has unread events.
     fn at(last: Cursor, position: Position) -> Self {
         Self {
@@ -190,7 +190,7 @@ impl Stop {
     }
 
     /// Points just past the record.
-    fn behind(last: Cursor, position: Position) -> Self {
+    fn past(last: Cursor, position: Position) -> Self {
         Self {
             last,
             segment: position.segment,
@@ -202,38 +202,38 @@ impl Stop {
 impl Core {
     /// Saves a bookmark, and also adds it as a seek point if none is nearby. Segments sealed before startup get seek
     /// points only this way.
-    fn note_stop(&mut self, stop: Stop) {
-        if !self.bases.contains_key(&stop.segment) {
+    fn save_bookmark(&mut self, bookmark: Bookmark) {
+        if !self.bases.contains_key(&bookmark.segment) {
             // Retention deleted the segment during the read.
             return;
         }
-        let places = self.landmarks.entry(stop.segment).or_default();
-        let at = places.partition_point(|(_, offset)| *offset <= stop.offset);
-        let far = |offset: u32| stop.offset.abs_diff(offset) >= LANDMARK_BYTES;
-        let [before, behind] = [at.checked_sub(1), Some(at)].map(|place| place.and_then(|place| places.get(place)));
-        if before.is_none_or(|(_, offset)| far(*offset)) && behind.is_none_or(|(_, offset)| far(*offset)) {
-            places.insert(at, (stop.last, stop.offset));
+        let points = self.seek_points.entry(bookmark.segment).or_default();
+        let at = points.partition_point(|(_, offset)| *offset <= bookmark.offset);
+        let far = |offset: u32| bookmark.offset.abs_diff(offset) >= SEEK_INTERVAL_BYTES;
+        let [before, next] = [at.checked_sub(1), Some(at)].map(|place| place.and_then(|place| points.get(place)));
+        if before.is_none_or(|(_, offset)| far(*offset)) && next.is_none_or(|(_, offset)| far(*offset)) {
+            points.insert(at, (bookmark.last, bookmark.offset));
         }
-        self.stops.retain(|old| old.last != stop.last);
-        if self.stops.len() == STOPS_MAX {
-            self.stops.pop_front();
+        self.bookmarks.retain(|old| old.last != bookmark.last);
+        if self.bookmarks.len() == BOOKMARKS_MAX {
+            self.bookmarks.pop_front();
         }
-        self.stops.push_back(stop);
+        self.bookmarks.push_back(bookmark);
     }
 
     /// Returns the range to scan for the first event after a cursor.
-    fn route(&self, after: Cursor) -> Route {
+    fn seek(&self, after: Cursor) -> ScanRange {
         let at = self.bases.iter().rev().find(|(_, base)| **base <= after);
         // The caller has checked the cursor against the floor, so a segment matches.
         let segment = at.map_or_else(|| self.active(), |(segment, _)| *segment);
-        let here = |stop: &&Stop| stop.last == after && stop.segment == segment;
-        let offset = self.stops.iter().rev().find(here).map(|stop| stop.offset);
+        let here = |bookmark: &&Bookmark| bookmark.last == after && bookmark.segment == segment;
+        let offset = self.bookmarks.iter().rev().find(here).map(|bookmark| bookmark.offset);
         let offset = offset.unwrap_or_else(|| {
-            let places = self.landmarks.get(&segment).map_or(&[][..], Vec::as_slice);
-            let at = places.partition_point(|(before, _)| *before <= after);
-            if at == 0 { 0 } else { places[at - 1].1 }
+            let points = self.seek_points.get(&segment).map_or(&[][..], Vec::as_slice);
+            let at = points.partition_point(|(before, _)| *before <= after);
+            if at == 0 { 0 } else { points[at - 1].1 }
         });
-        Route {
+        ScanRange {
             segment,
             offset,
             end: self.journal.readable_end(segment),

@@ -9,7 +9,7 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Attempt, Cursor, DeviceId, Epoch, LeaseId, NodeId};
 
 #[derive(Default)]
-pub struct Witness {
+pub struct StreamChecker {
     last: Option<Cursor>,
     /// The devices of each unreleased allocation.
     granted: BTreeMap<(LeaseId, Epoch, NodeId), Vec<DeviceId>>,
@@ -25,8 +25,8 @@ pub struct Witness {
     ended: BTreeSet<LeaseId>,
 }
 
-impl Witness {
-    pub fn see(&mut self, record: &EventRecord) -> Result<(), String> {
+impl StreamChecker {
+    pub fn observe(&mut self, record: &EventRecord) -> Result<(), String> {
         if self.last.is_some_and(|last| last >= record.cursor) {
             return Err(format!("{} does not follow {:?}", record.cursor, self.last));
         }

@@ -13,21 +13,21 @@ use super::Inode;
 type Files = BTreeMap<PathBuf, Inode>;
 
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct Namespace {
     /// Entries visible to running programs.
-    pub(super) now: Files,
+    pub(super) current: Files,
     /// Entries as of each directory's last sync.
     pub(super) durable: Files,
     pub(super) dirs: BTreeSet<PathBuf>,
     /// Unsynced directory renames, oldest first.
-    moved: Vec<(PathBuf, PathBuf)>,
+    pending_renames: Vec<(PathBuf, PathBuf)>,
 }
 
-impl Names {
+impl Namespace {
     /// Lists a directory, or returns `None` if it does not exist.
     pub(super) fn list(&self, path: &Path) -> Option<Vec<String>> {
         self.dirs.get(path)?;
-        let files = beneath(&self.now, path).map(|(name, _)| name);
+        let files = beneath(&self.current, path).map(|(name, _)| name);
         let inside = files
             .chain(self.dirs_from(path))
             .filter(|name| name.parent() == Some(path));
@@ -44,18 +44,18 @@ impl Names {
     }
 
     /// Renames a directory. Returns false if `from` is missing, or if `to` is a file or a non-empty directory.
-    pub(super) fn move_folder(&mut self, from: &Path, to: &Path) -> bool {
-        let is_free = self.list(to).is_none_or(|names| names.is_empty()) && !self.now.contains_key(to);
+    pub(super) fn rename_dir(&mut self, from: &Path, to: &Path) -> bool {
+        let is_free = self.list(to).is_none_or(|names| names.is_empty()) && !self.current.contains_key(to);
         if !self.dirs.contains(from) || !is_free {
             return false;
         }
-        shift(&mut self.now, from, to);
-        self.shift_dirs(from, to);
-        self.moved.push((from.to_owned(), to.to_owned()));
+        move_files(&mut self.current, from, to);
+        self.move_dirs(from, to);
+        self.pending_renames.push((from.to_owned(), to.to_owned()));
         true
     }
 
-    fn shift_dirs(&mut self, from: &Path, to: &Path) {
+    fn move_dirs(&mut self, from: &Path, to: &Path) {
         let inside: Vec<PathBuf> = self.dirs_from(from).cloned().collect();
         for dir in inside {
             self.dirs.remove(&dir);
@@ -65,14 +65,14 @@ impl Names {
 
     /// Removes a directory recursively. Returns whether it existed.
     pub(super) fn remove_all(&mut self, path: &Path) -> bool {
-        let is_there = self.dirs.contains(path);
-        let gone: Vec<PathBuf> = beneath(&self.now, path).map(|(name, _)| name.clone()).collect();
-        gone.iter().for_each(|name| drop(self.now.remove(name)));
+        let existed = self.dirs.contains(path);
+        let gone: Vec<PathBuf> = beneath(&self.current, path).map(|(name, _)| name.clone()).collect();
+        gone.iter().for_each(|name| drop(self.current.remove(name)));
         let gone: Vec<PathBuf> = self.dirs_from(path).cloned().collect();
         for dir in gone {
             self.dirs.remove(&dir);
         }
-        is_there
+        existed
     }
 
     /// Makes a directory's entries durable. Like a journaling file system, this also commits directory renames in
@@ -81,9 +81,13 @@ impl Names {
         let touches = |(from, to): &(PathBuf, PathBuf)| {
             from.parent() == Some(path) || to.parent() == Some(path) || path.starts_with(to)
         };
-        let settled = self.moved.iter().rposition(touches).map_or(0, |last| last + 1);
-        for (from, to) in self.moved.drain(..settled) {
-            shift(&mut self.durable, &from, &to);
+        let settled = self
+            .pending_renames
+            .iter()
+            .rposition(touches)
+            .map_or(0, |last| last + 1);
+        for (from, to) in self.pending_renames.drain(..settled) {
+            move_files(&mut self.durable, &from, &to);
         }
         let inside = |(name, _): &(&PathBuf, &Inode)| name.parent() == Some(path);
         let gone: Vec<PathBuf> = beneath(&self.durable, path)
@@ -91,38 +95,38 @@ impl Names {
             .map(|(name, _)| name.clone())
             .collect();
         gone.iter().for_each(|name| drop(self.durable.remove(name)));
-        let present = beneath(&self.now, path).filter(inside);
+        let present = beneath(&self.current, path).filter(inside);
         self.durable
             .extend(present.map(|(name, file)| (name.clone(), file.clone())));
     }
 
     /// Replaces all files.
     pub(super) fn restore(&mut self, files: Files) {
-        self.moved.clear();
-        let folders = files.keys().flat_map(|path| path.ancestors().skip(1));
-        self.dirs.extend(folders.map(Path::to_owned));
-        self.now = files.clone();
+        self.pending_renames.clear();
+        let dirs = files.keys().flat_map(|path| path.ancestors().skip(1));
+        self.dirs.extend(dirs.map(Path::to_owned));
+        self.current = files.clone();
         self.durable = files;
     }
 
     /// Simulates a power loss. Keeps a random prefix of the directory renames, then randomly keeps or reverts each
     /// unsynced entry.
     pub(super) fn crash(&mut self, mut draw: impl FnMut(u64) -> u64) {
-        let moved = std::mem::take(&mut self.moved);
+        let moved = std::mem::take(&mut self.pending_renames);
         if !moved.is_empty() {
             let kept = usize::try_from(draw(moved.len() as u64 + 1)).unwrap_or(0);
             for (from, to) in &moved[..kept] {
-                shift(&mut self.durable, from, to);
+                move_files(&mut self.durable, from, to);
             }
             for (from, to) in moved[kept..].iter().rev() {
-                shift(&mut self.now, to, from);
-                self.shift_dirs(to, from);
+                move_files(&mut self.current, to, from);
+                self.move_dirs(to, from);
             }
         }
-        let all: BTreeSet<PathBuf> = self.now.keys().chain(self.durable.keys()).cloned().collect();
+        let all: BTreeSet<PathBuf> = self.current.keys().chain(self.durable.keys()).cloned().collect();
         let mut survivors = Files::new();
         for path in all {
-            let new = self.now.get(&path).cloned();
+            let new = self.current.get(&path).cloned();
             let old = self.durable.get(&path).cloned();
             let same = match (&new, &old) {
                 (Some(new), Some(old)) => Arc::ptr_eq(new, old),
@@ -134,7 +138,7 @@ impl Names {
                 survivors.insert(path, content);
             }
         }
-        self.now = survivors.clone();
+        self.current = survivors.clone();
         self.durable = survivors;
     }
 }
@@ -146,7 +150,7 @@ fn beneath<'a>(files: &'a Files, path: &'a Path) -> impl Iterator<Item = (&'a Pa
         .take_while(move |(name, _)| name.starts_with(path))
 }
 
-fn shift(files: &mut Files, from: &Path, to: &Path) {
+fn move_files(files: &mut Files, from: &Path, to: &Path) {
     let inside: Vec<PathBuf> = beneath(files, from).map(|(name, _)| name.clone()).collect();
     for name in inside {
         if let Some(file) = files.remove(&name) {

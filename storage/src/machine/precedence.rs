@@ -12,7 +12,7 @@ use super::state::{Lease, State};
 
 /// The attributes that determine which leases a lease may preempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Right {
+pub struct Precedence {
     /// The pricing plan.
     pub plan: Plan,
     /// The queue priority; higher goes first.
@@ -22,9 +22,9 @@ pub struct Right {
 impl Lease {
     /// Returns the lease's preemption precedence.
     #[must_use]
-    pub fn right(&self) -> Right {
+    pub fn precedence(&self) -> Precedence {
         let terms = &self.requested.terms;
-        Right {
+        Precedence {
             plan: terms.plan,
             priority: terms.priority,
         }
@@ -35,16 +35,18 @@ impl State {
     /// Returns how long after its placement a lease becomes preemptible by one with precedence `to`, or `None` if it
     /// never does.
     #[must_use]
-    pub fn yields_after(&self, lease: &Lease, to: Right) -> Option<Span> {
-        let has = lease.right();
+    pub fn yields_after(&self, lease: &Lease, to: Precedence) -> Option<Span> {
+        let victim = lease.precedence();
         if to.plan == Plan::Spot {
             return None;
         }
-        if has.plan == Plan::Spot {
+        if victim.plan == Plan::Spot {
             return Some(Span(SPOT_RUN_MS_MIN));
         }
         // Preempting a lease inside a reservation would free nothing for other tenants.
-        let outranked = to.priority > has.priority && self.claim_of(lease.id()).is_none();
+        let outranked = to.priority > victim.priority && self.claim_of(lease.id()).is_none();
         self.preemption.filter(|_| outranked).map(|terms| terms.run)
     }
 }
+
+released_names!(machine::precedence);

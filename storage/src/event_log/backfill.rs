@@ -8,7 +8,7 @@ use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::time::Timestamp;
 
-use super::{EventLog, EventsError, JOINED, OpenError, RawEvent, chapter_dir};
+use super::{EventLog, EventsError, JOINED, OpenError, RawEvent, extent_dir};
 use crate::disk::Open;
 use crate::journal::WriteError;
 
@@ -42,11 +42,11 @@ pub enum FillError {
 impl EventLog {
     /// Returns the newest open gap, whose events have the fewest copies.
     pub fn gap(&self) -> Option<Gap> {
-        let chapters = self.chapters();
-        let pairs = chapters.windows(2).rev();
-        let mut open = pairs.filter(|pair| !pair[1].is_torn && !pair[1].follows(&pair[0]));
+        let extents = self.extents();
+        let pairs = extents.windows(2).rev();
+        let mut open = pairs.filter(|pair| !pair[1].is_gap_permanent && !pair[1].follows(&pair[0]));
         open.next().map(|pair| Gap {
-            after: pair[0].chapter.last(),
+            after: pair[0].extent.last(),
             upto: pair[1].base,
         })
     }
@@ -58,10 +58,10 @@ impl EventLog {
     /// As [`EventLog::after`].
     pub fn copy_after(&self, mut after: Cursor, bytes: usize) -> Result<Vec<RawEvent>, EventsError> {
         loop {
-            let (here, next) = self.at(after);
-            let events = here.chapter.copy_after(after, bytes)?;
+            let (current, next) = self.locate(after);
+            let events = current.extent.copy_after(after, bytes)?;
             match next {
-                Some(next) if events.is_empty() => after = self.step(&here, &next, after)?,
+                Some(next) if events.is_empty() => after = self.advance(&current, &next, after)?,
                 _ => return Ok(events),
             }
         }
@@ -78,22 +78,22 @@ impl EventLog {
         let beyond = events.iter().position(|event| event.cursor.index > gap.upto.index);
         let beyond = beyond.filter(|_| gap.upto < self.telemetry_floor());
         events.truncate(beyond.unwrap_or(events.len()));
-        let entries = entries(gap, events)?;
-        let chapter = {
-            let chapters = self.chapters();
-            let ends = chapters.iter().find(|bound| bound.base == gap.upto);
-            let at = chapters.partition_point(|bound| bound.base < gap.upto);
+        let entries = group_by_entry(gap, events)?;
+        let extent = {
+            let extents = self.extents();
+            let ends = extents.iter().find(|slot| slot.base == gap.upto);
+            let at = extents.partition_point(|slot| slot.base < gap.upto);
             match (ends, at.checked_sub(1)) {
-                (Some(_), Some(before)) => chapters[before].chapter.clone(),
+                (Some(_), Some(before)) => extents[before].extent.clone(),
                 // Retention has deleted the extent.
                 _ => return Ok(()),
             }
         };
-        chapter.fill(&entries)?;
-        if chapter.last() >= gap.upto {
-            chapter.sync()?;
+        extent.fill(&entries)?;
+        if extent.last() >= gap.upto {
+            extent.sync()?;
         } else if beyond.is_some() {
-            chapter.sync()?;
+            extent.sync()?;
             self.join(gap.upto)?;
         }
         Ok(())
@@ -101,31 +101,31 @@ impl EventLog {
 
     /// Durably closes the gap before an extent when only expired telemetry is missing.
     fn join(&self, base: Cursor) -> Result<(), WriteError> {
-        let (disk, dir) = (&self.book.disk, chapter_dir(&self.book.dir, base));
+        let (disk, dir) = (&self.shared.disk, extent_dir(&self.shared.dir, base));
         let file = dir.join(JOINED);
         let created = disk.open(&file, Open::Create).and_then(|_| disk.sync_dir(&dir));
         created.map_err(|source| WriteError::Sync { file, source })?;
-        for bound in self.chapters_mut().iter_mut() {
-            bound.is_joined |= bound.base == base;
+        for slot in self.extents_mut().iter_mut() {
+            slot.is_joined |= slot.base == base;
         }
         Ok(())
     }
 
     /// Marks a gap's events up to `through` as unavailable on all replicas. Readers then get
     /// [`EventsError::Compacted`].
-    pub fn give_up(&self, gap: Gap, through: Cursor) -> Result<(), OpenError> {
-        let begun = match through < gap.upto {
-            true => Some(self.begin_chapter(through, Timestamp(0))?),
+    pub fn abandon_gap(&self, gap: Gap, through: Cursor) -> Result<(), OpenError> {
+        let created = match through < gap.upto {
+            true => Some(self.create_extent(through, Timestamp(0))?),
             false => None,
         };
-        let mut chapters = self.chapters_mut();
-        let at = chapters.partition_point(|bound| bound.base < gap.upto);
-        match (begun, chapters.get_mut(at)) {
-            (Some(mut begun), _) => {
-                begun.is_torn = true;
-                chapters.insert(at, begun);
+        let mut extents = self.extents_mut();
+        let at = extents.partition_point(|slot| slot.base < gap.upto);
+        match (created, extents.get_mut(at)) {
+            (Some(mut created), _) => {
+                created.is_gap_permanent = true;
+                extents.insert(at, created);
             }
-            (None, Some(bound)) => bound.is_torn = true,
+            (None, Some(slot)) => slot.is_gap_permanent = true,
             (None, None) => {}
         }
         Ok(())
@@ -133,7 +133,7 @@ impl EventLog {
 }
 
 /// Groups events by Raft entry, and checks that they are in sequence and within the gap.
-fn entries(gap: Gap, events: Vec<EventRecord>) -> Result<Vec<Vec<EventRecord>>, FillError> {
+fn group_by_entry(gap: Gap, events: Vec<EventRecord>) -> Result<Vec<Vec<EventRecord>>, FillError> {
     let Gap { mut after, upto } = gap;
     let mut entries: Vec<Vec<EventRecord>> = Vec::new();
     for event in events {
@@ -141,12 +141,13 @@ fn entries(gap: Gap, events: Vec<EventRecord>) -> Result<Vec<Vec<EventRecord>>, 
         if after == upto && found.index > upto.index {
             break;
         }
-        let goes_on = found.index == after.index && found.sub.checked_sub(1) == Some(after.sub) && !entries.is_empty();
-        let begins = found.index > after.index && found.sub == 0;
-        if !(goes_on || begins) || found > upto {
+        let continues_entry =
+            found.index == after.index && found.sub.checked_sub(1) == Some(after.sub) && !entries.is_empty();
+        let starts_entry = found.index > after.index && found.sub == 0;
+        if !(continues_entry || starts_entry) || found > upto {
             return Err(FillError::Contradicts { found, after, upto });
         }
-        match entries.last_mut().filter(|_| goes_on) {
+        match entries.last_mut().filter(|_| continues_entry) {
             Some(entry) => entry.push(event),
             None => entries.push(vec![event]),
         }
@@ -154,3 +155,5 @@ fn entries(gap: Gap, events: Vec<EventRecord>) -> Result<Vec<Vec<EventRecord>>, 
     }
     Ok(entries)
 }
+
+released_names!(event_log::backfill);
