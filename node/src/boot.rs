@@ -82,7 +82,7 @@ impl Daemon for RealDaemon {
         Ok(Serving {
             cluster: beginning.identity.cluster,
             node: beginning.identity.node,
-            authority: beginning.identity.authority().clone(),
+            authority: beginning.identity.ca_certificate().clone(),
             address: beginning.sockets.address.to_string(),
             role: beginning.role,
             devices: 0,

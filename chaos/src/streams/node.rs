@@ -13,9 +13,9 @@ use holdfast_api::delivery::{Message, Outlet, SigningSecret};
 use holdfast_api::lane::LaneService;
 use holdfast_api::source::Indexed;
 use holdfast_api::{Api, Limits, Parts as ApiParts, forward};
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsClock, OsEntropy};
-use holdfast_base::join::{JoinAnswer, JoinRequest};
+use holdfast_base::join::{JoinRequest, JoinResponse};
 use holdfast_client::wire::cluster::Disk as DiskView;
 use holdfast_consensus::agreement::Applied;
 use holdfast_consensus::compaction::Stored;
@@ -88,7 +88,7 @@ fn held(lives: &Lives) -> MutexGuard<'_, BTreeMap<NodeId, Life>> {
 #[derive(Clone)]
 pub(super) struct Doors {
     lives: Lives,
-    bearer: Bearer,
+    bearer: BearerToken,
 }
 
 impl Doors {
@@ -125,7 +125,7 @@ impl Cluster {
     pub(super) fn found() -> Result<Self, ProofError> {
         let doors = Doors {
             lives: Lives::default(),
-            bearer: Bearer::draw(&OsEntropy),
+            bearer: BearerToken::generate(&OsEntropy),
         };
         let cluster = Self {
             scratch: tempfile::tempdir().map_err(ProofError::of)?,
@@ -422,7 +422,7 @@ impl Logs for Absent {
 }
 
 impl Admit for Absent {
-    fn admit(&self, _: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>> {
+    fn admit(&self, _: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         Box::pin(std::future::ready(Err(AdmitError::NotHere)))
     }
 }

@@ -16,7 +16,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::problem::code;
 use holdfast_consensus::stamp::JUMP_MS_MAX;
 use holdfast_proto::id::{ProjectId, TenantId, TokenId};
@@ -179,7 +179,7 @@ pub async fn require(
 }
 
 /// Parses the bearer token in the `Authorization` header.
-pub fn shown(headers: &HeaderMap) -> Result<Bearer, Failure> {
+pub fn shown(headers: &HeaderMap) -> Result<BearerToken, Failure> {
     let value = headers.get(AUTHORIZATION).ok_or_else(missing)?;
     let text = value.to_str().ok().and_then(|text| {
         let (scheme, token) = text.split_once(' ')?;
@@ -206,7 +206,7 @@ pub(crate) fn token_time(api: &Api) -> Timestamp {
 }
 
 /// Authenticates a bearer token.
-pub(crate) async fn identify(api: &Api, bearer: &Bearer) -> Result<Caller, Failure> {
+pub(crate) async fn identify(api: &Api, bearer: &BearerToken) -> Result<Caller, Failure> {
     let now = token_time(api);
     judge(&*state_with(api, bearer.id).await, bearer, now)
 }
@@ -223,11 +223,11 @@ async fn state_with(api: &Api, token: TokenId) -> Arc<Machine> {
 }
 
 /// Verifies a token. An unknown ID and a wrong secret take the same time and return the same error.
-pub fn judge(state: &Machine, bearer: &Bearer, now: Timestamp) -> Result<Caller, Failure> {
+pub fn judge(state: &Machine, bearer: &BearerToken, now: Timestamp) -> Result<Caller, Failure> {
     let refuse = |code: &str, detail: String| Err(Failure::new(StatusCode::UNAUTHORIZED, code, detail));
     let access: Option<&Access> = state.access_tokens.get(&bearer.id).map(AsRef::as_ref);
     let digest = access.map(|access| access.token.secret).unwrap_or_default();
-    let proven = bearer.proves(&digest);
+    let proven = bearer.matches_digest(&digest);
     let Some(access) = access.filter(|_| proven) else {
         let detail = format!(
             "token {} is not valid for this cluster; copy the whole token again, or ask an operator for one",

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_base::join::{JoinAnswer, JoinRequest};
+use holdfast_base::join::{JoinRequest, JoinResponse};
 use holdfast_client::wire::cluster::Disk;
 use holdfast_client::wire::log::Stream;
 use holdfast_consensus::leadership::Lead;
@@ -284,7 +284,7 @@ pub enum AdmitError {
 /// Admits nodes that present a join token.
 pub trait Admit: Send + Sync + 'static {
     /// Proposes the admission and signs the certificate.
-    fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>>;
+    fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>>;
 }
 
 /// Derives webhook signing secrets from the cluster CA's key.

@@ -1,13 +1,13 @@
 //! Builds invitations to this cluster.
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::invitation::Invitation;
 
 use crate::Api;
 use crate::middleware::voters;
 
 /// Returns the line for `holdfast login`; without a token, it leads to single sign-on.
-pub(crate) fn line(api: &Api, bearer: Option<&Bearer>) -> String {
+pub(crate) fn line(api: &Api, bearer: Option<&BearerToken>) -> String {
     let invitation = Invitation {
         fingerprint: api.parts().authority,
         bearer: bearer.cloned(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::http::{Method, StatusCode};
 use futures_util::future::BoxFuture;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::deliver;
 use holdfast_client::wire::deliver::Subscribe;
 use holdfast_client::wire::lane::{Answered, Ask, Asked, End, Hello, Outcome, Refused, Told, kind};
@@ -126,7 +126,7 @@ impl LaneService {
     }
 
     /// Reads commands and writes their outcomes until either side closes.
-    async fn converse(self, bearer: Bearer, channel: Channel) {
+    async fn converse(self, bearer: BearerToken, channel: Channel) {
         let Channel { sink, source } = channel;
         let (tell, told) = mpsc::channel(GROUPS_MAX);
         let reading = self.read(&bearer, source, tell);
@@ -141,7 +141,7 @@ impl LaneService {
         }
     }
 
-    async fn read(&self, bearer: &Bearer, mut source: Box<dyn FrameSource>, tell: mpsc::Sender<Vec<End>>) {
+    async fn read(&self, bearer: &BearerToken, mut source: Box<dyn FrameSource>, tell: mpsc::Sender<Vec<End>>) {
         let places = Arc::new(Semaphore::new(GROUPS_MAX));
         while let Ok(place) = places.clone().acquire_owned().await {
             let Ok(Some(bytes)) = source.next().await else { return };
@@ -239,7 +239,7 @@ impl Door for LaneService {
 
 /// The content of a channel's first frame.
 struct Greeting {
-    bearer: Bearer,
+    bearer: BearerToken,
     /// The event query, if the channel is a subscription.
     events: Option<String>,
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{Path, Query, Request, State};
 use axum::response::Response;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::segment;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::token::TokenMade;
@@ -183,7 +183,10 @@ pub(crate) async fn create_token(
     Posted(order): Posted<MemberTokenOrder>,
 ) -> Result<Response, Failure> {
     let (tenant, life) = (tenant_of(&caller, of.tenant)?, order.life_ms.map(Span));
-    let (user, bearer) = (user_name(&api, &tenant, &user), Bearer::draw(&*api.parts().entropy));
+    let (user, bearer) = (
+        user_name(&api, &tenant, &user),
+        BearerToken::generate(&*api.parts().entropy),
+    );
     let mut access = AccessToken {
         token: bearer.id,
         secret: bearer.digest(),

@@ -7,7 +7,7 @@ mod view;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::options::{ServiceRequestOptions, WithOptions};
 use holdfast_client::wire::service::{
@@ -234,7 +234,7 @@ pub(crate) async fn create_key(
     Query(of): Query<OfTenant>,
     Posted(KeyOrder { note }): Posted<KeyOrder>,
 ) -> Result<Response, Failure> {
-    let bearer = Bearer::draw(&*api.parts().entropy);
+    let bearer = BearerToken::generate(&*api.parts().entropy);
     let action = ServiceAction::CreateKey {
         key: bearer.id,
         secret: bearer.digest(),

@@ -18,7 +18,7 @@ use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{LOCATION, SET_COOKIE};
 use axum::response::{AppendHeaders, IntoResponse, Response};
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::identity::secret::Secret;
 use holdfast_client::segment;
 use holdfast_client::wire::session::{DevicePoll, DeviceSignIn, DeviceStatus, OidcMethod, SignInMethods};
@@ -170,7 +170,11 @@ fn intent(request: &Request) -> Result<Intent, Failure> {
     Ok(intent)
 }
 
-async fn issue(api: &Api, who: Result<Identity, SignInError>, intent: &Intent) -> Result<(Bearer, Timestamp), Failure> {
+async fn issue(
+    api: &Api,
+    who: Result<Identity, SignInError>,
+    intent: &Intent,
+) -> Result<(BearerToken, Timestamp), Failure> {
     let who = who.inspect_err(SignInError::log)?;
     commit::session(api, &who, intent, provider(api)?.settings.session).await
 }

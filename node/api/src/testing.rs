@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::ca::fingerprint;
-use holdfast_base::identity::data_dir::DataFolder;
+use holdfast_base::identity::data_dir::DataDir;
 use holdfast_base::identity::secret::Secret;
-use holdfast_base::join::{JoinAnswer, JoinRequest};
+use holdfast_base::join::{JoinRequest, JoinResponse};
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::Disk;
 use holdfast_consensus::{Linearize, Outcome, Propose, ReadError};
@@ -72,7 +72,7 @@ pub struct World {
     written: Mutex<BTreeMap<(LeaseId, Epoch), Written>>,
     wrote: watch::Sender<u64>,
     pub node: NodeId,
-    pub operator: Bearer,
+    pub operator: BearerToken,
     pub cluster: ClusterId,
     pub authority: CertificateDer<'static>,
     pub address: String,
@@ -232,7 +232,7 @@ impl Logs for World {
 }
 
 impl Admit for World {
-    fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>> {
+    fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         Box::pin(async move {
             Err(AdmitError::Refused {
                 rejection: Rejection::TokenUnknown { token: request.token },
@@ -257,9 +257,9 @@ impl World {
 
     pub async fn start_with(limits: Limits) -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
-        let data = DataFolder::create(&folder.path().join("data"), None).unwrap();
+        let data = DataDir::create(&folder.path().join("data"), None).unwrap();
         let hosts = ["127.0.0.1".to_owned()];
-        let (identity, _) = Identity::found(&data, "n1", &hosts, OsClock.wall_ms(), &OsEntropy).unwrap();
+        let (identity, _) = Identity::bootstrap(&data, "n1", &hosts, OsClock.wall_ms(), &OsEntropy).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let world = Arc::new(Self {
@@ -277,9 +277,9 @@ impl World {
             written: Mutex::default(),
             wrote: watch::Sender::new(0),
             node: identity.node,
-            operator: Bearer::draw(&OsEntropy),
+            operator: BearerToken::generate(&OsEntropy),
             cluster: identity.cluster,
-            authority: identity.authority().clone(),
+            authority: identity.ca_certificate().clone(),
             address: address.to_string(),
             limits,
             killed: Notify::new(),
@@ -490,8 +490,8 @@ impl World {
     }
 
     /// Creates an access token.
-    pub fn token(&self, role: Role, tenant: Option<&str>, expires: Option<Timestamp>) -> Bearer {
-        let bearer = Bearer::draw(&OsEntropy);
+    pub fn token(&self, role: Role, tenant: Option<&str>, expires: Option<Timestamp>) -> BearerToken {
+        let bearer = BearerToken::generate(&OsEntropy);
         let token = AccessToken {
             token: bearer.id,
             secret: bearer.digest(),
@@ -580,7 +580,7 @@ impl World {
     }
 
     /// A client with a token.
-    pub fn client(&self, bearer: Option<&Bearer>) -> Client {
+    pub fn client(&self, bearer: Option<&BearerToken>) -> Client {
         let tls = https_client(&self.authority, self.cluster).unwrap();
         Client::new(
             vec![self.address.clone()],
@@ -609,7 +609,7 @@ pub fn name(text: &str) -> Name {
 }
 
 /// Returns the `Authorization` header value for a token.
-pub fn shown(bearer: &Bearer) -> String {
+pub fn shown(bearer: &BearerToken) -> String {
     format!("Bearer {}", bearer.reveal().expose())
 }
 

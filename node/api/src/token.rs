@@ -7,7 +7,7 @@ pub(crate) mod own;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::join::{JoinToken, role_word};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
@@ -45,7 +45,7 @@ pub async fn create(
     match order {
         TokenOrder::Join { .. } if caller.role != Role::Operator => Err(Failure::not_allowed(own::ROLES)),
         TokenOrder::Join { role, life_ms } => {
-            let token = JoinToken::draw(role, parts.authority, parts.entropy.as_ref());
+            let token = JoinToken::generate(role, parts.authority, parts.entropy.as_ref());
             let life = Span(life_ms.unwrap_or(uses.map_or(JOIN_TOKEN_MS_DEFAULT, |_| JOIN_TOKEN_MS_MAX)));
             let mut fields = Fields::default();
             fields.uses = uses;
@@ -79,7 +79,7 @@ pub async fn create(
             note,
             life_ms,
         } => {
-            let token = Bearer::draw(parts.entropy.as_ref());
+            let token = BearerToken::generate(parts.entropy.as_ref());
             let expires = life_ms.map(|life| token_time(&api).plus(Span(life)));
             let access = AccessToken {
                 token: token.id,
@@ -100,7 +100,7 @@ pub async fn create(
 }
 
 /// Responds with a new access token's secret.
-pub(crate) fn reveal(api: &Api, done: &Done, token: &Bearer) -> Result<Response, Failure> {
+pub(crate) fn reveal(api: &Api, done: &Done, token: &BearerToken) -> Result<Response, Failure> {
     let answer = TokenMade {
         id: token.id,
         token: token.reveal().expose().clone(),

@@ -1,7 +1,7 @@
 //! Bearer tokens for the API, written as `hfa.<id>.<secret>` in lowercase hexadecimal.
 //!
 //! The Raft log stores only the ID and the secret's digest, so the secret is shown once, at creation. `Debug` and
-//! `Display` omit it; use [`Bearer::reveal`] for the full text.
+//! `Display` omit it; use [`BearerToken::reveal`] for the full text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use std::str::FromStr;
 use holdfast_proto::id::{Digest, TokenId};
 
 use crate::env::Entropy;
-use crate::identity::secret::{Secret, same};
+use crate::identity::secret::{Secret, constant_time_eq};
 
 const PREFIX: &str = "hfa";
 /// Prefix of a service's API key, so that people and secret scanners can distinguish it from an access token.
@@ -18,7 +18,7 @@ const SECRET_BYTES: usize = 32;
 
 /// An access token with its secret.
 #[derive(Debug, Clone)]
-pub struct Bearer {
+pub struct BearerToken {
     /// The public token ID.
     pub id: TokenId,
     secret: Secret<[u8; SECRET_BYTES]>,
@@ -31,9 +31,9 @@ pub struct Bearer {
 )]
 pub struct BearerError;
 
-impl Bearer {
+impl BearerToken {
     /// Generates a random token.
-    pub fn draw(entropy: &dyn Entropy) -> Self {
+    pub fn generate(entropy: &dyn Entropy) -> Self {
         let mut secret = [0; SECRET_BYTES];
         entropy.fill(&mut secret);
         Self {
@@ -48,8 +48,8 @@ impl Bearer {
     }
 
     /// Checks in constant time whether `digest` matches this token's secret.
-    pub fn proves(&self, digest: &Digest) -> bool {
-        same(&self.digest().0, &digest.0)
+    pub fn matches_digest(&self, digest: &Digest) -> bool {
+        constant_time_eq(&self.digest().0, &digest.0)
     }
 
     /// Like [`Self::reveal`], but with the prefix of a service's API key.
@@ -77,7 +77,7 @@ impl Bearer {
     }
 }
 
-impl FromStr for Bearer {
+impl FromStr for BearerToken {
     type Err = BearerError;
 
     fn from_str(text: &str) -> Result<Self, BearerError> {
@@ -97,12 +97,14 @@ impl FromStr for Bearer {
     }
 }
 
-impl fmt::Display for Bearer {
+impl fmt::Display for BearerToken {
     /// Writes only the token ID.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.id.fmt(out)
     }
 }
+
+released_names!(bearer);
 
 #[cfg(test)]
 mod tests {
@@ -112,11 +114,11 @@ mod tests {
 
     #[test]
     fn token_round_trips_and_matches_its_digest() {
-        let bearer = Bearer::draw(&OsEntropy);
-        let read: Bearer = bearer.reveal().expose().parse().unwrap();
-        assert_eq!(read.id, bearer.id);
-        assert!(read.proves(&bearer.digest()));
-        assert!(!Bearer::draw(&OsEntropy).proves(&bearer.digest()));
+        let token = BearerToken::generate(&OsEntropy);
+        let read: BearerToken = token.reveal().expose().parse().unwrap();
+        assert_eq!(read.id, token.id);
+        assert!(read.matches_digest(&token.digest()));
+        assert!(!BearerToken::generate(&OsEntropy).matches_digest(&token.digest()));
     }
 
     #[test]
@@ -130,16 +132,16 @@ mod tests {
             &format!("hf1.{marker}.{}", "a".repeat(64)),
             "hfa.ä.b",
         ] {
-            let error = text.parse::<Bearer>().unwrap_err();
+            let error = text.parse::<BearerToken>().unwrap_err();
             assert!(!error.to_string().contains(marker));
         }
     }
 
     #[test]
     fn debug_and_display_hide_the_secret() {
-        let bearer = Bearer::draw(&OsEntropy);
-        let text = bearer.reveal().expose().clone();
+        let token = BearerToken::generate(&OsEntropy);
+        let text = token.reveal().expose().clone();
         let secret = text.rsplit('.').next().unwrap();
-        assert!(!format!("{bearer} {bearer:?} {:?}", bearer.reveal()).contains(secret));
+        assert!(!format!("{token} {token:?} {:?}", token.reveal()).contains(secret));
     }
 }

@@ -159,8 +159,8 @@ mod tests {
             "9999999999999999999999h",
             "18446744073709551615h",
         ] {
-            let told = parse(text).unwrap_err();
-            assert!(told.contains("such as 2h"), "{text:?}: {told}");
+            let error = parse(text).unwrap_err();
+            assert!(error.contains("such as 2h"), "{text:?}: {error}");
         }
     }
 }

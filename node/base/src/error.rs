@@ -5,16 +5,16 @@ use std::error::Error;
 /// Formats an error followed by its causes, skipping any cause that the preceding message already ends with.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        let words = inner.to_string();
-        if !said.last().unwrap_or(&text).ends_with(&words) {
-            said.push(words);
+        let message = inner.to_string();
+        if !messages.last().unwrap_or(&text).ends_with(&message) {
+            messages.push(message);
         }
         cause = inner.source();
     }
-    let causes = said.join(": ");
+    let causes = messages.join(": ");
     match (causes.is_empty(), text.ends_with('?')) {
         (true, _) => {}
         (false, true) => text.push_str(&format!(" ({causes})")),

@@ -40,25 +40,25 @@ impl FromStr for Devices {
     fn from_str(text: &str) -> Result<Self, String> {
         let (count, models) = split_count(text);
         let (count, most) = match count.map(|count| count.split_once('-').ok_or(count)) {
-            Some(Ok((least, most))) => (number(text, least)?, Some(number(text, most)?)),
-            Some(Err(count)) => (number(text, count)?, None),
+            Some(Ok((least, most))) => (parse_count(text, least)?, Some(parse_count(text, most)?)),
+            Some(Err(count)) => (parse_count(text, count)?, None),
             None => match stray_count(models) {
-                Some(why) => return Err(wrong(text, text, &why)),
+                Some(why) => return Err(error_at(text, text, &why)),
                 None => (1, None),
             },
         };
         if most.is_some_and(|most| most <= count) {
-            return Err(wrong(text, text, "the minimum count must come before the maximum"));
+            return Err(error_at(text, text, "the minimum count must come before the maximum"));
         }
-        let (models, part_of) = models
+        let (models, suffix) = models
             .split_once(':')
             .map_or((models, None), |(models, part)| (models, Some(part)));
-        let instance = part_of.and_then(instance);
-        let share_milli = match part_of.filter(|_| instance.is_none()) {
+        let instance = suffix.and_then(mig_suffix);
+        let share_milli = match suffix.filter(|_| instance.is_none()) {
             Some(more) if more.contains([',', '|']) && !more.ends_with('%') => {
-                return Err(wrong(text, more, ONE_REQUEST));
+                return Err(error_at(text, more, ONE_REQUEST));
             }
-            Some(share) => Some(part(text, most.unwrap_or(count), share)?),
+            Some(share) => Some(parse_fraction(text, most.unwrap_or(count), share)?),
             None => None,
         };
         Ok(Self {
@@ -104,13 +104,13 @@ fn alternatives(text: &str, models: &str, instance: Option<&str>) -> Result<Vec<
     let inner = match models.strip_prefix('(') {
         Some(open) => open
             .strip_suffix(')')
-            .ok_or_else(|| wrong(text, models, "unclosed parenthesis"))?,
+            .ok_or_else(|| error_at(text, models, "unclosed parenthesis"))?,
         None => models,
     };
     match (inner.eq_ignore_ascii_case("any"), instance) {
         (true, None) => return Ok(Vec::new()),
         (true, Some(_)) => {
-            return Err(wrong(
+            return Err(error_at(
                 text,
                 inner,
                 "a MIG profile requires a model, such as a100:1g.10gb",
@@ -122,12 +122,12 @@ fn alternatives(text: &str, models: &str, instance: Option<&str>) -> Result<Vec<
     for word in inner.split(['|', ',']) {
         // Users may copy this form from `--simulate 4xa100,4xt4`, where it is valid.
         if word.len() <= NAME_BYTES_MAX && is_request(word.trim()) {
-            return Err(wrong(text, word, ONE_REQUEST));
+            return Err(error_at(text, word, ONE_REQUEST));
         }
         let name = name(&format!("{}{}", word.trim(), instance.unwrap_or_default()));
-        let name = name.map_err(|why| wrong(text, word, &why))?;
+        let name = name.map_err(|why| error_at(text, word, &why))?;
         if models.contains(&name) {
-            return Err(wrong(text, word, &format!("{name} is listed twice")));
+            return Err(error_at(text, word, &format!("{name} is listed twice")));
         }
         models.push(name);
     }
@@ -151,7 +151,7 @@ fn name(text: &str) -> Result<Name, String> {
 }
 
 /// Converts a MIG profile such as `1g.10gb` to a model suffix, since MIG instances are devices with their own model.
-fn instance(profile: &str) -> Option<String> {
+fn mig_suffix(profile: &str) -> Option<String> {
     let profile = profile.to_ascii_lowercase();
     let (size, extension) = profile.split_once("gb")?;
     let (slices, memory) = size.split_once("g.")?;
@@ -170,7 +170,7 @@ pub fn model(text: &str) -> Result<Name, String> {
         .trim()
         .split_once(':')
         .map_or((text.trim(), Some(String::new())), |(model, profile)| {
-            (model, instance(profile))
+            (model, mig_suffix(profile))
         });
     let name = profile.and_then(|profile| name(&format!("{model}{profile}")).ok());
     name.ok_or_else(|| "expected one model, such as h100, 'RTX 4090' or a100:1g.10gb".to_owned())
@@ -214,20 +214,20 @@ pub fn deserialize_by_model<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
         .collect()
 }
 
-fn number(text: &str, count: &str) -> Result<u32, String> {
+fn parse_count(text: &str, count: &str) -> Result<u32, String> {
     let digits = !count.is_empty() && count.bytes().all(|byte| byte.is_ascii_digit());
     let number = digits.then(|| count.parse().ok()).flatten();
     number
         .filter(|number| (1..=LEASE_DEVICES_MAX).contains(number))
-        .ok_or_else(|| wrong(text, count, &format!("the count must be 1 to {LEASE_DEVICES_MAX}")))
+        .ok_or_else(|| error_at(text, count, &format!("the count must be 1 to {LEASE_DEVICES_MAX}")))
 }
 
 /// Parses a GPU fraction such as `40%` or `12.5%` into thousandths.
-fn part(text: &str, count: u32, share: &str) -> Result<u16, String> {
+fn parse_fraction(text: &str, count: u32, share: &str) -> Result<u16, String> {
     if count != 1 {
-        return Err(wrong(text, share, "a fractional GPU requires a count of 1"));
+        return Err(error_at(text, share, "a fractional GPU requires a count of 1"));
     }
-    let range = || wrong(text, share, "the fraction must be 0.1% to 99.9%, such as 40%");
+    let range = || error_at(text, share, "the fraction must be 0.1% to 99.9%, such as 40%");
     let (whole, tenth) = share
         .strip_suffix('%')
         .map(|share| share.split_once('.').unwrap_or((share, "0")))
@@ -251,7 +251,7 @@ pub fn percent(milli: u16) -> String {
 }
 
 /// Formats an error with the position of `part`, which must be a subslice of `text`.
-fn wrong(text: &str, part: &str, why: &str) -> String {
+fn error_at(text: &str, part: &str, why: &str) -> String {
     let before = (part.as_ptr() as usize).saturating_sub(text.as_ptr() as usize);
     let at = text.get(..before).map_or(0, |before| before.chars().count()) + 1;
     format!(

@@ -18,10 +18,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::ResolvesServerCert;
 
-use self::ca::{Authority, AuthorityError, NODE_VALIDITY, NodeKey, fingerprint};
+use self::ca::{CaError, ClusterCa, NODE_VALIDITY, NodeKey, fingerprint};
 use self::certificate::{CertificateError, Subject, node_id_of, spki_of};
-use self::data_dir::{DataFolder, FolderError, NodeFile, write_durably};
-use self::resolver::Shown;
+use self::data_dir::{DataDir, DataDirError, NodeFile, write_durably};
+use self::resolver::CertResolver;
 use self::secret::Secret;
 use crate::env::Entropy;
 
@@ -30,10 +30,10 @@ use crate::env::Entropy;
 pub enum IdentityError {
     /// The data directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// A key or certificate could not be created or parsed.
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
+    Authority(#[from] CaError),
     /// A certificate is not a valid node certificate.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
@@ -90,8 +90,8 @@ pub struct Identity {
     pub node: NodeId,
     /// Its cluster.
     pub cluster: ClusterId,
-    shown: Arc<Shown>,
-    authority: CertificateDer<'static>,
+    resolver: Arc<CertResolver>,
+    ca: CertificateDer<'static>,
     key: Secret<Vec<u8>>,
 }
 
@@ -100,7 +100,7 @@ impl Identity {
     pub fn assemble(
         key: &NodeKey,
         certificate: CertificateDer<'static>,
-        authority: CertificateDer<'static>,
+        ca: CertificateDer<'static>,
     ) -> Result<Self, IdentityError> {
         let subject = Subject::read(&certificate)?;
         if subject.node != key.node_id() {
@@ -110,19 +110,19 @@ impl Identity {
             });
         }
         let key = key.to_pkcs8();
-        let shown = Shown::new(vec![certificate, authority.clone()], &private_key(&key));
+        let resolver = CertResolver::new(vec![certificate, ca.clone()], &private_key(&key));
         Ok(Self {
             node: subject.node,
             cluster: subject.cluster,
-            shown: Arc::new(shown.map_err(IdentityError::Key)?),
-            authority,
+            resolver: Arc::new(resolver.map_err(IdentityError::Key)?),
+            ca,
             key,
         })
     }
 
     /// Bootstraps a cluster: creates a CA and the first node's identity.
-    pub fn found(
-        folder: &DataFolder,
+    pub fn bootstrap(
+        dir: &DataDir,
         label: &str,
         hosts: &[String],
         wall_ms: u64,
@@ -130,60 +130,60 @@ impl Identity {
     ) -> Result<(Self, NodeFile), IdentityError> {
         let mut cluster = ClusterId::default();
         entropy.fill(&mut cluster.0);
-        Self::found_as(folder, cluster, label, hosts, wall_ms, |_| Ok(()))
+        Self::bootstrap_as(dir, cluster, label, hosts, wall_ms, |_| Ok(()))
     }
 
-    /// Like [`Self::found`], with a given cluster ID. `prepare` writes the node's initial state before `node.toml`
+    /// Like [`Self::bootstrap`], with a given cluster ID. `prepare` writes the node's initial state before `node.toml`
     /// commits the identity.
-    pub fn found_as(
-        folder: &DataFolder,
+    pub fn bootstrap_as(
+        dir: &DataDir,
         cluster: ClusterId,
         label: &str,
         hosts: &[String],
         wall_ms: u64,
         prepare: impl FnOnce(NodeId) -> Result<(), IdentityError>,
     ) -> Result<(Self, NodeFile), IdentityError> {
-        let authority = Authority::found(cluster, wall_ms)?;
+        let ca = ClusterCa::generate(cluster, wall_ms)?;
         let key = NodeKey::generate()?;
-        let certificate = authority.issue(&key.spki(), cluster, hosts, wall_ms)?;
-        write_authority_key(folder, &authority.key_pem())?;
+        let certificate = ca.issue(&key.spki(), cluster, hosts, wall_ms)?;
+        write_ca_key(dir, &ca.key_pem())?;
         prepare(key.node_id())?;
-        Self::settle(folder, label, &key, certificate, authority.certificate().clone())
+        Self::persist(dir, label, &key, certificate, ca.certificate().clone())
     }
 
     /// Stores an admitted node's identity. `node.toml` is written last and is the commit point.
-    pub fn settle(
-        folder: &DataFolder,
+    pub fn persist(
+        dir: &DataDir,
         label: &str,
         key: &NodeKey,
         certificate: CertificateDer<'static>,
-        authority: CertificateDer<'static>,
+        ca: CertificateDer<'static>,
     ) -> Result<(Self, NodeFile), IdentityError> {
-        let identity = Self::assemble(key, certificate, authority)?;
-        write(folder, "node.key", key.to_pem().expose(), 0o600)?;
-        write(folder, CERTIFICATE_FILE, &pem(&identity.certificate()), 0o644)?;
-        write(folder, "ca.crt", &pem(&identity.authority), 0o644)?;
+        let identity = Self::assemble(key, certificate, ca)?;
+        write(dir, "node.key", key.to_pem().expose(), 0o600)?;
+        write(dir, CERTIFICATE_FILE, &pem(&identity.certificate()), 0o644)?;
+        write(dir, "ca.crt", &pem(&identity.ca), 0o644)?;
         let node = NodeFile {
             cluster: identity.cluster,
             node: identity.node,
             label: label.to_owned(),
             established: false,
         };
-        folder.write_node_file(&node)?;
+        dir.write_node_file(&node)?;
         Ok((identity, node))
     }
 
     /// Loads the identity of an existing node.
-    pub fn load(folder: &DataFolder, node: &NodeFile) -> Result<Self, IdentityError> {
-        let key = NodeKey::from_pem(&Secret::new(read(folder, "node.key")?))?;
+    pub fn load(dir: &DataDir, node: &NodeFile) -> Result<Self, IdentityError> {
+        let key = NodeKey::from_pem(&Secret::new(read(dir, "node.key")?))?;
         let identity = Self::assemble(
             &key,
-            read_certificate(folder, CERTIFICATE_FILE)?,
-            read_certificate(folder, "ca.crt")?,
+            read_certificate(dir, CERTIFICATE_FILE)?,
+            read_certificate(dir, "ca.crt")?,
         )?;
         if (identity.node, identity.cluster) != (node.node, node.cluster) {
             return Err(IdentityError::Mismatch {
-                path: folder.root().to_owned(),
+                path: dir.root().to_owned(),
                 what: "node.toml does not match node.crt",
             });
         }
@@ -191,10 +191,10 @@ impl Identity {
     }
 
     /// Loads the CA from the identity directory, or returns `None` if this node lacks the CA key.
-    pub fn load_authority(&self, folder: &Path) -> Result<Option<Authority>, IdentityError> {
-        let path = folder.join("ca.key");
+    pub fn load_ca(&self, dir: &Path) -> Result<Option<ClusterCa>, IdentityError> {
+        let path = dir.join("ca.key");
         match std::fs::read_to_string(&path) {
-            Ok(key) => Ok(Some(Authority::load(self.authority.clone(), &Secret::new(key))?)),
+            Ok(key) => Ok(Some(ClusterCa::load(self.ca.clone(), &Secret::new(key))?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(IdentityError::Read { path, source }),
         }
@@ -230,27 +230,27 @@ impl Identity {
     }
 
     /// Stores a renewed certificate for the same key in the identity directory, and uses it for new handshakes.
-    pub fn renew(&self, folder: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
+    pub fn renew(&self, dir: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
         let subject = Subject::read(&certificate)?;
-        let path = folder.join(CERTIFICATE_FILE);
+        let path = dir.join(CERTIFICATE_FILE);
         if (subject.node, subject.cluster) != (self.node, self.cluster) {
             let what = "the new certificate belongs to another node";
             return Err(IdentityError::Mismatch { path, what });
         }
         write_durably(&path, pem(&certificate).as_bytes(), 0o644)
             .map_err(|source| IdentityError::Write { path, source })?;
-        self.shown.renew(vec![certificate, self.authority.clone()]);
+        self.resolver.renew(vec![certificate, self.ca.clone()]);
         Ok(())
     }
 
     /// The node's certificate, followed by the CA's.
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
-        self.shown.chain()
+        self.resolver.chain()
     }
 
     /// A resolver that gives a TLS server the current chain at each handshake.
-    pub fn shown(&self) -> Arc<dyn ResolvesServerCert> {
-        self.shown.clone()
+    pub fn cert_resolver(&self) -> Arc<dyn ResolvesServerCert> {
+        self.resolver.clone()
     }
 
     /// The node's public key (SubjectPublicKeyInfo, DER).
@@ -263,8 +263,8 @@ impl Identity {
     }
 
     /// The CA certificate.
-    pub fn authority(&self) -> &CertificateDer<'static> {
-        &self.authority
+    pub fn ca_certificate(&self) -> &CertificateDer<'static> {
+        &self.ca
     }
 
     /// The private key, for a TLS configuration.
@@ -280,8 +280,8 @@ impl Identity {
     }
 
     /// The CA fingerprint that join tokens carry.
-    pub fn authority_fingerprint(&self) -> Result<[u8; 32], IdentityError> {
-        Ok(fingerprint(&self.authority)?)
+    pub fn ca_fingerprint(&self) -> Result<[u8; 32], IdentityError> {
+        Ok(fingerprint(&self.ca)?)
     }
 
     /// A key for `purpose` that only this node can derive, the same at each start.
@@ -297,13 +297,13 @@ fn private_key(key: &Secret<Vec<u8>>) -> PrivateKeyDer<'static> {
 }
 
 /// Generates a random ID for this start of the daemon.
-pub fn draw_incarnation(entropy: &dyn Entropy) -> Incarnation {
+pub fn random_incarnation(entropy: &dyn Entropy) -> Incarnation {
     Incarnation(entropy.random_u64())
 }
 
 /// Stores the CA's signing key on a voter.
-pub fn write_authority_key(folder: &DataFolder, key: &Secret<String>) -> Result<(), IdentityError> {
-    write(folder, "ca.key", key.expose(), 0o600)
+pub fn write_ca_key(dir: &DataDir, key: &Secret<String>) -> Result<(), IdentityError> {
+    write(dir, "ca.key", key.expose(), 0o600)
 }
 
 /// A certificate in PEM form.
@@ -337,9 +337,9 @@ fn base64(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
     for group in bytes.chunks(3) {
         let word = group.iter().fold(0_u32, |word, byte| (word << 8) | u32::from(*byte)) << (8 * (3 - group.len()));
-        for place in 0..4 {
-            let six = (word >> (18 - 6 * place)) & 63;
-            out.push(if place <= group.len() {
+        for index in 0..4 {
+            let six = (word >> (18 - 6 * index)) & 63;
+            out.push(if index <= group.len() {
                 char::from(ALPHABET[six as usize])
             } else {
                 '='
@@ -349,22 +349,24 @@ fn base64(bytes: &[u8]) -> String {
     out
 }
 
-fn write(folder: &DataFolder, name: &str, text: &str, mode: u32) -> Result<(), IdentityError> {
-    let path = folder.part("identity").join(name);
+fn write(dir: &DataDir, name: &str, text: &str, mode: u32) -> Result<(), IdentityError> {
+    let path = dir.part("identity").join(name);
     write_durably(&path, text.as_bytes(), mode).map_err(|source| IdentityError::Write { path, source })
 }
 
-fn read(folder: &DataFolder, name: &str) -> Result<String, IdentityError> {
-    let path = folder.part("identity").join(name);
+fn read(dir: &DataDir, name: &str) -> Result<String, IdentityError> {
+    let path = dir.part("identity").join(name);
     std::fs::read_to_string(&path).map_err(|source| IdentityError::Read { path, source })
 }
 
-fn read_certificate(folder: &DataFolder, name: &str) -> Result<CertificateDer<'static>, IdentityError> {
-    let text = read(folder, name)?;
+fn read_certificate(dir: &DataDir, name: &str) -> Result<CertificateDer<'static>, IdentityError> {
+    let text = read(dir, name)?;
     CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| IdentityError::Pem {
-        path: folder.part("identity").join(name),
+        path: dir.part("identity").join(name),
     })
 }
+
+released_names!(identity);
 
 #[cfg(test)]
 mod tests {
@@ -380,44 +382,44 @@ mod tests {
     #[test]
     fn identity_survives_a_restart() {
         let root = tempfile::tempdir().unwrap();
-        let folder = DataFolder::create(root.path(), None).unwrap();
-        let (founded, _) = Identity::found(&folder, "gpu-1", &[], NOW_MS, &OsEntropy).unwrap();
-        drop(folder);
+        let dir = DataDir::create(root.path(), None).unwrap();
+        let (created, _) = Identity::bootstrap(&dir, "gpu-1", &[], NOW_MS, &OsEntropy).unwrap();
+        drop(dir);
 
-        let (folder, file) = DataFolder::open(root.path()).unwrap();
-        let loaded = Identity::load(&folder, &file).unwrap();
+        let (dir, file) = DataDir::open(root.path()).unwrap();
+        let loaded = Identity::load(&dir, &file).unwrap();
         assert_eq!(
             (loaded.node, loaded.cluster, loaded.chain()),
-            (founded.node, founded.cluster, founded.chain())
+            (created.node, created.cluster, created.chain())
         );
         assert_eq!(loaded.key_digest().unwrap().0[..8], loaded.node.0.to_be_bytes());
-        assert!(loaded.load_authority(&folder.part("identity")).unwrap().is_some());
+        assert!(loaded.load_ca(&dir.part("identity")).unwrap().is_some());
     }
 
     #[test]
     fn no_private_key_can_be_read_by_others_or_printed() {
         let root = tempfile::tempdir().unwrap();
-        let folder = DataFolder::create(root.path(), None).unwrap();
-        let (founded, _) = Identity::found(&folder, "gpu-1", &[], NOW_MS, &OsEntropy).unwrap();
+        let dir = DataDir::create(root.path(), None).unwrap();
+        let (created, _) = Identity::bootstrap(&dir, "gpu-1", &[], NOW_MS, &OsEntropy).unwrap();
         for name in ["node.key", "ca.key"] {
             assert_eq!(
-                fs::metadata(folder.part("identity").join(name)).unwrap().mode() & 0o777,
+                fs::metadata(dir.part("identity").join(name)).unwrap().mode() & 0o777,
                 0o600,
                 "{name}"
             );
         }
-        assert_eq!(fs::metadata(folder.part("identity")).unwrap().mode() & 0o777, 0o700);
-        assert!(format!("{founded:?}").contains("key: [secret]"));
+        assert_eq!(fs::metadata(dir.part("identity")).unwrap().mode() & 0o777, 0o700);
+        assert!(format!("{created:?}").contains("key: [secret]"));
     }
 
     #[test]
     fn certificate_for_another_key_is_rejected() {
         let cluster = ClusterId([1; 16]);
-        let authority = Authority::found(cluster, NOW_MS).unwrap();
+        let ca = ClusterCa::generate(cluster, NOW_MS).unwrap();
         let (ours, other) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
-        let certificate = authority.issue(&other.spki(), cluster, &[], NOW_MS).unwrap();
+        let certificate = ca.issue(&other.spki(), cluster, &[], NOW_MS).unwrap();
         assert!(matches!(
-            Identity::assemble(&ours, certificate, authority.certificate().clone()),
+            Identity::assemble(&ours, certificate, ca.certificate().clone()),
             Err(IdentityError::Mismatch { .. })
         ));
     }
@@ -447,11 +449,11 @@ mod tests {
     #[test]
     fn renewal_is_due_only_when_needed_and_covers_both_clocks() {
         let (cluster, key) = (ClusterId([1; 16]), NodeKey::generate().unwrap());
-        let authority = Authority::found(cluster, NOW_MS).unwrap();
+        let ca = ClusterCa::generate(cluster, NOW_MS).unwrap();
         let day = |day: i64| NOW_MS.saturating_add_signed(day * 86_400_000);
         let issued = |days: [i64; 2]| {
-            let certificate = authority.issue_spanning(&key.spki(), cluster, &[], days.map(day));
-            Identity::assemble(&key, certificate.unwrap(), authority.certificate().clone()).unwrap()
+            let certificate = ca.issue_spanning(&key.spki(), cluster, &[], days.map(day));
+            Identity::assemble(&key, certificate.unwrap(), ca.certificate().clone()).unwrap()
         };
         for (spans, wall, time, due) in [
             ([0, 0], 180, 180, false),

@@ -22,11 +22,11 @@ impl Interrupts {
             (2, SignalKind::interrupt()),
             (15, SignalKind::terminate()),
         ];
-        let listened = kinds
+        let listeners = kinds
             .into_iter()
             .filter_map(|(number, kind)| Some((number, signal(kind).ok()?)));
         Self {
-            signals: listened.collect(),
+            signals: listeners.collect(),
         }
     }
 

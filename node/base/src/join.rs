@@ -18,13 +18,13 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
 use crate::env::Entropy;
-use crate::identity::ca::{Authority, AuthorityError, NodeKey, fingerprint};
+use crate::identity::ca::{CaError, ClusterCa, NodeKey, fingerprint};
 use crate::identity::certificate::{CertificateError, node_id_of};
-use crate::identity::secret::{Secret, same};
+use crate::identity::secret::{Secret, constant_time_eq};
 use crate::identity::{Identity, IdentityError};
 
 const PREFIX: &str = "hf1";
-const CHECK_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 /// A token has about 165 characters. Much longer input is rejected without being echoed.
 const TOKEN_BYTES_MAX: usize = 256;
 
@@ -62,7 +62,7 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Generates a random token for the cluster with this CA fingerprint.
-    pub fn draw(role: NodeRole, authority: [u8; 32], entropy: &dyn Entropy) -> Self {
+    pub fn generate(role: NodeRole, authority: [u8; 32], entropy: &dyn Entropy) -> Self {
         let mut secret = [0; 32];
         entropy.fill(&mut secret);
         Self {
@@ -81,12 +81,12 @@ impl JoinToken {
     /// The full token text, including the secret.
     pub fn reveal(&self) -> String {
         let body = self.body();
-        format!("{body}{}", hex::encode(check(&body)))
+        format!("{body}{}", hex::encode(checksum(&body)))
     }
 
     /// Whether a server's CA certificate matches the token's fingerprint.
-    pub fn expects(&self, authority: &CertificateDer<'_>) -> Result<bool, CertificateError> {
-        Ok(same(&self.authority, &fingerprint(authority)?))
+    pub fn matches_ca(&self, ca: &CertificateDer<'_>) -> Result<bool, CertificateError> {
+        Ok(constant_time_eq(&self.authority, &fingerprint(ca)?))
     }
 
     fn body(&self) -> String {
@@ -108,20 +108,20 @@ impl FromStr for JoinToken {
         if !text.starts_with("hf1.") {
             return Err(TokenError::NotAToken);
         }
-        if text.len() > TOKEN_BYTES_MAX || !text.is_ascii() || text.len() < 2 * CHECK_BYTES {
+        if text.len() > TOKEN_BYTES_MAX || !text.is_ascii() || text.len() < 2 * CHECKSUM_BYTES {
             return Err(TokenError::Mistyped);
         }
-        let (body, shown) = text.split_at(text.len() - 2 * CHECK_BYTES);
-        if !same(shown.as_bytes(), hex::encode(check(body)).as_bytes()) {
+        let (body, suffix) = text.split_at(text.len() - 2 * CHECKSUM_BYTES);
+        if !constant_time_eq(suffix.as_bytes(), hex::encode(checksum(body)).as_bytes()) {
             return Err(TokenError::Mistyped);
         }
         let parts: Vec<&str> = body.split('.').collect();
-        let [_, role, authority, id, secret] = parts[..] else {
+        let [_, role, ca, id, secret] = parts[..] else {
             return Err(TokenError::Mistyped);
         };
         Ok(Self {
             role: parse_role(role).ok_or(TokenError::Mistyped)?,
-            authority: bytes(authority)?,
+            authority: bytes(ca)?,
             id: TokenId(u64::from_str_radix(id, 16).map_err(|_| TokenError::Mistyped)?),
             secret: Secret::new(bytes(secret)?),
         })
@@ -149,9 +149,9 @@ fn bytes(text: &str) -> Result<[u8; 32], TokenError> {
     Ok(out)
 }
 
-fn check(body: &str) -> [u8; CHECK_BYTES] {
-    let mut out = [0; CHECK_BYTES];
-    out.copy_from_slice(&blake3::hash(body.as_bytes()).as_bytes()[..CHECK_BYTES]);
+fn checksum(body: &str) -> [u8; CHECKSUM_BYTES] {
+    let mut out = [0; CHECKSUM_BYTES];
+    out.copy_from_slice(&blake3::hash(body.as_bytes()).as_bytes()[..CHECKSUM_BYTES]);
     out
 }
 
@@ -252,7 +252,7 @@ impl JoinRequest {
 
 /// The response to a successful join.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct JoinAnswer {
+pub struct JoinResponse {
     /// The new node's certificate, as hex-encoded DER.
     pub certificate: String,
     /// The CA certificate, as hex-encoded DER.
@@ -272,7 +272,7 @@ pub struct Peer {
 
 /// The reason that a join response failed verification.
 #[derive(Debug, thiserror::Error)]
-pub enum JoinAnswerError {
+pub enum JoinResponseError {
     /// Not hexadecimal.
     #[error("cannot parse the join response")]
     Unreadable,
@@ -300,17 +300,17 @@ pub enum JoinAnswerError {
     },
 }
 
-impl JoinAnswer {
+impl JoinResponse {
     /// Signs a certificate for the admitted machine.
     pub fn sign(
         request: &JoinRequest,
         identity: &Identity,
-        authority: &Authority,
+        ca: &ClusterCa,
         nodes: Vec<Peer>,
         wall_ms: u64,
-    ) -> Result<Self, AuthorityError> {
+    ) -> Result<Self, CaError> {
         let spki = hex::decode(&request.public_key).unwrap_or_default();
-        let certificate = authority.issue(
+        let certificate = ca.issue(
             &spki,
             identity.cluster,
             std::slice::from_ref(&request.address.host),
@@ -318,7 +318,7 @@ impl JoinAnswer {
         )?;
         Ok(Self {
             certificate: hex::encode(&certificate),
-            authority: hex::encode(authority.certificate()),
+            authority: hex::encode(ca.certificate()),
             nodes,
         })
     }
@@ -329,30 +329,30 @@ impl JoinAnswer {
         token: &JoinToken,
         key: &NodeKey,
         wall_ms: u64,
-    ) -> Result<(CertificateDer<'static>, CertificateDer<'static>), JoinAnswerError> {
+    ) -> Result<(CertificateDer<'static>, CertificateDer<'static>), JoinResponseError> {
         let read = |text: &str| {
             hex::decode(text)
                 .map(CertificateDer::from)
-                .map_err(|_| JoinAnswerError::Unreadable)
+                .map_err(|_| JoinResponseError::Unreadable)
         };
-        let (certificate, authority) = (read(&self.certificate)?, read(&self.authority)?);
-        if !token.expects(&authority)? {
-            return Err(JoinAnswerError::AnotherAuthority);
+        let (certificate, ca) = (read(&self.certificate)?, read(&self.authority)?);
+        if !token.matches_ca(&ca)? {
+            return Err(JoinResponseError::AnotherAuthority);
         }
-        Identity::assemble(key, certificate.clone(), authority.clone())
-            .map_err(|error| JoinAnswerError::Identity(Box::new(error)))?;
+        Identity::assemble(key, certificate.clone(), ca.clone())
+            .map_err(|error| JoinResponseError::Identity(Box::new(error)))?;
 
         let subject = crate::identity::certificate::Subject::read(&certificate)?;
         let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
         if now_s < subject.not_before_s || now_s > subject.not_after_s {
             let (not_before_s, not_after_s) = (subject.not_before_s, subject.not_after_s);
-            return Err(JoinAnswerError::ClockSkew {
+            return Err(JoinResponseError::ClockSkew {
                 not_before_s,
                 not_after_s,
                 now_s,
             });
         }
-        Ok((certificate, authority))
+        Ok((certificate, ca))
     }
 }
 
@@ -360,6 +360,8 @@ impl JoinAnswer {
 fn date(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000))
 }
+
+released_names!(join);
 
 #[cfg(test)]
 mod tests {
@@ -371,16 +373,12 @@ mod tests {
 
     const NOW_MS: u64 = 1_800_000_000_000;
 
-    fn token(authority: &Authority) -> JoinToken {
-        JoinToken::draw(
-            NodeRole::Replica,
-            fingerprint(authority.certificate()).unwrap(),
-            &OsEntropy,
-        )
+    fn token(ca: &ClusterCa) -> JoinToken {
+        JoinToken::generate(NodeRole::Replica, fingerprint(ca.certificate()).unwrap(), &OsEntropy)
     }
 
-    fn authority() -> Authority {
-        Authority::found(ClusterId([1; 16]), NOW_MS).unwrap()
+    fn new_ca() -> ClusterCa {
+        ClusterCa::generate(ClusterId([1; 16]), NOW_MS).unwrap()
     }
 
     fn address() -> NodeAddress {
@@ -394,30 +392,30 @@ mod tests {
 
     #[test]
     fn token_round_trips() {
-        let drawn = token(&authority());
-        let read: JoinToken = drawn.reveal().parse().unwrap();
+        let original = token(&new_ca());
+        let read: JoinToken = original.reveal().parse().unwrap();
         assert_eq!(
             (read.role, read.authority, read.id, read.digest()),
-            (drawn.role, drawn.authority, drawn.id, drawn.digest())
+            (original.role, original.authority, original.id, original.digest())
         );
     }
 
     #[test]
     fn changed_or_truncated_token_is_mistyped() {
-        let text = token(&authority()).reveal();
-        for place in 4..text.len() {
+        let text = token(&new_ca()).reveal();
+        for index in 4..text.len() {
             let mut changed = text.clone().into_bytes();
-            changed[place] = if changed[place] == b'0' { b'1' } else { b'0' };
+            changed[index] = if changed[index] == b'0' { b'1' } else { b'0' };
             let changed = String::from_utf8(changed).unwrap();
             assert_eq!(
                 changed.parse::<JoinToken>().unwrap_err(),
                 TokenError::Mistyped,
-                "character {place}"
+                "character {index}"
             );
             assert_eq!(
-                text[..place].parse::<JoinToken>().unwrap_err(),
+                text[..index].parse::<JoinToken>().unwrap_err(),
                 TokenError::Mistyped,
-                "cut at {place}"
+                "cut at {index}"
             );
         }
     }
@@ -439,18 +437,18 @@ mod tests {
 
     #[test]
     fn debug_hides_the_secret() {
-        let drawn = token(&authority());
-        let secret = hex::encode(drawn.secret.expose());
+        let original = token(&new_ca());
+        let secret = hex::encode(original.secret.expose());
         let key = NodeKey::generate().unwrap();
-        let request = JoinRequest::new(&drawn, &key, "a".parse().unwrap(), "z".parse().unwrap(), address());
-        assert!(!format!("{drawn:?} {request:?}").contains(&secret));
+        let request = JoinRequest::new(&original, &key, "a".parse().unwrap(), "z".parse().unwrap(), address());
+        assert!(!format!("{original:?} {request:?}").contains(&secret));
     }
 
     #[test]
     fn token_matches_only_its_own_ca() {
-        let (ours, other) = (authority(), authority());
-        assert!(token(&ours).expects(ours.certificate()).unwrap());
-        assert!(!token(&ours).expects(other.certificate()).unwrap());
+        let (ours, other) = (new_ca(), new_ca());
+        assert!(token(&ours).matches_ca(ours.certificate()).unwrap());
+        assert!(!token(&ours).matches_ca(other.certificate()).unwrap());
     }
 
     #[test]
@@ -464,52 +462,55 @@ mod tests {
         }
     }
 
-    fn joined() -> (JoinToken, NodeKey, JoinRequest, JoinAnswer) {
-        let (authority, key, own) = (authority(), NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+    fn joined() -> (JoinToken, NodeKey, JoinRequest, JoinResponse) {
+        let (ca, key, own) = (new_ca(), NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
         let cluster = ClusterId([1; 16]);
-        let own_certificate = authority.issue(&own.spki(), cluster, &[], NOW_MS).unwrap();
-        let identity = Identity::assemble(&own, own_certificate, authority.certificate().clone()).unwrap();
-        let token = token(&authority);
+        let own_certificate = ca.issue(&own.spki(), cluster, &[], NOW_MS).unwrap();
+        let identity = Identity::assemble(&own, own_certificate, ca.certificate().clone()).unwrap();
+        let token = token(&ca);
         let request = JoinRequest::new(&token, &key, "gpu-2".parse().unwrap(), "b".parse().unwrap(), address());
-        let answer = JoinAnswer::sign(&request, &identity, &authority, Vec::new(), NOW_MS).unwrap();
-        (token, key, request, answer)
+        let response = JoinResponse::sign(&request, &identity, &ca, Vec::new(), NOW_MS).unwrap();
+        (token, key, request, response)
     }
 
     /// In other systems, a re-added member has taken its removed ID from a lagging peer. Here the ID derives from its
     /// key.
     #[test]
     fn an_admitted_machine_gets_a_certificate_of_its_own() {
-        let (token, key, request, answer) = joined();
+        let (token, key, request, response) = joined();
         let Command::AdmitNode {
-            token: shown,
+            token: token_id,
             secret,
             spec,
         } = request.command().unwrap()
         else {
             panic!("expected AdmitNode")
         };
-        assert_eq!((shown, secret, spec.node), (token.id, token.digest(), key.node_id()));
-        answer.verify(&token, &key, NOW_MS).unwrap();
+        assert_eq!((token_id, secret, spec.node), (token.id, token.digest(), key.node_id()));
+        response.verify(&token, &key, NOW_MS).unwrap();
     }
 
     #[test]
     fn response_for_another_machine_is_rejected() {
-        let (token, _, _, answer) = joined();
+        let (token, _, _, response) = joined();
         assert!(matches!(
-            answer.verify(&token, &NodeKey::generate().unwrap(), NOW_MS),
-            Err(JoinAnswerError::Identity(_))
+            response.verify(&token, &NodeKey::generate().unwrap(), NOW_MS),
+            Err(JoinResponseError::Identity(_))
         ));
     }
 
     /// In other systems, a join has hung without explanation because a slow clock made the certificate not yet valid.
     #[test]
     fn small_clock_skew_is_tolerated_and_large_skew_is_reported() {
-        let (token, key, _, answer) = joined();
-        answer.verify(&token, &key, NOW_MS - 600_000).unwrap();
-        let refused = answer.verify(&token, &key, NOW_MS - 7_200_000).unwrap_err().to_string();
+        let (token, key, _, response) = joined();
+        response.verify(&token, &key, NOW_MS - 600_000).unwrap();
+        let error = response
+            .verify(&token, &key, NOW_MS - 7_200_000)
+            .unwrap_err()
+            .to_string();
         assert!(
-            refused.contains("from 2027-01-15T07:00:00Z") && refused.contains("shows 2027-01-15T06:00:00Z"),
-            "{refused}"
+            error.contains("from 2027-01-15T07:00:00Z") && error.contains("shows 2027-01-15T06:00:00Z"),
+            "{error}"
         );
     }
 }

@@ -5,6 +5,9 @@
 //! [`duration`], [`moment`], [`size`] and [`money`] each hold the one parser for a kind of typed value, and [`text`] and
 //! [`document`] read the files that people save. The other modules format errors and metrics.
 
+#[macro_use]
+mod compat;
+
 pub mod bearer;
 pub mod decimal;
 pub mod document;

@@ -221,19 +221,19 @@ mod tests {
     fn time_in_a_dst_gap_or_fold_occurs_once() {
         let (berlin, new_york) = ("CET-1CEST,M3.5.0,M10.5.0/3", "EST5EDT,M3.2.0,M11.1.0");
         // A skipped time uses the offset before the change. A repeated time means its first occurrence.
-        for (rules, text, meant) in [
+        for (rules, text, expected) in [
             (berlin, "2027-03-28 02:30", "2027-03-28T01:30:00Z"),
             (berlin, "2027-10-31 02:30", "2027-10-31T00:30:00Z"),
             (new_york, "2027-03-14 02:30", "2027-03-14T07:30:00Z"),
             (new_york, "2027-11-07 01:30", "2027-11-07T05:30:00Z"),
         ] {
             let zone = TimeZone::posix(rules).unwrap();
-            let meant_ms = parse(meant).unwrap().ms(0, &zone).unwrap();
-            assert_eq!(parse(text).unwrap().ms(0, &zone), Some(meant_ms), "{text}");
+            let expected_ms = parse(expected).unwrap().ms(0, &zone).unwrap();
+            assert_eq!(parse(text).unwrap().ms(0, &zone), Some(expected_ms), "{text}");
             // Resolved an hour earlier, the time of day occurs once, and then not until the next day.
             let next = parse(&text[11..]).unwrap();
-            assert_eq!(next.ms(meant_ms - 3_600_000, &zone), Some(meant_ms), "{text}");
-            let after_ms = next.ms(meant_ms, &zone).unwrap() - meant_ms;
+            assert_eq!(next.ms(expected_ms - 3_600_000, &zone), Some(expected_ms), "{text}");
+            let after_ms = next.ms(expected_ms, &zone).unwrap() - expected_ms;
             assert!((82_800_000..=90_000_000).contains(&after_ms), "{text}: {after_ms}");
         }
     }

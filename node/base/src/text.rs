@@ -35,9 +35,11 @@ pub fn with_lf(text: &str) -> String {
 
 /// Replaces control, bidirectional and zero-width characters, which could manipulate a terminal or hide text.
 pub fn plain(text: &str) -> String {
-    let acts = |c: char| {
+    let is_unsafe = |c: char| {
         c.is_control()
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{2028}' | '\u{2029}')
     };
-    text.chars().map(|c| if acts(c) { '\u{fffd}' } else { c }).collect()
+    text.chars()
+        .map(|c| if is_unsafe(c) { '\u{fffd}' } else { c })
+        .collect()
 }

@@ -10,10 +10,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::document;
 use holdfast_base::identity::ca::fingerprint;
-use holdfast_base::identity::certificate::cluster_of_authority;
+use holdfast_base::identity::certificate::cluster_of_ca;
 use holdfast_base::identity::pem;
 use holdfast_base::identity::secret::Secret;
 use holdfast_net::tls::https_client;
@@ -92,7 +92,7 @@ pub struct Credentials {
     /// Nodes to try, `host:port`.
     pub addresses: Vec<String>,
     /// The access token. `holdfast join` does not store one.
-    pub bearer: Option<Bearer>,
+    pub bearer: Option<BearerToken>,
     /// The cluster's CA certificate.
     pub authority: CertificateDer<'static>,
     /// The cluster.
@@ -214,7 +214,7 @@ impl Credentials {
         let bearer = |token: &Spanned<String>| {
             token
                 .get_ref()
-                .parse::<Bearer>()
+                .parse::<BearerToken>()
                 .map_err(|error| at(token, &error.to_string()))
         };
         Ok(Self {
@@ -278,7 +278,7 @@ impl Credentials {
             }
         };
         let authority = CertificateDer::from_pem_slice(&text).map_err(|_| wrong(from))?;
-        let cluster = cluster_of_authority(&authority).map_err(|_| wrong(from))?;
+        let cluster = cluster_of_ca(&authority).map_err(|_| wrong(from))?;
         Ok(Self {
             addresses: Vec::new(),
             bearer: None,

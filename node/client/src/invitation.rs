@@ -8,9 +8,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::identity::ca::fingerprint;
-use holdfast_base::identity::certificate::cluster_of_authority;
+use holdfast_base::identity::certificate::cluster_of_ca;
 use holdfast_base::identity::secret::Secret;
 use holdfast_net::tls::{is_another_authority, joining_client};
 use rustls::ClientConnection;
@@ -30,7 +30,7 @@ pub struct Invitation {
     /// SHA-256 of the CA's public key.
     pub fingerprint: [u8; 32],
     /// Absent for single sign-on.
-    pub bearer: Option<Bearer>,
+    pub bearer: Option<BearerToken>,
     /// Nodes to try, as `host:port`.
     pub addresses: Vec<String>,
 }
@@ -65,7 +65,7 @@ pub enum FetchError {
 impl Invitation {
     /// Returns the line, with the token's secret.
     pub fn reveal(&self) -> Secret<String> {
-        let token = self.bearer.as_ref().map(Bearer::reveal);
+        let token = self.bearer.as_ref().map(BearerToken::reveal);
         let token = token.as_ref().map_or("sso", |token| token.expose().as_str());
         let (fingerprint, addresses) = (hex::encode(self.fingerprint), self.addresses.join(","));
         Secret::new(format!("hfi.{fingerprint}.{token}@{addresses}"))
@@ -110,7 +110,7 @@ impl Invitation {
         Ok(Credentials {
             addresses,
             bearer: self.bearer.clone(),
-            cluster: cluster_of_authority(&authority).map_err(io::Error::other)?,
+            cluster: cluster_of_ca(&authority).map_err(io::Error::other)?,
             authority,
         })
     }
@@ -131,7 +131,7 @@ impl FromStr for Invitation {
         let (digits, token) = head.split_once('.').ok_or(ParseError::Invalid("token"))?;
         let mut fingerprint = [0; 32];
         hex::decode_to_slice(digits, &mut fingerprint).map_err(|_| ParseError::Invalid("CA fingerprint"))?;
-        let bearer = (token != "sso").then(|| token.parse::<Bearer>()).transpose();
+        let bearer = (token != "sso").then(|| token.parse::<BearerToken>()).transpose();
         let addresses = addresses.trim_end_matches(|c: char| !c.is_alphanumeric());
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         if addresses.last().is_none_or(|last| !last.contains(':')) {

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_net::quic::client::ClientSocket;
 use holdfast_net::tls::{TlsError, lane_client};
@@ -120,7 +120,7 @@ impl Lane {
     #[doc(hidden)]
     pub fn over(
         dial: impl Dial,
-        bearer: &Bearer,
+        bearer: &BearerToken,
         addresses: Vec<String>,
         patience: Duration,
         clock: Arc<dyn Clock>,

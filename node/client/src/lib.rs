@@ -23,7 +23,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_base::identity::secret::Secret;
 use holdfast_net::tls::is_another_authority;
@@ -144,7 +144,7 @@ impl Client {
     pub fn new(
         addresses: Vec<String>,
         tls: ClientConfig,
-        bearer: Option<&Bearer>,
+        bearer: Option<&BearerToken>,
         clock: Arc<dyn Clock>,
         entropy: Arc<dyn Entropy>,
     ) -> Result<Self, ClientError> {

@@ -154,7 +154,7 @@ impl Signer {
     }
 
     fn sign(&self, public_key: &[u8], host: &str) -> Result<CertificateDer<'static>, Refusal> {
-        let authority = self.identity.load_authority(&self.folder).map_err(refusal)?;
+        let authority = self.identity.load_ca(&self.folder).map_err(refusal)?;
         let authority = authority.ok_or_else(|| Refusal("this node does not have the CA key".into()))?;
         let hosts = [host.to_owned()];
         // Without a leader, the start of the current certificate is the only other evidence of the date.

@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{TenantId, TokenId};
@@ -82,7 +82,7 @@ impl Principal {
 pub(crate) const INVALID: Error = Error::Unauthorized("the API key or token is wrong, revoked or expired");
 
 /// Returns the first credential that has Holdfast's format. The other header may hold a placeholder, or the app's own key.
-pub(crate) fn bearer(headers: &HeaderMap) -> Result<Bearer, Error> {
+pub(crate) fn bearer(headers: &HeaderMap) -> Result<BearerToken, Error> {
     let mut error =
         Error::Unauthorized("send an API key or access token as `Authorization: Bearer KEY` or `x-api-key: KEY`");
     let token = headers
@@ -91,7 +91,7 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Result<Bearer, Error> {
         .and_then(|(scheme, text)| scheme.eq_ignore_ascii_case("bearer").then_some(text));
     let keys = headers.get_all(API_KEY).iter().filter_map(|value| value.to_str().ok());
     for text in token.into_iter().chain(keys) {
-        match Bearer::from_key_or_token(text) {
+        match BearerToken::from_key_or_token(text) {
             Ok(bearer) => return Ok(bearer),
             Err(_) => error = INVALID,
         }
@@ -153,9 +153,9 @@ pub(crate) fn valid_token(state: &State, id: TokenId) -> Option<&AccessToken> {
     Some(&access.token).filter(|token| token.expires.is_none_or(|expires| expires.0 > OsClock.wall_ms()))
 }
 
-pub(crate) fn judge_token(state: &State, bearer: &Bearer) -> Result<Caller, Error> {
+pub(crate) fn judge_token(state: &State, bearer: &BearerToken) -> Result<Caller, Error> {
     let token = valid_token(state, bearer.id)
-        .filter(|token| bearer.proves(&token.secret))
+        .filter(|token| bearer.matches_digest(&token.secret))
         .ok_or(INVALID)?;
     let scope = match (token.role, &token.tenant) {
         (Role::Operator, _) => Scope::All,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::service::Access;
 use http_body_util::{BodyExt, Full};
@@ -202,9 +202,9 @@ async fn find<T>(context: &Context, look: impl Fn(&Routes) -> Result<T, Error>) 
     look(&context.routes())
 }
 
-fn identify(context: &Context, routes: &Routes, bearer: &Bearer) -> Result<Caller, Error> {
+fn identify(context: &Context, routes: &Routes, bearer: &BearerToken) -> Result<Caller, Error> {
     match routes.keys.get(&bearer.id) {
-        Some((secret, service)) if bearer.proves(secret) => Ok(Caller {
+        Some((secret, service)) if bearer.matches_digest(secret) => Ok(Caller {
             key: bearer.id,
             scope: Scope::Service(service.clone()),
         }),

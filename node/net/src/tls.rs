@@ -15,7 +15,7 @@ use std::sync::Arc;
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::ca::fingerprint;
 use holdfast_base::identity::certificate::{Subject, cluster_name, node_name};
-use holdfast_base::identity::secret::same;
+use holdfast_base::identity::secret::constant_time_eq;
 use holdfast_proto::id::{ClusterId, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -62,7 +62,7 @@ pub fn peer_server(
     classes: &[Class],
     clients: bool,
 ) -> Result<ServerConfig, TlsError> {
-    let inner = WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
+    let inner = WebPkiClientVerifier::builder_with_provider(roots(identity.ca_certificate())?, provider())
         .build()
         .map_err(TlsError::Verifier)?;
     let verifier = PeerVerifier {
@@ -78,7 +78,7 @@ pub fn peer_server(
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(TlsError::Setup)?
         .with_client_cert_verifier(Arc::new(verifier))
-        .with_cert_resolver(identity.shown());
+        .with_cert_resolver(identity.cert_resolver());
     let names = classes.iter().map(|class| class.alpn());
     config.alpn_protocols = names
         .chain(clients.then_some(CLIENT_ALPN))
@@ -91,7 +91,7 @@ pub fn peer_server(
 
 /// The client side of node-to-node connections of one class.
 pub fn peer_client(identity: &Identity, admission: Arc<Admission>, class: Class) -> Result<ClientConfig, TlsError> {
-    let inner = server_verifier(identity.authority())?;
+    let inner = server_verifier(identity.ca_certificate())?;
     let verifier = PeerVerifier {
         members: Members {
             cluster: identity.cluster,
@@ -119,7 +119,7 @@ pub fn https_server(identity: &Identity) -> Result<ServerConfig, TlsError> {
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Setup)?
         .with_no_client_auth()
-        .with_cert_resolver(identity.shown());
+        .with_cert_resolver(identity.cert_resolver());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -408,7 +408,7 @@ impl ServerCertVerifier for PinnedVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let pinned = |shown: &&CertificateDer<'_>| {
-            fingerprint(shown).is_ok_and(|found| same(&found, &self.authority_fingerprint))
+            fingerprint(shown).is_ok_and(|found| constant_time_eq(&found, &self.authority_fingerprint))
         };
         let Some(authority) = intermediates.iter().find(pinned) else {
             return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
@@ -466,20 +466,20 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use holdfast_base::env::{Clock, OsClock};
-    use holdfast_base::identity::ca::{Authority, NodeKey};
+    use holdfast_base::identity::ca::{ClusterCa, NodeKey};
 
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    fn member(authority: &Authority) -> Identity {
+    fn member(authority: &ClusterCa) -> Identity {
         let key = NodeKey::generate().unwrap();
         let certificate = authority.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
         Identity::assemble(&key, certificate, authority.certificate().clone()).unwrap()
     }
 
-    fn authority() -> Authority {
-        Authority::found(CLUSTER, OsClock.wall_ms()).unwrap()
+    fn authority() -> ClusterCa {
+        ClusterCa::generate(CLUSTER, OsClock.wall_ms()).unwrap()
     }
 
     /// Sends one byte over TLS. Returns what the server read, and the client's result.

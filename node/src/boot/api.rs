@@ -17,9 +17,9 @@ use holdfast_api::{Api, Kill, Limits, Parts, dispatcher, forward};
 use holdfast_base::env::Clock;
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_base::identity::Identity;
-use holdfast_base::identity::ca::Authority;
-use holdfast_base::identity::data_dir::DataFolder;
-use holdfast_base::join::{JoinAnswer, JoinRequest, Peer};
+use holdfast_base::identity::ca::ClusterCa;
+use holdfast_base::identity::data_dir::DataDir;
+use holdfast_base::join::{JoinRequest, JoinResponse, Peer};
 use holdfast_client::wire::log::Stream;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::context::Shared;
@@ -114,7 +114,7 @@ fn build(
 ) -> Result<Api, DaemonError> {
     let identity = &beginning.identity;
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-    let tls = https_client(identity.authority(), identity.cluster).map_err(|error| failed(&error))?;
+    let tls = https_client(identity.ca_certificate(), identity.cluster).map_err(|error| failed(&error))?;
     let peers = forward::peers(tls);
     let index = Index::new(&beginning.folder.part("index"), storage.events.clone());
     let metrics: Vec<Arc<dyn MetricSource>> = vec![
@@ -140,7 +140,7 @@ fn build(
     ];
     Ok(Api::new(Parts {
         node: shared.me,
-        authority: identity.authority_fingerprint().map_err(|error| failed(&error))?,
+        authority: identity.ca_fingerprint().map_err(|error| failed(&error))?,
         propose: shared.replica.clone(),
         linearize: shared.replica.clone(),
         committed: Indexed::start(shared.source.clone(), index),
@@ -195,7 +195,7 @@ pub(super) struct LogsHere {
 }
 
 impl LogsHere {
-    pub(super) fn new(data: &DataFolder, me: NodeId, state: ReadState) -> Self {
+    pub(super) fn new(data: &DataDir, me: NodeId, state: ReadState) -> Self {
         Self {
             folder: data.part("executor"),
             me,
@@ -347,15 +347,15 @@ pub(super) struct AuthorityHere {
 }
 
 impl AuthorityHere {
-    pub(super) fn new(data: &DataFolder, identity: Arc<Identity>) -> Self {
+    pub(super) fn new(data: &DataDir, identity: Arc<Identity>) -> Self {
         Self {
             identity_folder: data.part("identity"),
             identity,
         }
     }
 
-    fn load(&self) -> Result<Authority, AdmitError> {
-        let loaded = self.identity.load_authority(&self.identity_folder);
+    fn load(&self) -> Result<ClusterCa, AdmitError> {
+        let loaded = self.identity.load_ca(&self.identity_folder);
         let loaded = loaded.map_err(|error| AdmitError::Malformed {
             reason: error.to_string(),
         })?;
@@ -400,7 +400,7 @@ impl AdmitHere {
 }
 
 impl Admit for AdmitHere {
-    fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>> {
+    fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         Box::pin(async move {
             // A learner may hold the key, but only a voter's admission is accepted.
             if !(self.state)().cluster.voters.contains(&self.me) {
@@ -423,7 +423,7 @@ impl Admit for AdmitHere {
                     address: node.spec.address.clone(),
                 })
                 .collect();
-            JoinAnswer::sign(&request, &self.identity, &authority, nodes, self.clock.wall_ms()).map_err(|error| {
+            JoinResponse::sign(&request, &self.identity, &authority, nodes, self.clock.wall_ms()).map_err(|error| {
                 AdmitError::Malformed {
                     reason: error.to_string(),
                 }

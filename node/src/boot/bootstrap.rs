@@ -5,9 +5,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
-use holdfast_base::identity::data_dir::{DataFolder, FolderError, NodeFile, write_durably};
+use holdfast_base::identity::data_dir::{DataDir, DataDirError, NodeFile, write_durably};
 use holdfast_base::identity::{Identity, IdentityError};
 use holdfast_base::join::Peer;
 use holdfast_device::script::Script;
@@ -22,7 +22,7 @@ use crate::config::{Config, ZONE};
 
 /// The identity, sockets and configuration of a node that is ready to start.
 pub(super) struct Beginning {
-    pub(super) folder: DataFolder,
+    pub(super) folder: DataDir,
     pub(super) file: NodeFile,
     pub(super) identity: Arc<Identity>,
     pub(super) label: Name,
@@ -44,7 +44,7 @@ pub(super) struct Beginning {
 pub(super) enum FoundError {
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// Another step failed.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
@@ -64,7 +64,7 @@ pub(super) fn found(config: &Config) -> Result<Beginning, DaemonError> {
     let mut cluster = ClusterId::default();
     OsEntropy.fill(&mut cluster.0);
     match found_as(config, cluster, |_, _, _| Ok(())) {
-        Err(FoundError::Folder(error @ FolderError::Occupied { .. })) => {
+        Err(FoundError::Folder(error @ DataDirError::Occupied { .. })) => {
             unfinished(config).ok_or_else(|| DaemonError::refused(&error))?
         }
         other => other.map_err(FoundError::told),
@@ -75,16 +75,16 @@ pub(super) fn found(config: &Config) -> Result<Beginning, DaemonError> {
 pub(super) fn found_as(
     config: &Config,
     cluster: ClusterId,
-    prepare: impl FnOnce(&DataFolder, NodeId, &NodeAddress) -> Result<(), IdentityError>,
+    prepare: impl FnOnce(&DataDir, NodeId, &NodeAddress) -> Result<(), IdentityError>,
 ) -> Result<Beginning, FoundError> {
     let (label, zone, simulate, script) = names(config)?;
     let sockets = open_sockets(config, None)?;
-    let folder = DataFolder::create(&config.data, None)?;
+    let folder = DataDir::create(&config.data, None)?;
     super::raft_directory::check(config)?;
     let kept = kept(config, &sockets, zone.clone(), NodeRole::Replica, true, Vec::new());
     kept.write(&folder)?;
     let hosts = [sockets.address.host.clone()];
-    let founded = Identity::found_as(&folder, cluster, label.as_str(), &hosts, OsClock.wall_ms(), |node| {
+    let founded = Identity::bootstrap_as(&folder, cluster, label.as_str(), &hosts, OsClock.wall_ms(), |node| {
         prepare(&folder, node, &sockets.address)
     });
     let (identity, file) = founded.map_err(|error| DaemonError::failed(&error))?;
@@ -106,7 +106,7 @@ pub(super) fn found_as(
 
 /// Resumes an interrupted bootstrap, if the data directory holds one.
 fn unfinished(config: &Config) -> Option<Result<Beginning, DaemonError>> {
-    let (folder, file) = DataFolder::open(&config.data).ok()?;
+    let (folder, file) = DataDir::open(&config.data).ok()?;
     let founds = Kept::read(&folder).is_ok_and(|kept| kept.founds) && !file.established;
     // Release the directory lock, which `resume` takes again.
     drop(folder);
@@ -158,18 +158,18 @@ impl Beginning {
 
     /// Returns the initial operator token, generating it if needed. It stays on disk until it is delivered: a retried
     /// bootstrap must use the same token, because the Raft log may already contain its digest.
-    pub(super) fn operator(&self) -> Result<Bearer, DaemonError> {
+    pub(super) fn operator(&self) -> Result<BearerToken, DaemonError> {
         if let Some(drawn) = self.undelivered_operator() {
             return Ok(drawn);
         }
-        let (path, operator) = (self.operator_path(), Bearer::draw(&OsEntropy));
+        let (path, operator) = (self.operator_path(), BearerToken::generate(&OsEntropy));
         let text = operator.reveal();
         write_durably(&path, text.expose().as_bytes(), 0o600).map_err(|error| unwritten(&path, &error))?;
         Ok(operator)
     }
 
     /// Returns the operator token if it was generated but not yet delivered.
-    pub(super) fn undelivered_operator(&self) -> Option<Bearer> {
+    pub(super) fn undelivered_operator(&self) -> Option<BearerToken> {
         let text = std::fs::read_to_string(self.operator_path()).ok()?;
         text.parse().ok()
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use holdfast_api::backend::{Archive, Checkpoints};
-use holdfast_base::identity::data_dir::DataFolder;
+use holdfast_base::identity::data_dir::DataDir;
 use holdfast_checkpoint::platform::Linux;
 use holdfast_checkpoint::runtime::Runtime;
 use holdfast_checkpoint::{Engine, Setup, rdma};
@@ -31,7 +31,7 @@ use super::bootstrap::Beginning;
 const OLDER_BYTES_PER_S: u64 = 1 << 30;
 
 /// The directory of the tenants' chunk stores.
-pub(super) fn chunk_stores(data: &DataFolder) -> PathBuf {
+pub(super) fn chunk_stores(data: &DataDir) -> PathBuf {
     data.part("checkpoints").join("chunks")
 }
 

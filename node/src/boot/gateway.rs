@@ -54,7 +54,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
         }),
         spool: beginning.folder.root().to_owned(),
     });
-    gateway.trust(beginning.identity.authority().clone());
+    gateway.trust(beginning.identity.ca_certificate().clone());
     if let Some(domain) = Domain::of(&beginning.config.gateway)
         && !beginning
             .sockets

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::join::JoinToken;
 use holdfast_consensus::Outcome;
 use holdfast_control::context::{Fatal, Shared};
@@ -31,7 +31,7 @@ const VERSION_WITHIN: Duration = Duration::from_secs(10);
 
 /// Initializes Raft with this node as the only voter, then commits the cluster's identity, tariff, operator token and
 /// default tenant. Returns the token.
-pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Result<Bearer, DaemonError> {
+pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Result<BearerToken, DaemonError> {
     let address = beginning.sockets.address.to_string();
     let members = BTreeMap::from([(parts.me.0, Peer { address })]);
     if let Err(error) = parts.replica.raft().initialize(members).await {
@@ -66,7 +66,7 @@ pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Resu
 pub(super) fn first_entry(
     parts: &Shared,
     beginning: &Beginning,
-    operator: &Bearer,
+    operator: &BearerToken,
     era: Era,
 ) -> Result<InitCluster, DaemonError> {
     let before = (parts.state)();
@@ -113,7 +113,7 @@ pub(super) fn effected(outcome: Outcome, what: &str) -> Result<(), DaemonError> 
 }
 
 /// Wraps a command so that it runs with the operator token's permissions.
-fn by_operator(me: NodeId, operator: &Bearer, command: Command) -> Envelope {
+fn by_operator(me: NodeId, operator: &BearerToken, command: Command) -> Envelope {
     let principal = Principal::Bearer {
         token: operator.id,
         role: Role::Operator,
@@ -176,7 +176,7 @@ pub(super) async fn wait_latest_version(parts: &Shared) {
 pub(super) async fn serving(
     parts: &Shared,
     beginning: &Beginning,
-    operator: Option<Bearer>,
+    operator: Option<BearerToken>,
     devices: u32,
 ) -> Result<Serving, DaemonError> {
     let address = beginning.sockets.address.to_string();
@@ -185,9 +185,9 @@ pub(super) async fn serving(
         Some(operator) => {
             let authority = beginning
                 .identity
-                .authority_fingerprint()
+                .ca_fingerprint()
                 .map_err(|error| DaemonError::failed(&error))?;
-            let token = JoinToken::draw(NodeRole::Replica, authority, &*parts.entropy);
+            let token = JoinToken::generate(NodeRole::Replica, authority, &*parts.entropy);
             let command = Command::CreateJoinToken {
                 token: token.id,
                 secret: token.digest(),
@@ -207,7 +207,7 @@ pub(super) async fn serving(
     Ok(Serving {
         cluster: beginning.identity.cluster,
         node: parts.me,
-        authority: beginning.identity.authority().clone(),
+        authority: beginning.identity.ca_certificate().clone(),
         address,
         role: beginning.role,
         devices,

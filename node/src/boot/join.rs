@@ -10,8 +10,8 @@ use holdfast_base::env::{Clock, OsClock};
 use holdfast_base::error::chain;
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::ca::NodeKey;
-use holdfast_base::identity::certificate::cluster_of_authority;
-use holdfast_base::identity::data_dir::{DataFolder, write_durably};
+use holdfast_base::identity::certificate::cluster_of_ca;
+use holdfast_base::identity::data_dir::{DataDir, write_durably};
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::{JoinRequest, JoinToken, PROBE_HEADER, Peer, TokenError, probe};
 use holdfast_client::wire::cluster::Joined;
@@ -37,7 +37,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     let (label, zone, simulate, script) = names(config)?;
     let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
     let sockets = open_sockets(config, toward)?;
-    let folder = DataFolder::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
+    let folder = DataDir::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
     super::raft_directory::check(config)?;
     let key_path = folder.part("identity").join("node.key");
     let key = pending_key(&key_path)?;
@@ -52,7 +52,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     super::briefly(reach_cluster(&authority, &answer.nodes, key.node_id()))??;
     let kept = kept(config, &sockets, zone.clone(), token.role, false, answer.nodes.clone());
     kept.write(&folder)?;
-    let (identity, file) = Identity::settle(&folder, label.as_str(), &key, certificate, authority)
+    let (identity, file) = Identity::persist(&folder, label.as_str(), &key, certificate, authority)
         .map_err(|error| DaemonError::failed(&error))?;
     for warning in warnings {
         eprintln!("warning: {}", plain(&warning.message));
@@ -106,7 +106,7 @@ async fn echo_probes(listen: &Listen, node: NodeId) -> Result<(), DaemonError> {
 
 /// Checks the other direction: some node responds over UDP at the address that it advertises.
 async fn reach_cluster(ca: &CertificateDer<'static>, nodes: &[Peer], me: NodeId) -> Result<(), DaemonError> {
-    let cluster = cluster_of_authority(ca).map_err(|error| DaemonError::failed(&error))?;
+    let cluster = cluster_of_ca(ca).map_err(|error| DaemonError::failed(&error))?;
     let tls = lane_client(ca, cluster).map_err(|error| DaemonError::failed(&error))?;
     let socket = &ClientSocket::open(tls).map_err(|error| DaemonError::failed(&error))?;
     let others = nodes.iter().filter(|peer| peer.node != me);
@@ -214,7 +214,7 @@ mod tests {
     use std::net::TcpListener;
 
     use holdfast_base::env::OsEntropy;
-    use holdfast_base::identity::ca::{Authority, fingerprint};
+    use holdfast_base::identity::ca::{ClusterCa, fingerprint};
     use holdfast_net::tls::https_server;
     use holdfast_proto::id::ClusterId;
     use holdfast_proto::node::{NodeAddress, NodeRole};
@@ -226,8 +226,8 @@ mod tests {
         let cluster = ClusterId([3; 16]);
         let now_ms = OsClock.wall_ms();
         let (ours, theirs) = (
-            Authority::found(cluster, now_ms).unwrap(),
-            Authority::found(cluster, now_ms).unwrap(),
+            ClusterCa::generate(cluster, now_ms).unwrap(),
+            ClusterCa::generate(cluster, now_ms).unwrap(),
         );
         let key = NodeKey::generate().unwrap();
         let certificate = theirs.issue(&key.spki(), cluster, &[], now_ms).unwrap();
@@ -243,7 +243,7 @@ mod tests {
             let _ = session.complete_io(&mut socket);
         });
 
-        let token = JoinToken::draw(NodeRole::Replica, fingerprint(ours.certificate()).unwrap(), &OsEntropy);
+        let token = JoinToken::generate(NodeRole::Replica, fingerprint(ours.certificate()).unwrap(), &OsEntropy);
         let place = NodeAddress {
             host: "h".into(),
             main_port: 1,

@@ -75,7 +75,7 @@ impl MetricSource for CertificateMetrics {
         let custom = self.custom.as_ref().map(|custom| custom.chain()).unwrap_or_default();
         for (name, expiry) in [
             ("node", self.identity.chain().first().and_then(not_after_s)),
-            ("ca", not_after_s(self.identity.authority())),
+            ("ca", not_after_s(self.identity.ca_certificate())),
             ("https", custom.iter().filter_map(not_after_s).min()),
         ] {
             if let Some(expiry) = expiry {

@@ -8,7 +8,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
-use holdfast_base::identity::draw_incarnation;
+use holdfast_base::identity::random_incarnation;
 use holdfast_consensus::nodelease::thread::LeaseRuntime;
 use holdfast_control::certificate::Signer;
 use holdfast_control::context::{Fatal, NodeRestarts, Shared, Stopper};
@@ -115,7 +115,7 @@ async fn live(
     holdfast_control::clock::start(&consensus.replica, beginning.folder.part("clock"), beginning.founds);
     let shared = Shared {
         me: beginning.identity.node,
-        incarnation: draw_incarnation(&*entropy),
+        incarnation: random_incarnation(&*entropy),
         state: storage.state.clone(),
         source: storage.source.clone(),
         propose: consensus.replica.clone(),

@@ -14,7 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use holdfast_base::env::{Entropy, OsEntropy};
-use holdfast_base::identity::data_dir::{DataFolder, FolderError, NodeFile, write_durably};
+use holdfast_base::identity::data_dir::{DataDir, DataDirError, NodeFile, write_durably};
 use holdfast_proto::id::NodeId;
 use rustix::fs::{Access, CWD, RenameFlags, access, renameat_with};
 
@@ -66,10 +66,10 @@ pub(super) fn external(data: &Path) -> Option<PathBuf> {
 }
 
 /// Opens the data directory of an existing node whose log is present.
-pub(super) fn open(data: &Path) -> Result<(DataFolder, NodeFile), DaemonError> {
+pub(super) fn open(data: &Path) -> Result<(DataDir, NodeFile), DaemonError> {
     let has_segments = |log: &Path| entries(log).is_ok_and(|files| files.iter().any(|file| is_segment(file)));
-    match (DataFolder::open(data), external(data)) {
-        (Err(FolderError::Wiped { .. }), Some(log)) => Err(refused(Error::Missing(log))),
+    match (DataDir::open(data), external(data)) {
+        (Err(DataDirError::Wiped { .. }), Some(log)) => Err(refused(Error::Missing(log))),
         (Ok((_, node)), Some(log)) if !log.is_dir() || (node.established && !has_segments(&log)) => {
             Err(refused(Error::Missing(log)))
         }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream;
-use holdfast_base::bearer::Bearer;
-use holdfast_base::identity::data_dir::{DataFolder, NodeFile, write_durably};
+use holdfast_base::bearer::BearerToken;
+use holdfast_base::identity::data_dir::{DataDir, NodeFile, write_durably};
 use holdfast_consensus::Linearize;
 use holdfast_control::context::Shared;
 use holdfast_proto::command::{Command, by_node};
@@ -56,7 +56,7 @@ pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, Daemon
     super::briefly(recover_in(&folder, &file, dry_run))?
 }
 
-async fn recover_in(folder: &DataFolder, file: &NodeFile, dry_run: bool) -> Result<Recovery, DaemonError> {
+async fn recover_in(folder: &DataDir, file: &NodeFile, dry_run: bool) -> Result<Recovery, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let folders = StateDirs::in_data(folder.root());
@@ -187,7 +187,7 @@ async fn go_on_alone(
 }
 
 /// Starts a new era if the node was just recovered, and returns the new operator token.
-pub(super) async fn begin_anew(parts: &Shared, beginning: &Beginning) -> Result<Option<Bearer>, DaemonError> {
+pub(super) async fn begin_anew(parts: &Shared, beginning: &Beginning) -> Result<Option<BearerToken>, DaemonError> {
     let mark: PathBuf = beginning.folder.part(MARK);
     if !mark.exists() {
         return Ok(None);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use holdfast_base::identity::data_dir::{DataFolder, write_durably};
+use holdfast_base::identity::data_dir::{DataDir, write_durably};
 use holdfast_base::join::Peer;
 use holdfast_proto::id::Name;
 use holdfast_proto::node::{NodeAddress, NodeRole};
@@ -37,7 +37,7 @@ pub(super) struct Kept {
 const KEPT_FILE: &str = "settings.json";
 
 impl Kept {
-    pub(super) fn read(folder: &DataFolder) -> Result<Self, DaemonError> {
+    pub(super) fn read(folder: &DataDir) -> Result<Self, DaemonError> {
         let path = folder.part(KEPT_FILE);
         let damaged = |why: String| DaemonError {
             reason: format!(
@@ -51,7 +51,7 @@ impl Kept {
     }
 
     /// Writes the settings durably.
-    pub(super) fn write(&self, folder: &DataFolder) -> Result<(), DaemonError> {
+    pub(super) fn write(&self, folder: &DataDir) -> Result<(), DaemonError> {
         let path = folder.part(KEPT_FILE);
         let text = serde_json::to_vec_pretty(self).map_err(|error| DaemonError::failed(&error))?;
         write_durably(&path, &text, 0o600).map_err(|error| unwritten(&path, &error))

@@ -40,7 +40,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, api: &A
     );
     tokio::spawn(async move {
         while report.host_key.is_none() {
-            if let Ok(Some(authority)) = identity.load_authority(&directory) {
+            if let Ok(Some(authority)) = identity.load_ca(&directory) {
                 let key = KeyPair::from_seed(authority.derive("holdfast 2026 SSH host key", &[]).expose());
                 report.host_key = Some(key.public());
                 server.set_host_key(key);

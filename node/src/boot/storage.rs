@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_api::backup::Backups;
 use holdfast_api::metrics::timings::Timings;
-use holdfast_base::identity::data_dir::{DataFolder, write_durably};
+use holdfast_base::identity::data_dir::{DataDir, write_durably};
 use holdfast_storage::adapter::{Adapter, StateDirs};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::raft_log::{LogThread, RaftLog};
@@ -120,7 +120,7 @@ pub(super) fn keep_divergence(file: &Path, reason: &str) {
     }
 }
 
-fn refuse_diverged(folder: &DataFolder) -> Result<(), DaemonError> {
+fn refuse_diverged(folder: &DataDir) -> Result<(), DaemonError> {
     match std::fs::read_to_string(folder.part(DIVERGED_FILE)) {
         Ok(reason) => Err(DaemonError { reason, exit_code: 70 }),
         Err(_) => Ok(()),

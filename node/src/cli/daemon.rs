@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::error::chain;
 use holdfast_base::join::JoinToken;
 use holdfast_proto::id::{ClusterId, NodeId};
@@ -68,7 +68,7 @@ pub struct Serving {
     /// Number of devices on the node.
     pub devices: u32,
     /// The new operator token, on the first start after a bootstrap or recovery.
-    pub operator: Option<Bearer>,
+    pub operator: Option<BearerToken>,
     /// A `holdfast join` command for the next node. Set only together with `operator`.
     pub join_line: Option<String>,
 }

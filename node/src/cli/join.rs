@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
-use holdfast_base::identity::data_dir::{DataFolder, FolderError};
+use holdfast_base::identity::data_dir::{DataDir, DataDirError};
 use holdfast_base::join::JoinToken;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -70,12 +70,12 @@ pub fn join(args: JoinArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
 /// Whether the directory holds a node of the token's cluster. The token itself may have expired since.
 fn has_joined(data: &Path, token: &JoinToken) -> bool {
     let ca = CertificateDer::from_pem_file(data.join("identity/ca.crt"));
-    data.join("node.toml").exists() && ca.is_ok_and(|ca| token.expects(&ca).unwrap_or(false))
+    data.join("node.toml").exists() && ca.is_ok_and(|ca| token.matches_ca(&ca).unwrap_or(false))
 }
 
 /// Whether a daemon has locked the directory.
 pub(super) fn is_running(data: &Path) -> bool {
-    matches!(DataFolder::open(data), Err(FolderError::InUse { .. }))
+    matches!(DataDir::open(data), Err(DataDirError::InUse { .. }))
 }
 
 pub(super) fn already_running(data: &Path, console: &mut Console<'_>) -> Result<(), CliError> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::credentials::context::Contexts;
 use holdfast_client::credentials::{Credentials, CredentialsError, Overrides};
 use holdfast_client::invitation::{FetchError, Invitation, ParseError};
@@ -241,7 +241,11 @@ async fn check_replaceable(name: &str, path: &Path, new: &Credentials, console: 
     )))
 }
 
-async fn device_flow(client: &Client, tenant: Option<&Name>, console: &mut Console<'_>) -> Result<Bearer, CliError> {
+async fn device_flow(
+    client: &Client,
+    tenant: Option<&Name>,
+    console: &mut Console<'_>,
+) -> Result<BearerToken, CliError> {
     let started: DeviceSignIn = client.ask("/v1/sign-in/device", &json!({})).await?.body;
     // Also with --json: nothing happens until a person has read it.
     let prompt = format!(

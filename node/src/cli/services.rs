@@ -11,7 +11,7 @@ mod show;
 pub(super) mod simulate;
 
 use clap::{Args, Subcommand};
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::service::{KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceUpdate, ServiceView};
 use holdfast_client::{Client, segment};
@@ -151,7 +151,7 @@ impl Target {
 }
 
 fn key_id(text: &str) -> Result<TokenId, String> {
-    let of_key = Bearer::from_key_or_token(text).map(|key| key.id);
+    let of_key = BearerToken::from_key_or_token(text).map(|key| key.id);
     of_key.or_else(|_| {
         text.parse()
             .map_err(|_| "expected an ID such as tok-f8691d9f05937297".to_owned())

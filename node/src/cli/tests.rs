@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use holdfast_api::backend::Committed;
 use holdfast_api::testing::{World, shown};
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_base::identity::pem as pem_of;
 use holdfast_base::join::JoinToken;
@@ -91,7 +91,7 @@ struct Person {
 }
 
 impl Person {
-    fn new(world: &World, bearer: &Bearer) -> Self {
+    fn new(world: &World, bearer: &BearerToken) -> Self {
         let env = [
             ("HOLDFAST_CONFIG", "/nonexistent/holdfast".to_owned()),
             ("HOLDFAST_ADDRESS", world.address.clone()),
@@ -212,7 +212,7 @@ async fn errors_have_their_exit_code_in_text_and_json() {
             "nodes",
             person
                 .clone()
-                .with("HOLDFAST_TOKEN", &shown(&Bearer::draw(&OsEntropy))[7..]),
+                .with("HOLDFAST_TOKEN", &shown(&BearerToken::generate(&OsEntropy))[7..]),
             code::NO_RIGHTS,
             "token-unknown",
         ),
@@ -648,14 +648,14 @@ async fn no_command_prints_the_callers_token() {
 fn credentials_are_owner_only_and_overridden_by_the_environment() {
     use std::os::unix::fs::PermissionsExt;
 
-    use holdfast_base::identity::ca::Authority;
+    use holdfast_base::identity::ca::ClusterCa;
     use holdfast_client::credentials::{CredentialsError, Overrides};
 
     let cluster = holdfast_proto::id::ClusterId([7; 16]);
-    let authority = Authority::found(cluster, holdfast_base::env::Clock::wall_ms(&OsClock)).unwrap();
+    let authority = ClusterCa::generate(cluster, holdfast_base::env::Clock::wall_ms(&OsClock)).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("deep").join("credentials.toml");
-    let bearer = Bearer::draw(&OsEntropy);
+    let bearer = BearerToken::generate(&OsEntropy);
     let credentials = Credentials {
         addresses: vec!["10.0.0.1:7400".to_owned(), "[::1]:7400".to_owned()],
         bearer: Some(bearer.clone()),
@@ -676,7 +676,7 @@ fn credentials_are_owner_only_and_overridden_by_the_environment() {
         (&read.addresses, read.cluster, &read.authority),
         (&credentials.addresses, cluster, &credentials.authority)
     );
-    assert!(read.bearer.unwrap().proves(&bearer.digest()));
+    assert!(read.bearer.unwrap().matches_digest(&bearer.digest()));
     assert!(!format!("{credentials:?}").contains(bearer.reveal().expose().rsplit('.').next().unwrap()));
 
     let given = Overrides {

@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn a_stale_lock_file_is_not_a_running_node() {
         let data = tempfile::tempdir().unwrap();
-        let locked = holdfast_base::identity::data_dir::DataFolder::create(data.path(), None).unwrap();
+        let locked = holdfast_base::identity::data_dir::DataDir::create(data.path(), None).unwrap();
         assert_eq!(running(data.path()), Some(std::process::id()));
         drop(locked);
         assert_eq!(running(data.path()), None);

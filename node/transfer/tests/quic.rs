@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use holdfast_base::env::{Clock as _, OsClock};
 use holdfast_base::identity::Identity;
-use holdfast_base::identity::ca::{Authority, NodeKey};
+use holdfast_base::identity::ca::{ClusterCa, NodeKey};
 use holdfast_net::address_book::{AddressBook, Admission};
 use holdfast_net::quic::{Listen, Quic, QuicSetup};
 use holdfast_net::router::Router;
@@ -90,7 +90,7 @@ fn start(identity: &Identity, pusher: NodeId, place: &Path) -> Node {
 
 /// Three nodes that know each other; the first may push.
 fn town(place: &Path) -> [Node; 3] {
-    let authority = Authority::found(CLUSTER, OsClock.wall_ms()).unwrap();
+    let authority = ClusterCa::generate(CLUSTER, OsClock.wall_ms()).unwrap();
     let identity = || {
         let key = NodeKey::generate().unwrap();
         let certificate = authority.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();

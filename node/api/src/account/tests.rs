@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::command::Command;
 use holdfast_proto::id::LeaseId;
@@ -30,7 +30,7 @@ async fn world() -> Arc<World> {
 }
 
 /// Sends `METHOD PATH` and returns the body of the response.
-async fn send_as(world: &World, bearer: &Bearer, line: &str, body: Value) -> Value {
+async fn send_as(world: &World, bearer: &BearerToken, line: &str, body: Value) -> Value {
     let (method, path) = line.split_once(' ').unwrap();
     let request = world.http().request(method.parse().unwrap(), world.url(path));
     let response = request.header("authorization", shown(bearer)).json(&body).send().await;

@@ -5,7 +5,7 @@
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, COOKIE, HOST, ORIGIN, UPGRADE};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 
 use crate::Api;
 use crate::problem::Failure;
@@ -63,7 +63,7 @@ impl Cookie {
 }
 
 /// Returns the `Set-Cookie` value that starts a session.
-pub(crate) fn session(api: &Api, bearer: &Bearer, expires_ms: Option<u64>) -> String {
+pub(crate) fn session(api: &Api, bearer: &BearerToken, expires_ms: Option<u64>) -> String {
     let left_s = expires_ms.map(|at| at.saturating_sub(super::token_time(api).0) / 1_000);
     Cookie::Session.set(api, bearer.reveal().expose(), left_s.map(|left| left + EXPIRED_KEPT_S))
 }

@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_base::identity::secret::{Secret, same};
+use holdfast_base::identity::secret::{Secret, constant_time_eq};
 use ring::hmac;
 
 use super::unavailable;
@@ -27,7 +27,9 @@ pub(super) fn stripe(headers: &HeaderMap, body: &[u8], secrets: &[Secret<String>
             .as_ref()
             .iter()
             .fold("v1=".to_owned(), |text, byte| text + &format!("{byte:02x}"));
-        items.clone().any(|item| same(item.as_bytes(), hex.as_bytes()))
+        items
+            .clone()
+            .any(|item| constant_time_eq(item.as_bytes(), hex.as_bytes()))
     });
     check(is_signed, time, now_ms)
 }
@@ -50,7 +52,9 @@ pub(super) fn standard(
             return Err(unavailable(&cause));
         }
         let expected = format!("v1,{}", STANDARD.encode(sign(&key, &format!("{id}.{time}"), body)));
-        is_signed |= items.clone().any(|item| same(item.as_bytes(), expected.as_bytes()));
+        is_signed |= items
+            .clone()
+            .any(|item| constant_time_eq(item.as_bytes(), expected.as_bytes()));
     }
     check(is_signed, time, now_ms)
 }

@@ -7,7 +7,7 @@ mod accounting;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsEntropy};
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_consensus::Outcome;
@@ -133,7 +133,7 @@ impl Rental {
         self.0.operate(Action::Post(transaction).into());
     }
 
-    async fn get_as(&self, bearer: &Bearer, path: &str) -> (u16, String) {
+    async fn get_as(&self, bearer: &BearerToken, path: &str) -> (u16, String) {
         let request = self.0.http().get(self.0.url(path));
         let response = request.header("authorization", shown(bearer)).send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
@@ -271,7 +271,7 @@ async fn a_token_sees_only_its_tenant_and_project() {
     let leases = leases.map(|(tenant, project)| rental.lease(tenant, project, 1));
     let (blue, vision) = (
         rental.0.token(Role::Tenant, Some("blue"), None),
-        Bearer::draw(&OsEntropy),
+        BearerToken::generate(&OsEntropy),
     );
     rental.0.operate(Command::CreateAccessToken(AccessToken {
         token: vision.id,

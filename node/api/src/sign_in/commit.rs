@@ -1,7 +1,7 @@
 //! Commits a verified person's sign-up and session.
 
 use axum::http::StatusCode;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::problem::code;
 use holdfast_consensus::Outcome;
 use holdfast_proto::billing::policy::Language;
@@ -27,7 +27,7 @@ pub(super) async fn session(
     who: &Identity,
     intent: &Intent,
     length: Span,
-) -> Result<(Bearer, Timestamp), Failure> {
+) -> Result<(BearerToken, Timestamp), Failure> {
     let parts = api.parts();
     let mut reading = fresh(api).await.map_err(|_| SignInError::NoQuorum)?;
     let language = match intent.language.as_str() {
@@ -65,7 +65,7 @@ pub(super) async fn session(
         }
         Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
     };
-    let bearer = Bearer::draw(parts.entropy.as_ref());
+    let bearer = BearerToken::generate(parts.entropy.as_ref());
     // The leader checks the longest session against its own clock.
     let expires = Timestamp(parts.clock.wall_ms()).min(reading.now).plus(length);
     let token = AccessToken {

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use holdfast_base::env::{Clock, Entropy};
-use holdfast_base::identity::secret::{Secret, same};
+use holdfast_base::identity::secret::{Secret, constant_time_eq};
 use holdfast_base::text;
 use holdfast_client::segment;
 use holdfast_client::wire::session::DeviceSignIn;
@@ -63,7 +63,7 @@ impl Seed {
     }
 
     pub(super) fn has_state(&self, state: &str) -> bool {
-        same(self.state().as_bytes(), state.as_bytes())
+        constant_time_eq(self.state().as_bytes(), state.as_bytes())
     }
 
     fn nonce(&self) -> String {

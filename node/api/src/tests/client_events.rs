@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::Client;
 use holdfast_client::event::lane::EventLane;
 use holdfast_client::event::*;
@@ -106,7 +106,7 @@ fn saying(frames: Vec<Bytes>) -> Serve {
 }
 
 /// Returns a client whose lane connects to each of `dials` in turn. Further dials fail.
-fn client(world: &Arc<World>, bearer: &Bearer, dials: Vec<Serve>) -> Client {
+fn client(world: &Arc<World>, bearer: &BearerToken, dials: Vec<Serve>) -> Client {
     let dials = Mutex::new(VecDeque::from(dials));
     let dial = move |_| -> BoxFuture<'static, Option<Channel>> {
         let serve = dials.lock().unwrap().pop_front();
@@ -329,7 +329,7 @@ async fn invalid_requests_are_rejected_as_over_https() {
             "{query}: {problem:?}"
         );
     }
-    let stranger = Bearer::draw(&holdfast_base::env::OsEntropy);
+    let stranger = BearerToken::generate(&holdfast_base::env::OsEntropy);
     let client = client(&world, &stranger, vec![honest(&world)]);
     let refused = client.events("", None).next().await.unwrap_err();
     assert_eq!(refused.problem().unwrap().code, "token-unknown");

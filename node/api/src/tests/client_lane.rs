@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_client::lane::*;
 use holdfast_client::wire::lane::{Answered, kind};
@@ -148,7 +148,7 @@ impl Setup {
         }
     }
 
-    fn lane(&self, bearer: &Bearer, addresses: &[&str], cuts: usize, patience: Duration) -> Lane {
+    fn lane(&self, bearer: &BearerToken, addresses: &[&str], cuts: usize, patience: Duration) -> Lane {
         let wires = Wires {
             world: self.world.clone(),
             cuts: AtomicUsize::new(cuts),
@@ -223,7 +223,7 @@ async fn lane_follows_a_redirect_to_the_leader() {
 async fn unauthorized_commands_are_rejected_as_over_http() {
     let setup = Setup::new(Limits::default()).await;
     let tenant = setup.world.token(Role::Tenant, Some("default"), None);
-    let refused_with = async |bearer: &Bearer| {
+    let refused_with = async |bearer: &BearerToken| {
         let lane = setup.lane(bearer, &["leader"], 0, PATIENCE);
         match lane.issue(note("x")).await {
             Err(LaneError::Refused { refused }) => (refused.status, refused.code),
@@ -231,7 +231,7 @@ async fn unauthorized_commands_are_rejected_as_over_http() {
         }
     };
     assert_eq!(refused_with(&tenant).await, (403, "not-allowed".to_owned()));
-    let stranger = Bearer::draw(&OsEntropy);
+    let stranger = BearerToken::generate(&OsEntropy);
     assert_eq!(refused_with(&stranger).await, (401, "token-unknown".to_owned()));
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsEntropy};
 use holdfast_client::ClientError;
 use holdfast_client::wire::event::EventPage;
@@ -65,7 +65,7 @@ async fn only_public_endpoints_work_without_a_valid_token() {
     let revoked = world.token(Role::Operator, None, None);
     world.operate(Command::RevokeToken { token: revoked.id });
     world.jump(Duration::from_secs(120));
-    let stranger = Bearer::draw(&OsEntropy);
+    let stranger = BearerToken::generate(&OsEntropy);
     let wrong_secret = shown(&stranger).replace(&stranger.id.to_string()[4..], &world.operator.id.to_string()[4..]);
     let shows = [
         None,
@@ -333,14 +333,14 @@ async fn no_response_leaks_a_secret() {
 async fn unknown_token_and_wrong_secret_get_the_same_error() {
     let world = World::start().await;
     let now = Timestamp(world.wall_ms());
-    let stranger = Bearer::draw(&OsEntropy);
+    let stranger = BearerToken::generate(&OsEntropy);
     let text = shown(&stranger).replace(
         &format!("{:016x}", stranger.id.0),
         &format!("{:016x}", world.operator.id.0),
     );
-    let wrong: Bearer = text.trim_start_matches("Bearer ").parse().unwrap();
+    let wrong: BearerToken = text.trim_start_matches("Bearer ").parse().unwrap();
     let state = holdfast_storage::machine::State::clone(&world.state());
-    let told = |bearer: &Bearer| {
+    let told = |bearer: &BearerToken| {
         judge(&state, bearer, now)
             .unwrap_err()
             .problem()

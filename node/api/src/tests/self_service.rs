@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsEntropy};
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
@@ -20,7 +20,7 @@ use crate::testing::{World, name, shown};
 const DAY_MS: u64 = 86_400_000;
 
 /// Starts a test cluster with the tenants red and blue, and returns a token for each.
-async fn world() -> (Arc<World>, Bearer, Bearer) {
+async fn world() -> (Arc<World>, BearerToken, BearerToken) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
         world.say(Command::RaiseMachineLevel { level });
@@ -36,8 +36,8 @@ async fn world() -> (Arc<World>, Bearer, Bearer) {
     (world, red, blue)
 }
 
-fn sign_in(world: &World, person: &str) -> Bearer {
-    let bearer = Bearer::draw(&OsEntropy);
+fn sign_in(world: &World, person: &str) -> BearerToken {
+    let bearer = BearerToken::generate(&OsEntropy);
     let token = AccessToken {
         token: bearer.id,
         secret: bearer.digest(),
@@ -55,7 +55,7 @@ fn sign_in(world: &World, person: &str) -> Bearer {
     bearer
 }
 
-async fn send(world: &World, bearer: &Bearer, line: &str, body: Value) -> (u16, Value) {
+async fn send(world: &World, bearer: &BearerToken, line: &str, body: Value) -> (u16, Value) {
     let (method, path) = line.split_once(' ').unwrap();
     let request = world.http().request(method.parse().unwrap(), world.url(path));
     let request = if body.is_null() { request } else { request.json(&body) };
@@ -63,13 +63,13 @@ async fn send(world: &World, bearer: &Bearer, line: &str, body: Value) -> (u16, 
     (response.status().as_u16(), response.json().await.unwrap())
 }
 
-async fn get(world: &World, bearer: &Bearer, path: &str) -> Value {
+async fn get(world: &World, bearer: &BearerToken, path: &str) -> Value {
     let (status, body) = send(world, bearer, &format!("GET {path}"), Value::Null).await;
     assert_eq!(status, 200, "{path}: {body}");
     body
 }
 
-async fn lease(world: &World, bearer: &Bearer, devices: u32) -> Option<LeaseId> {
+async fn lease(world: &World, bearer: &BearerToken, devices: u32) -> Option<LeaseId> {
     let order = json!({ "devices": devices, "duration_ms": 60_000, "command": ["true"] });
     let (_, body) = send(world, bearer, "POST /v1/leases", order).await;
     body["lease"].as_str()?.parse().ok()
@@ -122,7 +122,7 @@ async fn offers_count_what_a_new_lease_could_get_at_the_tenants_price() {
 async fn a_tenant_manages_only_its_own_tokens() {
     let (world, red, blue) = world().await;
     let session = sign_in(&world, "user@example.org");
-    let create = async |bearer: &Bearer, mut order: Value| {
+    let create = async |bearer: &BearerToken, mut order: Value| {
         order["kind"] = json!(if order["role"] == "worker" { "join" } else { "access" });
         send(&world, bearer, "POST /v1/tokens", order).await
     };
@@ -136,7 +136,7 @@ async fn a_tenant_manages_only_its_own_tokens() {
             "{made}"
         );
     }
-    let child: Bearer = of_red["token"].as_str().unwrap().parse().unwrap();
+    let child: BearerToken = of_red["token"].as_str().unwrap().parse().unwrap();
     for (bearer, order, status, cause) in [
         (&red, json!({ "role": "operator" }), 403, "read-only or subscriber"),
         (&red, json!({ "role": "worker" }), 403, "only access tokens"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsEntropy};
 use holdfast_client::invitation::{FetchError, Invitation};
 use holdfast_proto::command::Command;
@@ -33,7 +33,7 @@ fn set_cookie(response: &Response) -> &str {
 }
 
 /// Starts a session and returns its `name=value`.
-async fn sign_in(world: &World, bearer: &Bearer) -> String {
+async fn sign_in(world: &World, bearer: &BearerToken) -> String {
     let response = send(world, Method::POST, "/v1/session", &[("authorization", &shown(bearer))]).await;
     let (cookie, attributes) = set_cookie(&response).split_once("; ").unwrap();
     assert!(cookie.starts_with("__Host-"), "{cookie}");
@@ -53,8 +53,8 @@ async fn show(world: &World, cookie: &str) -> Value {
     response.json().await.unwrap()
 }
 
-fn sso_token(world: &World) -> Bearer {
-    let bearer = Bearer::draw(&OsEntropy);
+fn sso_token(world: &World) -> BearerToken {
+    let bearer = BearerToken::generate(&OsEntropy);
     let token = AccessToken {
         token: bearer.id,
         secret: bearer.digest(),

@@ -62,8 +62,8 @@ fn parses_elastic_ranges() {
 #[test]
 fn multiple_requests_are_rejected() {
     for text in ["2xh100,2xt4", "4x(a100|2xh100)", "h100:2,t4:2", "h100,2xt4"] {
-        let told = read(text).unwrap_err();
-        assert!(told.contains("one request per lease"), "{told}");
+        let error = read(text).unwrap_err();
+        assert!(error.contains("one request per lease"), "{error}");
     }
 }
 
@@ -84,7 +84,7 @@ fn parses_fractional_gpus() {
 
 #[test]
 fn errors_include_the_position() {
-    for (text, told) in [
+    for (text, expected) in [
         ("8", "at character 1: a number alone is ambiguous: write 8xany"),
         ("8 h100", "at character 1: missing x between count and model: 8xh100;"),
         ("h100:0", "at character 6: the count must be 1 to 1024"),
@@ -111,7 +111,7 @@ fn errors_include_the_position() {
         ("1xa/100:40%", "at character 3: "),
     ] {
         let error = read(text).unwrap_err();
-        assert!(error.starts_with(told), "{text}: {error}");
+        assert!(error.starts_with(expected), "{text}: {error}");
     }
 }
 
@@ -141,10 +141,10 @@ fn out_of_range_and_malformed_requests_are_rejected() {
         "8xä",
         &format!("1x{}", "a".repeat(10_000)),
     ] {
-        let told = read(text).unwrap_err();
+        let error = read(text).unwrap_err();
         assert!(
-            told.contains("such as 8xh100") && !told.contains(['\0', '\u{1b}']) && told.len() < 400,
-            "{text:?}: {told}"
+            error.contains("such as 8xh100") && !error.contains(['\0', '\u{1b}']) && error.len() < 400,
+            "{text:?}: {error}"
         );
     }
 }

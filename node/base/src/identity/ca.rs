@@ -22,14 +22,14 @@ use crate::env::{Entropy, OsEntropy};
 /// Certificates are backdated so that a peer with a slow clock accepts them.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 pub(super) const NODE_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
-const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
+const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
 
 /// Domain separator for signed statements. No certificate starts with it, so neither signature can pass for the other.
 const STATEMENT: &str = "holdfast statement\0";
 
 /// An error in creating or parsing a key or certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum CaError {
     /// No key pair could be generated.
     #[error("cannot generate a key")]
     Generate(#[source] rcgen::Error),
@@ -60,16 +60,16 @@ pub struct NodeKey {
 
 impl NodeKey {
     /// Generates a key, and thus a new node ID.
-    pub fn generate() -> Result<Self, AuthorityError> {
+    pub fn generate() -> Result<Self, CaError> {
         Ok(Self {
-            pair: KeyPair::generate().map_err(AuthorityError::Generate)?,
+            pair: KeyPair::generate().map_err(CaError::Generate)?,
         })
     }
 
     /// Reads a key from its PEM form.
-    pub fn from_pem(pem: &Secret<String>) -> Result<Self, AuthorityError> {
+    pub fn from_pem(pem: &Secret<String>) -> Result<Self, CaError> {
         Ok(Self {
-            pair: KeyPair::from_pem(pem.expose()).map_err(AuthorityError::ReadKey)?,
+            pair: KeyPair::from_pem(pem.expose()).map_err(CaError::ReadKey)?,
         })
     }
 
@@ -95,15 +95,15 @@ impl NodeKey {
 }
 
 /// A cluster's CA certificate and signing key, which voters hold.
-pub struct Authority {
+pub struct ClusterCa {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl ClusterCa {
     /// Generates a self-signed CA for `cluster`.
-    pub fn found(cluster: ClusterId, wall_ms: u64) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
+    pub fn generate(cluster: ClusterId, wall_ms: u64) -> Result<Self, CaError> {
+        let key = KeyPair::generate().map_err(CaError::Generate)?;
         let mut params = CertificateParams::default();
         params
             .distinguished_name
@@ -111,8 +111,8 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(random_serial());
-        valid(&mut params, wall_ms, AUTHORITY_VALIDITY);
-        let certificate = params.self_signed(&key).map_err(AuthorityError::Sign)?.der().clone();
+        set_validity(&mut params, wall_ms, CA_VALIDITY);
+        let certificate = params.self_signed(&key).map_err(CaError::Sign)?.der().clone();
         Ok(Self {
             certificate,
             issuer: Issuer::new(params, key),
@@ -120,9 +120,9 @@ impl Authority {
     }
 
     /// Loads a CA from its certificate and key.
-    pub fn load(certificate: CertificateDer<'static>, key: &Secret<String>) -> Result<Self, AuthorityError> {
-        let key = KeyPair::from_pem(key.expose()).map_err(AuthorityError::ReadKey)?;
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(AuthorityError::ReadAuthority)?;
+    pub fn load(certificate: CertificateDer<'static>, key: &Secret<String>) -> Result<Self, CaError> {
+        let key = KeyPair::from_pem(key.expose()).map_err(CaError::ReadKey)?;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(CaError::ReadAuthority)?;
         Ok(Self { certificate, issuer })
     }
 
@@ -146,9 +146,9 @@ impl Authority {
 
     /// Signs a statement, which every node can [`verify`] and no worker can forge.
     #[doc(hidden)]
-    pub fn sign(&self, statement: &str) -> Result<Vec<u8>, AuthorityError> {
+    pub fn sign(&self, statement: &str) -> Result<Vec<u8>, CaError> {
         let message = [STATEMENT, statement].concat();
-        rcgen::SigningKey::sign(self.issuer.key(), message.as_bytes()).map_err(AuthorityError::Sign)
+        rcgen::SigningKey::sign(self.issuer.key(), message.as_bytes()).map_err(CaError::Sign)
     }
 
     /// Issues a certificate for the node with public key `spki`. Its subject alternative names are the node name, the
@@ -159,7 +159,7 @@ impl Authority {
         cluster: ClusterId,
         hosts: &[String],
         wall_ms: u64,
-    ) -> Result<CertificateDer<'static>, AuthorityError> {
+    ) -> Result<CertificateDer<'static>, CaError> {
         self.issue_spanning(spki, cluster, hosts, [wall_ms; 2])
     }
 
@@ -170,8 +170,8 @@ impl Authority {
         cluster: ClusterId,
         hosts: &[String],
         [one_ms, other_ms]: [u64; 2],
-    ) -> Result<CertificateDer<'static>, AuthorityError> {
-        let public = SubjectPublicKeyInfo::from_der(spki).map_err(AuthorityError::ReadPublicKey)?;
+    ) -> Result<CertificateDer<'static>, CaError> {
+        let public = SubjectPublicKeyInfo::from_der(spki).map_err(CaError::ReadPublicKey)?;
         let node = node_id_of(spki);
         let own_name = node_name(node, cluster);
 
@@ -195,10 +195,10 @@ impl Authority {
         }
         params.serial_number = Some(random_serial());
         let skew = Duration::from_millis(one_ms.abs_diff(other_ms));
-        valid(&mut params, one_ms.min(other_ms), NODE_VALIDITY + skew);
+        set_validity(&mut params, one_ms.min(other_ms), NODE_VALIDITY + skew);
         Ok(params
             .signed_by(&public, &self.issuer)
-            .map_err(AuthorityError::Sign)?
+            .map_err(CaError::Sign)?
             .der()
             .clone())
     }
@@ -206,8 +206,8 @@ impl Authority {
 
 /// Whether the CA with this certificate has signed a statement.
 #[doc(hidden)]
-pub fn verify(authority: &CertificateDer<'_>, statement: &str, signature: &[u8]) -> bool {
-    X509Certificate::from_der(authority).is_ok_and(|(_, parsed)| {
+pub fn verify(ca: &CertificateDer<'_>, statement: &str, signature: &[u8]) -> bool {
+    X509Certificate::from_der(ca).is_ok_and(|(_, parsed)| {
         let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &parsed.public_key().subject_public_key.data);
         key.verify([STATEMENT, statement].concat().as_bytes(), signature)
             .is_ok()
@@ -215,18 +215,18 @@ pub fn verify(authority: &CertificateDer<'_>, statement: &str, signature: &[u8])
 }
 
 /// The CA fingerprint that join tokens carry: the SHA-256 of its public key, which `openssl` can reproduce.
-pub fn fingerprint(authority: &CertificateDer<'_>) -> Result<[u8; 32], super::certificate::CertificateError> {
-    Ok(sha256(&spki_of(authority)?))
+pub fn fingerprint(ca: &CertificateDer<'_>) -> Result<[u8; 32], super::certificate::CertificateError> {
+    Ok(sha256(&spki_of(ca)?))
 }
 
-fn alternative_name(host: &str) -> Result<SanType, AuthorityError> {
+fn alternative_name(host: &str) -> Result<SanType, CaError> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(ip));
     }
     let name = host
         .to_owned()
         .try_into()
-        .map_err(|_| AuthorityError::HostName { host: host.to_owned() })?;
+        .map_err(|_| CaError::HostName { host: host.to_owned() })?;
     Ok(SanType::DnsName(name))
 }
 
@@ -239,13 +239,15 @@ fn random_serial() -> SerialNumber {
     SerialNumber::from_slice(&bytes)
 }
 
-fn valid(params: &mut CertificateParams, wall_ms: u64, validity: Duration) {
+fn set_validity(params: &mut CertificateParams, wall_ms: u64, validity: Duration) {
     // The only way to an `OffsetDateTime` without naming the time crate.
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = Duration::from_millis(wall_ms);
     params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + now + validity;
 }
+
+released_names!(identity::ca);
 
 #[cfg(test)]
 mod tests {
@@ -258,11 +260,10 @@ mod tests {
     #[test]
     fn certificate_names_its_node_and_cluster_and_is_backdated() {
         let cluster = ClusterId([5; 16]);
-        let authority = Authority::found(cluster, NOW_MS).unwrap();
+        let ca = ClusterCa::generate(cluster, NOW_MS).unwrap();
         let key = NodeKey::generate().unwrap();
         let subject = Subject::read(
-            &authority
-                .issue(&key.spki(), cluster, &["gpu-1.example".into()], NOW_MS)
+            &ca.issue(&key.spki(), cluster, &["gpu-1.example".into()], NOW_MS)
                 .unwrap(),
         )
         .unwrap();
@@ -273,13 +274,13 @@ mod tests {
     #[test]
     fn reloaded_ca_keeps_its_fingerprint_and_can_sign() {
         let cluster = ClusterId([5; 16]);
-        let first = Authority::found(cluster, NOW_MS).unwrap();
-        let again = Authority::load(first.certificate().clone(), &first.key_pem()).unwrap();
+        let first = ClusterCa::generate(cluster, NOW_MS).unwrap();
+        let again = ClusterCa::load(first.certificate().clone(), &first.key_pem()).unwrap();
         assert_eq!(
             fingerprint(first.certificate()).unwrap(),
             fingerprint(again.certificate()).unwrap()
         );
-        let derived = |of: &Authority, salt| *of.derive("a test", salt).expose();
+        let derived = |of: &ClusterCa, salt| *of.derive("a test", salt).expose();
         assert_eq!(derived(&first, b"1"), derived(&again, b"1"));
         assert_ne!(derived(&first, b"1"), derived(&first, b"2"));
         let key = NodeKey::generate().unwrap();
@@ -289,9 +290,9 @@ mod tests {
     #[test]
     fn a_renewed_certificate_has_another_serial() {
         let (cluster, key) = (ClusterId([5; 16]), NodeKey::generate().unwrap());
-        let authority = Authority::found(cluster, NOW_MS).unwrap();
+        let ca = ClusterCa::generate(cluster, NOW_MS).unwrap();
         let serial = || {
-            let issued = authority.issue(&key.spki(), cluster, &[], NOW_MS).unwrap();
+            let issued = ca.issue(&key.spki(), cluster, &[], NOW_MS).unwrap();
             x509_parser::parse_x509_certificate(&issued)
                 .unwrap()
                 .1
@@ -303,10 +304,10 @@ mod tests {
 
     #[test]
     fn malformed_public_key_is_rejected() {
-        let authority = Authority::found(ClusterId([5; 16]), NOW_MS).unwrap();
+        let ca = ClusterCa::generate(ClusterId([5; 16]), NOW_MS).unwrap();
         assert!(matches!(
-            authority.issue(b"rubbish", ClusterId([5; 16]), &[], NOW_MS),
-            Err(AuthorityError::ReadPublicKey(_))
+            ca.issue(b"rubbish", ClusterId([5; 16]), &[], NOW_MS),
+            Err(CaError::ReadPublicKey(_))
         ));
     }
 

@@ -92,7 +92,7 @@ pub fn not_after_s(certificate: &CertificateDer<'_>) -> Option<i64> {
 }
 
 /// Parses the cluster ID from a CA certificate's common name.
-pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterId, CertificateError> {
+pub fn cluster_of_ca(certificate: &CertificateDer<'_>) -> Result<ClusterId, CertificateError> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::Unreadable)?;
     let mut names = parsed
         .subject()
@@ -140,6 +140,8 @@ fn dns_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     }
     names
 }
+
+released_names!(identity::certificate);
 
 #[cfg(test)]
 mod tests {

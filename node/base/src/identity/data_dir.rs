@@ -28,7 +28,7 @@ pub struct NodeFile {
 
 /// The reason that a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum DataDirError {
     /// The path cannot be accessed or created.
     #[error("cannot use {path:?} as the data directory")]
     Unusable {
@@ -134,37 +134,37 @@ pub enum FolderError {
 
 /// A data directory, exclusively locked until this value is dropped.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDir {
     root: PathBuf,
     _lock: File,
 }
 
-impl DataFolder {
+impl DataDir {
     /// Locks an uninitialized directory for a new node, creating it if necessary. `cluster` is the cluster to join, if
     /// known.
-    pub fn create(root: &Path, cluster: Option<ClusterId>) -> Result<Self, FolderError> {
-        make_folder(root).map_err(unusable(root))?;
-        let folder = Self::lock(root)?;
-        if let Some(there) = folder.read_node_file()? {
+    pub fn create(root: &Path, cluster: Option<ClusterId>) -> Result<Self, DataDirError> {
+        create_private_dir(root).map_err(unusable(root))?;
+        let dir = Self::lock(root)?;
+        if let Some(existing) = dir.read_node_file()? {
             let path = root.to_owned();
             return Err(match cluster {
-                Some(ours) if ours != there.cluster => FolderError::AnotherCluster {
+                Some(ours) if ours != existing.cluster => DataDirError::AnotherCluster {
                     path,
-                    node: there.node,
-                    theirs: there.cluster,
+                    node: existing.node,
+                    theirs: existing.cluster,
                     ours,
                 },
-                _ => FolderError::Occupied {
+                _ => DataDirError::Occupied {
                     path,
-                    node: there.node,
-                    cluster: there.cluster,
+                    node: existing.node,
+                    cluster: existing.cluster,
                 },
             });
         }
-        if folder.has_raft_data()? {
-            return Err(FolderError::Remains { path: root.to_owned() });
+        if dir.has_raft_data()? {
+            return Err(DataDirError::Remains { path: root.to_owned() });
         }
-        for part in [
+        for subdir in [
             "identity",
             "raft",
             "events",
@@ -173,32 +173,32 @@ impl DataFolder {
             "executor",
             "checkpoints",
         ] {
-            make_folder(&root.join(part)).map_err(unusable(root))?;
+            create_private_dir(&root.join(subdir)).map_err(unusable(root))?;
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     /// Opens and locks the directory of an existing node.
-    pub fn open(root: &Path) -> Result<(Self, NodeFile), FolderError> {
+    pub fn open(root: &Path) -> Result<(Self, NodeFile), DataDirError> {
         if !root.exists() {
-            return Err(FolderError::NoNode { path: root.to_owned() });
+            return Err(DataDirError::NoNode { path: root.to_owned() });
         }
-        let folder = Self::lock(root)?;
-        let Some(node) = folder.read_node_file()? else {
+        let dir = Self::lock(root)?;
+        let Some(node) = dir.read_node_file()? else {
             let path = root.to_owned();
-            return Err(if folder.has_raft_data()? {
-                FolderError::Remains { path }
+            return Err(if dir.has_raft_data()? {
+                DataDirError::Remains { path }
             } else {
-                FolderError::NoNode { path }
+                DataDirError::NoNode { path }
             });
         };
-        if node.established && !folder.has_raft_data()? {
-            return Err(FolderError::Wiped {
+        if node.established && !dir.has_raft_data()? {
+            return Err(DataDirError::Wiped {
                 path: root.to_owned(),
                 node: node.node,
             });
         }
-        Ok((folder, node))
+        Ok((dir, node))
     }
 
     /// The directory's path.
@@ -212,29 +212,29 @@ impl DataFolder {
     }
 
     /// Writes `node.toml`, which binds the directory to this node.
-    pub fn write_node_file(&self, node: &NodeFile) -> Result<(), FolderError> {
+    pub fn write_node_file(&self, node: &NodeFile) -> Result<(), DataDirError> {
         let text = toml_text(node);
         write_durably(&self.root.join("node.toml"), text.as_bytes(), 0o644).map_err(unusable(&self.root))
     }
 
     /// Records that the node has Raft data, so that [`Self::open`] detects its loss.
-    pub fn mark_established(&self, node: &NodeFile) -> Result<(), FolderError> {
+    pub fn mark_established(&self, node: &NodeFile) -> Result<(), DataDirError> {
         self.write_node_file(&NodeFile {
             established: true,
             ..node.clone()
         })
     }
 
-    fn lock(root: &Path) -> Result<Self, FolderError> {
-        let found = fs::metadata(root).map_err(unusable(root))?;
-        if !found.is_dir() {
-            return Err(FolderError::NotAFolder { path: root.to_owned() });
+    fn lock(root: &Path) -> Result<Self, DataDirError> {
+        let metadata = fs::metadata(root).map_err(unusable(root))?;
+        if !metadata.is_dir() {
+            return Err(DataDirError::NotAFolder { path: root.to_owned() });
         }
         let user = rustix::process::geteuid().as_raw();
-        if found.uid() != user {
-            return Err(FolderError::AnotherUser {
+        if metadata.uid() != user {
+            return Err(DataDirError::AnotherUser {
                 path: root.to_owned(),
-                owner: found.uid(),
+                owner: metadata.uid(),
                 user,
             });
         }
@@ -255,7 +255,7 @@ impl DataFolder {
             } else {
                 holder.trim().to_owned()
             };
-            return Err(FolderError::InUse {
+            return Err(DataDirError::InUse {
                 path: root.to_owned(),
                 process,
             });
@@ -268,18 +268,18 @@ impl DataFolder {
         })
     }
 
-    fn read_node_file(&self) -> Result<Option<NodeFile>, FolderError> {
+    fn read_node_file(&self) -> Result<Option<NodeFile>, DataDirError> {
         let path = self.root.join("node.toml");
         match fs::read_to_string(&path) {
             Ok(text) => toml::from_str(&text)
                 .map(Some)
-                .map_err(|source| FolderError::Damaged { path, source }),
+                .map_err(|source| DataDirError::Damaged { path, source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(unusable(&self.root)(error)),
         }
     }
 
-    fn has_raft_data(&self) -> Result<bool, FolderError> {
+    fn has_raft_data(&self) -> Result<bool, DataDirError> {
         match fs::read_dir(self.root.join("raft")) {
             Ok(mut entries) => Ok(entries.next().is_some()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -306,7 +306,7 @@ pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn make_folder(path: &Path) -> io::Result<()> {
+fn create_private_dir(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
@@ -314,9 +314,9 @@ fn make_folder(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o700))
 }
 
-fn unusable(path: &Path) -> impl FnOnce(io::Error) -> FolderError {
+fn unusable(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
-    move |source| FolderError::Unusable { path, source }
+    move |source| DataDirError::Unusable { path, source }
 }
 
 fn toml_text(node: &NodeFile) -> String {
@@ -327,6 +327,8 @@ fn toml_text(node: &NodeFile) -> String {
         node.cluster, node.node, node.established
     )
 }
+
+released_names!(identity::data_dir);
 
 #[cfg(test)]
 mod tests {
@@ -342,128 +344,125 @@ mod tests {
         }
     }
 
-    fn text(error: &FolderError) -> String {
+    fn text(error: &DataDirError) -> String {
         error.to_string()
     }
 
     #[test]
     fn second_init_is_rejected_during_and_after_the_first() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DataFolder::create(folder.path(), None).unwrap();
-        let refused = DataFolder::create(folder.path(), None).unwrap_err();
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::create(dir.path(), None).unwrap();
+        let error = DataDir::create(dir.path(), None).unwrap_err();
         assert!(
-            text(&refused).contains(&format!("in use by process {}", std::process::id())),
-            "{refused}"
+            text(&error).contains(&format!("in use by process {}", std::process::id())),
+            "{error}"
         );
 
         first.write_node_file(&node(false)).unwrap();
         drop(first);
-        let refused = DataFolder::create(folder.path(), None).unwrap_err();
-        assert!(text(&refused).contains("run `holdfast serve`"), "{refused}");
+        let error = DataDir::create(dir.path(), None).unwrap_err();
+        assert!(text(&error).contains("run `holdfast serve`"), "{error}");
     }
 
     #[test]
     fn an_init_that_did_not_finish_can_be_repeated() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(DataFolder::create(folder.path(), None).unwrap());
-        DataFolder::create(folder.path(), None).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDir::create(dir.path(), None).unwrap());
+        DataDir::create(dir.path(), None).unwrap();
     }
 
     #[test]
     fn directory_of_another_cluster_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        DataFolder::create(folder.path(), None)
+        let dir = tempfile::tempdir().unwrap();
+        DataDir::create(dir.path(), None)
             .unwrap()
             .write_node_file(&node(true))
             .unwrap();
-        let refused = DataFolder::create(folder.path(), Some(ClusterId([2; 16]))).unwrap_err();
-        assert!(text(&refused).contains("another cluster"), "{refused}");
+        let error = DataDir::create(dir.path(), Some(ClusterId([2; 16]))).unwrap_err();
+        assert!(text(&error).contains("another cluster"), "{error}");
     }
 
     /// In other systems, a node with an empty disk has bootstrapped a second cluster alongside its own.
     #[test]
     fn opening_an_empty_or_missing_directory_suggests_init() {
-        let folder = tempfile::tempdir().unwrap();
-        for path in [folder.path().to_owned(), folder.path().join("missing")] {
-            let refused = DataFolder::open(&path).unwrap_err();
-            assert!(text(&refused).contains("holdfast init"), "{refused}");
+        let dir = tempfile::tempdir().unwrap();
+        for path in [dir.path().to_owned(), dir.path().join("missing")] {
+            let error = DataDir::open(&path).unwrap_err();
+            assert!(text(&error).contains("holdfast init"), "{error}");
         }
         assert!(
-            !folder.path().join("missing").exists(),
+            !dir.path().join("missing").exists(),
             "a failed open must create nothing"
         );
     }
 
     #[test]
     fn node_file_round_trips() {
-        let folder = tempfile::tempdir().unwrap();
-        DataFolder::create(folder.path(), None)
+        let dir = tempfile::tempdir().unwrap();
+        DataDir::create(dir.path(), None)
             .unwrap()
             .write_node_file(&node(false))
             .unwrap();
-        let (_held, read) = DataFolder::open(folder.path()).unwrap();
+        let (_held, read) = DataDir::open(dir.path()).unwrap();
         assert_eq!(read, node(false));
     }
 
     #[test]
     fn established_identity_without_data_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let created = DataFolder::create(folder.path(), None).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let created = DataDir::create(dir.path(), None).unwrap();
         created.write_node_file(&node(false)).unwrap();
         fs::write(created.part("raft").join("0.seg"), b"x").unwrap();
         created.mark_established(&node(false)).unwrap();
         drop(created);
-        drop(DataFolder::open(folder.path()).unwrap());
+        drop(DataDir::open(dir.path()).unwrap());
 
-        fs::remove_dir_all(folder.path().join("raft")).unwrap();
-        let refused = DataFolder::open(folder.path()).unwrap_err();
+        fs::remove_dir_all(dir.path().join("raft")).unwrap();
+        let error = DataDir::open(dir.path()).unwrap_err();
         assert!(
-            text(&refused).contains("holdfast node delete n-0000000000000007"),
-            "{refused}"
+            text(&error).contains("holdfast node delete n-0000000000000007"),
+            "{error}"
         );
     }
 
     #[test]
     fn raft_data_without_an_identity_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let created = DataFolder::create(folder.path(), None).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let created = DataDir::create(dir.path(), None).unwrap();
         fs::write(created.part("raft").join("0.seg"), b"x").unwrap();
         drop(created);
         assert!(matches!(
-            DataFolder::create(folder.path(), None),
-            Err(FolderError::Remains { .. })
+            DataDir::create(dir.path(), None),
+            Err(DataDirError::Remains { .. })
         ));
-        assert!(matches!(
-            DataFolder::open(folder.path()),
-            Err(FolderError::Remains { .. })
-        ));
+        assert!(matches!(DataDir::open(dir.path()), Err(DataDirError::Remains { .. })));
     }
 
     #[test]
     fn regular_file_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         fs::write(&path, b"").unwrap();
-        assert!(DataFolder::create(&path, None).is_err());
-        assert!(matches!(DataFolder::open(&path), Err(FolderError::NotAFolder { .. })));
+        assert!(DataDir::create(&path, None).is_err());
+        assert!(matches!(DataDir::open(&path), Err(DataDirError::NotAFolder { .. })));
     }
 
     #[test]
     fn directory_of_another_user_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         if !rustix::process::geteuid().is_root() {
             crate::testing::skip("changing a directory's owner requires root");
             return;
         }
-        std::os::unix::fs::chown(folder.path(), Some(12_345), None).unwrap();
-        let refused = DataFolder::create(folder.path(), None).unwrap_err();
-        assert!(text(&refused).contains("belongs to user 12345"), "{refused}");
+        std::os::unix::fs::chown(dir.path(), Some(12_345), None).unwrap();
+        let error = DataDir::create(dir.path(), None).unwrap_err();
+        assert!(text(&error).contains("belongs to user 12345"), "{error}");
     }
 
     #[test]
     fn stale_temporary_file_does_not_widen_key_permissions() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.key");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.key");
         fs::write(path.with_extension("tmp"), b"old").unwrap();
         fs::set_permissions(path.with_extension("tmp"), Permissions::from_mode(0o644)).unwrap();
         write_durably(&path, b"key", 0o600).unwrap();
@@ -472,13 +471,10 @@ mod tests {
 
     #[test]
     fn corrupt_node_file_is_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let created = DataFolder::create(folder.path(), None).unwrap();
-        fs::write(folder.path().join("node.toml"), b"cluster = 1").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let created = DataDir::create(dir.path(), None).unwrap();
+        fs::write(dir.path().join("node.toml"), b"cluster = 1").unwrap();
         drop(created);
-        assert!(matches!(
-            DataFolder::open(folder.path()),
-            Err(FolderError::Damaged { .. })
-        ));
+        assert!(matches!(DataDir::open(dir.path()), Err(DataDirError::Damaged { .. })));
     }
 }

@@ -9,9 +9,9 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 #[derive(Debug)]
-pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
+pub(super) struct CertResolver(RwLock<Arc<CertifiedKey>>);
 
-impl Shown {
+impl CertResolver {
     pub(super) fn new(chain: Vec<CertificateDer<'static>>, key: &PrivateKeyDer<'_>) -> Result<Self, Error> {
         let key = any_supported_type(key)?;
         Ok(Self(RwLock::new(Arc::new(CertifiedKey::new(chain, key)))))
@@ -19,22 +19,22 @@ impl Shown {
 
     /// The node's certificate, followed by the CA's.
     pub(super) fn chain(&self) -> Vec<CertificateDer<'static>> {
-        self.present().cert.clone()
+        self.current().cert.clone()
     }
 
     /// Replaces the chain, keeping the key.
     pub(super) fn renew(&self, chain: Vec<CertificateDer<'static>>) {
-        let renewed = Arc::new(CertifiedKey::new(chain, self.present().key.clone()));
+        let renewed = Arc::new(CertifiedKey::new(chain, self.current().key.clone()));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = renewed;
     }
 
-    fn present(&self) -> Arc<CertifiedKey> {
+    fn current(&self) -> Arc<CertifiedKey> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.present())
+        Some(self.current())
     }
 }

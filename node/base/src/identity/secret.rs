@@ -33,10 +33,12 @@ impl<T> fmt::Display for Secret<T> {
 }
 
 /// Compares two byte strings in a time that depends only on their lengths.
-pub fn same(left: &[u8], right: &[u8]) -> bool {
+pub fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     // blake3's Hash compares in constant time; hashing first makes the lengths equal.
     blake3::hash(left) == blake3::hash(right)
 }
+
+released_names!(identity::secret);
 
 #[cfg(test)]
 mod tests {
@@ -53,8 +55,8 @@ mod tests {
 
     #[test]
     fn comparison_detects_different_bytes_and_lengths() {
-        assert!(same(b"abc", b"abc"));
-        assert!(!same(b"abc", b"abd"));
-        assert!(!same(b"abc", b"ab"));
+        assert!(constant_time_eq(b"abc", b"abc"));
+        assert!(!constant_time_eq(b"abc", b"abd"));
+        assert!(!constant_time_eq(b"abc", b"ab"));
     }
 }

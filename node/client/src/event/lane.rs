@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_base::identity::secret::Secret;
 use holdfast_net::Channel;
 use holdfast_net::quic::client::ClientSocket;
@@ -46,7 +46,7 @@ impl EventLane {
     ///
     /// # Errors
     /// When TLS cannot be set up.
-    pub fn new(credentials: &Credentials, bearer: &Bearer) -> Result<Self, TlsError> {
+    pub fn new(credentials: &Credentials, bearer: &BearerToken) -> Result<Self, TlsError> {
         let tls = lane_client(&credentials.authority, credentials.cluster)?;
         // A command that reads no events opens no socket.
         let socket: Arc<OnceLock<Option<ClientSocket>>> = Arc::default();
@@ -62,7 +62,7 @@ impl EventLane {
     }
 
     #[doc(hidden)]
-    pub fn over(cluster: ClusterId, bearer: &Bearer, dial: Dial) -> Self {
+    pub fn over(cluster: ClusterId, bearer: &BearerToken, dial: Dial) -> Self {
         Self {
             cluster,
             token: bearer.reveal(),

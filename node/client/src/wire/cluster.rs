@@ -115,7 +115,7 @@ pub struct TimeOrder {
 pub struct Joined {
     /// The certificate and the peers.
     #[serde(flatten)]
-    pub answer: holdfast_base::join::JoinAnswer,
+    pub answer: holdfast_base::join::JoinResponse,
     /// Cluster warnings after the join. The new node has no token to request them with.
     #[serde(default)]
     pub warnings: Vec<ClusterWarning>,

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use axum::http::HeaderMap;
 use axum::http::header::COOKIE;
 use holdfast_base::env::{Entropy, OsEntropy};
-use holdfast_base::identity::secret::same;
+use holdfast_base::identity::secret::constant_time_eq;
 use tokio::sync::watch;
 
 const ATTRIBUTES: &str = "Path=/; HttpOnly; SameSite=Strict";
@@ -46,7 +46,9 @@ impl Sessions {
     /// Uses the link up, and returns the `Set-Cookie` value of a new session.
     pub(super) fn redeem(&self, link: &str) -> Option<String> {
         let mut secrets = self.secrets();
-        secrets.link.take_if(|valid| same(valid.as_bytes(), link.as_bytes()))?;
+        secrets
+            .link
+            .take_if(|valid| constant_time_eq(valid.as_bytes(), link.as_bytes()))?;
         let secret = random();
         let cookie = format!("{}={secret}; {ATTRIBUTES}", self.cookie);
         secrets.open.push((secret, watch::Sender::new(())));
@@ -65,7 +67,12 @@ impl Sessions {
                     .strip_prefix(self.cookie.as_bytes())?
                     .strip_prefix(b"=")
             })
-            .find_map(|value| secrets.open.iter().find(|(secret, _)| same(secret.as_bytes(), value)))
+            .find_map(|value| {
+                secrets
+                    .open
+                    .iter()
+                    .find(|(secret, _)| constant_time_eq(secret.as_bytes(), value))
+            })
             .map(|(_, sender)| Session(sender.subscribe()))
     }
 

@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use holdfast_api::forward;
 use holdfast_api::problem::Failure;
-use holdfast_base::bearer::Bearer;
+use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{FORWARDED, NODES, REQUEST_ID};
 use rustls::ClientConfig;
@@ -22,7 +22,7 @@ const ADDRESSES_MAX: usize = 16;
 /// The nodes of a cluster, and the token to use there.
 pub struct Upstream {
     http: reqwest::Client,
-    bearer: Bearer,
+    bearer: BearerToken,
     /// In the order in which they are tried.
     addresses: Mutex<Vec<String>>,
 }
@@ -32,7 +32,7 @@ impl Upstream {
     ///
     /// # Errors
     /// When the HTTP client cannot use `tls`.
-    pub fn new(addresses: Vec<String>, tls: ClientConfig, bearer: Bearer) -> Result<Self, reqwest::Error> {
+    pub fn new(addresses: Vec<String>, tls: ClientConfig, bearer: BearerToken) -> Result<Self, reqwest::Error> {
         Ok(Self {
             http: forward::peers(tls)?,
             bearer,

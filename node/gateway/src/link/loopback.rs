@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
-use holdfast_base::identity::secret::same;
+use holdfast_base::identity::secret::constant_time_eq;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::header::HOST;
@@ -85,11 +85,11 @@ impl Loopback {
         }
         let name = format!("holdfast-link-{}", self.port);
         if let Some(shown) = browser::ticket(request.uri()) {
-            let used = lock(&self.ticket).take_if(|valid| same(valid.as_bytes(), shown.as_bytes()));
+            let used = lock(&self.ticket).take_if(|valid| constant_time_eq(valid.as_bytes(), shown.as_bytes()));
             return Ok(page::home(used.map(|_| format!("{name}={}", self.secret))));
         }
         if !browser::cookie(request.headers(), &name)
-            .is_some_and(|shown| same(shown.as_bytes(), self.secret.as_bytes()))
+            .is_some_and(|shown| constant_time_eq(shown.as_bytes(), self.secret.as_bytes()))
         {
             return Err(Page::SignedOutLocally);
         }

@@ -7,7 +7,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_base::identity::ca;
-use holdfast_base::identity::secret::same;
+use holdfast_base::identity::secret::constant_time_eq;
 use holdfast_proto::id::{Digest, TokenId};
 use rustls::pki_types::CertificateDer;
 
@@ -63,7 +63,7 @@ pub(super) fn holder(
 ) -> Option<TokenId> {
     let (ticket, _) = cookie.rsplit_once('.')?;
     let token = verify(authority, label, ticket, now_ms.saturating_sub(COOKIE_LIFE_MS))?;
-    same(seal(ticket, key(token)?).as_bytes(), cookie.as_bytes()).then_some(token)
+    constant_time_eq(seal(ticket, key(token)?).as_bytes(), cookie.as_bytes()).then_some(token)
 }
 
 #[cfg(test)]
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn tickets_and_cookies_hold_for_one_host_cluster_and_time() {
         const NOW: u64 = 1_800_000_000_000;
-        let found = || ca::Authority::found("1".repeat(32).parse().unwrap(), NOW).unwrap();
+        let found = || ca::ClusterCa::generate("1".repeat(32).parse().unwrap(), NOW).unwrap();
         let (own, other, token) = (found(), found(), TokenId(7));
         let (ca, key) = (own.certificate(), |_| Some(Digest([1; 32])));
         let ticket = issue("a", token, NOW, |text| own.sign(text).ok()).unwrap();

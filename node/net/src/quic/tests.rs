@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use holdfast_base::env::{Clock, OsClock};
-use holdfast_base::identity::ca::{Authority, NodeKey};
+use holdfast_base::identity::ca::{ClusterCa, NodeKey};
 use holdfast_base::identity::certificate::node_name;
 use holdfast_proto::id::ClusterId;
 use holdfast_proto::node::NodeAddress;
@@ -146,17 +146,17 @@ impl Node {
     }
 }
 
-fn member(authority: &Authority, cluster: ClusterId) -> Identity {
+fn member(authority: &ClusterCa, cluster: ClusterId) -> Identity {
     let key = NodeKey::generate().unwrap();
     let certificate = authority.issue(&key.spki(), cluster, &[], now_ms()).unwrap();
     Identity::assemble(&key, certificate, authority.certificate().clone()).unwrap()
 }
 
-fn authority() -> Authority {
-    Authority::found(CLUSTER, now_ms()).unwrap()
+fn authority() -> ClusterCa {
+    ClusterCa::generate(CLUSTER, now_ms()).unwrap()
 }
 
-fn pair(authority: &Authority) -> (Node, Node) {
+fn pair(authority: &ClusterCa) -> (Node, Node) {
     let runtime = Handle::current();
     let (a, b) = (
         start(&member(authority, CLUSTER), ANYWHERE, &runtime),
@@ -338,7 +338,7 @@ async fn every_class_rejects_another_ca() {
 
 /// A client that trusts `roots` and presents `certificate`.
 fn hand_made(
-    roots: &Authority,
+    roots: &ClusterCa,
     certificate: CertificateDer<'static>,
     key: &NodeKey,
     class: Class,
@@ -402,7 +402,7 @@ async fn every_class_rejects_a_node_id_that_does_not_match_the_key() {
     assert_eq!(a.served(), 0);
 }
 
-fn forge(authority: &Authority, key: &NodeKey, claimed: NodeId) -> CertificateDer<'static> {
+fn forge(authority: &ClusterCa, key: &NodeKey, claimed: NodeId) -> CertificateDer<'static> {
     let signer = rcgen::KeyPair::from_pem(authority.key_pem().expose()).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_der(authority.certificate(), signer).unwrap();
     let public = rcgen::SubjectPublicKeyInfo::from_der(&key.spki()).unwrap();
@@ -635,7 +635,7 @@ impl crate::router::Door for Mirror {
     }
 }
 
-fn client_of(authority: &Authority) -> rustls::ClientConfig {
+fn client_of(authority: &ClusterCa) -> rustls::ClientConfig {
     crate::tls::lane_client(authority.certificate(), CLUSTER).unwrap()
 }
 

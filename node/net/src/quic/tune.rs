@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_base::identity::Identity;
-use holdfast_base::identity::secret::{Secret, same};
+use holdfast_base::identity::secret::{Secret, constant_time_eq};
 use nix::sys::socket::{setsockopt, sockopt};
 use quinn::congestion::{BbrConfig, CubicConfig};
 use quinn::crypto::{CryptoError, HmacKey};
@@ -52,7 +52,7 @@ impl HmacKey for ResetKey {
     }
 
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
-        if same(blake3::keyed_hash(self.0.expose(), data).as_bytes(), signature) {
+        if constant_time_eq(blake3::keyed_hash(self.0.expose(), data).as_bytes(), signature) {
             Ok(())
         } else {
             Err(CryptoError)

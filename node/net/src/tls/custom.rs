@@ -110,7 +110,7 @@ impl CustomCertificate {
     pub fn beside(self: Arc<Self>, identity: &Identity) -> Arc<dyn ResolvesServerCert> {
         Arc::new(Resolver {
             custom: self,
-            cluster: identity.shown(),
+            cluster: identity.cert_resolver(),
         })
     }
 }

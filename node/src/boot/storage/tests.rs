@@ -14,7 +14,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use holdfast_api::testing::World;
-use holdfast_base::identity::data_dir::DataFolder;
+use holdfast_base::identity::data_dir::DataDir;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::tenant::Role;
 use holdfast_storage::adapter::{Adapter, StateDirs};
@@ -96,7 +96,7 @@ async fn assert_matches(mut state: State, events: Vec<Arc<EventRecord>>, expecte
 
 async fn check(archive: &str) {
     let data = unpack(archive);
-    let (directory, _) = DataFolder::open(data.path()).unwrap();
+    let (directory, _) = DataDir::open(data.path()).unwrap();
     let expected: Expected = serde_json::from_slice(&fs::read(directory.part("expected.json")).unwrap()).unwrap();
     let backup = backup::read(&fs::read(directory.part("backup")).unwrap()).unwrap();
 

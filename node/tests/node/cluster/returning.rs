@@ -1,8 +1,8 @@
 //! Nodes that restart with expired certificates, new addresses or a cloned data directory.
 
 use holdfast_base::env::{Clock, OsClock};
-use holdfast_base::identity::ca::{Authority, NodeKey};
-use holdfast_base::identity::certificate::{Subject, cluster_of_authority};
+use holdfast_base::identity::ca::{ClusterCa, NodeKey};
+use holdfast_base::identity::certificate::{Subject, cluster_of_ca};
 use holdfast_base::identity::pem;
 use holdfast_base::identity::secret::Secret;
 use rustls::pki_types::CertificateDer;
@@ -22,8 +22,8 @@ fn certificate(path: &Path) -> CertificateDer<'static> {
 fn age(identity: &Path, signer: &Path) {
     let secret = |path: PathBuf| Secret::new(std::fs::read_to_string(path).unwrap());
     let root = certificate(&signer.join("ca.crt"));
-    let cluster = cluster_of_authority(&root).unwrap();
-    let authority = Authority::load(root, &secret(signer.join("ca.key"))).unwrap();
+    let cluster = cluster_of_ca(&root).unwrap();
+    let authority = ClusterCa::load(root, &secret(signer.join("ca.key"))).unwrap();
     let key = NodeKey::from_pem(&secret(identity.join("node.key"))).unwrap();
     let old = authority.issue(&key.spki(), cluster, &[], OsClock.wall_ms() - 3 * YEAR_MS);
     std::fs::write(identity.join("node.crt"), pem(&old.unwrap())).unwrap();

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use holdfast_base::env::{Clock, OsClock};
-use holdfast_base::identity::ca::{Authority, NodeKey, fingerprint};
+use holdfast_base::identity::ca::{ClusterCa, NodeKey, fingerprint};
 use holdfast_proto::id::ClusterId;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 
@@ -44,7 +44,10 @@ fn connects(server: &ServerConfig, client: &ClientConfig, host: &'static str) ->
 #[test]
 fn clients_of_the_cluster_ca_keep_working_under_a_wildcard_certificate() {
     let (directory, now_ms) = (tempfile::tempdir().unwrap(), OsClock.wall_ms());
-    let (authority, node_key) = (Authority::found(CLUSTER, now_ms).unwrap(), NodeKey::generate().unwrap());
+    let (authority, node_key) = (
+        ClusterCa::generate(CLUSTER, now_ms).unwrap(),
+        NodeKey::generate().unwrap(),
+    );
     let issued = authority.issue(&node_key.spki(), CLUSTER, &["gpu1.example.test".to_owned()], now_ms);
     let ca = authority.certificate();
     let identity = Identity::assemble(&node_key, issued.unwrap(), ca.clone()).unwrap();

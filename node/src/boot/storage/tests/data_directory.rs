@@ -59,7 +59,7 @@ struct Fixture {
 impl Fixture {
     async fn open(archive: &str) -> Self {
         let unpacked = unpack(archive);
-        let (data, file) = DataFolder::open(unpacked.path()).unwrap();
+        let (data, file) = DataDir::open(unpacked.path()).unwrap();
         let json = fs::read(data.part("expected.json")).unwrap();
         let expected: Expected = serde_json::from_slice(&json).unwrap();
         let adapter = open(unpacked.path(), expected.index).await;
@@ -95,7 +95,7 @@ impl Fixture {
     fn token(&self, context: &str) -> String {
         let credentials = Credentials::read(&self.contexts().path(context)).unwrap().unwrap();
         assert_eq!(credentials.cluster, self.node.identity.cluster);
-        assert_eq!(&credentials.authority, self.node.identity.authority());
+        assert_eq!(&credentials.authority, self.node.identity.ca_certificate());
         credentials.bearer.unwrap().reveal().expose().clone()
     }
 

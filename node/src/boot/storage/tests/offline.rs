@@ -14,8 +14,8 @@ use holdfast_api::delivery::outlet::HttpOutlet;
 use holdfast_api::{Api, Limits, forward, server};
 use holdfast_base::env::{Clock, OsClock, OsEntropy};
 use holdfast_base::identity::Identity;
-use holdfast_base::identity::data_dir::DataFolder;
-use holdfast_base::join::{JoinAnswer, JoinRequest};
+use holdfast_base::identity::data_dir::DataDir;
+use holdfast_base::join::{JoinRequest, JoinResponse};
 use holdfast_checkpoint::platform::Linux;
 use holdfast_checkpoint::runtime::Runtime;
 use holdfast_checkpoint::{Engine, Setup};
@@ -38,7 +38,7 @@ use rustls::ServerConfig;
 use crate::boot::api::{AuthorityHere, LogsHere};
 
 pub(super) struct Offline {
-    pub(super) data: DataFolder,
+    pub(super) data: DataDir,
     pub(super) identity: Arc<Identity>,
     pub(super) state: Arc<State>,
 }
@@ -53,13 +53,13 @@ impl Server {
     /// Uses a new certificate, because TLS checks its dates against the real clock.
     fn start(serve: impl FnOnce(TcpListener, ServerConfig)) -> Self {
         let scratch = tempfile::tempdir().unwrap();
-        let data = DataFolder::create(&scratch.path().join("data"), None).unwrap();
+        let data = DataDir::create(&scratch.path().join("data"), None).unwrap();
         let hosts = ["127.0.0.1".to_owned()];
-        let (identity, _) = Identity::found(&data, "n0", &hosts, OsClock.wall_ms(), &OsEntropy).unwrap();
+        let (identity, _) = Identity::bootstrap(&data, "n0", &hosts, OsClock.wall_ms(), &OsEntropy).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         serve(listener, https_server(&identity).unwrap());
-        let client = forward::peers(https_client(identity.authority(), identity.cluster).unwrap()).unwrap();
+        let client = forward::peers(https_client(identity.ca_certificate(), identity.cluster).unwrap()).unwrap();
         Self { url, client }
     }
 
@@ -85,7 +85,7 @@ impl Offline {
         let identity = &self.identity;
         let api = Api::new(holdfast_api::Parts {
             node: identity.node,
-            authority: identity.authority_fingerprint().unwrap(),
+            authority: identity.ca_fingerprint().unwrap(),
             propose: self.clone(),
             linearize: self.clone(),
             committed,
@@ -97,7 +97,7 @@ impl Offline {
             outlet: Arc::new(HttpOutlet::new(Reach { networks: Vec::new() })),
             metrics: Vec::new(),
             kill: None,
-            peers: forward::peers(https_client(identity.authority(), identity.cluster).unwrap()).unwrap(),
+            peers: forward::peers(https_client(identity.ca_certificate(), identity.cluster).unwrap()).unwrap(),
             clock: self.clone(),
             entropy: Arc::new(OsEntropy),
             limits: Limits::default(),
@@ -208,7 +208,7 @@ impl Footprint for Offline {
 }
 
 impl Admit for Offline {
-    fn admit(&self, _: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>> {
+    fn admit(&self, _: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         ready(Err(AdmitError::NotHere)).boxed()
     }
 }
