@@ -29,7 +29,7 @@ use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::view::picture;
 use holdfast_net::Class;
 use holdfast_net::memory::Network;
-use holdfast_net::router::{Door, KindRouter, Router};
+use holdfast_net::router::{ClientService, KindRouter, Router};
 use holdfast_net::tls::joining_client;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{ClusterId, Cursor, Digest, NodeId};
@@ -73,7 +73,7 @@ struct Life {
 struct LifeParts {
     log: LogThread,
     replica: Arc<RealReplica>,
-    door: Arc<dyn Door>,
+    door: Arc<dyn ClientService>,
     events: EventLog,
     source: Arc<dyn CommittedSource>,
 }
@@ -98,7 +98,7 @@ impl Doors {
     }
 
     /// The subscription service of the running node that the random number `draw` selects.
-    pub(super) fn any(&self, draw: u64) -> Option<Arc<dyn Door>> {
+    pub(super) fn any(&self, draw: u64) -> Option<Arc<dyn ClientService>> {
         let lives = held(&self.lives);
         let place = usize::try_from(draw % lives.len().max(1) as u64).ok()?;
         lives.values().nth(place).map(|life| life.parts.door.clone())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_client::wire::deliver::{Note, Noted, Subscribe, kind, take};
 use holdfast_net::memory::duplex;
-use holdfast_net::router::Door;
+use holdfast_net::router::ClientService;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
 
@@ -72,7 +72,7 @@ pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU6
 
 impl Place {
     /// Opens one stream and reads up to `frames` frames.
-    async fn sit(&mut self, door: Arc<dyn Door>, token: &str, frames: u64, last: u64) {
+    async fn sit(&mut self, door: Arc<dyn ClientService>, token: &str, frames: u64, last: u64) {
         let (mut ours, theirs) = duplex(CHANNEL_FRAMES);
         tokio::spawn(door.serve(theirs, Arc::new(|| ())));
         self.account.connections += 1;

@@ -14,7 +14,7 @@ use holdfast_client::wire::deliver;
 use holdfast_client::wire::deliver::Subscribe;
 use holdfast_client::wire::lane::{Answered, Ask, Asked, End, Hello, Outcome, Refused, Told, kind};
 use holdfast_client::wire::problem::code;
-use holdfast_net::router::{Door, SendAway};
+use holdfast_net::router::{ClientService, Offload};
 use holdfast_net::{Channel, FrameSink, FrameSource};
 use holdfast_proto::frame;
 use tokio::runtime::Handle;
@@ -53,7 +53,7 @@ impl LaneService {
         }
     }
 
-    async fn serve(self, mut channel: Channel, send_away: SendAway) {
+    async fn serve(self, mut channel: Channel, send_away: Offload) {
         let greeting = match tokio::time::timeout(HELLO_WAIT, greeted(&mut *channel.source)).await {
             Ok(Some(Ok(greeting))) => greeting,
             Ok(Some(Err(failure))) => return turn_away(&mut channel, &failure).await,
@@ -231,8 +231,8 @@ impl LaneService {
     }
 }
 
-impl Door for LaneService {
-    fn serve(self: Arc<Self>, channel: Channel, send_away: SendAway) -> BoxFuture<'static, ()> {
+impl ClientService for LaneService {
+    fn serve(self: Arc<Self>, channel: Channel, send_away: Offload) -> BoxFuture<'static, ()> {
         Box::pin(Self::serve((*self).clone(), channel, send_away))
     }
 }

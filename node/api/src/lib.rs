@@ -119,7 +119,7 @@ use axum::Router;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_client::wire::log::Stream;
 use holdfast_consensus::{Linearize, Propose};
-use holdfast_net::connection_limit::Places;
+use holdfast_net::connection_limit::ConnectionLimit;
 use holdfast_proto::id::NodeId;
 use tokio::sync::Semaphore;
 
@@ -231,7 +231,7 @@ pub struct Api {
     parts: Arc<Parts>,
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
-    strangers: Arc<Places>,
+    strangers: Arc<ConnectionLimit>,
     accounts: Arc<Accounts>,
     /// Limits the large chunks queued for event readers that are catching up.
     pieces: Arc<Semaphore>,
@@ -270,7 +270,7 @@ impl Api {
         Self {
             in_flight: Arc::new(Semaphore::new(parts.limits.in_flight_max)),
             streams: Arc::new(Semaphore::new(parts.limits.streams_max)),
-            strangers: Places::new(parts.limits.strangers_max),
+            strangers: ConnectionLimit::new(parts.limits.strangers_max),
             pieces: Arc::new(Semaphore::new(event::stream::PIECES_MAX)),
             ring: Arc::default(),
             beat: Arc::default(),

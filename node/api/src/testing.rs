@@ -43,7 +43,7 @@ use crate::backend::{
     Standing,
 };
 use crate::delivery::SigningSecret;
-use crate::delivery::egress::Reach;
+use crate::delivery::egress::EgressPolicy;
 use crate::delivery::outlet::HttpOutlet;
 use crate::{Api, Limits, Parts, dispatcher, forward, server};
 
@@ -315,7 +315,7 @@ impl World {
             admit: self.clone(),
             signing: self.clone(),
             // Test receivers listen on loopback, which the egress policy blocks by default.
-            outlet: Arc::new(HttpOutlet::new(Reach {
+            outlet: Arc::new(HttpOutlet::new(EgressPolicy {
                 networks: vec!["127.0.0.1/32".parse().unwrap()],
             })),
             metrics: Vec::new(),

@@ -7,19 +7,19 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use holdfast_net::connection_limit::{Place, Places};
+use holdfast_net::connection_limit::{ConnectionLimit, ConnectionPermit};
 
 /// A connection's authentication state. Holds a permit until the connection authenticates or closes.
 #[derive(Debug, Clone)]
 pub(crate) struct Stranger {
-    place: Arc<Mutex<Option<Place>>>,
-    places: Arc<Places>,
+    place: Arc<Mutex<Option<ConnectionPermit>>>,
+    places: Arc<ConnectionLimit>,
     from: IpAddr,
 }
 
 impl Stranger {
     /// Admits a connection, unless the limit is reached.
-    pub(crate) fn admit(places: &Arc<Places>, from: IpAddr) -> Option<Self> {
+    pub(crate) fn admit(places: &Arc<ConnectionLimit>, from: IpAddr) -> Option<Self> {
         Some(Self {
             place: Arc::new(Mutex::new(Some(places.take(from)?))),
             places: places.clone(),
@@ -37,7 +37,7 @@ impl Stranger {
     }
 
     /// Takes a permit for an additional concurrent request on this connection.
-    pub(crate) fn another_place(&self) -> Option<Place> {
+    pub(crate) fn another_place(&self) -> Option<ConnectionPermit> {
         self.places.take(self.from)
     }
 }

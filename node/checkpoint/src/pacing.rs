@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use holdfast_base::env::Clock;
-use holdfast_net::rate_limit::Budget;
+use holdfast_net::rate_limit::RateLimiter;
 use holdfast_net::{Class, Refusal, Service, Transport};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
@@ -44,7 +44,7 @@ pub(crate) struct Pacer {
     runtime: Runtime,
     clock: Arc<dyn Clock>,
     /// With the time until which data has been admitted.
-    budget: Mutex<(Budget, u64)>,
+    budget: Mutex<(RateLimiter, u64)>,
     flowing: Notify,
 }
 
@@ -53,7 +53,7 @@ impl Pacer {
         Self {
             runtime,
             clock,
-            budget: Mutex::new((Budget::new(UNLIMITED), 0)),
+            budget: Mutex::new((RateLimiter::new(UNLIMITED), 0)),
             flowing: Notify::new(),
         }
     }
@@ -106,7 +106,7 @@ impl Pacer {
                     .observe_round_trip(self.clock.boot_ms(), excess_ms * 1_000);
                 self.runtime.sleep(PING_EVERY_MS).await;
             }
-            lock(&self.budget).0 = Budget::new(UNLIMITED);
+            lock(&self.budget).0 = RateLimiter::new(UNLIMITED);
         }
     }
 }

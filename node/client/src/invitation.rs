@@ -12,7 +12,7 @@ use holdfast_base::bearer::BearerToken;
 use holdfast_base::identity::ca::fingerprint;
 use holdfast_base::identity::certificate::cluster_of_ca;
 use holdfast_base::identity::secret::Secret;
-use holdfast_net::tls::{is_another_authority, joining_client};
+use holdfast_net::tls::{is_ca_mismatch, joining_client};
 use rustls::ClientConnection;
 
 use crate::credentials::Credentials;
@@ -80,7 +80,7 @@ impl Invitation {
         for address in &self.addresses {
             match self.handshake(address) {
                 Ok(credentials) => return Ok(credentials),
-                Err(error) if is_another_authority(&error) => mismatch = Some(address.clone()),
+                Err(error) if is_ca_mismatch(&error) => mismatch = Some(address.clone()),
                 Err(_) => {}
             }
         }

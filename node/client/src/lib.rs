@@ -26,7 +26,7 @@ use std::time::Duration;
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_base::identity::secret::Secret;
-use holdfast_net::tls::is_another_authority;
+use holdfast_net::tls::is_ca_mismatch;
 use holdfast_proto::id::RequestId;
 use reqwest::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -424,7 +424,7 @@ impl Client {
                         });
                     }
                     Try::Next(error) => {
-                        strangers += usize::from(is_another_authority(&error));
+                        strangers += usize::from(is_ca_mismatch(&error));
                         source = Some(error);
                     }
                     Try::Later(problem) => later = Some(problem),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_base::env::Clock;
-use holdfast_net::rate_limit::Budget;
+use holdfast_net::rate_limit::RateLimiter;
 use holdfast_net::{Class, NetError, Refusal, Service, Transport};
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::frame::{self, FrameError};
@@ -195,7 +195,7 @@ where
 {
     pub(crate) raft: Raft<Types<RT>, SM>,
     pub(crate) past: Arc<Past>,
-    budget: Budget,
+    budget: RateLimiter,
     /// The node that last supplied events. It is tried first.
     source: Option<NodeId>,
 }
@@ -209,7 +209,7 @@ where
         Self {
             raft,
             past,
-            budget: Budget::new(BYTES_PER_S),
+            budget: RateLimiter::new(BYTES_PER_S),
             source: None,
         }
     }

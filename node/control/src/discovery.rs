@@ -52,7 +52,7 @@ impl Service for Whereabouts {
     fn call(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         let heard = self
             .0
-            .heard()
+            .observed()
             .into_iter()
             .map(|(node, at)| (node.0, at.to_string()))
             .collect();
@@ -85,7 +85,7 @@ pub fn look_for_others(shared: &Shared, book: Arc<AddressBook>) {
                 };
                 for (node, at) in told.heard {
                     if let (false, Ok(at)) = (node == me.0, at.parse::<SocketAddr>()) {
-                        book.tell(NodeId(node), at);
+                        book.add_reported(NodeId(node), at);
                     }
                 }
             }

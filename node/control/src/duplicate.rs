@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{ready, try_join};
 use futures_util::{FutureExt, StreamExt, stream};
 use holdfast_net::Lane;
-use holdfast_net::address_book::{AddressBook, Admission, Place};
+use holdfast_net::address_book::{AddressBook, Admission, PeerAddress};
 use holdfast_net::quic::Quic;
 use holdfast_proto::id::NodeId;
 use holdfast_storage::source::ReadState;
@@ -38,7 +38,7 @@ pub async fn check(
     admission: Arc<Admission>,
 ) -> Result<(), Fatal> {
     let (me, state, stopper) = (shared.me, shared.state.clone(), shared.stopper.clone());
-    let registered = book.places(me, Lane::Main);
+    let registered = book.addresses(me, Lane::Main);
     let (prober, mut places) = (quic.clone(), registered.clone());
     let checking = tokio::spawn(async move {
         // The registered address counts again: it may have been unreachable for as long as the members were.
@@ -67,7 +67,13 @@ fn message(at: SocketAddr) -> String {
 }
 
 /// Waits for the first member to respond, and returns the addresses that it knows for this node.
-async fn known_at(me: NodeId, state: &ReadState, quic: &Quic, book: &AddressBook, admission: &Admission) -> Vec<Place> {
+async fn known_at(
+    me: NodeId,
+    state: &ReadState,
+    quic: &Quic,
+    book: &AddressBook,
+    admission: &Admission,
+) -> Vec<PeerAddress> {
     let members = || {
         let (voters, mut members) = (state().cluster.voters.clone(), book.nodes());
         members.retain(|node| *node != me && !admission.is_removed(*node));

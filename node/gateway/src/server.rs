@@ -8,7 +8,7 @@ mod stall;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_net::connection_limit::Places;
+use holdfast_net::connection_limit::ConnectionLimit;
 use holdfast_net::linger::Lingering;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
@@ -37,7 +37,7 @@ pub(crate) async fn run(
     connections_max: usize,
 ) {
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let (acceptor, places) = (TlsAcceptor::from(Arc::new(tls)), Places::new(connections_max));
+    let (acceptor, places) = (TlsAcceptor::from(Arc::new(tls)), ConnectionLimit::new(connections_max));
     while let Some(accepted) = context.lifecycle.closing.run_until_cancelled(listener.accept()).await {
         let Ok((stream, from)) = accepted else {
             tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::egress::client::guarded;
 use holdfast_net::egress::proxy::Proxy;
 use holdfast_proto::job::split_url;
@@ -85,7 +85,7 @@ pub(crate) fn summary(names: &[String]) -> String {
 /// The settings from which a bucket's clients are built.
 #[derive(Clone)]
 struct Endpoint {
-    egress: Arc<Reach>,
+    egress: Arc<EgressPolicy>,
     builder: AmazonS3Builder,
     encrypted: bool,
     /// The bucket's own URL.
@@ -127,7 +127,7 @@ impl Bucket {
     ///
     /// # Errors
     /// When a setting is invalid, or the endpoint is forbidden or unreachable.
-    pub fn open_with(runtime: Handle, egress: Arc<Reach>, url: &str, variables: &Values) -> io::Result<Self> {
+    pub fn open_with(runtime: Handle, egress: Arc<EgressPolicy>, url: &str, variables: &Values) -> io::Result<Self> {
         let (mut variables, mut virtual_host) = (variables.clone(), false);
         let mut bucket = Self::at(runtime, egress, url, &variables, virtual_host)?;
         // At most one correction of each.
@@ -149,7 +149,13 @@ impl Bucket {
         Ok(bucket)
     }
 
-    fn at(runtime: Handle, egress: Arc<Reach>, url: &str, variables: &Values, virtual_host: bool) -> io::Result<Self> {
+    fn at(
+        runtime: Handle,
+        egress: Arc<EgressPolicy>,
+        url: &str,
+        variables: &Values,
+        virtual_host: bool,
+    ) -> io::Result<Self> {
         let (bucket, key) = split_url(url).ok_or_else(|| io::Error::other("expected s3://BUCKET/KEY"))?;
         let get = |names: &[&str]| {
             names

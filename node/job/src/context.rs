@@ -13,7 +13,7 @@ use holdfast_consensus::Propose;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::launch_config::Outfit;
 use holdfast_net::Transport;
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::command::Command;
 use holdfast_proto::command::by_node;
 use holdfast_proto::host::SharedDirectory;
@@ -84,7 +84,7 @@ pub struct Parts {
     /// Keeps the working copies of volumes. [`crate::Jobs::start`] sets it.
     pub working_copies: OnceLock<Arc<Volumes>>,
     /// Where tenants' URLs may lead.
-    pub egress: Arc<Reach>,
+    pub egress: Arc<EgressPolicy>,
     /// The clocks.
     pub clock: Arc<dyn Clock>,
     /// Draws nonces.

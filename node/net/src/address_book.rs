@@ -16,14 +16,14 @@ use crate::learners::Learners;
 
 /// An address at which a node may be listening.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum PeerAddress {
     /// A host name or IP address and a port, as committed to the log.
     Named(String, u16),
     /// The observed source address of the node's packets.
     Heard(SocketAddr),
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for PeerAddress {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Named(host, port) if host.contains(':') => write!(out, "[{host}]:{port}"),
@@ -36,11 +36,11 @@ impl std::fmt::Display for Place {
 #[derive(Debug, Default)]
 struct Entry {
     committed: Option<NodeAddress>,
-    heard: BTreeMap<Lane, SocketAddr>,
+    observed: BTreeMap<Lane, SocketAddr>,
     /// The node's main address, as observed by another member.
-    told: Option<SocketAddr>,
+    reported: Option<SocketAddr>,
     /// Index of the address to try first, modulo their number. It points at the newest and advances on each failure.
-    turn: BTreeMap<Lane, usize>,
+    cursor: BTreeMap<Lane, usize>,
 }
 
 /// Known addresses by node ID.
@@ -62,38 +62,38 @@ impl AddressBook {
         self.change(node, |entry| {
             if entry.committed.as_ref() != Some(address) {
                 entry.committed = Some(address.clone());
-                entry.turn.clear();
+                entry.cursor.clear();
             }
         });
     }
 
     /// Records the source address of an authenticated packet. Nodes send from the sockets on which they listen.
-    pub fn hear(&self, node: NodeId, lane: Lane, from: SocketAddr) {
+    pub fn observe(&self, node: NodeId, lane: Lane, from: SocketAddr) {
         self.change(node, |entry| {
-            if entry.heard.insert(lane, from) != Some(from) {
+            if entry.observed.insert(lane, from) != Some(from) {
                 // Try the new address first. It is listed after the committed one.
-                entry.turn.insert(lane, usize::from(entry.committed.is_some()));
+                entry.cursor.insert(lane, usize::from(entry.committed.is_some()));
             }
         });
     }
 
     /// Records a node's main address as reported by another member.
-    pub fn tell(&self, node: NodeId, from: SocketAddr) {
+    pub fn add_reported(&self, node: NodeId, from: SocketAddr) {
         self.change(node, |entry| {
-            if entry.told.replace(from) != Some(from) {
+            if entry.reported.replace(from) != Some(from) {
                 let before =
-                    usize::from(entry.committed.is_some()) + usize::from(entry.heard.contains_key(&Lane::Main));
-                entry.turn.insert(Lane::Main, before);
+                    usize::from(entry.committed.is_some()) + usize::from(entry.observed.contains_key(&Lane::Main));
+                entry.cursor.insert(Lane::Main, before);
             }
         });
     }
 
     /// The main addresses that this node has observed itself.
-    pub fn heard(&self) -> Vec<(NodeId, SocketAddr)> {
+    pub fn observed(&self) -> Vec<(NodeId, SocketAddr)> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
-        let heard = entries.iter();
-        heard
-            .filter_map(|(node, entry)| Some((*node, *entry.heard.get(&Lane::Main)?)))
+        let nodes = entries.iter();
+        nodes
+            .filter_map(|(node, entry)| Some((*node, *entry.observed.get(&Lane::Main)?)))
             .collect()
     }
 
@@ -105,39 +105,39 @@ impl AddressBook {
 
     /// Moves on to the next address after a failed dial.
     pub fn failed(&self, node: NodeId, lane: Lane) {
-        self.change(node, |entry| *entry.turn.entry(lane).or_default() += 1);
+        self.change(node, |entry| *entry.cursor.entry(lane).or_default() += 1);
     }
 
     /// The addresses to dial, best first.
-    pub fn places(&self, node: NodeId, lane: Lane) -> Vec<Place> {
+    pub fn addresses(&self, node: NodeId, lane: Lane) -> Vec<PeerAddress> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
         let Some(entry) = entries.get(&node) else {
             return Vec::new();
         };
-        let mut places = Vec::new();
+        let mut addresses = Vec::new();
         if let Some(address) = &entry.committed {
             let port = match lane {
                 Lane::Main => address.main_port,
                 Lane::Lease => address.lease_port,
                 Lane::Bulk => address.bulk_port,
             };
-            places.push(Place::Named(address.host.clone(), port));
+            addresses.push(PeerAddress::Named(address.host.clone(), port));
         }
-        let told = entry.told.filter(|_| lane == Lane::Main);
-        places.extend(
+        let reported = entry.reported.filter(|_| lane == Lane::Main);
+        addresses.extend(
             entry
-                .heard
+                .observed
                 .get(&lane)
                 .copied()
                 .into_iter()
-                .chain(told)
-                .map(Place::Heard),
+                .chain(reported)
+                .map(PeerAddress::Heard),
         );
-        if !places.is_empty() {
-            let turn = entry.turn.get(&lane).copied().unwrap_or(0) % places.len();
-            places.rotate_left(turn);
+        if !addresses.is_empty() {
+            let cursor = entry.cursor.get(&lane).copied().unwrap_or(0) % addresses.len();
+            addresses.rotate_left(cursor);
         }
-        places
+        addresses
     }
 
     /// Forgets a node.
@@ -222,6 +222,8 @@ impl Admission {
     }
 }
 
+released_names!(address_book);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,13 +239,13 @@ mod tests {
         }
     }
 
-    fn named(port: u16) -> Place {
-        Place::Named("host".into(), port)
+    fn named(port: u16) -> PeerAddress {
+        PeerAddress::Named("host".into(), port)
     }
 
-    fn heard(port: u16) -> (SocketAddr, Place) {
+    fn observed(port: u16) -> (SocketAddr, PeerAddress) {
         let from = SocketAddr::from(([10, 0, 0, 1], port));
-        (from, Place::Heard(from))
+        (from, PeerAddress::Heard(from))
     }
 
     #[test]
@@ -251,51 +253,51 @@ mod tests {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
         for (lane, port) in [(Lane::Main, 10), (Lane::Lease, 11), (Lane::Bulk, 12)] {
-            assert_eq!(book.places(NODE, lane), [named(port)]);
+            assert_eq!(book.addresses(NODE, lane), [named(port)]);
         }
-        assert_eq!(book.places(NodeId(2), Lane::Main), []);
+        assert_eq!(book.addresses(NodeId(2), Lane::Main), []);
     }
 
     #[test]
     fn a_newly_observed_address_is_tried_first() {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
-        let (from, place) = heard(99);
-        book.hear(NODE, Lane::Main, from);
-        assert_eq!(book.places(NODE, Lane::Main), [place.clone(), named(10)]);
-        assert_eq!(book.places(NODE, Lane::Lease), [named(11)]);
+        let (from, observed_at) = observed(99);
+        book.observe(NODE, Lane::Main, from);
+        assert_eq!(book.addresses(NODE, Lane::Main), [observed_at.clone(), named(10)]);
+        assert_eq!(book.addresses(NODE, Lane::Lease), [named(11)]);
 
         book.commit(NODE, &address(99));
-        assert_eq!(book.places(NODE, Lane::Main), [named(99), place]);
+        assert_eq!(book.addresses(NODE, Lane::Main), [named(99), observed_at]);
     }
 
     #[test]
     fn failures_rotate_through_the_addresses() {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
-        let (from, place) = heard(99);
-        book.hear(NODE, Lane::Main, from);
+        let (from, observed_at) = observed(99);
+        book.observe(NODE, Lane::Main, from);
         book.failed(NODE, Lane::Main);
-        assert_eq!(book.places(NODE, Lane::Main)[0], named(10));
+        assert_eq!(book.addresses(NODE, Lane::Main)[0], named(10));
         book.failed(NODE, Lane::Main);
-        assert_eq!(book.places(NODE, Lane::Main)[0], place);
+        assert_eq!(book.addresses(NODE, Lane::Main)[0], observed_at);
         // Observing the same address again does not reset the rotation.
         book.failed(NODE, Lane::Main);
-        book.hear(NODE, Lane::Main, from);
-        assert_eq!(book.places(NODE, Lane::Main)[0], named(10));
+        book.observe(NODE, Lane::Main, from);
+        assert_eq!(book.addresses(NODE, Lane::Main)[0], named(10));
     }
 
     #[test]
     fn a_reported_address_is_tried_on_the_main_lane() {
         let book = AddressBook::default();
         book.commit(NODE, &address(10));
-        let ((first, heard_at), (second, told_at)) = (heard(98), heard(99));
-        book.hear(NODE, Lane::Main, first);
-        book.tell(NODE, second);
-        assert_eq!(book.places(NODE, Lane::Main), [told_at, named(10), heard_at]);
-        assert_eq!(book.places(NODE, Lane::Lease), [named(11)]);
+        let ((first, observed_at), (second, reported_at)) = (observed(98), observed(99));
+        book.observe(NODE, Lane::Main, first);
+        book.add_reported(NODE, second);
+        assert_eq!(book.addresses(NODE, Lane::Main), [reported_at, named(10), observed_at]);
+        assert_eq!(book.addresses(NODE, Lane::Lease), [named(11)]);
         // Reported addresses are not passed on.
-        assert_eq!(book.heard(), [(NODE, first)]);
+        assert_eq!(book.observed(), [(NODE, first)]);
     }
 
     #[test]

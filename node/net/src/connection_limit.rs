@@ -9,85 +9,87 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// IPv6 addresses with the same prefix of this length count as one source, because a host can choose the remaining
 /// bits.
-const V6_OWNER_BITS: u32 = 64;
+const V6_PREFIX_BITS: u32 = 64;
 
 /// A semaphore for connections, with a cap per source.
 #[derive(Debug)]
-pub struct Places {
-    most: usize,
-    taken: Mutex<Taken>,
+pub struct ConnectionLimit {
+    max: usize,
+    counts: Mutex<Counts>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    all: usize,
+struct Counts {
+    total: usize,
     by_source: BTreeMap<IpAddr, usize>,
 }
 
 /// A permit for one connection, released on drop.
 #[derive(Debug)]
-pub struct Place {
-    places: Arc<Places>,
+pub struct ConnectionPermit {
+    limit: Arc<ConnectionLimit>,
     source: IpAddr,
 }
 
-impl Places {
+impl ConnectionLimit {
     /// Creates a limit with the given number of permits.
-    pub fn new(most: usize) -> Arc<Self> {
+    pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self {
-            most,
-            taken: Mutex::default(),
+            max,
+            counts: Mutex::default(),
         })
     }
 
     /// Takes a permit, unless the total or the source's cap is reached.
-    pub fn take(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
-        let source = owner(from);
-        let mut taken = self.held();
-        let own = taken.by_source.get(&source).copied().unwrap_or(0);
-        if taken.all >= self.most || own >= self.most.div_ceil(2) {
+    pub fn take(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
+        let source = source_of(from);
+        let mut counts = self.lock();
+        let count = counts.by_source.get(&source).copied().unwrap_or(0);
+        if counts.total >= self.max || count >= self.max.div_ceil(2) {
             return None;
         }
-        taken.all += 1;
-        taken.by_source.insert(source, own + 1);
-        Some(Place {
-            places: self.clone(),
+        counts.total += 1;
+        counts.by_source.insert(source, count + 1);
+        Some(ConnectionPermit {
+            limit: self.clone(),
             source,
         })
     }
 
     /// The number of permits in use.
     pub fn taken(&self) -> usize {
-        self.held().all
+        self.lock().total
     }
 
-    fn held(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.places.held();
-        taken.all -= 1;
-        if let Some(own) = taken.by_source.get_mut(&self.source) {
-            *own -= 1;
-            if *own == 0 {
-                taken.by_source.remove(&self.source);
+        let mut counts = self.limit.lock();
+        counts.total -= 1;
+        if let Some(count) = counts.by_source.get_mut(&self.source) {
+            *count -= 1;
+            if *count == 0 {
+                counts.by_source.remove(&self.source);
             }
         }
     }
 }
 
-fn owner(address: IpAddr) -> IpAddr {
+fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
-            let bits = address.to_bits() >> (128 - V6_OWNER_BITS) << (128 - V6_OWNER_BITS);
+            let bits = address.to_bits() >> (128 - V6_PREFIX_BITS) << (128 - V6_PREFIX_BITS);
             IpAddr::V6(Ipv6Addr::from_bits(bits))
         }
         address => address,
     }
 }
+
+released_names!(connection_limit);
 
 #[cfg(test)]
 mod tests {
@@ -96,14 +98,14 @@ mod tests {
 
     #[test]
     fn one_source_gets_at_most_half_of_the_permits() {
-        let places = Places::new(4);
-        let take = |text: &str| places.take(text.parse().unwrap());
+        let limit = ConnectionLimit::new(4);
+        let take = |text: &str| limit.take(text.parse().unwrap());
         let (first, _second) = (take("2001:db8::1").unwrap(), take("2001:db8::2").unwrap());
         assert!(take("2001:db8::3").is_none());
         let _others = (take("10.0.0.1").unwrap(), take("::ffff:10.0.0.2").unwrap());
         assert!(take("10.0.0.3").is_none(), "all permits are in use");
         drop(first);
         assert!(take("2001:db8::4").is_some());
-        assert_eq!(places.taken(), 3, "a dropped permit is released");
+        assert_eq!(limit.taken(), 3, "a dropped permit is released");
     }
 }

@@ -76,12 +76,12 @@ pub enum UrlError {
 
 /// The destinations allowed for tenants' URLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct EgressPolicy {
     /// Networks that the operator allows besides the public internet. Only these may be reached over plain HTTP.
     pub networks: Vec<IpNet>,
 }
 
-impl Reach {
+impl EgressPolicy {
     /// Whether a connection to `address` is allowed.
     pub fn permits(&self, address: IpAddr, encrypted: bool) -> bool {
         let address = address.to_canonical();
@@ -89,7 +89,7 @@ impl Reach {
     }
 
     /// The error message for a forbidden address.
-    pub fn refusal(address: IpAddr) -> String {
+    pub fn denial_message(address: IpAddr) -> String {
         UrlError::Address(address).to_string()
     }
 
@@ -97,7 +97,7 @@ impl Reach {
     ///
     /// # Errors
     /// A user-facing message if the URL is invalid or forbidden.
-    pub fn judge(&self, url: &str) -> Result<Url, String> {
+    pub fn check_url(&self, url: &str) -> Result<Url, String> {
         self.parse_url(url).map_err(|error| match error {
             UrlError::Scheme => format!("a webhook's URL {SCHEME_REQUIREMENT}"),
             other => other.to_string(),
@@ -135,6 +135,8 @@ fn is_public(address: IpAddr) -> bool {
     }
 }
 
+released_names!(egress);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -142,7 +144,7 @@ mod tests {
 
     #[test]
     fn internal_addresses_are_rejected_in_any_notation() {
-        let reach = Reach::default();
+        let policy = EgressPolicy::default();
         for url in [
             "https://127.0.0.1/",
             "https://2130706433/",
@@ -168,32 +170,37 @@ mod tests {
             "file:///etc/passwd",
             "hooks.example",
         ] {
-            assert!(reach.judge(url).is_err(), "{url}");
+            assert!(policy.check_url(url).is_err(), "{url}");
         }
         for url in [
             "https://hooks.example/in?a=b",
             "https://93.184.216.34/",
             "https://[2606:2800:220:1::1]:8443/",
         ] {
-            assert!(reach.judge(url).is_ok(), "{url}");
+            assert!(policy.check_url(url).is_ok(), "{url}");
         }
     }
 
     #[test]
     fn scheme_error_mentions_webhooks_only_for_webhooks() {
-        let (policy, url) = (Reach::default(), "file:///hook");
+        let (policy, url) = (EgressPolicy::default(), "file:///hook");
         let error = policy.parse_url(url).unwrap_err();
         assert_eq!(error, UrlError::Scheme);
         assert!(error.to_string().starts_with("an allowed URL must start"));
-        assert!(policy.judge(url).unwrap_err().starts_with("a webhook's URL must start"));
+        assert!(
+            policy
+                .check_url(url)
+                .unwrap_err()
+                .starts_with("a webhook's URL must start")
+        );
     }
 
     #[test]
     fn only_configured_networks_allow_plain_http() {
-        let reach = Reach {
+        let policy = EgressPolicy {
             networks: vec!["10.2.0.0/16".parse().unwrap()],
         };
-        for (address, clear, encrypted) in [
+        for (address, plaintext, encrypted) in [
             ("10.2.3.4", true, true),
             ("::ffff:10.2.3.4", true, true),
             ("10.3.0.1", false, false),
@@ -201,8 +208,8 @@ mod tests {
         ] {
             let address = address.parse().unwrap();
             assert_eq!(
-                (reach.permits(address, false), reach.permits(address, true)),
-                (clear, encrypted)
+                (policy.permits(address, false), policy.permits(address, true)),
+                (plaintext, encrypted)
             );
         }
     }

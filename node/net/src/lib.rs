@@ -7,6 +7,9 @@
 //!
 //! [`egress`] restricts the HTTP requests that a node sends on behalf of tenants.
 
+#[macro_use]
+mod compat;
+
 pub mod address_book;
 pub mod connection_limit;
 pub mod egress;

@@ -30,10 +30,10 @@ use tokio::runtime::Handle;
 
 use self::lane::{Dialler, Slots};
 use self::probe::Prober;
-use self::serve::Serving;
+use self::serve::Acceptor;
 use self::wire::{CHANNEL, StreamSink, StreamSource};
-use crate::address_book::{AddressBook, Admission, Place};
-use crate::connection_limit::Places;
+use crate::address_book::{AddressBook, Admission, PeerAddress};
+use crate::connection_limit::ConnectionLimit;
 use crate::router::Router;
 use crate::tls::{TlsError, peer_client, peer_server};
 use crate::{Channel, Class, Lane, NetError, Transport};
@@ -124,9 +124,9 @@ impl Quic {
 
     /// Identifies the member at a main address and records the address. This reconnects a cluster whose nodes have all
     /// changed address.
-    pub async fn meet(&self, host: &str, port: u16) -> Result<NodeId, String> {
+    pub async fn discover(&self, host: &str, port: u16) -> Result<NodeId, String> {
         self.main
-            .meet(&Place::Named(host.to_owned(), port), Class::Control)
+            .discover(&PeerAddress::Named(host.to_owned(), port), Class::Control)
             .await
     }
 
@@ -204,29 +204,29 @@ fn bind_lane(
 
     let socket = tune::bind(at, lane).map_err(listen)?;
     let config = tune::endpoint_config(setup.identity, lane);
-    let on = runtime::OnRuntime {
+    let quinn_runtime = runtime::LaneRuntime {
         handle: runtime.clone(),
         packet_bytes_max: usize::try_from(config.get_max_udp_payload_size()).unwrap_or(usize::MAX),
     };
-    let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(on)).map_err(listen)?;
+    let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(quinn_runtime)).map_err(listen)?;
     // The other lanes share no thread with Raft.
     let learners = if lane == Lane::Main {
         setup.book.learners().clone()
     } else {
         Arc::default()
     };
-    let serving = Serving {
+    let acceptor = Acceptor {
         learners: learners.clone(),
         lane,
         book: setup.book.clone(),
         admission: setup.admission.clone(),
         router: setup.router.clone(),
         runtime: runtime.clone(),
-        clients: setup.bulk_runtime.clone(),
-        strangers: Places::new(CLIENTS_MAX),
+        client_runtime: setup.bulk_runtime.clone(),
+        client_limit: ConnectionLimit::new(CLIENTS_MAX),
         process,
     };
-    runtime.spawn(Arc::new(serving).run(endpoint.clone()));
+    runtime.spawn(Arc::new(acceptor).run(endpoint.clone()));
     Ok(Arc::new(Dialler {
         lane,
         endpoint,
@@ -239,3 +239,5 @@ fn bind_lane(
         slots: Slots::default(),
     }))
 }
+
+released_names!(quic);

@@ -17,27 +17,27 @@ const STEP_MS: u64 = 200;
 
 /// A token bucket for bytes, whose rate adapts to congestion.
 #[derive(Debug)]
-pub struct Budget {
+pub struct RateLimiter {
     max_bytes_per_s: u64,
     bytes_per_s: u64,
     /// The time at which all reserved bytes will have been sent at the allowed rate.
-    paid_us: u64,
-    best_us: Option<u64>,
-    stepped_ms: u64,
+    busy_until_us: u64,
+    min_rtt_us: Option<u64>,
+    adjusted_ms: u64,
     /// Bytes reserved since the last rate adjustment.
     taken: u64,
 }
 
-impl Budget {
+impl RateLimiter {
     /// Creates a limiter that starts at its maximum rate.
     pub fn new(max_bytes_per_s: u64) -> Self {
         let max_bytes_per_s = max_bytes_per_s.max(FLOOR_BYTES_PER_S);
         Self {
             max_bytes_per_s,
             bytes_per_s: max_bytes_per_s,
-            paid_us: 0,
-            best_us: None,
-            stepped_ms: 0,
+            busy_until_us: 0,
+            min_rtt_us: None,
+            adjusted_ms: 0,
             taken: 0,
         }
     }
@@ -46,22 +46,22 @@ impl Budget {
     pub fn take(&mut self, now_ms: u64, bytes: u64) -> u64 {
         let now_us = now_ms.saturating_mul(1000);
         self.taken = self.taken.saturating_add(bytes);
-        let from_us = self.paid_us.max(now_us.saturating_sub(BURST_MS * 1000));
+        let from_us = self.busy_until_us.max(now_us.saturating_sub(BURST_MS * 1000));
         let cost_us = u128::from(bytes) * 1_000_000 / u128::from(self.bytes_per_s);
-        self.paid_us = from_us.saturating_add(u64::try_from(cost_us).unwrap_or(u64::MAX));
+        self.busy_until_us = from_us.saturating_add(u64::try_from(cost_us).unwrap_or(u64::MAX));
         from_us.saturating_sub(now_us).div_ceil(1000)
     }
 
     /// Adjusts the rate to a sample of Raft's RTT.
     pub fn observe_round_trip(&mut self, now_ms: u64, round_trip_us: u64) {
-        let best_us = *self.best_us.get_or_insert(round_trip_us);
-        self.best_us = Some(best_us.min(round_trip_us));
-        if now_ms < self.stepped_ms.saturating_add(STEP_MS) {
+        let min_rtt_us = *self.min_rtt_us.get_or_insert(round_trip_us);
+        self.min_rtt_us = Some(min_rtt_us.min(round_trip_us));
+        if now_ms < self.adjusted_ms.saturating_add(STEP_MS) {
             return;
         }
-        let used_per_s = std::mem::take(&mut self.taken).saturating_mul(1000) / (now_ms - self.stepped_ms);
-        self.stepped_ms = now_ms;
-        let is_slow = round_trip_us > best_us.saturating_mul(SLOW_FACTOR).saturating_add(SLACK_US);
+        let used_per_s = std::mem::take(&mut self.taken).saturating_mul(1000) / (now_ms - self.adjusted_ms);
+        self.adjusted_ms = now_ms;
+        let is_slow = round_trip_us > min_rtt_us.saturating_mul(SLOW_FACTOR).saturating_add(SLACK_US);
         self.bytes_per_s = if is_slow {
             // Halving a limit far above the actual rate would change nothing.
             let actual = if used_per_s == 0 { u64::MAX } else { used_per_s };
@@ -77,6 +77,8 @@ impl Budget {
     }
 }
 
+released_names!(rate_limit);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,31 +87,31 @@ mod tests {
 
     #[test]
     fn bytes_are_spread_over_time() {
-        let mut budget = Budget::new(100 * MIB);
-        assert_eq!(budget.take(1000, 5 * MIB), 0);
-        assert_eq!(budget.take(1000, 100 * MIB), 0, "the burst allowance is only 5 MiB");
-        assert_eq!(budget.take(1000, MIB), 1000);
-        assert_eq!(budget.take(2010, 0), 0);
+        let mut limiter = RateLimiter::new(100 * MIB);
+        assert_eq!(limiter.take(1000, 5 * MIB), 0);
+        assert_eq!(limiter.take(1000, 100 * MIB), 0, "the burst allowance is only 5 MiB");
+        assert_eq!(limiter.take(1000, MIB), 1000);
+        assert_eq!(limiter.take(2010, 0), 0);
         // A long pause accumulates only the burst allowance.
-        assert_eq!(budget.take(100_000, 6 * MIB), 0);
-        assert_eq!(budget.take(100_000, MIB), 10);
+        assert_eq!(limiter.take(100_000, 6 * MIB), 0);
+        assert_eq!(limiter.take(100_000, MIB), 10);
     }
 
     #[test]
     fn the_rate_backs_off_under_congestion_and_recovers() {
-        let mut budget = Budget::new(100 * MIB);
-        budget.observe_round_trip(1000, 300);
-        budget.observe_round_trip(2000, 30_000);
-        assert_eq!(budget.bytes_per_s(), 50 * MIB);
-        budget.observe_round_trip(2010, 30_000);
-        assert_eq!(budget.bytes_per_s(), 50 * MIB, "one burst of measurements counts once");
+        let mut limiter = RateLimiter::new(100 * MIB);
+        limiter.observe_round_trip(1000, 300);
+        limiter.observe_round_trip(2000, 30_000);
+        assert_eq!(limiter.bytes_per_s(), 50 * MIB);
+        limiter.observe_round_trip(2010, 30_000);
+        assert_eq!(limiter.bytes_per_s(), 50 * MIB, "one burst of measurements counts once");
         for step in 1..=20 {
-            budget.observe_round_trip(2000 + step * 200, 30_000);
+            limiter.observe_round_trip(2000 + step * 200, 30_000);
         }
-        assert_eq!(budget.bytes_per_s(), MIB);
+        assert_eq!(limiter.bytes_per_s(), MIB);
         for step in 1..=60 {
-            budget.observe_round_trip(10_000 + step * 200, 400);
+            limiter.observe_round_trip(10_000 + step * 200, 400);
         }
-        assert_eq!(budget.bytes_per_s(), 100 * MIB);
+        assert_eq!(limiter.bytes_per_s(), 100 * MIB);
     }
 }

@@ -14,19 +14,19 @@ use crate::{Channel, Class, Refusal, Service};
 
 /// Moves a client's connection, and so its encryption, off the consensus thread. Connections that only send commands
 /// stay there, because each command would otherwise wake three more threads.
-pub type SendAway = Arc<dyn Fn() + Send + Sync>;
+pub type Offload = Arc<dyn Fn() + Send + Sync>;
 
 /// Serves clients. They present no certificate and authenticate on the channel.
-pub trait Door: Send + Sync + 'static {
+pub trait ClientService: Send + Sync + 'static {
     /// Serves a client's channel until it ends. Should offload the connection before sending much data.
-    fn serve(self: Arc<Self>, channel: Channel, offload: SendAway) -> BoxFuture<'static, ()>;
+    fn serve(self: Arc<Self>, channel: Channel, offload: Offload) -> BoxFuture<'static, ()>;
 }
 
 /// Services by class, each registered at most once. Requests that arrive earlier are rejected and may be retried.
 #[derive(Default)]
 pub struct Router {
     services: BTreeMap<Class, OnceLock<Arc<dyn Service>>>,
-    door: OnceLock<Arc<dyn Door>>,
+    client_service: OnceLock<Arc<dyn ClientService>>,
 }
 
 impl Router {
@@ -34,25 +34,23 @@ impl Router {
     pub fn new() -> Self {
         Self {
             services: Class::supported().map(|class| (class, OnceLock::new())).collect(),
-            door: OnceLock::new(),
+            client_service: OnceLock::new(),
         }
     }
 
     /// Registers the client service. Returns false if there is one already.
-    pub fn open_door(&self, door: Arc<dyn Door>) -> bool {
-        self.door.set(door).is_ok()
+    pub fn register_client_service(&self, service: Arc<dyn ClientService>) -> bool {
+        self.client_service.set(service).is_ok()
     }
 
     /// The client service, if registered.
-    pub fn door(&self) -> Option<Arc<dyn Door>> {
-        self.door.get().cloned()
+    pub fn client_service(&self) -> Option<Arc<dyn ClientService>> {
+        self.client_service.get().cloned()
     }
 
     /// Registers the service of a class. Returns false when the class has one already.
     pub fn register(&self, class: Class, service: Arc<dyn Service>) -> bool {
-        self.services
-            .get(&class)
-            .is_some_and(|place| place.set(service).is_ok())
+        self.services.get(&class).is_some_and(|slot| slot.set(service).is_ok())
     }
 
     /// The service of a class, or a rejection if none is registered.
@@ -96,6 +94,8 @@ impl Service for KindRouter {
         Box::pin(std::future::ready(()))
     }
 }
+
+released_names!(router);
 
 #[cfg(test)]
 mod tests {

@@ -46,9 +46,9 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
+fn roots(ca: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add(authority.clone()).map_err(TlsError::Setup)?;
+    roots.add(ca.clone()).map_err(TlsError::Setup)?;
     Ok(Arc::new(roots))
 }
 
@@ -66,7 +66,7 @@ pub fn peer_server(
         .build()
         .map_err(TlsError::Verifier)?;
     let verifier = PeerVerifier {
-        members: Members {
+        members: MembershipCheck {
             cluster: identity.cluster,
             admission,
         },
@@ -93,7 +93,7 @@ pub fn peer_server(
 pub fn peer_client(identity: &Identity, admission: Arc<Admission>, class: Class) -> Result<ClientConfig, TlsError> {
     let inner = server_verifier(identity.ca_certificate())?;
     let verifier = PeerVerifier {
-        members: Members {
+        members: MembershipCheck {
             cluster: identity.cluster,
             admission,
         },
@@ -125,18 +125,18 @@ pub fn https_server(identity: &Identity) -> Result<ServerConfig, TlsError> {
 }
 
 /// An HTTPS client that accepts any node of the cluster, at any address.
-pub fn https_client(authority: &CertificateDer<'static>, cluster: ClusterId) -> Result<ClientConfig, TlsError> {
+pub fn https_client(ca: &CertificateDer<'static>, cluster: ClusterId) -> Result<ClientConfig, TlsError> {
     let verifier = ClusterVerifier {
-        inner: server_verifier(authority)?,
+        inner: server_verifier(ca)?,
         name: name_of(&cluster_name(cluster))?,
     };
     client_without_certificate(Arc::new(verifier))
 }
 
 /// A QUIC client that accepts any node of the cluster, at any address. It authenticates with a bearer token.
-pub fn lane_client(authority: &CertificateDer<'static>, cluster: ClusterId) -> Result<ClientConfig, TlsError> {
+pub fn lane_client(ca: &CertificateDer<'static>, cluster: ClusterId) -> Result<ClientConfig, TlsError> {
     let verifier = ClusterVerifier {
-        inner: server_verifier(authority)?,
+        inner: server_verifier(ca)?,
         name: name_of(&cluster_name(cluster))?,
     };
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -157,22 +157,22 @@ pub fn web_client() -> Result<ClientConfig, TlsError> {
 }
 
 /// An HTTPS client that pins the CA fingerprint from a join token.
-pub fn joining_client(authority_fingerprint: [u8; 32]) -> Result<ClientConfig, TlsError> {
+pub fn joining_client(ca_fingerprint: [u8; 32]) -> Result<ClientConfig, TlsError> {
     client_without_certificate(Arc::new(PinnedVerifier {
-        authority_fingerprint,
+        ca_fingerprint,
         provider: provider(),
     }))
 }
 
 /// Whether an error was caused by the server presenting an unexpected CA. That suggests a join token of another
 /// cluster, or a man in the middle.
-pub fn is_another_authority(error: &(dyn std::error::Error + 'static)) -> bool {
+pub fn is_ca_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<Error>() {
         return matches!(error, Error::InvalidCertificate(CertificateError::UnknownIssuer));
     }
     // `io::Error::source` skips the wrapped error, so check that separately.
-    let inside = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-    inside.is_some_and(|inside| is_another_authority(inside)) || error.source().is_some_and(is_another_authority)
+    let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    inner.is_some_and(|inner| is_ca_mismatch(inner)) || error.source().is_some_and(is_ca_mismatch)
 }
 
 /// The name under which `node` is dialled.
@@ -191,8 +191,8 @@ fn client_without_certificate(verifier: Arc<dyn ServerCertVerifier>) -> Result<C
     Ok(config)
 }
 
-fn server_verifier(authority: &CertificateDer<'static>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    WebPkiServerVerifier::builder_with_provider(roots(authority)?, provider())
+fn server_verifier(ca: &CertificateDer<'static>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
+    WebPkiServerVerifier::builder_with_provider(roots(ca)?, provider())
         .build()
         .map_err(TlsError::Verifier)
 }
@@ -203,12 +203,12 @@ fn name_of(name: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Checks that a peer belongs to this cluster and has not been removed.
 #[derive(Debug)]
-struct Members {
+struct MembershipCheck {
     cluster: ClusterId,
     admission: Arc<Admission>,
 }
 
-impl Members {
+impl MembershipCheck {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<Subject, Error> {
         let subject = Subject::read(certificate).map_err(|error| Error::General(error.to_string()))?;
         if subject.cluster != self.cluster {
@@ -229,7 +229,7 @@ impl Members {
     }
 
     /// Clamps `now` to the certificate's validity period, which disables the expiry check.
-    fn judged_at(subject: &Subject, now: UnixTime) -> UnixTime {
+    fn clamp_to_validity(subject: &Subject, now: UnixTime) -> UnixTime {
         let seconds = |date: i64| u64::try_from(date).unwrap_or(0);
         let at = now.as_secs().min(seconds(subject.not_after_s));
         UnixTime::since_unix_epoch(std::time::Duration::from_secs(at.max(seconds(subject.not_before_s))))
@@ -238,7 +238,7 @@ impl Members {
 
 #[derive(Debug)]
 struct PeerVerifier {
-    members: Members,
+    members: MembershipCheck,
     client: Option<Arc<dyn ClientCertVerifier>>,
     server: Option<Arc<WebPkiServerVerifier>>,
     /// Whether the socket also serves clients, which present no certificate.
@@ -267,7 +267,11 @@ impl ClientCertVerifier for PeerVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let subject = self.members.check(end_entity)?;
         let inner = self.client.as_ref().ok_or(Error::General("not a server".into()))?;
-        inner.verify_client_cert(end_entity, intermediates, Members::judged_at(&subject, now))
+        inner.verify_client_cert(
+            end_entity,
+            intermediates,
+            MembershipCheck::clamp_to_validity(&subject, now),
+        )
     }
 
     fn verify_tls12_signature(
@@ -315,7 +319,7 @@ impl ServerCertVerifier for PeerVerifier {
             intermediates,
             server_name,
             ocsp,
-            Members::judged_at(&subject, now),
+            MembershipCheck::clamp_to_validity(&subject, now),
         )
     }
 
@@ -394,7 +398,7 @@ impl ServerCertVerifier for ClusterVerifier {
 /// wrong clock gets the join response that reports both times.
 #[derive(Debug)]
 struct PinnedVerifier {
-    authority_fingerprint: [u8; 32],
+    ca_fingerprint: [u8; 32],
     provider: Arc<CryptoProvider>,
 }
 
@@ -407,22 +411,22 @@ impl ServerCertVerifier for PinnedVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let pinned = |shown: &&CertificateDer<'_>| {
-            fingerprint(shown).is_ok_and(|found| constant_time_eq(&found, &self.authority_fingerprint))
+        let pinned = |certificate: &&CertificateDer<'_>| {
+            fingerprint(certificate).is_ok_and(|found| constant_time_eq(&found, &self.ca_fingerprint))
         };
-        let Some(authority) = intermediates.iter().find(pinned) else {
+        let Some(ca) = intermediates.iter().find(pinned) else {
             return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
         };
         let general = |error: &dyn std::error::Error| Error::General(error.to_string());
         let subject = Subject::read(end_entity).map_err(|error| general(&error))?;
-        let inner = server_verifier(&authority.clone().into_owned()).map_err(|error| general(&error))?;
+        let inner = server_verifier(&ca.clone().into_owned()).map_err(|error| general(&error))?;
         let name = name_of(&cluster_name(subject.cluster)).map_err(|error| general(&error))?;
         inner.verify_server_cert(
             end_entity,
             intermediates,
             &name,
             ocsp,
-            Members::judged_at(&subject, now),
+            MembershipCheck::clamp_to_validity(&subject, now),
         )
     }
 
@@ -459,6 +463,8 @@ impl ServerCertVerifier for PinnedVerifier {
     }
 }
 
+released_names!(tls);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -472,13 +478,13 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    fn member(authority: &ClusterCa) -> Identity {
+    fn member(ca: &ClusterCa) -> Identity {
         let key = NodeKey::generate().unwrap();
-        let certificate = authority.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
-        Identity::assemble(&key, certificate, authority.certificate().clone()).unwrap()
+        let certificate = ca.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
+        Identity::assemble(&key, certificate, ca.certificate().clone()).unwrap()
     }
 
-    fn authority() -> ClusterCa {
+    fn new_ca() -> ClusterCa {
         ClusterCa::generate(CLUSTER, OsClock.wall_ms()).unwrap()
     }
 
@@ -504,29 +510,29 @@ mod tests {
 
     #[test]
     fn a_joining_machine_talks_only_to_the_cluster_of_its_token() {
-        let ours = authority();
+        let ours = new_ca();
         let pinned = fingerprint(ours.certificate()).unwrap();
         let (read, sent) = send_secret(https_server(&member(&ours)).unwrap(), joining_client(pinned).unwrap());
         assert!(sent.is_ok());
         assert_eq!(read, Some(b's'));
 
         let (read, sent) = send_secret(
-            https_server(&member(&authority())).unwrap(),
+            https_server(&member(&new_ca())).unwrap(),
             joining_client(pinned).unwrap(),
         );
-        assert!(is_another_authority(&sent.unwrap_err()));
+        assert!(is_ca_mismatch(&sent.unwrap_err()));
         assert_eq!(read, None, "nothing is sent to another cluster");
     }
 
     #[test]
     fn a_chain_that_only_includes_the_pinned_ca_is_rejected() {
-        let (ours, theirs) = (authority(), authority());
+        let (ours, theirs) = (new_ca(), new_ca());
         let key = NodeKey::generate().unwrap();
         let certificate = theirs.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
         // The chain includes our CA, which did not sign the leaf.
-        let stranger = Identity::assemble(&key, certificate, ours.certificate().clone()).unwrap();
+        let impostor = Identity::assemble(&key, certificate, ours.certificate().clone()).unwrap();
         let pinned = fingerprint(ours.certificate()).unwrap();
-        let (read, sent) = send_secret(https_server(&stranger).unwrap(), joining_client(pinned).unwrap());
+        let (read, sent) = send_secret(https_server(&impostor).unwrap(), joining_client(pinned).unwrap());
         assert!(sent.is_err());
         assert_eq!(read, None);
     }
@@ -534,7 +540,7 @@ mod tests {
     #[test]
     fn clients_reject_an_expired_certificate_until_it_is_renewed() {
         const YEAR_MS: u64 = 365 * 86_400_000;
-        let (ours, key, now_ms) = (authority(), NodeKey::generate().unwrap(), OsClock.wall_ms());
+        let (ours, key, now_ms) = (new_ca(), NodeKey::generate().unwrap(), OsClock.wall_ms());
         let issue = |at_ms| ours.issue(&key.spki(), CLUSTER, &[], at_ms).unwrap();
         let node = Identity::assemble(&key, issue(now_ms - 2 * YEAR_MS), ours.certificate().clone()).unwrap();
         let (server, client) = (
@@ -544,23 +550,23 @@ mod tests {
         assert!(node.is_renewal_due(now_ms).unwrap());
         assert!(send_secret(server.clone(), client.clone()).1.is_err());
 
-        let folder = tempfile::tempdir().unwrap();
-        node.renew(folder.path(), issue(now_ms)).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        node.renew(directory.path(), issue(now_ms)).unwrap();
         assert!(!node.is_renewal_due(now_ms).unwrap());
         assert!(send_secret(server, client).1.is_ok());
         assert!(
-            node.renew(folder.path(), member(&ours).chain().remove(0)).is_err(),
+            node.renew(directory.path(), member(&ours).chain().remove(0)).is_err(),
             "another node's certificate is rejected"
         );
     }
 
     #[test]
     fn any_node_of_the_cluster_serves_https_under_any_address() {
-        let ours = authority();
+        let ours = new_ca();
         let client = || https_client(ours.certificate(), CLUSTER).unwrap();
         assert!(send_secret(https_server(&member(&ours)).unwrap(), client()).1.is_ok());
         assert!(
-            send_secret(https_server(&member(&authority())).unwrap(), client())
+            send_secret(https_server(&member(&new_ca())).unwrap(), client())
                 .1
                 .is_err()
         );

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use holdfast_job::Bucket;
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::id::NodeId;
 use tokio::runtime::Handle;
 
@@ -32,7 +32,7 @@ pub(super) fn open(destination: &Destination, config: &Config, me: NodeId) -> io
         Destination::Bucket(url) => {
             // The egress policy restrains tenants; this endpoint is the operator's choice.
             let networks = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse()).collect();
-            let anywhere = Arc::new(Reach { networks });
+            let anywhere = Arc::new(EgressPolicy { networks });
             let bucket = Bucket::open_with(Handle::current(), anywhere, url, &variables(config)?)?;
             Ok(Box::new(bucket))
         }

@@ -26,7 +26,7 @@ use holdfast_control::context::Shared;
 use holdfast_executor::log_store;
 use holdfast_executor::supervisor::output::{output_end, output_since, read_output};
 use holdfast_executor::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::tls::https_client;
 use holdfast_proto::command::by_node;
 use holdfast_proto::id::{Digest, Epoch, LeaseId, NodeId};
@@ -83,7 +83,7 @@ pub(super) fn start(
         .with_backups(storage.backups.clone());
     link.responder
         .connect(&built, shared.transport.clone(), devices.telemetry());
-    link.router.open_door(Arc::new(LaneService::new(&built)));
+    link.router.register_client_service(Arc::new(LaneService::new(&built)));
     super::ssh::start(beginning, shared, link, &built);
     dispatcher::start(&built);
     holdfast_api::mail::start(&built, config.email.as_ref());
@@ -154,7 +154,7 @@ fn build(
         logs: Arc::new(LogsHere::new(&beginning.folder, shared.me, shared.state.clone())),
         admit: Arc::new(AdmitHere::new(beginning, shared)),
         signing: Arc::new(AuthorityHere::new(&beginning.folder, identity.clone())),
-        outlet: Arc::new(HttpOutlet::new(Reach {
+        outlet: Arc::new(HttpOutlet::new(EgressPolicy {
             networks: config.webhooks.networks.clone(),
         })),
         metrics,

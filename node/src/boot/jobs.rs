@@ -10,7 +10,7 @@ use holdfast_device::declared::device_id;
 use holdfast_job::boards::Boards;
 use holdfast_job::voter::Server;
 use holdfast_job::{Jobs, Parts};
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::id::NodeId;
 
 use super::bootstrap::Beginning;
@@ -40,7 +40,7 @@ pub(super) fn start(
         transport: shared.transport.clone(),
         engine,
         working_copies: std::sync::OnceLock::new(),
-        egress: Arc::new(Reach {
+        egress: Arc::new(EgressPolicy {
             networks: beginning.config.webhooks.networks.clone(),
         }),
         clock: shared.clock.clone(),

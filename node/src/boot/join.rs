@@ -18,7 +18,7 @@ use holdfast_client::wire::cluster::Joined;
 use holdfast_client::wire::problem::Problem;
 use holdfast_net::quic::Listen;
 use holdfast_net::quic::client::ClientSocket;
-use holdfast_net::tls::{is_another_authority, joining_client, lane_client};
+use holdfast_net::tls::{is_ca_mismatch, joining_client, lane_client};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
@@ -128,7 +128,7 @@ async fn reach_cluster(ca: &CertificateDer<'static>, nodes: &[Peer], me: NodeId)
 
 /// Describes a failed connection. A CA mismatch means that the token belongs to another cluster.
 fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
-    if is_another_authority(error) {
+    if is_ca_mismatch(error) {
         return DaemonError::refused(&TokenError::Foreign {
             address: address.to_owned(),
         });

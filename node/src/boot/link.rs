@@ -185,7 +185,7 @@ impl Link {
             tokio::spawn(async move {
                 let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
                 let (host, port) = (host.trim_matches(['[', ']']), port.parse().unwrap_or(MAIN_PORT));
-                while let Err(why) = quic.meet(host, port).await {
+                while let Err(why) = quic.discover(host, port).await {
                     tracing::info!(%address, why, "no cluster member responds at this address yet");
                     tokio::time::sleep(MEET_AGAIN).await;
                 }

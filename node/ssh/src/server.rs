@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use holdfast_net::connection_limit::Places;
+use holdfast_net::connection_limit::ConnectionLimit;
 use russh::server::{Config, start_stream};
 use russh::{Disconnect, MethodKind, SshId};
 use tokio::net::{TcpListener, TcpStream};
@@ -100,7 +100,7 @@ impl Server {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let (places, mut pending) = (Places::new(PASSED_ON_MAX), Pending::default());
+        let (places, mut pending) = (ConnectionLimit::new(PASSED_ON_MAX), Pending::default());
         loop {
             let Ok((socket, from)) = listener.accept().await else {
                 sleep(ACCEPT_BACKOFF).await;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use holdfast_base::env::Clock;
-use holdfast_net::rate_limit::Budget;
+use holdfast_net::rate_limit::RateLimiter;
 use holdfast_net::{Class, NetError, Transport};
 use holdfast_proto::id::{Digest, Fence, LeaseId, NodeId};
 use holdfast_proto::workload::Checkpoint;
@@ -102,7 +102,7 @@ pub struct Courier<RT = TokioRuntime> {
     store: Arc<Store>,
     transport: Arc<dyn Transport>,
     clock: Arc<dyn Clock>,
-    budget: Arc<Mutex<Budget>>,
+    budget: Arc<Mutex<RateLimiter>>,
     runtime: PhantomData<fn() -> RT>,
 }
 
@@ -129,7 +129,7 @@ impl<RT: Threads> Courier<RT> {
         clock: Arc<dyn Clock>,
         max_bytes_per_s: u64,
     ) -> Self {
-        let budget = Arc::new(Mutex::new(Budget::new(max_bytes_per_s)));
+        let budget = Arc::new(Mutex::new(RateLimiter::new(max_bytes_per_s)));
         Self {
             own,
             store,

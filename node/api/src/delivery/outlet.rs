@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_base::error::chain;
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::egress::client::guarded;
 use holdfast_net::egress::proxy::{Proxy, permit};
 use reqwest::Client;
@@ -49,7 +49,7 @@ pub trait Outlet: Send + Sync + 'static {
 
 /// Posts over HTTP.
 pub struct HttpOutlet {
-    reach: Arc<Reach>,
+    reach: Arc<EgressPolicy>,
     /// Built lazily: root certificates take memory, and most nodes never deliver webhooks.
     encrypted: OnceLock<Result<Client, String>>,
     clear: OnceLock<Result<Client, String>>,
@@ -57,7 +57,7 @@ pub struct HttpOutlet {
 
 impl HttpOutlet {
     /// Creates a sender that enforces an egress policy.
-    pub fn new(reach: Reach) -> Self {
+    pub fn new(reach: EgressPolicy) -> Self {
         Self {
             reach: Arc::new(reach),
             encrypted: OnceLock::new(),
@@ -79,12 +79,12 @@ impl HttpOutlet {
 
 impl Outlet for HttpOutlet {
     fn check(&self, url: &str) -> Result<(), String> {
-        self.reach.judge(url).map(drop)
+        self.reach.check_url(url).map(drop)
     }
 
     fn post(&self, url: String, message: Message) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let url = self.reach.judge(&url)?;
+            let url = self.reach.check_url(&url)?;
             permit(&self.reach, Proxy::current(), &url).await?;
             let request = self
                 .client(url.scheme() == "https")?

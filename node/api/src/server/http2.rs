@@ -14,7 +14,7 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{COOKIE, HOST};
 use axum::http::{HeaderValue, Request};
 use axum::response::{IntoResponse, Response};
-use holdfast_net::connection_limit::Place;
+use holdfast_net::connection_limit::ConnectionPermit;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http2::Builder;
 use hyper::service::{Service, service_fn};
@@ -118,7 +118,7 @@ struct Open {
     count: watch::Sender<usize>,
     /// This is the only open request, so it uses the connection's own slot.
     is_first: bool,
-    place: Option<Place>,
+    place: Option<ConnectionPermit>,
 }
 
 impl Open {

@@ -18,7 +18,7 @@ use holdfast_client::wire::event::CloudEvent;
 use holdfast_client::wire::lane::{Answered, kind as lane_kind};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_net::Channel;
-use holdfast_net::router::Door;
+use holdfast_net::router::ClientService;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame;
@@ -58,7 +58,7 @@ type Serve = Box<dyn FnOnce(Channel) -> BoxFuture<'static, ()> + Send>;
 /// A server that behaves normally.
 fn honest(world: &Arc<World>) -> Serve {
     let service = Arc::new(LaneService::new(&world.api()));
-    Box::new(|theirs| Door::serve(service, theirs, Arc::new(|| ())))
+    Box::new(|theirs| ClientService::serve(service, theirs, Arc::new(|| ())))
 }
 
 /// A server that crashes after sending `frames` frames.

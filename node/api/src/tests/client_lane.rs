@@ -13,7 +13,7 @@ use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_client::lane::*;
 use holdfast_client::wire::lane::{Answered, kind};
-use holdfast_net::router::Door;
+use holdfast_net::router::ClientService;
 use holdfast_net::{Channel, FrameSink, FrameSource, NetError};
 use holdfast_proto::command::Command;
 use holdfast_proto::frame;
@@ -108,11 +108,11 @@ impl Dial for Wires {
 async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
     let service = Arc::new(LaneService::new(&world.api()));
     if !cut {
-        return Door::serve(service, theirs, Arc::new(|| ())).await;
+        return ClientService::serve(service, theirs, Arc::new(|| ())).await;
     }
     let Channel { mut sink, mut source } = theirs;
     let (mut near, far) = pair();
-    let serving = tokio::spawn(Door::serve(service, far, Arc::new(|| ())));
+    let serving = tokio::spawn(ClientService::serve(service, far, Arc::new(|| ())));
     for _ in 0..2 {
         near.sink.send(source.next().await.unwrap().unwrap()).await.unwrap();
         let answer = near.source.next().await.unwrap().unwrap();

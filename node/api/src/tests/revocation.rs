@@ -6,7 +6,7 @@ use holdfast_base::env::Clock;
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::lane::{Hello, kind};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
-use holdfast_net::router::Door;
+use holdfast_net::router::ClientService;
 use holdfast_proto::command::Command;
 use holdfast_proto::frame;
 use holdfast_proto::tenant::Role;
@@ -64,7 +64,7 @@ async fn an_idle_lane_channel_is_closed_after_its_token() {
     let bearer = world.token(Role::Operator, None, None);
     let (mut ours, theirs) = pair();
     let service = std::sync::Arc::new(LaneService::new(&world.api()));
-    let serving = tokio::spawn(Door::serve(service, theirs, std::sync::Arc::new(|| ())));
+    let serving = tokio::spawn(ClientService::serve(service, theirs, std::sync::Arc::new(|| ())));
     let token = bearer.reveal().expose().clone();
     ours.sink
         .send(frame::encode(kind::HELLO, &Hello { token }))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::Either;
-use holdfast_net::connection_limit::Place;
+use holdfast_net::connection_limit::ConnectionPermit;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONTENT_LENGTH, COOKIE, HOST, HeaderValue, RETRY_AFTER, TRANSFER_ENCODING};
 use hyper::server::conn::http2::Builder;
@@ -29,7 +29,7 @@ const WINDOW_BYTES: u32 = 1 << 20;
 /// Only a part of that, so that a workload which does not read an upload blocks no other.
 const STREAM_WINDOW_BYTES: u32 = WINDOW_BYTES / 4;
 
-pub(super) async fn serve(stream: Stream, client: &Arc<Client>, another_place: impl Fn() -> Option<Place>) {
+pub(super) async fn serve(stream: Stream, client: &Arc<Client>, another_place: impl Fn() -> Option<ConnectionPermit>) {
     let server_name = stream.get_ref().1.server_name();
     let is_wildcard = server_name.is_some_and(|name| is_in_link_domain(client, name));
     // The connection's place covers one request. Each further one counts as a connection.

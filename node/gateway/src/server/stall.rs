@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::future::Either;
 use holdfast_base::env::{Clock, OsClock};
-use holdfast_net::connection_limit::Place;
+use holdfast_net::connection_limit::ConnectionPermit;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
@@ -54,7 +54,7 @@ async fn stalled() {
 }
 
 /// A stream's share of the connection limit: the use of its connection's place, or one of its own.
-pub(super) type Permit = Arc<Either<OwnedSemaphorePermit, Place>>;
+pub(super) type Permit = Arc<Either<OwnedSemaphorePermit, ConnectionPermit>>;
 
 /// A response body that reports its progress to the [`Executor`].
 pub(super) struct Watched {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::egress::proxy::{Proxy, permit};
 use object_store::ClientOptions;
 use object_store::client::{
@@ -41,7 +41,7 @@ pub(super) struct Observations {
 pub(super) struct Connector {
     pub(super) client: reqwest::Client,
     pub(super) received: Arc<AtomicUsize>,
-    pub(super) egress: Arc<Reach>,
+    pub(super) egress: Arc<EgressPolicy>,
     pub(super) observations: Arc<Mutex<Observations>>,
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::egress::proxy::{Proxy, permit};
 use nix::libc;
 use nix::sched::{CloneFlags, unshare};
@@ -128,7 +128,7 @@ async fn relay(listener: std::net::TcpListener) -> io::Result<()> {
 
 async fn serve(
     listener: std::net::TcpListener,
-    reach: Arc<Reach>,
+    reach: Arc<EgressPolicy>,
     exempt: Arc<[String]>,
     failure: Arc<Mutex<Option<String>>>,
 ) -> io::Result<()> {
@@ -179,7 +179,7 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     }
 }
 
-async fn connect(request: &str, reach: &Reach, exempt: &[String]) -> io::Result<TcpStream> {
+async fn connect(request: &str, reach: &EgressPolicy, exempt: &[String]) -> io::Result<TcpStream> {
     let only_https = || io::Error::other("the egress policy allows only HTTPS");
     let (named, is_tunnel) = (
         request.split(' ').nth(1).unwrap_or_default(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::egress::client::guarded;
 use holdfast_net::egress::proxy::{Proxy, permit};
 use reqwest::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
@@ -31,7 +31,7 @@ pub(super) enum Head {
 
 /// One manifest's request.
 pub(super) struct Request {
-    pub(super) reach: Arc<Reach>,
+    pub(super) reach: Arc<EgressPolicy>,
     /// `host/v2/repository/manifests/tag`.
     pub(super) location: String,
     pub(super) verify_tls: bool,

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use holdfast_client::job_backend::{JobError, Pinned};
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use serde_json::Value;
 
 use super::head::{self, Head};
@@ -142,7 +142,7 @@ impl Registry<'_> {
                 reach: if source.restricted {
                     self.parts.egress.clone()
                 } else {
-                    Arc::new(Reach { networks: anywhere })
+                    Arc::new(EgressPolicy { networks: anywhere })
                 },
                 location: format!("{host}/v2/{}/manifests/{version}", source.path),
                 verify_tls: source.verify_tls,

@@ -9,7 +9,7 @@ use reqwest::Client;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
 
-use super::Reach;
+use super::EgressPolicy;
 use super::proxy::Proxy;
 use crate::tls::web_client;
 
@@ -18,19 +18,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE: Duration = Duration::from_secs(30);
 
 /// Starts a client for URLs that tenants choose. It connects only to names that the policy permits, and follows no redirect. Check
-/// each URL with [`Reach::judge`] too, because an IP address is not looked up, and with [`permit`](super::proxy::permit),
+/// each URL with [`EgressPolicy::check_url`] too, because an IP address is not looked up, and with [`permit`](super::proxy::permit),
 /// because a proxy looks names up.
 ///
 /// # Errors
 /// When the platform's root certificates cannot be loaded.
-pub fn guarded(reach: Arc<Reach>, proxy: Option<&Proxy>, encrypted: bool) -> Result<reqwest::ClientBuilder, String> {
+pub fn guarded(
+    policy: Arc<EgressPolicy>,
+    proxy: Option<&Proxy>,
+    encrypted: bool,
+) -> Result<reqwest::ClientBuilder, String> {
     Ok(Proxy::apply(proxy, Client::builder())
         .redirect(Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE)
         .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
-        .dns_resolver(Guard {
-            reach,
+        .dns_resolver(FilteringResolver {
+            policy,
             proxy: proxy.cloned(),
             encrypted,
         })
@@ -39,23 +43,23 @@ pub fn guarded(reach: Arc<Reach>, proxy: Option<&Proxy>, encrypted: bool) -> Res
 
 /// Drops forbidden addresses from DNS results. The client connects to exactly these results, which prevents DNS
 /// rebinding.
-struct Guard {
-    reach: Arc<Reach>,
+struct FilteringResolver {
+    policy: Arc<EgressPolicy>,
     proxy: Option<Proxy>,
     encrypted: bool,
 }
 
-impl Resolve for Guard {
+impl Resolve for FilteringResolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (reach, encrypted) = (self.reach.clone(), self.encrypted);
+        let (policy, encrypted) = (self.policy.clone(), self.encrypted);
         let is_proxy = self.proxy.as_ref().is_some_and(|proxy| proxy.is_named(name.as_str()));
         Box::pin(async move {
             let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let (reached, others): (Vec<SocketAddr>, Vec<_>) =
-                found.partition(|address| is_proxy || reach.permits(address.ip(), encrypted));
-            match (reached.is_empty(), others.first()) {
-                (true, Some(other)) => Err(Reach::refusal(other.ip()).into()),
-                _ => Ok(Box::new(reached.into_iter()) as Addrs),
+            let (allowed, others): (Vec<SocketAddr>, Vec<_>) =
+                found.partition(|address| is_proxy || policy.permits(address.ip(), encrypted));
+            match (allowed.is_empty(), others.first()) {
+                (true, Some(other)) => Err(EgressPolicy::denial_message(other.ip()).into()),
+                _ => Ok(Box::new(allowed.into_iter()) as Addrs),
             }
         })
     }
@@ -69,8 +73,8 @@ mod tests {
     #[tokio::test]
     async fn a_name_that_resolves_to_an_internal_address_is_rejected() {
         let resolved = async |networks: &[&str]| {
-            let resolver = Guard {
-                reach: Arc::new(Reach {
+            let resolver = FilteringResolver {
+                policy: Arc::new(EgressPolicy {
                     networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
                 }),
                 proxy: None,

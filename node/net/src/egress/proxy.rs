@@ -9,7 +9,7 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use reqwest::{ClientBuilder, Url};
 use serde::Deserialize;
 
-use super::Reach;
+use super::EgressPolicy;
 
 static CONFIGURED: OnceLock<Proxy> = OnceLock::new();
 
@@ -124,18 +124,18 @@ fn address_of(host: &str) -> Option<IpAddr> {
 ///
 /// # Errors
 /// Why the destination is not allowed.
-pub async fn permit(reach: &Reach, proxy: Option<&Proxy>, url: &Url) -> Result<(), String> {
+pub async fn permit(policy: &EgressPolicy, proxy: Option<&Proxy>, url: &Url) -> Result<(), String> {
     if proxy.is_none() {
         return Ok(());
     }
     let (host, encrypted) = (url.host_str().unwrap_or_default(), url.scheme() == "https");
     match tokio::net::lookup_host((host.trim_matches(['[', ']']), 0)).await {
-        Ok(mut found) => match found.find(|address| !reach.permits(address.ip(), encrypted)) {
-            Some(address) => Err(Reach::refusal(address.ip())),
+        Ok(mut found) => match found.find(|address| !policy.permits(address.ip(), encrypted)) {
+            Some(address) => Err(EgressPolicy::denial_message(address.ip())),
             None => Ok(()),
         },
         Err(_) if encrypted && may_be_public(host) => Ok(()),
-        Err(_) if reach.networks.iter().any(|network| network.prefix_len() == 0) => Ok(()),
+        Err(_) if policy.networks.iter().any(|network| network.prefix_len() == 0) => Ok(()),
         Err(error) => Err(format!("cannot resolve {host}: {error}")),
     }
 }
@@ -181,7 +181,7 @@ mod tests {
             "http://93.184.216.34/",
         ] {
             assert!(
-                permit(&Reach::default(), Some(&proxy), &url.parse().unwrap())
+                permit(&EgressPolicy::default(), Some(&proxy), &url.parse().unwrap())
                     .await
                     .is_err(),
                 "{url}"

@@ -14,7 +14,7 @@ use super::tune;
 use super::wire::{CHANNEL, CLIENT, StreamSink, StreamSource, with_causes};
 use crate::{Channel, Class};
 
-const DIAL_WAIT: Duration = Duration::from_secs(3);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A placeholder server name. The verifier checks the cluster's name instead.
 const ANY_NODE: &str = "node.holdfast";
 
@@ -43,7 +43,7 @@ impl ClientSocket {
     /// # Errors
     /// A user-facing message if the server is unreachable or not a member of the cluster.
     pub async fn dial(&self, address: &str) -> Result<Channel, String> {
-        let dialled = tokio::time::timeout(DIAL_WAIT, self.connect(address)).await;
+        let dialled = tokio::time::timeout(DIAL_TIMEOUT, self.connect(address)).await;
         dialled.unwrap_or_else(|_| Err(format!("no response from {address}; check that UDP is not blocked")))
     }
 

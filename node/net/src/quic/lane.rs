@@ -14,24 +14,24 @@ use quinn::{ClientConfig, Connecting, Connection, Endpoint, RecvStream, SendStre
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::runtime::Destination;
+use super::runtime::Affinity;
 use super::serve::identify;
-use super::wire::{CALL, lost, read_answer, with_causes, write_frame};
-use crate::address_book::{AddressBook, Admission, Place};
+use super::wire::{CALL, lost, read_response, with_causes, write_frame};
+use crate::address_book::{AddressBook, Admission, PeerAddress};
 use crate::learners::Learners;
 use crate::tls::dialled_name;
 use crate::{Class, NetError};
 
 /// Timeout for dialling one address. A handshake within a metro area takes milliseconds; the rest is margin for busy
 /// machines.
-pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Dialled = Option<Result<Connection, NetError>>;
+type DialOutcome = Option<Result<Connection, NetError>>;
 
 /// The state of the connection for one node and class.
 enum Slot {
     Idle,
-    Dialling(watch::Receiver<Dialled>),
+    Dialling(watch::Receiver<DialOutcome>),
     Ready(Connection),
 }
 
@@ -66,7 +66,7 @@ impl Dialler {
         let (mut send, mut recv) = self.open(to, class, CALL).await?;
         write_frame(&mut send, to, class, request).await?;
         send.finish().map_err(|error| lost(to, &error))?;
-        read_answer(&mut recv, to, class).await
+        read_response(&mut recv, to, class).await
     }
 
     /// Opens a stream of the given kind. Redials once if the pooled connection is dead, which is safe because no
@@ -78,11 +78,11 @@ impl Dialler {
         kind: u8,
     ) -> Result<(SendStream, RecvStream), NetError> {
         let first = self.connection(to, class).await?;
-        match begin(&first, to, kind).await {
+        match open_stream(&first, to, kind).await {
             Ok(streams) => Ok(streams),
             Err(_) => {
                 first.close(VarInt::from_u32(0), b"");
-                begin(&self.connection(to, class).await?, to, kind).await
+                open_stream(&self.connection(to, class).await?, to, kind).await
             }
         }
     }
@@ -102,20 +102,20 @@ impl Dialler {
     }
 
     async fn connection(self: &Arc<Self>, to: NodeId, class: Class) -> Result<Connection, NetError> {
-        let mut dialled = match self.take_turn(to, class)? {
+        let mut dialled = match self.get_or_dial(to, class)? {
             Slot::Ready(connection) => return Ok(connection),
             Slot::Dialling(dialled) => dialled,
-            Slot::Idle => return Err(ended(to)),
+            Slot::Idle => return Err(shutting_down(to)),
         };
         let result = match dialled.wait_for(Option::is_some).await {
             Ok(result) => result.clone(),
             Err(_) => None,
         };
-        result.unwrap_or_else(|| Err(ended(to)))
+        result.unwrap_or_else(|| Err(shutting_down(to)))
     }
 
     /// Returns the open connection or the dial in progress, starting a dial if there is neither.
-    fn take_turn(self: &Arc<Self>, to: NodeId, class: Class) -> Result<Slot, NetError> {
+    fn get_or_dial(self: &Arc<Self>, to: NodeId, class: Class) -> Result<Slot, NetError> {
         if self.admission.is_removed(to) {
             return Err(NetError::Removed { node: to });
         }
@@ -152,17 +152,17 @@ impl Dialler {
     }
 
     async fn dial(&self, to: NodeId, class: Class) -> Result<Connection, NetError> {
-        let Some(place) = self.book.places(to, self.lane).into_iter().next() else {
+        let Some(address) = self.book.addresses(to, self.lane).into_iter().next() else {
             return Err(NetError::NoAddress { node: to });
         };
         let attempt = async {
-            let at = resolve(&place).await?;
-            let destination = Destination::default();
-            destination.follow(to, &self.learners);
-            let connecting = destination.start(|| self.begin_handshake(at, class, &dialled_name(to, self.cluster)))?;
+            let at = resolve(&address).await?;
+            let affinity = Affinity::default();
+            affinity.follow(to, &self.learners);
+            let connecting = affinity.start(|| self.begin_handshake(at, class, &dialled_name(to, self.cluster)))?;
             connecting.await.map_err(|error| error.to_string())
         };
-        let result = match tokio::time::timeout(DIAL_WAIT, attempt).await {
+        let result = match tokio::time::timeout(DIAL_TIMEOUT, attempt).await {
             Ok(result) => result,
             Err(_) => Err("no response; check that UDP is not blocked".to_owned()),
         };
@@ -170,7 +170,7 @@ impl Dialler {
             self.book.failed(to, self.lane);
             NetError::Unreachable {
                 node: to,
-                why: format!("{why} (at {place})"),
+                why: format!("{why} (at {address})"),
             }
         })
     }
@@ -192,22 +192,22 @@ impl Dialler {
     }
 
     /// Identifies the member at an address and records the address.
-    pub(super) async fn meet(&self, place: &Place, class: Class) -> Result<NodeId, String> {
+    pub(super) async fn discover(&self, address: &PeerAddress, class: Class) -> Result<NodeId, String> {
         let attempt = async {
-            let at = resolve(place).await?;
+            let at = resolve(address).await?;
             let connection = self.connect(at, class, &cluster_name(self.cluster)).await?;
             let (node, _) = identify(&connection).ok_or("peer certificate contains no node ID")?;
             connection.close(VarInt::from_u32(0), b"");
-            self.book.hear(node, self.lane, at);
+            self.book.observe(node, self.lane, at);
             Ok(node)
         };
-        tokio::time::timeout(DIAL_WAIT, attempt)
+        tokio::time::timeout(DIAL_TIMEOUT, attempt)
             .await
             .unwrap_or_else(|_| Err("no response; check that UDP is not blocked".into()))
     }
 }
 
-async fn begin(connection: &Connection, peer: NodeId, kind: u8) -> Result<(SendStream, RecvStream), NetError> {
+async fn open_stream(connection: &Connection, peer: NodeId, kind: u8) -> Result<(SendStream, RecvStream), NetError> {
     let unreachable = |error: &dyn std::error::Error| NetError::Unreachable {
         node: peer,
         why: with_causes(error),
@@ -217,10 +217,10 @@ async fn begin(connection: &Connection, peer: NodeId, kind: u8) -> Result<(SendS
     Ok((send, recv))
 }
 
-pub(super) async fn resolve(place: &Place) -> Result<SocketAddr, String> {
-    match place {
-        Place::Heard(at) => Ok(*at),
-        Place::Named(host, port) => {
+pub(super) async fn resolve(address: &PeerAddress) -> Result<SocketAddr, String> {
+    match address {
+        PeerAddress::Heard(at) => Ok(*at),
+        PeerAddress::Named(host, port) => {
             let found = tokio::net::lookup_host((host.as_str(), *port)).await;
             let mut found = found.map_err(|error| format!("cannot resolve {host}: {error}"))?;
             found.next().ok_or_else(|| format!("{host} has no address"))
@@ -228,7 +228,7 @@ pub(super) async fn resolve(place: &Place) -> Result<SocketAddr, String> {
     }
 }
 
-fn ended(node: NodeId) -> NetError {
+fn shutting_down(node: NodeId) -> NetError {
     NetError::Unreachable {
         node,
         why: "local transport is shutting down".into(),

@@ -15,9 +15,9 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, TransportErrorCode};
 use tokio::time::timeout;
 
-use super::lane::{DIAL_WAIT, resolve};
+use super::lane::{DIAL_TIMEOUT, resolve};
 use super::{BindError, Quic, tune};
-use crate::address_book::{AddressBook, Admission, Place};
+use crate::address_book::{AddressBook, Admission, PeerAddress};
 use crate::tls::{dialled_name, peer_client};
 use crate::{Class, Lane};
 
@@ -61,10 +61,10 @@ pub(super) async fn respond(connection: &Connection, peer: NodeId, process: u64,
         return;
     };
     let mut text = format!("{process}\n");
-    for place in book.places(peer, Lane::Main) {
-        text += &match place {
-            Place::Named(host, port) => format!("{host} {port}\n"),
-            Place::Heard(at) => format!("{} {}\n", at.ip(), at.port()),
+    for address in book.addresses(peer, Lane::Main) {
+        text += &match address {
+            PeerAddress::Named(host, port) => format!("{host} {port}\n"),
+            PeerAddress::Heard(at) => format!("{} {}\n", at.ip(), at.port()),
         };
     }
     if send.write_all(text.as_bytes()).await.is_ok() && send.finish().is_ok() {
@@ -75,39 +75,39 @@ pub(super) async fn respond(connection: &Connection, peer: NodeId, process: u64,
 
 impl Quic {
     /// Fetches the addresses that `peer` has for this node; `None` if it does not respond.
-    pub async fn known_at(&self, peer: NodeId) -> Option<Vec<Place>> {
-        let places = self.main.book.places(peer, Lane::Main);
-        let probes = places.iter().map(|place| {
+    pub async fn known_at(&self, peer: NodeId) -> Option<Vec<PeerAddress>> {
+        let addresses = self.main.book.addresses(peer, Lane::Main);
+        let probes = addresses.iter().map(|address| {
             Box::pin(async move {
-                let probe = async { self.probe(peer, resolve(place).await.ok()?).await };
-                timeout(DIAL_WAIT, probe).await.ok().flatten().ok_or(())
+                let probe = async { self.probe(peer, resolve(address).await.ok()?).await };
+                timeout(DIAL_TIMEOUT, probe).await.ok().flatten().ok_or(())
             })
         });
-        if places.is_empty() {
+        if addresses.is_empty() {
             return None;
         }
         let Response::Text(text) = select_ok(probes).await.ok()?.0 else {
             return Some(Vec::new());
         };
-        let place = |line: &str| {
+        let address = |line: &str| {
             let (host, port) = line.split_once(' ')?;
-            Some(Place::Named(host.to_owned(), port.parse().ok()?))
+            Some(PeerAddress::Named(host.to_owned(), port.parse().ok()?))
         };
-        Some(text.lines().skip(1).filter_map(place).collect())
+        Some(text.lines().skip(1).filter_map(address).collect())
     }
 
     /// Whether `peer` proves its identity and then rejects this node as removed from the cluster.
     #[doc(hidden)]
     pub async fn is_revoked_by(&self, peer: NodeId) -> bool {
-        for place in self.main.book.places(peer, Lane::Main) {
+        for address in self.main.book.addresses(peer, Lane::Main) {
             let closed = async {
-                let (at, name) = (resolve(&place).await.ok()?, dialled_name(peer, self.main.cluster));
+                let (at, name) = (resolve(&address).await.ok()?, dialled_name(peer, self.main.cluster));
                 let connecting = self.main.endpoint.connect_with(self.prober.config.clone(), at, &name);
                 // In TLS 1.3, the client finishes its handshake before the server checks its certificate.
                 let connection = connecting.ok()?.await.ok()?;
                 Some(connection.closed().await)
             };
-            if let Ok(Some(ConnectionError::ConnectionClosed(close))) = timeout(DIAL_WAIT, closed).await {
+            if let Ok(Some(ConnectionError::ConnectionClosed(close))) = timeout(DIAL_TIMEOUT, closed).await {
                 return close.error_code == TransportErrorCode::crypto(CERTIFICATE_REVOKED);
             }
         }
@@ -118,13 +118,13 @@ impl Quic {
     ///
     /// # Errors
     /// The address of such a process, as soon as one is found.
-    pub async fn rule_out_duplicate(&self, places: &[Place]) -> Result<(), SocketAddr> {
-        let checks = places.iter().map(|place| async move {
+    pub async fn rule_out_duplicate(&self, addresses: &[PeerAddress]) -> Result<(), SocketAddr> {
+        let checks = addresses.iter().map(|address| async move {
             let found = async {
-                let at = resolve(place).await.ok()?;
+                let at = resolve(address).await.ok()?;
                 self.is_duplicate(at).await.then_some(at)
             };
-            timeout(DIAL_WAIT, found).await.ok().flatten().map_or(Ok(()), Err)
+            timeout(DIAL_TIMEOUT, found).await.ok().flatten().map_or(Ok(()), Err)
         });
         try_join_all(checks).await.map(drop)
     }

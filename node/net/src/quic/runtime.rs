@@ -21,18 +21,18 @@ use tokio::time::{Sleep, sleep_until};
 use crate::learners::Learners;
 
 /// The most that the kernel coalesces into one read with generic receive offload (GRO).
-const JOINED_BYTES_MAX: usize = 65_535;
+const GRO_BYTES_MAX: usize = 65_535;
 
 /// A timer whose reset cancels the old deadline. When postponed, tokio's timer still wakes the thread at the old
 /// deadline. That would happen on every call, because the request arms the retransmission timer and the response
 /// postpones it.
 #[derive(Debug)]
-struct Alarm {
+struct Timer {
     handle: Handle,
     sleep: Pin<Box<Sleep>>,
 }
 
-impl AsyncTimer for Alarm {
+impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         let Self { handle, sleep } = &mut *self;
         // The timer moves with its connection.
@@ -48,12 +48,12 @@ impl AsyncTimer for Alarm {
 /// Caps quinn's receive buffer at what one read can fill. quinn allocates for 64 full-size segments, six times what the
 /// kernel coalesces.
 #[derive(Debug)]
-struct Snug {
+struct CappedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     segments_max: usize,
 }
 
-impl AsyncUdpSocket for Snug {
+impl AsyncUdpSocket for CappedSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
@@ -90,7 +90,7 @@ impl AsyncUdpSocket for Snug {
 
 /// Selects the runtime for a connection's tasks. They migrate between polls.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Destination(Arc<Mutex<Route>>);
+pub(super) struct Affinity(Arc<Mutex<Route>>);
 
 #[derive(Debug, Default)]
 enum Route {
@@ -104,10 +104,10 @@ enum Route {
 
 thread_local! {
     /// The affinity of the connection being started on this thread. quinn spawns the driver task before it returns.
-    static STARTING: RefCell<Option<Destination>> = const { RefCell::new(None) };
+    static STARTING: RefCell<Option<Affinity>> = const { RefCell::new(None) };
 }
 
-impl Destination {
+impl Affinity {
     /// Runs `start`, which accepts or dials a connection, and applies this affinity to the driver task.
     pub(super) fn start<T>(&self, start: impl FnOnce() -> T) -> T {
         STARTING.set(Some(self.clone()));
@@ -117,7 +117,7 @@ impl Destination {
     }
 
     /// Moves the tasks to a runtime.
-    pub(super) fn say(&self, runtime: &Handle) {
+    pub(super) fn move_to(&self, runtime: &Handle) {
         *self.route() = Route::Fixed(runtime.clone());
     }
 
@@ -129,9 +129,9 @@ impl Destination {
     /// Spawns a task with this affinity; `home` is the lane's runtime.
     pub(super) fn spawn(&self, home: &Handle, task: Task) {
         let away = self.away();
-        away.as_ref().unwrap_or(home).spawn(Travelling {
+        away.as_ref().unwrap_or(home).spawn(MigratingTask {
             task: Some(task),
-            destination: self.clone(),
+            affinity: self.clone(),
             home: home.clone(),
             is_away: away.is_some(),
         });
@@ -151,23 +151,23 @@ impl Destination {
 }
 
 /// A task that respawns itself on another runtime when its affinity changes.
-struct Travelling {
+struct MigratingTask {
     task: Option<Task>,
-    destination: Destination,
+    affinity: Affinity,
     home: Handle,
     is_away: bool,
 }
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-impl Future for Travelling {
+impl Future for MigratingTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.destination.away().is_some() != self.is_away
+        if self.affinity.away().is_some() != self.is_away
             && let Some(task) = self.task.take()
         {
-            self.destination.spawn(&self.home, task);
+            self.affinity.spawn(&self.home, task);
         }
         match &mut self.task {
             Some(task) => task.as_mut().poll(context),
@@ -178,16 +178,16 @@ impl Future for Travelling {
 
 /// Runs an endpoint's tasks on its lane's runtime instead of the caller's.
 #[derive(Debug)]
-pub(super) struct OnRuntime {
+pub(super) struct LaneRuntime {
     pub(super) handle: Handle,
     /// The maximum size of a received packet.
     pub(super) packet_bytes_max: usize,
 }
 
-impl Runtime for OnRuntime {
+impl Runtime for LaneRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         let _inside = self.handle.enter();
-        Box::pin(Alarm {
+        Box::pin(Timer {
             handle: self.handle.clone(),
             sleep: Box::pin(sleep_until(at.into())),
         })
@@ -196,15 +196,15 @@ impl Runtime for OnRuntime {
     fn spawn(&self, task: Task) {
         match STARTING.take() {
             None => drop(self.handle.spawn(task)),
-            Some(destination) => destination.spawn(&self.handle, task),
+            Some(affinity) => affinity.spawn(&self.handle, task),
         }
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let _inside = self.handle.enter();
-        Ok(Arc::new(Snug {
+        Ok(Arc::new(CappedSocket {
             inner: TokioRuntime.wrap_udp_socket(socket)?,
-            segments_max: JOINED_BYTES_MAX.div_ceil(self.packet_bytes_max),
+            segments_max: GRO_BYTES_MAX.div_ceil(self.packet_bytes_max),
         }))
     }
 
@@ -235,27 +235,27 @@ mod tests {
     #[test]
     fn a_connection_task_migrates_with_its_affinity() {
         let (here, there) = (threads("here"), threads("there"));
-        let quinn = OnRuntime {
+        let quinn = LaneRuntime {
             handle: here.handle().clone(),
             packet_bytes_max: 1_500,
         };
-        let (tell, mut told) = mpsc::unbounded_channel();
-        let (turn, mut turns) = mpsc::unbounded_channel::<()>();
+        let (report, mut reports) = mpsc::unbounded_channel();
+        let (wake, mut wakeups) = mpsc::unbounded_channel::<()>();
         let task = async move {
-            while turns.recv().await.is_some() {
+            while wakeups.recv().await.is_some() {
                 let name = std::thread::current().name().unwrap_or_default().to_owned();
-                tell.send(name).unwrap();
+                report.send(name).unwrap();
             }
         };
-        let destination = Destination::default();
-        destination.start(|| quinn.spawn(Box::pin(task)));
-        turn.send(()).unwrap();
-        assert_eq!(told.blocking_recv().unwrap(), "here");
+        let affinity = Affinity::default();
+        affinity.start(|| quinn.spawn(Box::pin(task)));
+        wake.send(()).unwrap();
+        assert_eq!(reports.blocking_recv().unwrap(), "here");
         // A task migrates between polls. The only worker runs this after the previous poll has returned.
         here.block_on(here.spawn(async {})).unwrap();
-        destination.say(there.handle());
-        turn.send(()).unwrap();
-        assert_eq!(told.blocking_recv().unwrap(), "there");
+        affinity.move_to(there.handle());
+        wake.send(()).unwrap();
+        assert_eq!(reports.blocking_recv().unwrap(), "there");
         // The connection migrates on both promotion and demotion of the peer.
         let learners = Arc::new(Learners::default());
         learners.run_on(there.handle());
@@ -264,9 +264,9 @@ mod tests {
                 runtime.block_on(runtime.spawn(async {})).unwrap();
             }
             learners.set([NodeId(learner)].into());
-            destination.follow(NodeId(1), &learners);
-            turn.send(()).unwrap();
-            assert_eq!(told.blocking_recv().unwrap(), thread);
+            affinity.follow(NodeId(1), &learners);
+            wake.send(()).unwrap();
+            assert_eq!(reports.blocking_recv().unwrap(), thread);
         }
         assert!(STARTING.take().is_none());
     }
@@ -275,7 +275,7 @@ mod tests {
     #[tokio::test]
     async fn a_rejected_batch_disables_segmentation_offload() {
         let other = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let quinn = OnRuntime {
+        let quinn = LaneRuntime {
             handle: Handle::current(),
             packet_bytes_max: 1_500,
         };

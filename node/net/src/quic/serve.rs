@@ -15,16 +15,16 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::probe;
-use super::runtime::Destination;
-use super::wire::{CALL, CHANNEL, CLIENT, StreamSink, StreamSource, read_frame, take_end, write_answer};
+use super::runtime::Affinity;
+use super::wire::{CALL, CHANNEL, CLIENT, StreamSink, StreamSource, consume_fin, read_frame, write_response};
 use crate::address_book::{AddressBook, Admission};
-use crate::connection_limit::Places;
+use crate::connection_limit::ConnectionLimit;
 use crate::learners::Learners;
-use crate::router::{Router, SendAway};
+use crate::router::{Offload, Router};
 use crate::{CLIENT_ALPN, Channel, Class, Lane};
 
 /// Timeout for receiving the request on a new stream, and for a client to open a channel.
-const REQUEST_WAIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Channels that one client connection may have open.
 const CLIENT_CHANNELS_MAX: usize = 16;
 /// Requests that one gateway may have open on this node's instances; each is a stream.
@@ -32,51 +32,51 @@ const RELAYED_MAX: VarInt = VarInt::from_u32(4_096);
 /// The send window of a client connection, which bounds the memory that a stalled subscriber holds.
 const CLIENT_SEND_BYTES: u64 = 2 * 1_024 * 1_024;
 /// QUIC close code: a node-to-node protocol was used without a certificate.
-const STRANGER: VarInt = VarInt::from_u32(3);
+const NO_CERTIFICATE: VarInt = VarInt::from_u32(3);
 /// QUIC close code: the client connection limit was reached.
-const CROWDED: VarInt = VarInt::from_u32(4);
+const TOO_MANY_CLIENTS: VarInt = VarInt::from_u32(4);
 /// QUIC close code: the peer was removed from the cluster.
 const REMOVED: VarInt = VarInt::from_u32(2);
 
 /// Accepts and serves the connections of one lane.
-pub(super) struct Serving {
+pub(super) struct Acceptor {
     pub(super) lane: Lane,
     pub(super) book: Arc<AddressBook>,
     pub(super) admission: Arc<Admission>,
     pub(super) router: Arc<Router>,
     pub(super) runtime: Handle,
     /// Runs high-volume client connections, so that their encryption does not delay consensus.
-    pub(super) clients: Handle,
+    pub(super) client_runtime: Handle,
     pub(super) learners: Arc<Learners>,
-    pub(super) strangers: Arc<Places>,
+    pub(super) client_limit: Arc<ConnectionLimit>,
     /// Identifies this process to probes.
     pub(super) process: u64,
 }
 
-impl Serving {
+impl Acceptor {
     /// Accepts until the endpoint is closed.
     pub(super) async fn run(self: Arc<Self>, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
-            let serving = self.clone();
+            let acceptor = self.clone();
             // The handshake identifies the peer but is also the costly part, so guess its runtime from the source
             // address.
-            let mut heard = self.book.heard().into_iter();
-            let likely = heard.find_map(|(node, at)| (at == incoming.remote_address()).then_some(node));
-            let destination = Destination::default();
+            let mut observed = self.book.observed().into_iter();
+            let likely = observed.find_map(|(node, at)| (at == incoming.remote_address()).then_some(node));
+            let affinity = Affinity::default();
             if let Some(node) = likely {
-                destination.follow(node, &self.learners);
+                affinity.follow(node, &self.learners);
             }
             likely
                 .map_or(&self.runtime, |node| self.runtime_of(node))
                 .spawn(async move {
-                    let accepted = async { destination.start(|| incoming.accept())?.await };
+                    let accepted = async { affinity.start(|| incoming.accept())?.await };
                     match accepted.await {
                         Ok(connection) if protocol(&connection).as_deref() == Some(CLIENT_ALPN) => {
-                            let clients = serving.clients.clone();
-                            let send_away: SendAway = Arc::new(move || destination.say(&clients));
-                            serving.serve_client(connection, send_away).await;
+                            let clients = acceptor.client_runtime.clone();
+                            let offload: Offload = Arc::new(move || affinity.move_to(&clients));
+                            acceptor.serve_client(connection, offload).await;
                         }
-                        Ok(connection) => serving.serve(connection, destination).await,
+                        Ok(connection) => acceptor.serve(connection, affinity).await,
                         // Failed handshakes are normal on an open port. The verifier logs rejected nodes.
                         Err(error) => tracing::debug!(%error, "cannot accept a connection"),
                     }
@@ -88,12 +88,12 @@ impl Serving {
         self.learners.runtime_of(peer).unwrap_or(&self.runtime)
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection, destination: Destination) {
-        if let (Some(probe::ALPN), Some(peer)) = (protocol(&connection).as_deref(), certified(&connection)) {
+    async fn serve(self: Arc<Self>, connection: Connection, affinity: Affinity) {
+        if let (Some(probe::ALPN), Some(peer)) = (protocol(&connection).as_deref(), peer_node(&connection)) {
             return probe::respond(&connection, peer, self.process, &self.book).await;
         }
         let Some((peer, class)) = identify(&connection) else {
-            connection.close(STRANGER, b"node certificate required");
+            connection.close(NO_CERTIFICATE, b"node certificate required");
             return;
         };
         if class.lane() != self.lane || self.admission.is_removed(peer) {
@@ -103,10 +103,10 @@ impl Serving {
         if class == Class::Gateway {
             connection.set_max_concurrent_bi_streams(RELAYED_MAX);
         }
-        self.book.hear(peer, self.lane, connection.remote_address());
-        destination.follow(peer, &self.learners);
+        self.book.observe(peer, self.lane, connection.remote_address());
+        affinity.follow(peer, &self.learners);
         let home = self.runtime.clone();
-        destination.spawn(&home, Box::pin(self.serve_streams(connection, peer, class)));
+        affinity.spawn(&home, Box::pin(self.serve_streams(connection, peer, class)));
     }
 
     async fn serve_streams(self: Arc<Self>, connection: Connection, peer: NodeId, class: Class) {
@@ -134,21 +134,21 @@ impl Serving {
 
     /// Serves a client's channels. A connection without any is closed after a timeout, because it holds memory without
     /// being authenticated.
-    async fn serve_client(self: Arc<Self>, connection: Connection, send_away: SendAway) {
-        let Some(_place) = self.strangers.take(connection.remote_address().ip()) else {
-            return connection.close(CROWDED, b"too many clients on this node; try another node");
+    async fn serve_client(self: Arc<Self>, connection: Connection, offload: Offload) {
+        let Some(_permit) = self.client_limit.take(connection.remote_address().ip()) else {
+            return connection.close(TOO_MANY_CLIENTS, b"too many clients on this node; try another node");
         };
         connection.set_send_window(CLIENT_SEND_BYTES);
         let mut channels = JoinSet::new();
         loop {
             let accepted = tokio::select! {
-                accepted = tokio::time::timeout(REQUEST_WAIT, connection.accept_bi()),
+                accepted = tokio::time::timeout(REQUEST_TIMEOUT, connection.accept_bi()),
                     if channels.len() < CLIENT_CHANNELS_MAX => accepted,
                 Some(_) = channels.join_next() => continue,
             };
             match accepted {
                 Ok(Ok((send, recv))) => {
-                    let serving = self.clone().serve_client_channel(send, recv, send_away.clone());
+                    let serving = self.clone().serve_client_channel(send, recv, offload.clone());
                     channels.spawn_on(serving, &self.runtime);
                 }
                 Ok(Err(_)) => break,
@@ -161,10 +161,10 @@ impl Serving {
         channels.detach_all();
     }
 
-    async fn serve_client_channel(self: Arc<Self>, send: SendStream, mut recv: RecvStream, send_away: SendAway) {
+    async fn serve_client_channel(self: Arc<Self>, send: SendStream, mut recv: RecvStream, offload: Offload) {
         let mut kind = [0];
-        let begun = tokio::time::timeout(REQUEST_WAIT, recv.read_exact(&mut kind)).await;
-        let (Ok(Ok(())), Some(door), CHANNEL) = (begun, self.router.door(), kind[0]) else {
+        let begun = tokio::time::timeout(REQUEST_TIMEOUT, recv.read_exact(&mut kind)).await;
+        let (Ok(Ok(())), Some(service), CHANNEL) = (begun, self.router.client_service(), kind[0]) else {
             return;
         };
         let sink = Box::new(StreamSink {
@@ -178,13 +178,13 @@ impl Serving {
             peer: CLIENT,
             class: Class::Control,
         });
-        door.serve(Channel { sink, source }, send_away).await;
+        service.serve(Channel { sink, source }, offload).await;
     }
 
     async fn serve_stream(self: Arc<Self>, peer: NodeId, class: Class, mut send: SendStream, mut recv: RecvStream) {
         let mut kind = [0];
         if !matches!(
-            tokio::time::timeout(REQUEST_WAIT, recv.read_exact(&mut kind)).await,
+            tokio::time::timeout(REQUEST_TIMEOUT, recv.read_exact(&mut kind)).await,
             Ok(Ok(()))
         ) {
             return;
@@ -192,14 +192,14 @@ impl Serving {
         let service = self.router.service(class);
         match kind[0] {
             CALL => {
-                let request = tokio::time::timeout(REQUEST_WAIT, read_frame(&mut recv, peer, class)).await;
+                let request = tokio::time::timeout(REQUEST_TIMEOUT, read_frame(&mut recv, peer, class)).await;
                 let Ok(Ok(Some(request))) = request else { return };
-                take_end(&mut recv);
-                let answer = match service {
+                consume_fin(&mut recv);
+                let response = match service {
                     Ok(service) => service.call(peer, request).await,
                     Err(refusal) => Err(refusal),
                 };
-                if let Err(error) = write_answer(&mut send, peer, class, answer).await {
+                if let Err(error) = write_response(&mut send, peer, class, response).await {
                     tracing::trace!(%peer, %error, "cannot send a response");
                 }
             }
@@ -221,11 +221,11 @@ impl Serving {
 
 /// The node and the class of a connection, from its handshake.
 pub(super) fn identify(connection: &Connection) -> Option<(NodeId, Class)> {
-    Some((certified(connection)?, Class::from_alpn(&protocol(connection)?)?))
+    Some((peer_node(connection)?, Class::from_alpn(&protocol(connection)?)?))
 }
 
 /// The node in the peer's certificate.
-fn certified(connection: &Connection) -> Option<NodeId> {
+fn peer_node(connection: &Connection) -> Option<NodeId> {
     let chain = connection
         .peer_identity()?
         .downcast::<Vec<CertificateDer<'static>>>()

@@ -32,10 +32,10 @@ const UNACKNOWLEDGED_PACKETS: u32 = 10;
 /// The initial congestion window: ten packets, as RFC 9002 recommends for small ones. quinn's 12,000 bytes hold fewer
 /// than two of ours. Unacknowledged packets to a crashed node would fill that and delay, by seconds, the request that
 /// detects its restart.
-pub(super) const FIRST_WINDOW_BYTES: u64 = 10 * MTU_MAX as u64;
+pub(super) const INITIAL_WINDOW_BYTES: u64 = 10 * MTU_MAX as u64;
 /// Delay before MTU discovery resumes after a suspected black hole. quinn's default would double a transfer's CPU cost
 /// for a minute.
-const BLACK_HOLE_WAIT: Duration = Duration::from_secs(10);
+const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(10);
 /// Lower than quinn's 333 ms, so that a lost first packet is retransmitted after 0.3 s instead of 1 s.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
@@ -124,7 +124,7 @@ fn base(lane: Lane) -> TransportConfig {
     let mut config = TransportConfig::default();
     config.initial_rtt(INITIAL_RTT);
     let mut congestion = CubicConfig::default();
-    congestion.initial_window(FIRST_WINDOW_BYTES);
+    congestion.initial_window(INITIAL_WINDOW_BYTES);
     config.congestion_controller_factory(Arc::new(congestion));
     config.max_concurrent_uni_streams(VarInt::from_u32(0));
     config.max_concurrent_bidi_streams(VarInt::from_u32(256));
@@ -138,7 +138,7 @@ fn base(lane: Lane) -> TransportConfig {
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(MTU_MAX);
         // Packet loss under load can look like an MTU black hole.
-        discovery.black_hole_cooldown(BLACK_HOLE_WAIT);
+        discovery.black_hole_cooldown(BLACK_HOLE_COOLDOWN);
         config.mtu_discovery_config(Some(discovery));
     }
     match lane {

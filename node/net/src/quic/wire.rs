@@ -16,9 +16,9 @@ pub(super) const CALL: u8 = 0;
 /// First byte of a stream that carries a channel.
 pub(super) const CHANNEL: u8 = 1;
 /// Status byte of a successful response.
-const ANSWERED: u8 = 0;
+const STATUS_OK: u8 = 0;
 /// Status byte of a rejection, whose frame holds the reason.
-const REFUSED: u8 = 1;
+const STATUS_REJECTED: u8 = 1;
 /// A placeholder node ID for errors on client channels.
 pub(super) const CLIENT: NodeId = NodeId(0);
 /// QUIC reset code: the sink was dropped before it finished.
@@ -40,28 +40,28 @@ pub(super) async fn write_frame(
     if frame.len() > limit {
         return Err(too_large);
     }
-    let head = Bytes::copy_from_slice(&length.to_be_bytes());
-    send.write_all_chunks(&mut [head, frame])
+    let header = Bytes::copy_from_slice(&length.to_be_bytes());
+    send.write_all_chunks(&mut [header, frame])
         .await
         .map_err(|error| lost(peer, &error))
 }
 
 /// Reads one frame; `None` when the stream ended before its first byte.
 pub(super) async fn read_frame(recv: &mut RecvStream, peer: NodeId, class: Class) -> Result<Option<Bytes>, NetError> {
-    let mut head = [0; 4];
+    let mut header = [0; 4];
     let mut filled = 0;
-    while filled < head.len() {
+    while filled < header.len() {
         match recv
-            .read(&mut head[filled..])
+            .read(&mut header[filled..])
             .await
             .map_err(|error| lost(peer, &error))?
         {
             Some(count) => filled += count,
             None if filled == 0 => return Ok(None),
-            None => return Err(cut_off(peer)),
+            None => return Err(truncated(peer)),
         }
     }
-    let length = u32::from_be_bytes(head) as usize;
+    let length = u32::from_be_bytes(header) as usize;
     let limit = class.frame_bytes_max();
     if length > limit {
         return Err(NetError::TooLarge {
@@ -69,33 +69,40 @@ pub(super) async fn read_frame(recv: &mut RecvStream, peer: NodeId, class: Class
             limit,
         });
     }
-    let first = if class == Class::Transfer {
-        TRANSFER_BYTES_FIRST
+    let initial_bytes = if class == Class::Transfer {
+        TRANSFER_BYTES_INITIAL
     } else {
-        BODY_BYTES_FIRST
+        BODY_BYTES_INITIAL
     };
-    read_body(recv, peer, length, first).await.map(Some)
+    read_body(recv, peer, length, initial_bytes).await.map(Some)
 }
 
 /// Maximum initial allocation for a frame body. An append of 256 proposals fits without reallocation.
-const BODY_BYTES_FIRST: usize = 256 << 10;
+const BODY_BYTES_INITIAL: usize = 256 << 10;
 /// The same for transfers, which only nodes send: one batch of chunks.
-const TRANSFER_BYTES_FIRST: usize = 2 << 20;
+const TRANSFER_BYTES_INITIAL: usize = 2 << 20;
 
 /// Grows the buffer as data arrives, so that a false length cannot force a large allocation.
-async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize, first: usize) -> Result<Bytes, NetError> {
+async fn read_body(
+    recv: &mut RecvStream,
+    peer: NodeId,
+    length: usize,
+    initial_bytes: usize,
+) -> Result<Bytes, NetError> {
     let mut body = BytesMut::new();
     while body.len() < length {
         let chunk = recv
             .read_chunk(length - body.len(), true)
             .await
             .map_err(|error| lost(peer, &error))?;
-        let Some(chunk) = chunk else { return Err(cut_off(peer)) };
+        let Some(chunk) = chunk else {
+            return Err(truncated(peer));
+        };
         if body.is_empty() && chunk.bytes.len() == length {
             return Ok(chunk.bytes);
         }
         if body.capacity() < body.len() + chunk.bytes.len() {
-            body.reserve((length - body.len()).min(first.max(3 * body.len())));
+            body.reserve((length - body.len()).min(initial_bytes.max(3 * body.len())));
         }
         body.extend_from_slice(&chunk.bytes);
     }
@@ -104,34 +111,34 @@ async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize, first: us
 
 /// Consumes the stream's FIN if it has arrived. Dropping the stream without it sends `STOP_SENDING`, which costs each
 /// call a packet and an ACK, and wakes both nodes.
-pub(super) fn take_end(recv: &mut RecvStream) {
+pub(super) fn consume_fin(recv: &mut RecvStream) {
     let _ = recv.read_chunk(1, true).now_or_never();
 }
 
 /// Writes a response or a rejection, and finishes the stream.
-pub(super) async fn write_answer(
+pub(super) async fn write_response(
     send: &mut SendStream,
     peer: NodeId,
     class: Class,
-    answer: Result<Bytes, Refusal>,
+    response: Result<Bytes, Refusal>,
 ) -> Result<(), NetError> {
-    let (mark, frame) = match answer {
-        Ok(frame) => (ANSWERED, frame),
-        Err(Refusal(text)) => (REFUSED, Bytes::from(text)),
+    let (status, frame) = match response {
+        Ok(frame) => (STATUS_OK, frame),
+        Err(Refusal(text)) => (STATUS_REJECTED, Bytes::from(text)),
     };
-    send.write_all(&[mark]).await.map_err(|error| lost(peer, &error))?;
+    send.write_all(&[status]).await.map_err(|error| lost(peer, &error))?;
     write_frame(send, peer, class, frame).await?;
     send.finish().map_err(|error| lost(peer, &error))
 }
 
 /// Reads a response or a rejection.
-pub(super) async fn read_answer(recv: &mut RecvStream, peer: NodeId, class: Class) -> Result<Bytes, NetError> {
-    let mut mark = [0];
-    recv.read_exact(&mut mark).await.map_err(|error| lost(peer, &error))?;
-    let frame = read_frame(recv, peer, class).await?.ok_or_else(|| cut_off(peer))?;
-    take_end(recv);
-    match mark[0] {
-        ANSWERED => Ok(frame),
+pub(super) async fn read_response(recv: &mut RecvStream, peer: NodeId, class: Class) -> Result<Bytes, NetError> {
+    let mut status = [0];
+    recv.read_exact(&mut status).await.map_err(|error| lost(peer, &error))?;
+    let frame = read_frame(recv, peer, class).await?.ok_or_else(|| truncated(peer))?;
+    consume_fin(recv);
+    match status[0] {
+        STATUS_OK => Ok(frame),
         _ => Err(NetError::Refused {
             node: peer,
             why: String::from_utf8_lossy(&frame).into_owned(),
@@ -159,7 +166,7 @@ pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn cut_off(node: NodeId) -> NetError {
+fn truncated(node: NodeId) -> NetError {
     NetError::Lost {
         node,
         why: "the stream ended in the middle of a frame".into(),

@@ -44,12 +44,12 @@ fn connects(server: &ServerConfig, client: &ClientConfig, host: &'static str) ->
 #[test]
 fn clients_of_the_cluster_ca_keep_working_under_a_wildcard_certificate() {
     let (directory, now_ms) = (tempfile::tempdir().unwrap(), OsClock.wall_ms());
-    let (authority, node_key) = (
+    let (issuer, node_key) = (
         ClusterCa::generate(CLUSTER, now_ms).unwrap(),
         NodeKey::generate().unwrap(),
     );
-    let issued = authority.issue(&node_key.spki(), CLUSTER, &["gpu1.example.test".to_owned()], now_ms);
-    let ca = authority.certificate();
+    let issued = issuer.issue(&node_key.spki(), CLUSTER, &["gpu1.example.test".to_owned()], now_ms);
+    let ca = issuer.certificate();
     let identity = Identity::assemble(&node_key, issued.unwrap(), ca.clone()).unwrap();
     let (certificate, key, public) = write_pair(directory.path(), "a");
     let mut server = https_server(&identity).unwrap();

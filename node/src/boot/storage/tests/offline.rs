@@ -23,7 +23,7 @@ use holdfast_client::wire::cluster::Disk;
 use holdfast_consensus::leadership::{Confirmed, Lead, Leadership};
 use holdfast_consensus::{Linearize, Outcome, Propose, ReadError};
 use holdfast_gateway::Gateway;
-use holdfast_net::egress::Reach;
+use holdfast_net::egress::EgressPolicy;
 use holdfast_net::tls::{https_client, https_server};
 use holdfast_net::{Channel, Class, NetError, Transport};
 use holdfast_proto::command::Envelope;
@@ -94,7 +94,7 @@ impl Offline {
             logs: Arc::new(LogsHere::new(&self.data, identity.node, self.read_state())),
             admit: self.clone(),
             signing: Arc::new(self.authority()),
-            outlet: Arc::new(HttpOutlet::new(Reach { networks: Vec::new() })),
+            outlet: Arc::new(HttpOutlet::new(EgressPolicy { networks: Vec::new() })),
             metrics: Vec::new(),
             kill: None,
             peers: forward::peers(https_client(identity.ca_certificate(), identity.cluster).unwrap()).unwrap(),
