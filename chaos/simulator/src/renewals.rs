@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use holdfast_consensus::nodelease::client::{Applied, Asker, AskerSetup, Standing};
+use holdfast_consensus::nodelease::client::{LeaseClient, LeaseClientConfig, LocalView, NodeRegistration};
 use holdfast_consensus::nodelease::server::{ClusterView, NodeView};
-use holdfast_consensus::nodelease::thread::{Duty, Keeper, KeeperSetup, Leadership, Surroundings};
+use holdfast_consensus::nodelease::thread::{HostAction, Leadership, LeaseDriver, LeaseDriverConfig, LeaseHost};
 use holdfast_consensus::nodelease::wire::{Message, Renew, Reply};
 use holdfast_consensus::nodelease::{Timing, Verdict, client, wire};
 use holdfast_control::node_lease::{NodeSurroundings, tell_leaders};
@@ -113,15 +113,15 @@ struct Voter {
     shared: Arc<Shared>,
 }
 
-impl Surroundings for Voter {
+impl LeaseHost for Voter {
     type View = Picture;
 
     fn view(&self) -> Arc<Picture> {
         Arc::new(Picture(held(&self.shared.nodes).clone()))
     }
 
-    fn applied(&self) -> Applied {
-        Applied::default()
+    fn applied(&self) -> LocalView {
+        LocalView::default()
     }
 
     fn leadership(&self) -> Leadership {
@@ -136,8 +136,8 @@ impl Surroundings for Voter {
         self.inner.confirm()
     }
 
-    fn duty(&self, duty: Duty) {
-        if let Duty::Verdict(verdict) = duty {
+    fn duty(&self, duty: HostAction) {
+        if let HostAction::Verdict(verdict) = duty {
             self.shared.accept(&verdict);
         }
     }
@@ -150,9 +150,9 @@ fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
     let source = live.source.clone();
     let (inner, _) = NodeSurroundings::of(node, &live.replica, Arc::new(move || source.state()));
     let draws = runtime::stream("voter", &[node.0, life.into()]);
-    let (keeper, task): (Arc<Keeper<Voter, Simulated>>, _) = Keeper::new(KeeperSetup {
+    let (keeper, task): (Arc<LeaseDriver<Voter, Simulated>>, _) = LeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
-        asker: AskerSetup {
+        asker: LeaseClientConfig {
             node,
             incarnation: incarnation(node),
             nonce_seed: 0,
@@ -250,13 +250,13 @@ fn boot_ms() -> u64 {
 /// Runs one node's lease client, after an initial delay.
 async fn ask(shared: Arc<Shared>, cluster: Cluster, node: NodeId, first: Duration) {
     runtime::sleep(first).await;
-    let setup = AskerSetup {
+    let setup = LeaseClientConfig {
         node,
         incarnation: incarnation(node),
         nonce_seed: node.0 << 20,
         rebooted: false,
     };
-    let mut asker = Asker::new(Timing::METRO, setup, cluster.nodes());
+    let mut asker = LeaseClient::new(Timing::METRO, setup, cluster.nodes());
     let (sender, mut replies) = mpsc::unbounded_channel();
     let mut frozen = false;
     loop {
@@ -272,13 +272,13 @@ async fn ask(shared: Arc<Shared>, cluster: Cluster, node: NodeId, first: Duratio
             .get(&node)
             .map(|view| (view.generation, view.status));
         let Some((generation, status)) = status else { return };
-        let standing = Standing {
+        let standing = NodeRegistration {
             incarnation: Some(incarnation(node)),
             generation,
             status,
         };
         asker.set_nodes(held(&shared.nodes).len() as u64);
-        let mut outputs = asker.applied(Applied {
+        let mut outputs = asker.applied(LocalView {
             index: u64::MAX,
             standing: Some(standing),
         });

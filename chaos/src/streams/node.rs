@@ -17,13 +17,13 @@ use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsClock, OsEntropy};
 use holdfast_base::join::{JoinRequest, JoinResponse};
 use holdfast_client::wire::cluster::Disk as DiskView;
-use holdfast_consensus::agreement::Applied;
-use holdfast_consensus::compaction::Stored;
+use holdfast_consensus::agreement::AppliedHashes;
+use holdfast_consensus::compaction::RaftStorage;
 use holdfast_consensus::config::{Profile, config};
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::network::files::StoredSnapshots;
 use holdfast_consensus::replica::Replica;
-use holdfast_consensus::start::{Parts, Started, start};
+use holdfast_consensus::start::{Parts, RunningReplica, start};
 use holdfast_consensus::wire::kind;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::view::picture;
@@ -302,10 +302,10 @@ impl Cluster {
         let (log, thread) = opened.start_thread::<TokioRuntime>(None).map_err(ProofError::of)?;
         let (source, events, snapshots) = (machine.source(), machine.event_log(), machine.snapshots());
         let (router, stamps, members) = (Arc::new(Router::new()), source.clone(), source.clone());
-        let Started { replica, questions, .. } = start(Parts {
+        let RunningReplica { replica, questions, .. } = start(Parts {
             me,
             config: settings()?,
-            kept: Arc::new(Stored {
+            kept: Arc::new(RaftStorage {
                 snapshots: snapshots.clone(),
                 log: log.clone(),
             }),
@@ -322,7 +322,7 @@ impl Cluster {
             picture: Arc::new(move || picture(&members.state())),
             may_vote: Arc::new(|_| true),
             authority_key: Arc::new(|| None),
-            hashes: Arc::new(Applied(source.clone())),
+            hashes: Arc::new(AppliedHashes(source.clone())),
             on_diverged: Arc::new(|reason| panic!("{reason}")),
             on_forgot: Arc::new(|by| panic!("{by} detected that this disk lost acknowledged writes")),
         })
@@ -330,7 +330,7 @@ impl Cluster {
         .map_err(ProofError::of)?;
         router.register(
             Class::Control,
-            Arc::new(KindRouter::default().with(kind::QUESTION, questions)),
+            Arc::new(KindRouter::default().with(kind::CONTROL_REQUEST, questions)),
         );
         self.network.add(me, router);
         self.network.heal(me);

@@ -25,48 +25,48 @@ use openraft::AsyncRuntime;
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 
 /// How often changed indexes are broadcast and persisted.
-pub(super) const TOLD_EVERY: Duration = Duration::from_secs(1);
+pub(super) const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Error message for a replica that has lost acknowledged entries.
-pub const FORGOT: &str = "this disk has lost acknowledged writes";
+pub const LOST_WRITES: &str = "this disk has lost acknowledged writes";
 
 /// Tracks each node's acknowledged log index, and the nodes excluded for falling below it.
 #[derive(Debug, Default)]
-pub struct Promises {
+pub struct AckTracker {
     inner: Mutex<Inner>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     /// Match index by node, recorded while this replica is leader.
-    led: BTreeMap<u64, Led>,
+    matched: BTreeMap<u64, MatchIndex>,
     /// Highest committed index that each node has acknowledged. Valid under every leader.
-    lasting: AckedIndexes,
-    broken: BTreeMap<u64, Missing>,
+    committed: AckedIndexes,
+    excluded: BTreeMap<u64, LostEntries>,
     /// This replica's last log ID at process start.
     started_with: Option<LogId>,
 }
 
 /// The evidence on which a node was excluded.
 #[derive(Debug, Clone, Copy)]
-struct Missing {
+struct LostEntries {
     /// The index that it had acknowledged.
-    promised: u64,
+    acked: u64,
     /// The entry for which it reported a conflict, if any.
     entry: Option<LogId>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Led {
+struct MatchIndex {
     leader: LeaderId,
     index: u64,
 }
 
-impl Promises {
+impl AckTracker {
     /// Restores the tracker from persisted indexes.
-    pub fn from_kept(lasting: AckedIndexes) -> Self {
+    pub fn from_persisted(committed: AckedIndexes) -> Self {
         let inner = Inner {
-            lasting,
+            committed,
             ..Inner::default()
         };
         Self {
@@ -74,116 +74,116 @@ impl Promises {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records an append result and returns false if the node is excluded. `before` is the committed index that it had
     /// acknowledged when the request was sent.
-    pub(crate) fn judge<RT: AsyncRuntime>(
+    pub(crate) fn check_append<RT: AsyncRuntime>(
         &self,
         node: u64,
         leader: LeaderId,
         before: Option<u64>,
         result: &StreamAppendResult<Types<RT>>,
     ) -> bool {
-        let mut inner = self.held();
-        let fresh = Led { leader, index: 0 };
-        let led = inner.led.entry(node).or_insert(fresh);
-        if led.leader != leader {
-            *led = fresh;
+        let mut inner = self.lock();
+        let fresh = MatchIndex { leader, index: 0 };
+        let matched = inner.matched.entry(node).or_insert(fresh);
+        if matched.leader != leader {
+            *matched = fresh;
         }
-        let promised = led.index.max(before.unwrap_or(0));
+        let acked = matched.index.max(before.unwrap_or(0));
         match result {
-            Ok(Some(matching)) => led.index = led.index.max(matching.index),
+            Ok(Some(matching)) => matched.index = matched.index.max(matching.index),
             // Responses to one leader are read in order, so its match index is a valid lower bound too.
-            Err(StreamAppendError::Conflict(at)) if at.index <= promised => {
+            Err(StreamAppendError::Conflict(at)) if at.index <= acked => {
                 let entry = Some(*at);
-                inner.broken.entry(node).or_insert(Missing { promised, entry });
+                inner.excluded.entry(node).or_insert(LostEntries { acked, entry });
             }
             _ => {}
         }
-        !inner.broken.contains_key(&node)
+        !inner.excluded.contains_key(&node)
     }
 
     /// Checks the last log ID in a vote response against `before`, the node's acknowledged index when the request was
     /// sent. Returns false if the node is excluded.
-    pub(crate) fn judge_end(&self, node: u64, before: Option<u64>, end: Option<LogId>) -> bool {
-        let mut inner = self.held();
+    pub(crate) fn check_vote(&self, node: u64, before: Option<u64>, end: Option<LogId>) -> bool {
+        let mut inner = self.lock();
         if end.map(|end| end.index) < before {
-            let promised = before.unwrap_or(0);
-            inner.broken.entry(node).or_insert(Missing { promised, entry: None });
+            let acked = before.unwrap_or(0);
+            inner.excluded.entry(node).or_insert(LostEntries { acked, entry: None });
         }
-        !inner.broken.contains_key(&node)
+        !inner.excluded.contains_key(&node)
     }
 
     /// Readmits a node if its current process started with the missing entries, and returns whether it did. Entries
     /// received since then do not count: a disk that lost entries may also have lost a vote.
     pub(crate) fn readmit(&self, node: NodeId, started_with: Option<LogId>) -> bool {
-        let mut inner = self.held();
+        let mut inner = self.lock();
         // Log ids are ordered by leader first, so a long tail from an older leader does not pass for the entry.
-        let has = |missing: &Missing| {
-            started_with >= missing.entry && started_with.is_some_and(|end| end.index >= missing.promised)
+        let has = |missing: &LostEntries| {
+            started_with >= missing.entry && started_with.is_some_and(|end| end.index >= missing.acked)
         };
-        let is_whole = inner.broken.get(&node.0).is_none_or(has);
-        if is_whole {
-            inner.broken.remove(&node.0);
+        let is_intact = inner.excluded.get(&node.0).is_none_or(has);
+        if is_intact {
+            inner.excluded.remove(&node.0);
         }
-        is_whole
+        is_intact
     }
 
-    pub(crate) fn note_start(&self, end: Option<LogId>) {
-        self.held().started_with = end;
+    pub(crate) fn record_start(&self, end: Option<LogId>) {
+        self.lock().started_with = end;
     }
 
     pub(crate) fn started_with(&self) -> Option<LogId> {
-        self.held().started_with
+        self.lock().started_with
     }
 
     /// Whether the node is not excluded and a log ending at `end` covers its acknowledged index.
-    pub(crate) fn suffices(&self, node: u64, end: Option<LogId>) -> bool {
-        let inner = self.held();
-        !inner.broken.contains_key(&node) && end.map(|end| end.index) >= inner.lasting.get(&node).copied()
+    pub(crate) fn covers_acked(&self, node: u64, end: Option<LogId>) -> bool {
+        let inner = self.lock();
+        !inner.excluded.contains_key(&node) && end.map(|end| end.index) >= inner.committed.get(&node).copied()
     }
 
     /// Merges acknowledged committed indexes, given as `(node, index)`. Indexes never decrease.
-    pub fn note(&self, promised: impl IntoIterator<Item = (u64, u64)>) {
-        let mut inner = self.held();
-        for (node, index) in promised {
-            let known = inner.lasting.entry(node).or_default();
+    pub fn note(&self, acked: impl IntoIterator<Item = (u64, u64)>) {
+        let mut inner = self.lock();
+        for (node, index) in acked {
+            let known = inner.committed.entry(node).or_default();
             *known = index.max(*known);
         }
     }
 
     /// Returns the highest committed index that each node has acknowledged.
-    pub fn lasting(&self) -> AckedIndexes {
-        self.held().lasting.clone()
+    pub fn committed(&self) -> AckedIndexes {
+        self.lock().committed.clone()
     }
 
     /// Returns the highest committed index that `node` has acknowledged.
     pub fn of(&self, node: NodeId) -> Option<u64> {
-        self.held().lasting.get(&node.0).copied()
+        self.lock().committed.get(&node.0).copied()
     }
 
     /// Returns the nodes excluded for losing acknowledged entries.
-    pub fn broken(&self) -> Vec<NodeId> {
-        self.held().broken.keys().copied().map(NodeId).collect()
+    pub fn excluded(&self) -> Vec<NodeId> {
+        self.lock().excluded.keys().copied().map(NodeId).collect()
     }
 }
 
 /// Periodically saves the indexes if they have changed.
-async fn keep<RT: AsyncRuntime>(promises: std::sync::Weak<Promises>, file: PromiseFile) {
-    let mut kept = AckedIndexes::new();
+async fn persist<RT: AsyncRuntime>(acks: std::sync::Weak<AckTracker>, file: PromiseFile) {
+    let mut persisted = AckedIndexes::new();
     loop {
-        RT::sleep(TOLD_EVERY).await;
-        let Some(promises) = promises.upgrade() else { return };
-        let now = promises.lasting();
-        if now == kept {
+        RT::sleep(SYNC_INTERVAL).await;
+        let Some(acks) = acks.upgrade() else { return };
+        let now = acks.committed();
+        if now == persisted {
             continue;
         }
         let (file, saving) = (file.clone(), now.clone());
         match RT::spawn_blocking(move || file.save(&saving)).await {
-            Ok(Ok(())) => kept = now,
+            Ok(Ok(())) => persisted = now,
             Ok(Err(error)) => tracing::warn!(%error, "cannot persist acknowledged indexes yet"),
             Err(error) => tracing::warn!(%error, "cannot persist acknowledged indexes yet"),
         }
@@ -191,10 +191,12 @@ async fn keep<RT: AsyncRuntime>(promises: std::sync::Weak<Promises>, file: Promi
 }
 
 /// Spawns the task that persists the indexes. It exits when the tracker is dropped.
-pub(crate) fn start<RT: AsyncRuntime>(promises: &Arc<Promises>, file: PromiseFile) {
-    let run: BoxFuture<'static, ()> = Box::pin(keep::<RT>(Arc::downgrade(promises), file));
+pub(crate) fn start<RT: AsyncRuntime>(acks: &Arc<AckTracker>, file: PromiseFile) {
+    let run: BoxFuture<'static, ()> = Box::pin(persist::<RT>(Arc::downgrade(acks), file));
     drop(RT::spawn(run));
 }
+
+released_names!(acknowledged);
 
 #[cfg(test)]
 mod tests {
@@ -219,77 +221,77 @@ mod tests {
 
     #[test]
     fn follower_that_lost_acked_entries_is_excluded() {
-        let promises = Promises::default();
-        assert!(promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(10)))));
-        assert!(promises.judge::<Rt>(2, leader(1), None, &conflict(11)));
-        assert!(!promises.judge::<Rt>(2, leader(1), None, &conflict(10)));
-        assert_eq!(promises.broken(), [NodeId(2)]);
+        let acks = AckTracker::default();
+        assert!(acks.check_append::<Rt>(2, leader(1), None, &Ok(Some(id(10)))));
+        assert!(acks.check_append::<Rt>(2, leader(1), None, &conflict(11)));
+        assert!(!acks.check_append::<Rt>(2, leader(1), None, &conflict(10)));
+        assert_eq!(acks.excluded(), [NodeId(2)]);
         // A later success does not readmit it.
-        assert!(!promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(3)))));
-        assert!(promises.judge::<Rt>(3, leader(1), None, &Ok(Some(id(3)))));
+        assert!(!acks.check_append::<Rt>(2, leader(1), None, &Ok(Some(id(3)))));
+        assert!(acks.check_append::<Rt>(3, leader(1), None, &Ok(Some(id(3)))));
     }
 
     #[test]
     fn only_a_process_that_started_with_the_missing_entries_is_readmitted() {
-        let promises = Promises::default();
-        assert!(!promises.judge::<Rt>(2, leader(1), Some(10), &conflict(8)));
+        let acks = AckTracker::default();
+        assert!(!acks.check_append::<Rt>(2, leader(1), Some(10), &conflict(8)));
         let older_tail = LogId {
             leader_id: leader(0),
             index: 50,
         };
         for stale in [None, Some(id(9)), Some(older_tail)] {
-            assert!(!promises.readmit(NodeId(2), stale), "{stale:?}");
-            assert_eq!(promises.broken(), [NodeId(2)]);
+            assert!(!acks.readmit(NodeId(2), stale), "{stale:?}");
+            assert_eq!(acks.excluded(), [NodeId(2)]);
         }
-        assert!(promises.readmit(NodeId(2), Some(id(10))));
-        assert!(promises.judge::<Rt>(2, leader(1), Some(10), &Ok(Some(id(11)))));
+        assert!(acks.readmit(NodeId(2), Some(id(10))));
+        assert!(acks.check_append::<Rt>(2, leader(1), Some(10), &Ok(Some(id(11)))));
     }
 
     #[test]
     fn truncation_by_a_new_leader_is_allowed() {
-        let promises = Promises::default();
-        assert!(promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(10)))));
-        assert!(promises.judge::<Rt>(2, leader(2), None, &conflict(9)));
+        let acks = AckTracker::default();
+        assert!(acks.check_append::<Rt>(2, leader(1), None, &Ok(Some(id(10)))));
+        assert!(acks.check_append::<Rt>(2, leader(2), None, &conflict(9)));
     }
 
     #[test]
     fn committed_acks_survive_leader_changes() {
-        let promises = Promises::default();
-        promises.note([(2, 8)]);
-        promises.note([(2, 5)]);
-        let before = promises.of(NodeId(2));
+        let acks = AckTracker::default();
+        acks.note([(2, 8)]);
+        acks.note([(2, 5)]);
+        let before = acks.of(NodeId(2));
         assert_eq!(before, Some(8));
-        assert!(promises.judge::<Rt>(2, leader(7), before, &conflict(9)));
-        assert!(!promises.judge::<Rt>(2, leader(7), before, &conflict(8)));
+        assert!(acks.check_append::<Rt>(2, leader(7), before, &conflict(9)));
+        assert!(!acks.check_append::<Rt>(2, leader(7), before, &conflict(8)));
     }
 
     #[test]
     fn vote_from_a_rolled_back_log_is_ignored() {
-        let promises = Promises::from_kept(AckedIndexes::from([(2, 8)]));
-        assert!(promises.judge_end(2, Some(8), Some(id(8))));
-        assert!(promises.judge_end(3, None, None));
-        assert!(!promises.judge_end(2, Some(8), Some(id(7))));
-        assert!(!promises.judge_end(2, Some(8), Some(id(9))), "the node stays excluded");
-        assert_eq!(promises.broken(), [NodeId(2)]);
+        let acks = AckTracker::from_persisted(AckedIndexes::from([(2, 8)]));
+        assert!(acks.check_vote(2, Some(8), Some(id(8))));
+        assert!(acks.check_vote(3, None, None));
+        assert!(!acks.check_vote(2, Some(8), Some(id(7))));
+        assert!(!acks.check_vote(2, Some(8), Some(id(9))), "the node stays excluded");
+        assert_eq!(acks.excluded(), [NodeId(2)]);
     }
 
     #[test]
     fn delayed_response_does_not_exclude_its_sender() {
-        let promises = Promises::from_kept(AckedIndexes::from([(2, 8)]));
-        let before = promises.of(NodeId(2));
+        let acks = AckTracker::from_persisted(AckedIndexes::from([(2, 8)]));
+        let before = acks.of(NodeId(2));
         // While the response is in flight, another leader reports a newer acknowledgement.
-        promises.note([(2, 12)]);
-        assert!(promises.judge_end(2, before, Some(id(9))));
-        assert!(promises.judge::<Rt>(2, leader(7), before, &conflict(11)));
-        assert!(promises.broken().is_empty());
+        acks.note([(2, 12)]);
+        assert!(acks.check_vote(2, before, Some(id(9))));
+        assert!(acks.check_append::<Rt>(2, leader(7), before, &conflict(11)));
+        assert!(acks.excluded().is_empty());
     }
 
     #[test]
     fn delayed_request_is_rejected_without_excluding_its_sender() {
-        let promises = Promises::from_kept(AckedIndexes::from([(2, 12)]));
-        assert!(!promises.suffices(2, Some(id(9))));
-        assert!(promises.suffices(2, Some(id(12))));
-        assert!(promises.suffices(3, None));
-        assert!(promises.broken().is_empty());
+        let acks = AckTracker::from_persisted(AckedIndexes::from([(2, 12)]));
+        assert!(!acks.covers_acked(2, Some(id(9))));
+        assert!(acks.covers_acked(2, Some(id(12))));
+        assert!(acks.covers_acked(3, None));
+        assert!(acks.excluded().is_empty());
     }
 }

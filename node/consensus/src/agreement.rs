@@ -18,7 +18,7 @@ use openraft::storage::RaftStateMachine;
 use openraft_rt::watch::WatchReceiver;
 
 use crate::replica::Replica;
-use crate::wire::{Answer, Question};
+use crate::wire::{ControlRequest, ControlResponse};
 
 /// How often to check for a new hash in the log.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -33,9 +33,9 @@ pub trait Hashes: Send + Sync + 'static {
 }
 
 /// [`Hashes`] backed by the replica's applied state.
-pub struct Applied(pub Arc<dyn CommittedSource>);
+pub struct AppliedHashes(pub Arc<dyn CommittedSource>);
 
-impl Hashes for Applied {
+impl Hashes for AppliedHashes {
     fn claimed(&self) -> Option<StateClaim> {
         self.0.claimed_hash()
     }
@@ -49,40 +49,40 @@ impl Hashes for Applied {
 pub type OnDiverged = Arc<dyn Fn(String) + Send + Sync>;
 
 /// The local state hashes, and the position that a peer has disputed, if any.
-pub struct Compared {
+pub struct LocalHashes {
     hashes: Arc<dyn Hashes>,
-    doubted: Mutex<Option<Cursor>>,
+    disputed: Mutex<Option<Cursor>>,
 }
 
-impl Compared {
+impl LocalHashes {
     /// Wraps `hashes`, with no position disputed.
     pub fn new(hashes: Arc<dyn Hashes>) -> Self {
         Self {
             hashes,
-            doubted: Mutex::new(None),
+            disputed: Mutex::new(None),
         }
     }
 
-    fn doubted(&self) -> MutexGuard<'_, Option<Cursor>> {
-        self.doubted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn disputed(&self) -> MutexGuard<'_, Option<Cursor>> {
+        self.disputed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the local hash to a peer that saw a mismatch, and marks the position for a recheck.
-    pub(crate) fn asked(&self, at: Cursor) -> Option<Digest> {
-        *self.doubted() = Some(at);
+    pub(crate) fn dispute(&self, at: Cursor) -> Option<Digest> {
+        *self.disputed() = Some(at);
         self.hashes.hash_at(at)
     }
 }
 
 /// The result of comparing the local hash with the voters'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Judgement {
+enum Comparison {
     /// A quorum has the local hash.
-    Sound,
+    Consistent,
     /// A quorum has this hash instead.
     Diverged(Digest),
     /// Too few voters responded, or no hash has a quorum.
-    Open,
+    Undecided,
 }
 
 /// Background task that checks this replica for divergence.
@@ -92,10 +92,10 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     replica: Arc<Replica<RT, SM>>,
-    compared: Arc<Compared>,
+    local: Arc<LocalHashes>,
     on_diverged: OnDiverged,
     /// The last position whose check has finished.
-    settled: Option<Cursor>,
+    checked: Option<Cursor>,
 }
 
 impl<RT, SM> Agreement<RT, SM>
@@ -104,12 +104,12 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     /// Creates the task without starting it.
-    pub fn new(replica: Arc<Replica<RT, SM>>, compared: Arc<Compared>, on_diverged: OnDiverged) -> Self {
+    pub fn new(replica: Arc<Replica<RT, SM>>, local: Arc<LocalHashes>, on_diverged: OnDiverged) -> Self {
         Self {
             replica,
-            compared,
+            local,
             on_diverged,
-            settled: None,
+            checked: None,
         }
     }
 
@@ -120,14 +120,14 @@ where
             if self.replica.raft.metrics().borrow_watched().running_state.is_err() {
                 return;
             }
-            let Some(claim) = self.compared.hashes.claimed() else {
+            let Some(claim) = self.local.hashes.claimed() else {
                 continue;
             };
-            let doubted = *self.compared.doubted() == Some(claim.at);
-            if self.settled == Some(claim.at) && !doubted {
+            let disputed = *self.local.disputed() == Some(claim.at);
+            if self.checked == Some(claim.at) && !disputed {
                 continue;
             }
-            if let Some(reason) = self.compare(claim, doubted).await {
+            if let Some(reason) = self.compare(claim, disputed).await {
                 tracing::error!("{reason}");
                 (self.on_diverged)(reason);
                 return;
@@ -136,29 +136,29 @@ where
     }
 
     /// Returns an error message if this replica has diverged at the claim's position.
-    async fn compare(&mut self, claim: StateClaim, doubted: bool) -> Option<String> {
+    async fn compare(&mut self, claim: StateClaim, disputed: bool) -> Option<String> {
         let at = claim.at;
-        let hashes = self.compared.hashes.clone();
+        let hashes = self.local.hashes.clone();
         let ours = RT::spawn_blocking(move || hashes.hash_at(at)).await.ok().flatten();
-        let Some(ours) = ours.filter(|ours| doubted || *ours != claim.hash) else {
-            self.settled = Some(at);
+        let Some(ours) = ours.filter(|ours| disputed || *ours != claim.hash) else {
+            self.checked = Some(at);
             return None;
         };
-        match judge(self.replica.me, ours, &self.ask_voters(at).await) {
-            Judgement::Sound => {
-                if !doubted {
+        match compare_with_quorum(self.replica.me, ours, &self.query_voters(at).await) {
+            Comparison::Consistent => {
+                if !disputed {
                     tracing::error!(%at, "state hash in the log differs from the quorum's; the replica that proposed it \
                         has diverged and will stop");
                 }
-                *self.compared.doubted() = None;
-                self.settled = Some(at);
+                *self.local.disputed() = None;
+                self.checked = Some(at);
                 None
             }
-            Judgement::Diverged(theirs) => Some(format!(
+            Comparison::Diverged(theirs) => Some(format!(
                 "replica diverged and was stopped: its state hash at position {at} is {ours}, the quorum's is {theirs}; \
                  keep a copy of the data directory for diagnosis, move it away and rejoin this machine as a new node"
             )),
-            Judgement::Open => {
+            Comparison::Undecided => {
                 tracing::warn!(%at, "state hashes differ between replicas; waiting for a quorum to report theirs");
                 None
             }
@@ -166,24 +166,24 @@ where
     }
 
     /// Fetches each voter's hash at a position. This replica and unreachable voters map to `None`.
-    async fn ask_voters(&self, at: Cursor) -> BTreeMap<NodeId, Option<Digest>> {
+    async fn query_voters(&self, at: Cursor) -> BTreeMap<NodeId, Option<Digest>> {
         let metrics = self.replica.raft.metrics().borrow_watched().clone();
         let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
-        let asked = voters.into_iter().map(|voter| async move {
+        let requests = voters.into_iter().map(|voter| async move {
             if voter == self.replica.me {
                 return (voter, None);
             }
-            match self.replica.ask(voter, &Question::StateHash(at)).await {
-                Ok(Answer::StateHash(hash)) => (voter, hash),
+            match self.replica.call(voter, &ControlRequest::StateHash(at)).await {
+                Ok(ControlResponse::StateHash(hash)) => (voter, hash),
                 _ => (voter, None),
             }
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(requests).await.into_iter().collect()
     }
 }
 
 /// Compares `ours` with the quorum's hash. It counts towards the quorum only if `me` is a voter.
-fn judge(me: NodeId, ours: Digest, voters: &BTreeMap<NodeId, Option<Digest>>) -> Judgement {
+fn compare_with_quorum(me: NodeId, ours: Digest, voters: &BTreeMap<NodeId, Option<Digest>>) -> Comparison {
     let mut votes: BTreeMap<Digest, usize> = BTreeMap::new();
     for (voter, hash) in voters {
         let hash = if *voter == me { Some(ours) } else { *hash };
@@ -191,11 +191,11 @@ fn judge(me: NodeId, ours: Digest, voters: &BTreeMap<NodeId, Option<Digest>>) ->
             *votes.entry(hash).or_default() += 1;
         }
     }
-    let majority = votes.into_iter().find(|(_, count)| *count > voters.len() / 2);
-    match majority {
-        Some((hash, _)) if hash == ours => Judgement::Sound,
-        Some((hash, _)) => Judgement::Diverged(hash),
-        None => Judgement::Open,
+    let quorum = votes.into_iter().find(|(_, count)| *count > voters.len() / 2);
+    match quorum {
+        Some((hash, _)) if hash == ours => Comparison::Consistent,
+        Some((hash, _)) => Comparison::Diverged(hash),
+        None => Comparison::Undecided,
     }
 }
 
@@ -209,6 +209,8 @@ where
     drop(RT::spawn(run));
 }
 
+released_names!(agreement);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,9 +218,9 @@ mod tests {
     const OURS: Digest = Digest([1; 32]);
     const THEIRS: Digest = Digest([2; 32]);
 
-    fn check(me: u64, others: &[(u64, Option<Digest>)]) -> Judgement {
+    fn check(me: u64, others: &[(u64, Option<Digest>)]) -> Comparison {
         let voters = others.iter().map(|(node, hash)| (NodeId(*node), *hash)).collect();
-        judge(NodeId(me), OURS, &voters)
+        compare_with_quorum(NodeId(me), OURS, &voters)
     }
 
     #[test]
@@ -226,15 +228,15 @@ mod tests {
         let (ours, theirs) = (Some(OURS), Some(THEIRS));
         assert_eq!(
             check(1, &[(1, None), (2, theirs), (3, theirs)]),
-            Judgement::Diverged(THEIRS)
+            Comparison::Diverged(THEIRS)
         );
-        assert_eq!(check(1, &[(1, None), (2, ours), (3, theirs)]), Judgement::Sound);
-        assert_eq!(check(1, &[(1, None), (2, theirs), (3, None)]), Judgement::Open);
+        assert_eq!(check(1, &[(1, None), (2, ours), (3, theirs)]), Comparison::Consistent);
+        assert_eq!(check(1, &[(1, None), (2, theirs), (3, None)]), Comparison::Undecided);
         // A learner's own hash does not count.
         assert_eq!(
             check(9, &[(1, theirs), (2, theirs), (3, None)]),
-            Judgement::Diverged(THEIRS)
+            Comparison::Diverged(THEIRS)
         );
-        assert_eq!(check(9, &[(1, theirs), (2, ours), (3, None)]), Judgement::Open);
+        assert_eq!(check(9, &[(1, theirs), (2, ours), (3, None)]), Comparison::Undecided);
     }
 }

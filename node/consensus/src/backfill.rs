@@ -5,8 +5,8 @@
 //! is reported to readers.
 //!
 //! A replica must hold every entry that it has acknowledged, or that entry's events, so that events survive as long as
-//! a quorum does. [`Past::hold`] therefore fetches the events of unapplied entries before a snapshot replaces them.
-//! There are two exceptions. If no node supplies them within [`HOLD_MS`], the snapshot is installed anyway, because a
+//! a quorum does. [`EventFetcher::fetch_acked`] therefore fetches the events of unapplied entries before a snapshot replaces them.
+//! There are two exceptions. If no node supplies them within [`FETCH_ACKED_TIMEOUT_MS`], the snapshot is installed anyway, because a
 //! stalled cluster is worse. And a new voter counts towards the quorum before its backfill has finished.
 
 use std::io;
@@ -28,25 +28,25 @@ use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, Raft};
 use openraft_rt::watch::WatchReceiver;
 
-use crate::wire::{EventsGiven, EventsWanted, kind};
+use crate::wire::{EventsRequest, EventsResponse, kind};
 
 /// Approximate size of one response.
-const PIECE_BYTES: usize = 1 << 20;
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
+const CHUNK_BYTES: usize = 1 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check the event log for gaps.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Backfill rate limit: 10 GiB in about five minutes, using a quarter of a slow disk's throughput.
 const BYTES_PER_S: u64 = 32 << 20;
 /// How long a snapshot installation waits for the events of acknowledged entries, usually a few hundred.
-const HOLD_MS: u64 = 5_000;
+const FETCH_ACKED_TIMEOUT_MS: u64 = 5_000;
 
 /// Serves other replicas' backfill requests on [`Class::Events`].
-pub(crate) struct PastService<RT> {
+pub(crate) struct BackfillService<RT> {
     events: EventLog,
     runtime: PhantomData<fn() -> RT>,
 }
 
-impl<RT> PastService<RT> {
+impl<RT> BackfillService<RT> {
     pub(crate) fn new(events: EventLog) -> Self {
         Self {
             events,
@@ -55,58 +55,58 @@ impl<RT> PastService<RT> {
     }
 }
 
-impl<RT: AsyncRuntime> Service for PastService<RT> {
+impl<RT: AsyncRuntime> Service for BackfillService<RT> {
     fn call(self: Arc<Self>, _: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         fn refusal(error: impl std::fmt::Display) -> Refusal {
             Refusal(error.to_string())
         }
         Box::pin(async move {
-            let wanted: EventsWanted = frame::decode(kind::EVENTS_WANTED, &request).map_err(refusal)?;
+            let query: EventsRequest = frame::decode(kind::EVENTS_REQUEST, &request).map_err(refusal)?;
             let events = self.events.clone();
-            let given = RT::spawn_blocking(move || read(&events, wanted.after)).await;
-            let given = given.map_err(refusal)?.map_err(refusal)?;
-            Ok(frame::encode(kind::EVENTS_GIVEN, &given))
+            let chunk = RT::spawn_blocking(move || read(&events, query.after)).await;
+            let chunk = chunk.map_err(refusal)?.map_err(refusal)?;
+            Ok(frame::encode(kind::EVENTS_RESPONSE, &chunk))
         })
     }
 }
 
-fn read(events: &EventLog, after: Cursor) -> Result<EventsGiven, EventsError> {
-    match events.copy_after(after, PIECE_BYTES) {
+fn read(events: &EventLog, after: Cursor) -> Result<EventsResponse, EventsError> {
+    match events.copy_after(after, CHUNK_BYTES) {
         Ok(found) => {
             let frames = found.into_iter().map(|event| event.frame).collect();
             Ok(match events.telemetry_floor() {
-                floor if after < floor => EventsGiven::WithoutTelemetry(frames, floor),
-                _ => EventsGiven::Events(frames),
+                floor if after < floor => EventsResponse::WithoutTelemetry(frames, floor),
+                _ => EventsResponse::Events(frames),
             })
         }
-        Err(EventsError::Compacted { gone } | EventsError::Reset { gone }) => Ok(EventsGiven::Gone(gone)),
+        Err(EventsError::Compacted { gone } | EventsError::Reset { gone }) => Ok(EventsResponse::Gone(gone)),
         Err(error) => Err(error),
     }
 }
 
 /// Fetches missing events from peers into the local event log.
-pub(crate) struct Past {
+pub(crate) struct EventFetcher {
     pub(crate) events: EventLog,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
-impl Past {
+impl EventFetcher {
     /// Requests the events after `after`, and adopts the sender's telemetry floor, capped at `upto` if set.
-    async fn ask<RT: AsyncRuntime>(
+    async fn request<RT: AsyncRuntime>(
         &self,
         node: NodeId,
         after: Cursor,
         upto: Option<Cursor>,
-    ) -> Result<EventsGiven, NetError> {
+    ) -> Result<EventsResponse, NetError> {
         let lost = |why: String| NetError::Lost { node, why };
-        let request = frame::encode(kind::EVENTS_WANTED, &EventsWanted { after });
+        let request = frame::encode(kind::EVENTS_REQUEST, &EventsRequest { after });
         let call = self.transport.call(node, Class::Events, request);
-        let answer = RT::timeout(ANSWER_WAIT, call).await;
-        let answer = answer.map_err(|_| lost("request timed out".into()))??;
-        let given = frame::decode(kind::EVENTS_GIVEN, &answer).map_err(|error| lost(error.to_string()))?;
-        let EventsGiven::WithoutTelemetry(frames, floor) = given else {
-            return Ok(given);
+        let response = RT::timeout(REQUEST_TIMEOUT, call).await;
+        let response = response.map_err(|_| lost("request timed out".into()))??;
+        let chunk = frame::decode(kind::EVENTS_RESPONSE, &response).map_err(|error| lost(error.to_string()))?;
+        let EventsResponse::WithoutTelemetry(frames, floor) = chunk else {
+            return Ok(chunk);
         };
         let floor = upto.map_or(floor, |Cursor { index, sub }| {
             floor.min(Cursor {
@@ -117,30 +117,30 @@ impl Past {
         let events = self.events.clone();
         let raised = RT::spawn_blocking(move || events.raise_telemetry_floor(floor)).await;
         raised.flatten().map_err(|error| lost(error.to_string()))?;
-        Ok(EventsGiven::Events(frames))
+        Ok(EventsResponse::Events(frames))
     }
 
     /// Fetches the events of acknowledged but unapplied entries up to index `upto`, before a snapshot from `sender`
     /// replaces them.
-    pub(crate) async fn hold<RT: AsyncRuntime>(&self, sender: NodeId, members: &[NodeId], upto: u64) {
-        let give_up_ms = self.clock.boot_ms() + HOLD_MS;
+    pub(crate) async fn fetch_acked<RT: AsyncRuntime>(&self, sender: NodeId, members: &[NodeId], upto: u64) {
+        let deadline_ms = self.clock.boot_ms() + FETCH_ACKED_TIMEOUT_MS;
         let others = members.iter().copied().filter(|member| *member != sender);
         for node in std::iter::once(sender).chain(others) {
             loop {
                 if self.events.last().index >= upto {
                     return;
                 }
-                let left = Duration::from_millis(give_up_ms.saturating_sub(self.clock.boot_ms()));
-                let asked = RT::timeout(left, self.ask::<RT>(node, self.events.last(), None)).await;
-                match asked {
-                    Ok(Ok(EventsGiven::Events(events))) if !events.is_empty() => {
+                let left = Duration::from_millis(deadline_ms.saturating_sub(self.clock.boot_ms()));
+                let response = RT::timeout(left, self.request::<RT>(node, self.events.last(), None)).await;
+                match response {
+                    Ok(Ok(EventsResponse::Events(events))) if !events.is_empty() => {
                         if let Err(error) = self.append::<RT>(events, upto).await {
                             tracing::warn!(%node, %error, "cannot import events");
                             break;
                         }
                     }
                     // The sender has applied everything in its snapshot, so there are no more events.
-                    Ok(Ok(EventsGiven::Events(_))) if node == sender => return,
+                    Ok(Ok(EventsResponse::Events(_))) if node == sender => return,
                     _ => break,
                 }
             }
@@ -194,8 +194,8 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     pub(crate) raft: Raft<Types<RT>, SM>,
-    pub(crate) past: Arc<Past>,
-    budget: RateLimiter,
+    pub(crate) fetcher: Arc<EventFetcher>,
+    rate_limit: RateLimiter,
     /// The node that last supplied events. It is tried first.
     source: Option<NodeId>,
 }
@@ -205,11 +205,11 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    pub(crate) fn new(raft: Raft<Types<RT>, SM>, past: Arc<Past>) -> Self {
+    pub(crate) fn new(raft: Raft<Types<RT>, SM>, fetcher: Arc<EventFetcher>) -> Self {
         Self {
             raft,
-            past,
-            budget: RateLimiter::new(BYTES_PER_S),
+            fetcher,
+            rate_limit: RateLimiter::new(BYTES_PER_S),
             source: None,
         }
     }
@@ -220,12 +220,12 @@ where
             if self.raft.metrics().borrow_watched().running_state.is_err() {
                 return;
             }
-            let goes_on = match self.past.events.gap() {
+            let progressed = match self.fetcher.events.gap() {
                 Some(gap) => self.fetch(gap).await,
                 None => false,
             };
-            if !goes_on {
-                RT::sleep(LOOK).await;
+            if !progressed {
+                RT::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -235,25 +235,25 @@ where
         let Some(others) = self.others() else { return false };
         let (mut gone, mut all_lack_them) = (gap.upto, true);
         for node in others {
-            match self.past.ask::<RT>(node, gap.after, Some(gap.upto)).await {
-                Ok(EventsGiven::Events(events)) if !events.is_empty() => {
+            match self.fetcher.request::<RT>(node, gap.after, Some(gap.upto)).await {
+                Ok(EventsResponse::Events(events)) if !events.is_empty() => {
                     let bytes = events.iter().map(Bytes::len).sum::<usize>();
-                    match self.past.fill::<RT>(gap, events).await {
+                    match self.fetcher.fill::<RT>(gap, events).await {
                         Ok(()) => {
                             self.source = Some(node);
-                            self.pause(bytes).await;
+                            self.throttle(bytes).await;
                             return true;
                         }
                         Err(error) => tracing::warn!(%node, %error, "cannot backfill missing events"),
                     }
                     all_lack_them = false;
                 }
-                Ok(EventsGiven::Gone(through)) if through > gap.after => gone = gone.min(through),
+                Ok(EventsResponse::Gone(through)) if through > gap.after => gone = gone.min(through),
                 // It may not have applied them yet, or be down.
                 _ => all_lack_them = false,
             }
         }
-        all_lack_them && self.give_up(gap, gone).await
+        all_lack_them && self.mark_gone(gap, gone).await
     }
 
     /// Returns the other members: the last source, then voters, then learners. `None` means that the membership is
@@ -271,16 +271,16 @@ where
         Some(others)
     }
 
-    async fn pause(&mut self, bytes: usize) {
-        let wait_ms = self.budget.take(self.past.clock.boot_ms(), bytes as u64);
+    async fn throttle(&mut self, bytes: usize) {
+        let wait_ms = self.rate_limit.take(self.fetcher.clock.boot_ms(), bytes as u64);
         if wait_ms > 0 {
             RT::sleep(Duration::from_millis(wait_ms)).await;
         }
     }
 
-    async fn give_up(&self, gap: Gap, through: Cursor) -> bool {
+    async fn mark_gone(&self, gap: Gap, through: Cursor) -> bool {
         tracing::info!(after = %gap.after, %through, "no member retains these events");
-        let events = self.past.events.clone();
+        let events = self.fetcher.events.clone();
         match RT::spawn_blocking(move || events.abandon_gap(gap, through)).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
@@ -332,19 +332,26 @@ mod tests {
         while source.expire_telemetry(none, 0).unwrap() {}
         events.reset(Cursor { index: 101, sub: 0 }, at).unwrap();
         let network = Network::default();
-        network.add_service(node, Class::Events, Arc::new(PastService::<TokioRuntime>::new(source)));
-        let past = Past {
+        network.add_service(
+            node,
+            Class::Events,
+            Arc::new(BackfillService::<TokioRuntime>::new(source)),
+        );
+        let fetcher = EventFetcher {
             events,
             transport: network.transport(node),
             clock: Arc::new(OsClock),
         };
-        while let Some(gap) = past.events.gap() {
-            let given = past.ask::<TokioRuntime>(node, gap.after, Some(gap.upto)).await.unwrap();
-            let EventsGiven::Events(frames) = given else {
-                panic!("{given:?}")
+        while let Some(gap) = fetcher.events.gap() {
+            let chunk = fetcher
+                .request::<TokioRuntime>(node, gap.after, Some(gap.upto))
+                .await
+                .unwrap();
+            let EventsResponse::Events(frames) = chunk else {
+                panic!("{chunk:?}")
             };
-            past.fill::<TokioRuntime>(gap, frames).await.unwrap();
+            fetcher.fill::<TokioRuntime>(gap, frames).await.unwrap();
         }
-        assert_eq!(past.events.telemetry_floor(), Cursor { index: 101, sub: 1 });
+        assert_eq!(fetcher.events.telemetry_floor(), Cursor { index: 101, sub: 1 });
     }
 }

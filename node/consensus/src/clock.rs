@@ -18,13 +18,13 @@ pub struct ClusterClock {
     applied_stamp: AppliedStamp,
     /// Last log index on disk at startup. Timestamps up to there are replayed and do not reflect the current time.
     replayed_to: u64,
-    heard: Mutex<Heard>,
+    last_applied: Mutex<LastApplied>,
     stamper: Mutex<Stamper>,
 }
 
 /// The timestamp of the last applied entry, and whether log replay has finished.
 #[derive(Debug, Clone, Copy)]
-struct Heard {
+struct LastApplied {
     stamp: Timestamp,
     /// Whether every entry that was on disk at startup has been applied.
     replayed: bool,
@@ -36,12 +36,12 @@ impl ClusterClock {
         let now = reading(&*clock);
         let stamp = applied_stamp();
         let stamper = Mutex::new(Stamper::new(stamp, now));
-        let heard = Mutex::new(Heard { stamp, replayed: false });
+        let last_applied = Mutex::new(LastApplied { stamp, replayed: false });
         Self {
             clock,
             applied_stamp,
             replayed_to,
-            heard,
+            last_applied,
             stamper,
         }
     }
@@ -61,30 +61,30 @@ impl ClusterClock {
     /// No-op and membership entries have no timestamp and leave the time alone. Treating the previous timestamp as
     /// theirs would set an idle cluster's time back to its last command, and a new cluster's to 1970.
     pub fn applied(&self, index: u64) {
-        let (mut heard, stamp) = self.follow_rewind();
-        let live = heard.replayed;
-        heard.replayed |= index > self.replayed_to;
-        if stamp == heard.stamp {
+        let (mut last_applied, stamp) = self.follow_rewind();
+        let live = last_applied.replayed;
+        last_applied.replayed |= index > self.replayed_to;
+        if stamp == last_applied.stamp {
             return;
         }
         // This is a system call, so make it at most once per second of cluster time.
-        if live && stamp.0 / 1_000 != heard.stamp.0 / 1_000 {
+        if live && stamp.0 / 1_000 != last_applied.stamp.0 / 1_000 {
             self.read_ntp_status();
         }
-        heard.stamp = stamp;
+        last_applied.stamp = stamp;
         self.with(|stamper, now| stamper.applied(stamp, live, now));
     }
 
     /// Reads the applied timestamp and rewinds the stamper if it has decreased. Call this before reading the time:
     /// against a rewound state, the old time would expire every lease.
-    fn follow_rewind(&self) -> (MutexGuard<'_, Heard>, Timestamp) {
-        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+    fn follow_rewind(&self) -> (MutexGuard<'_, LastApplied>, Timestamp) {
+        let mut last_applied = self.last_applied.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = (self.applied_stamp)();
-        if stamp < heard.stamp {
-            heard.stamp = stamp;
+        if stamp < last_applied.stamp {
+            last_applied.stamp = stamp;
             self.with(|stamper, now| stamper.rewind(stamp, now));
         }
-        (heard, stamp)
+        (last_applied, stamp)
     }
 
     /// Records that subsequent entries come from another leader.
@@ -110,9 +110,9 @@ impl ClusterClock {
     }
 
     /// Compares this machine's wall clock with the voters' median.
-    pub fn judge(&self, median_wall_ms: Option<u64>) {
+    pub fn check_skew(&self, median_wall_ms: Option<u64>) {
         self.read_ntp_status();
-        self.with(|stamper, now| stamper.judge(median_wall_ms, now));
+        self.with(|stamper, now| stamper.check_skew(median_wall_ms, now));
     }
 
     /// Returns the timestamp for the next entry or batch of entries.
@@ -149,9 +149,9 @@ impl ClusterClock {
         self.with(|stamper, _| stamper.set_synchronized(synchronized));
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Stamper, Reading) -> T) -> T {
+    fn with<T>(&self, operation: impl FnOnce(&mut Stamper, Reading) -> T) -> T {
         let now = reading(&*self.clock);
-        work(&mut self.stamper.lock().unwrap_or_else(PoisonError::into_inner), now)
+        operation(&mut self.stamper.lock().unwrap_or_else(PoisonError::into_inner), now)
     }
 }
 
@@ -183,6 +183,8 @@ fn reading(clock: &dyn Clock) -> Reading {
     }
 }
 
+released_names!(clock);
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::AtomicU64;
@@ -193,9 +195,9 @@ mod tests {
     const NOON: u64 = 1_800_000_000_000;
 
     /// A manually advanced clock that starts at noon, one hour after boot.
-    struct Hands(AtomicU64);
+    struct ManualClock(AtomicU64);
 
-    impl Clock for Hands {
+    impl Clock for ManualClock {
         fn boot_ms(&self) -> u64 {
             3_600_000 + self.0.load(SeqCst)
         }
@@ -206,15 +208,15 @@ mod tests {
     }
 
     /// Returns a cluster clock, its local clock and its applied timestamp.
-    fn clock(replayed_to: u64) -> (ClusterClock, Arc<Hands>, Arc<AtomicU64>) {
-        let (hands, applied) = (Arc::new(Hands(AtomicU64::new(0))), Arc::new(AtomicU64::new(0)));
+    fn clock(replayed_to: u64) -> (ClusterClock, Arc<ManualClock>, Arc<AtomicU64>) {
+        let (local, applied) = (Arc::new(ManualClock(AtomicU64::new(0))), Arc::new(AtomicU64::new(0)));
         let stamp = applied.clone();
         let clock = ClusterClock::new(
-            hands.clone(),
+            local.clone(),
             Arc::new(move || Timestamp(stamp.load(SeqCst))),
             replayed_to,
         );
-        (clock, hands, applied)
+        (clock, local, applied)
     }
 
     #[test]
@@ -227,11 +229,11 @@ mod tests {
 
     #[test]
     fn leader_noop_does_not_rewind_an_idle_cluster() {
-        let (clock, hands, applied) = clock(0);
+        let (clock, local, applied) = clock(0);
         clock.applied(1);
         applied.store(NOON, SeqCst);
         clock.applied(2);
-        hands.0.store(1_800_000, SeqCst);
+        local.0.store(1_800_000, SeqCst);
         clock.applied(3);
         clock.lead(Some(NOON + 1_800_000));
         assert!(clock.take() >= Timestamp(NOON + 1_800_000 - 1));
@@ -249,14 +251,14 @@ mod tests {
 
     #[test]
     fn rewind_takes_effect_as_soon_as_it_is_applied() {
-        let (clock, hands, applied) = clock(0);
+        let (clock, local, applied) = clock(0);
         applied.store(2 * NOON, SeqCst);
         clock.applied(1);
         clock.lead(Some(NOON));
         assert_eq!(clock.take(), Timestamp(2 * NOON));
         applied.store(NOON, SeqCst);
         assert_eq!(clock.time(), Timestamp(NOON));
-        hands.0.store(1_000, SeqCst);
+        local.0.store(1_000, SeqCst);
         assert_eq!(clock.take(), Timestamp(NOON + 1_000));
     }
 }

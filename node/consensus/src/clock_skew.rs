@@ -18,23 +18,23 @@ use openraft::{AsyncRuntime, RaftMetrics};
 
 use crate::clock::ClusterClock;
 use crate::stamp::median;
-use crate::wire::{Answer, Question, kind};
+use crate::wire::{ControlRequest, ControlResponse, kind};
 
 /// With a longer round trip, skew cannot be distinguished from network latency.
-const WAIT: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Minimum wait for the remaining voters once a quorum has responded.
 const GRACE_MS: u64 = 20;
 
 /// Samples the voters' wall clocks over [`Class::Control`].
-pub struct Walls<RT> {
+pub struct ClockSampler<RT> {
     me: NodeId,
     transport: Arc<dyn Transport>,
     clock: Arc<ClusterClock>,
     runtime: PhantomData<fn() -> RT>,
 }
 
-impl<RT: AsyncRuntime> Walls<RT> {
+impl<RT: AsyncRuntime> ClockSampler<RT> {
     /// Creates a sampler for replica `me`.
     pub fn new(me: NodeId, transport: Arc<dyn Transport>, clock: Arc<ClusterClock>) -> Self {
         Self {
@@ -49,10 +49,10 @@ impl<RT: AsyncRuntime> Walls<RT> {
     /// trip.
     pub async fn offsets(&self, metrics: &RaftMetrics<Types<RT>>) -> Vec<(NodeId, i64)> {
         let voters: Vec<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
-        let answers = join_all(voters.iter().map(|voter| self.offset(*voter))).await;
+        let responses = join_all(voters.iter().map(|voter| self.offset(*voter))).await;
         voters
             .into_iter()
-            .zip(answers)
+            .zip(responses)
             .filter_map(|(voter, offset)| Some((voter, offset?)))
             .collect()
     }
@@ -61,16 +61,16 @@ impl<RT: AsyncRuntime> Walls<RT> {
     /// period: the previous leader may be dead, and a new leader's writes block on this call.
     pub async fn median(&self, voters: &[NodeId]) -> Option<u64> {
         let (began_ms, mut offsets) = (self.clock.boot_ms(), Vec::new());
-        let ask = |voter: NodeId| async move { Some((voter, self.offset(voter).await?)) };
-        let mut asked: FuturesUnordered<_> = voters.iter().copied().map(ask).collect();
+        let sample = |voter: NodeId| async move { Some((voter, self.offset(voter).await?)) };
+        let mut pending: FuturesUnordered<_> = voters.iter().copied().map(sample).collect();
         while offsets.len() <= voters.len() / 2 {
-            offsets.extend(asked.next().await?);
+            offsets.extend(pending.next().await?);
         }
         // A live voter should respond about as fast as the quorum did.
         let grace_ms = self.clock.boot_ms().saturating_sub(began_ms).max(GRACE_MS);
         let rest = async {
-            while let Some(answer) = asked.next().await {
-                offsets.extend(answer);
+            while let Some(response) = pending.next().await {
+                offsets.extend(response);
             }
         };
         let _ = RT::timeout(Duration::from_millis(grace_ms), rest).await;
@@ -79,11 +79,11 @@ impl<RT: AsyncRuntime> Walls<RT> {
 
     /// Returns the local wall clock adjusted by the median of `offsets`.
     pub fn median_of(&self, offsets: &[(NodeId, i64)]) -> Option<u64> {
-        let here = self.clock.wall_ms();
+        let local_ms = self.clock.wall_ms();
         median(
             offsets
                 .iter()
-                .map(|(_, offset)| here.saturating_add_signed(*offset))
+                .map(|(_, offset)| local_ms.saturating_add_signed(*offset))
                 .collect(),
         )
     }
@@ -92,16 +92,18 @@ impl<RT: AsyncRuntime> Walls<RT> {
         if voter == self.me {
             return Some(0);
         }
-        let asked = (self.clock.boot_ms(), self.clock.wall_ms());
-        let question = frame::encode(kind::QUESTION, &Question::Wall);
-        let answer = RT::timeout(WAIT, self.transport.call(voter, Class::Control, question))
+        let sent = (self.clock.boot_ms(), self.clock.wall_ms());
+        let request = frame::encode(kind::CONTROL_REQUEST, &ControlRequest::Wall);
+        let response = RT::timeout(REQUEST_TIMEOUT, self.transport.call(voter, Class::Control, request))
             .await
             .ok()?
             .ok()?;
-        let Ok(Answer::Wall(there)) = frame::decode(kind::ANSWER, &answer) else {
+        let Ok(ControlResponse::Wall(remote_ms)) = frame::decode(kind::CONTROL_RESPONSE, &response) else {
             return None;
         };
-        let half_way = self.clock.boot_ms().saturating_sub(asked.0) / 2;
-        i64::try_from(i128::from(there) - i128::from(asked.1) - i128::from(half_way)).ok()
+        let one_way_ms = self.clock.boot_ms().saturating_sub(sent.0) / 2;
+        i64::try_from(i128::from(remote_ms) - i128::from(sent.1) - i128::from(one_way_ms)).ok()
     }
 }
+
+released_names!(clock_skew);

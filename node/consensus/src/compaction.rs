@@ -26,58 +26,58 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 /// An older snapshot triggers a new one, if any entry has been applied since.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 /// Minimum interval between triggers. An oversized log shrinks only after the second snapshot.
-const SNAPSHOT_APART: Duration = Duration::from_secs(60);
+const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 /// Tracks the snapshots being sent to followers.
 #[derive(Debug, Default)]
-pub struct Departures {
-    by_ticket: Mutex<Sending>,
+pub struct SnapshotTransfers {
+    by_ticket: Mutex<ActiveTransfers>,
 }
 
 #[derive(Debug, Default)]
-struct Sending {
+struct ActiveTransfers {
     next: u64,
-    ends: BTreeMap<u64, u64>,
+    last_indexes: BTreeMap<u64, u64>,
 }
 
 /// Keeps the entries after a snapshot in the log. Drop it when the transfer completes or fails.
 #[derive(Debug)]
-pub struct Departure {
-    departures: Arc<Departures>,
+pub struct TransferGuard {
+    transfers: Arc<SnapshotTransfers>,
     ticket: u64,
 }
 
-impl Departures {
-    fn held(&self) -> MutexGuard<'_, Sending> {
+impl SnapshotTransfers {
+    fn lock(&self) -> MutexGuard<'_, ActiveTransfers> {
         self.by_ticket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers the transfer of a snapshot whose last log index is `end`.
-    pub fn begin(self: &Arc<Self>, end: u64) -> Departure {
-        let mut sending = self.held();
+    pub fn begin(self: &Arc<Self>, end: u64) -> TransferGuard {
+        let mut sending = self.lock();
         sending.next += 1;
         let ticket = sending.next;
-        sending.ends.insert(ticket, end);
-        Departure {
-            departures: self.clone(),
+        sending.last_indexes.insert(ticket, end);
+        TransferGuard {
+            transfers: self.clone(),
             ticket,
         }
     }
 
     /// Returns the lowest last index among the snapshots in transfer.
     fn lowest(&self) -> Option<u64> {
-        self.held().ends.values().min().copied()
+        self.lock().last_indexes.values().min().copied()
     }
 }
 
-impl Drop for Departure {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.departures.held().ends.remove(&self.ticket);
+        self.transfers.lock().last_indexes.remove(&self.ticket);
     }
 }
 
 /// The storage information that compaction needs.
-pub trait Kept: Send + Sync + 'static {
+pub trait StorageStats: Send + Sync + 'static {
     /// Returns the last index that every retained snapshot covers. May block, so it runs on a blocking thread.
     fn covered(&self) -> std::io::Result<Option<u64>>;
 
@@ -85,15 +85,15 @@ pub trait Kept: Send + Sync + 'static {
     fn log_bytes(&self) -> u64;
 }
 
-/// [`Kept`] for the on-disk log and snapshots.
-pub struct Stored<RT: AsyncRuntime> {
+/// [`StorageStats`] for the on-disk log and snapshots.
+pub struct RaftStorage<RT: AsyncRuntime> {
     /// The snapshot store.
     pub snapshots: SnapshotStore,
     /// The Raft log.
     pub log: RaftLog<RT>,
 }
 
-impl<RT: AsyncRuntime> Kept for Stored<RT> {
+impl<RT: AsyncRuntime> StorageStats for RaftStorage<RT> {
     fn covered(&self) -> std::io::Result<Option<u64>> {
         self.snapshots.covered().map_err(std::io::Error::other)
     }
@@ -110,14 +110,14 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     raft: Raft<Types<RT>, SM>,
-    kept: Arc<dyn Kept>,
-    departures: Arc<Departures>,
+    storage: Arc<dyn StorageStats>,
+    transfers: Arc<SnapshotTransfers>,
     /// The lowest index in transfer at the previous check. A follower that has just installed a snapshot has not yet
     /// received the entries after it.
-    departed: Option<u64>,
+    recently_sent: Option<u64>,
     /// The newest snapshot's last index, and when it was first observed.
     newest: (Option<u64>, RT::Instant),
-    asked: Option<RT::Instant>,
+    triggered_at: Option<RT::Instant>,
 }
 
 impl<RT, SM> Compaction<RT, SM>
@@ -126,14 +126,14 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     /// Creates the task without starting it.
-    pub fn new(raft: Raft<Types<RT>, SM>, kept: Arc<dyn Kept>, departures: Arc<Departures>) -> Self {
+    pub fn new(raft: Raft<Types<RT>, SM>, storage: Arc<dyn StorageStats>, transfers: Arc<SnapshotTransfers>) -> Self {
         Self {
             raft,
-            kept,
-            departures,
-            departed: None,
+            storage,
+            transfers,
+            recently_sent: None,
             newest: (None, RT::Instant::now()),
-            asked: None,
+            triggered_at: None,
         }
     }
 
@@ -154,7 +154,7 @@ where
                 return;
             }
             if applied > snapshot && self.is_due() {
-                self.asked = Some(RT::Instant::now());
+                self.triggered_at = Some(RT::Instant::now());
                 if self.raft.trigger().snapshot().await.is_err() {
                     return;
                 }
@@ -163,17 +163,17 @@ where
     }
 
     async fn purge(&mut self, purged: Option<u64>) -> Result<(), ()> {
-        let kept = self.kept.clone();
-        let covered = match RT::spawn_blocking(move || kept.covered()).await {
+        let storage = self.storage.clone();
+        let covered = match RT::spawn_blocking(move || storage.covered()).await {
             Ok(Ok(covered)) => covered,
             Ok(Err(error)) | Err(error) => {
                 tracing::warn!(%error, "cannot inspect snapshots; skipping log compaction");
                 return Ok(());
             }
         };
-        let sending = self.departures.lowest();
-        let upto = purge_upto(covered, sending, self.departed);
-        self.departed = sending;
+        let sending = self.transfers.lowest();
+        let upto = purge_upto(covered, sending, self.recently_sent);
+        self.recently_sent = sending;
         match upto {
             Some(upto) if Some(upto) > purged => self.raft.trigger().purge_log(upto).await.map_err(drop),
             _ => Ok(()),
@@ -181,16 +181,16 @@ where
     }
 
     fn is_due(&self) -> bool {
-        if self.asked.is_some_and(|asked| asked.elapsed() < SNAPSHOT_APART) {
+        if self.triggered_at.is_some_and(|at| at.elapsed() < SNAPSHOT_INTERVAL_MIN) {
             return false;
         }
-        self.kept.log_bytes() > LOG_BYTES_MAX || self.newest.1.elapsed() > SNAPSHOT_AGE_MAX
+        self.storage.log_bytes() > LOG_BYTES_MAX || self.newest.1.elapsed() > SNAPSHOT_AGE_MAX
     }
 }
 
 /// Returns the last index that may be purged, if any.
-fn purge_upto(covered: Option<u64>, sending: Option<u64>, departed: Option<u64>) -> Option<u64> {
-    let ends = [sending, departed].into_iter().flatten();
+fn purge_upto(covered: Option<u64>, sending: Option<u64>, recently_sent: Option<u64>) -> Option<u64> {
+    let ends = [sending, recently_sent].into_iter().flatten();
     covered.map(|covered| ends.fold(covered, u64::min))
 }
 
@@ -203,6 +203,8 @@ where
     let run: BoxFuture<'static, ()> = Box::pin(compaction.run());
     drop(RT::spawn(run));
 }
+
+released_names!(compaction);
 
 #[cfg(test)]
 mod tests {
@@ -220,13 +222,13 @@ mod tests {
 
     #[test]
     fn transfer_pins_the_log_until_dropped() {
-        let departures = Arc::new(Departures::default());
-        let first = departures.begin(7);
-        let second = departures.begin(5);
-        assert_eq!(departures.lowest(), Some(5));
+        let transfers = Arc::new(SnapshotTransfers::default());
+        let first = transfers.begin(7);
+        let second = transfers.begin(5);
+        assert_eq!(transfers.lowest(), Some(5));
         drop(second);
-        assert_eq!(departures.lowest(), Some(7));
+        assert_eq!(transfers.lowest(), Some(7));
         drop(first);
-        assert_eq!(departures.lowest(), None);
+        assert_eq!(transfers.lowest(), None);
     }
 }

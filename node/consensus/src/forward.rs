@@ -19,22 +19,22 @@ use openraft::storage::RaftStateMachine;
 use openraft_rt::watch::WatchReceiver;
 
 use crate::Outcome;
-use crate::acknowledged::Promises;
-use crate::agreement::Compared;
+use crate::acknowledged::AckTracker;
+use crate::agreement::LocalHashes;
 use crate::leadership::Lead;
 use crate::network::serve::MayVote;
-use crate::proposer::Submitted;
+use crate::proposer::SubmitResult;
 use crate::replica::{Replica, outcome, oversize};
-use crate::wire::{Answer, Question, kind};
+use crate::wire::{ControlRequest, ControlResponse, kind};
 
 /// Returns the CA key, if this node holds it.
-pub type AuthorityKey = Arc<dyn Fn() -> Option<Secret<String>> + Send + Sync>;
+pub type ReadCaKey = Arc<dyn Fn() -> Option<Secret<String>> + Send + Sync>;
 
 /// Called with the ID of the voter that found this node to have lost acknowledged entries.
-pub type OnForgot = Arc<dyn Fn(NodeId) + Send + Sync>;
+pub type OnLostWrites = Arc<dyn Fn(NodeId) + Send + Sync>;
 
-/// Handles [`kind::QUESTION`] frames.
-pub struct QuestionService<RT, SM>
+/// Handles [`kind::CONTROL_REQUEST`] frames.
+pub struct ControlService<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
@@ -44,86 +44,88 @@ where
     /// Whether a node's role allows it to vote.
     pub may_vote: MayVote,
     /// Reads the CA key.
-    pub authority_key: AuthorityKey,
+    pub authority_key: ReadCaKey,
     /// The acknowledged log indexes known to this replica.
-    pub promises: Arc<Promises>,
+    pub promises: Arc<AckTracker>,
     /// This replica's state hashes.
-    pub hashes: Arc<Compared>,
+    pub hashes: Arc<LocalHashes>,
     /// Called when a voter reports that this node has lost acknowledged entries. The node must stop.
-    pub on_forgot: OnForgot,
+    pub on_forgot: OnLostWrites,
 }
 
-impl<RT, SM> QuestionService<RT, SM>
+impl<RT, SM> ControlService<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    async fn answer(&self, from: NodeId, question: Question) -> Result<Answer, Refusal> {
-        match question {
-            Question::Propose(bytes) => self.propose(from, &bytes).await,
-            Question::ReadIndex => Ok(match self.replica.confirm().await {
-                Ok(confirmed) => Answer::ReadIndex(confirmed.index),
+    async fn handle(&self, from: NodeId, request: ControlRequest) -> Result<ControlResponse, Refusal> {
+        match request {
+            ControlRequest::Propose(bytes) => self.propose(from, &bytes).await,
+            ControlRequest::ReadIndex => Ok(match self.replica.confirm().await {
+                Ok(confirmed) => ControlResponse::ReadIndex(confirmed.index),
                 Err(_) => self.not_leader(),
             }),
-            Question::Wall => Ok(Answer::Wall(self.replica.clock.wall_ms())),
-            Question::AuthorityKey => self.give_key(from),
-            Question::PreviousKey => {
-                self.only_key_holders(from)?;
+            ControlRequest::Wall => Ok(ControlResponse::Wall(self.replica.clock.wall_ms())),
+            ControlRequest::AuthorityKey => self.share_ca_key(from),
+            ControlRequest::PreviousKey => {
+                self.require_key_holder(from)?;
                 let key = self.replica.previous_key.get().and_then(|read| read());
-                Ok(Answer::AuthorityKey(
+                Ok(ControlResponse::AuthorityKey(
                     key.map(|key| key.expose().clone()).unwrap_or_default(),
                 ))
             }
-            Question::Promised(promised) => {
-                self.only_voters(from)?;
-                self.promises.note(promised);
-                Ok(Answer::Noted)
+            ControlRequest::Promised(acked) => {
+                self.require_voter(from)?;
+                self.promises.note(acked);
+                Ok(ControlResponse::Noted)
             }
             // Not restricted to voters: learners check for divergence too.
-            Question::StateHash(at) => {
+            ControlRequest::StateHash(at) => {
                 let hashes = self.hashes.clone();
-                let hash = RT::spawn_blocking(move || hashes.asked(at))
+                let hash = RT::spawn_blocking(move || hashes.dispute(at))
                     .await
                     .map_err(|error| Refusal(error.to_string()))?;
-                Ok(Answer::StateHash(hash))
+                Ok(ControlResponse::StateHash(hash))
             }
-            Question::StartedWith => Ok(Answer::StartedWith(self.promises.started_with().map(Into::into))),
-            Question::Forgot => {
-                self.only_voters(from)?;
+            ControlRequest::StartedWith => Ok(ControlResponse::StartedWith(
+                self.promises.started_with().map(Into::into),
+            )),
+            ControlRequest::Forgot => {
+                self.require_voter(from)?;
                 (self.on_forgot)(from);
-                Ok(Answer::Noted)
+                Ok(ControlResponse::Noted)
             }
         }
     }
 
-    async fn propose(&self, from: NodeId, bytes: &Bytes) -> Result<Answer, Refusal> {
+    async fn propose(&self, from: NodeId, bytes: &Bytes) -> Result<ControlResponse, Refusal> {
         let envelope = Envelope::decode(bytes).map_err(|error| Refusal(error.to_string()))?;
-        speaks_for_itself(from, &envelope, &self.may_vote)?;
+        check_sender(from, &envelope, &self.may_vote)?;
         self.replica.admits(&envelope).map_err(Refusal)?;
         Ok(match self.replica.submit(envelope, bytes.len()).await {
-            Submitted::Decided(reply) => told(outcome(reply, true)),
-            Submitted::TooLarge(bytes) => told(oversize(bytes)),
-            Submitted::NotLeader(leader) => Answer::NotLeader {
+            SubmitResult::Decided(reply) => to_response(outcome(reply, true)),
+            SubmitResult::TooLarge(bytes) => to_response(oversize(bytes)),
+            SubmitResult::NotLeader(leader) => ControlResponse::NotLeader {
                 leader: leader.map(|leader| leader.0),
             },
-            Submitted::Unknown(reason) => Answer::Unknown { reason },
+            SubmitResult::Unknown(reason) => ControlResponse::Unknown { reason },
         })
     }
 
     /// Every voter holds the CA key, so that any of them can admit a new node.
-    fn give_key(&self, from: NodeId) -> Result<Answer, Refusal> {
-        self.only_key_holders(from)?;
+    fn share_ca_key(&self, from: NodeId) -> Result<ControlResponse, Refusal> {
+        self.require_key_holder(from)?;
         match (self.authority_key)() {
-            Some(key) => Ok(Answer::AuthorityKey(key.expose().clone())),
+            Some(key) => Ok(ControlResponse::AuthorityKey(key.expose().clone())),
             None => Err(Refusal("this node does not have the CA key".into())),
         }
     }
 
-    fn only_key_holders(&self, from: NodeId) -> Result<(), Refusal> {
+    fn require_key_holder(&self, from: NodeId) -> Result<(), Refusal> {
         if self.is_standby(from) {
             Ok(())
         } else {
-            self.only_voters(from)
+            self.require_voter(from)
         }
     }
 
@@ -140,7 +142,7 @@ where
         members.voter_ids().count() == 1 && learners.filter(|node| (self.may_vote)(*node)).eq([from])
     }
 
-    fn only_voters(&self, from: NodeId) -> Result<(), Refusal> {
+    fn require_voter(&self, from: NodeId) -> Result<(), Refusal> {
         let metrics = self.replica.raft.metrics();
         let votes = metrics
             .borrow_watched()
@@ -154,56 +156,61 @@ where
         Err(Refusal("request is restricted to voters".into()))
     }
 
-    fn not_leader(&self) -> Answer {
-        Answer::NotLeader {
+    fn not_leader(&self) -> ControlResponse {
+        ControlResponse::NotLeader {
             leader: self.replica.leadership().leader.map(|leader| leader.0),
         }
     }
 }
 
-fn told(outcome: Outcome) -> Answer {
+fn to_response(outcome: Outcome) -> ControlResponse {
     match outcome {
-        Outcome::Applied { index, events } => Answer::Applied { index, events },
-        Outcome::Refused { rejection, index } => Answer::Refused { rejection, index },
-        Outcome::Unknown { reason } => Answer::Unknown { reason },
+        Outcome::Applied { index, events } => ControlResponse::Applied { index, events },
+        Outcome::Refused { rejection, index } => ControlResponse::Refused { rejection, index },
+        Outcome::Unknown { reason } => ControlResponse::Unknown { reason },
     }
 }
 
 /// Rejects a command that `from` is not allowed to forward.
-fn speaks_for_itself(from: NodeId, envelope: &Envelope, may_vote: &MayVote) -> Result<(), Refusal> {
-    let refuse = |text: String| {
+fn check_sender(from: NodeId, envelope: &Envelope, may_vote: &MayVote) -> Result<(), Refusal> {
+    let reject = |text: String| {
         tracing::warn!(%from, "rejected a command: {text}");
         Err(Refusal(text))
     };
     if envelope.origin != from {
-        return refuse(format!(
+        return reject(format!(
             "node {from} forwarded a command that originates from node {}",
             envelope.origin
         ));
     }
     match &envelope.principal {
         Principal::Node(node) if *node != from => {
-            refuse(format!("node {from} forwarded a command issued by node {node}"))
+            reject(format!("node {from} forwarded a command issued by node {node}"))
         }
-        Principal::Bearer { .. } if !may_vote(from) => refuse(format!(
+        Principal::Bearer { .. } if !may_vote(from) => reject(format!(
             "node {from} is a worker and cannot forward client commands; use a voter"
         )),
         _ => Ok(()),
     }
 }
 
-impl<RT, SM> Service for QuestionService<RT, SM>
+impl<RT, SM> Service for ControlService<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(async move {
-            let question = frame::decode(kind::QUESTION, &request).map_err(|error| Refusal(error.to_string()))?;
-            Ok(frame::encode(kind::ANSWER, &self.answer(from, question).await?))
+            let decoded = frame::decode(kind::CONTROL_REQUEST, &request).map_err(|error| Refusal(error.to_string()))?;
+            Ok(frame::encode(
+                kind::CONTROL_RESPONSE,
+                &self.handle(from, decoded).await?,
+            ))
         })
     }
 }
+
+released_names!(forward);
 
 #[cfg(test)]
 mod tests {
@@ -228,7 +235,7 @@ mod tests {
             command: Command::RevokeToken { token: TokenId(1) },
         };
         let may_vote: MayVote = Arc::new(move |_| !worker);
-        speaks_for_itself(HERE, &envelope, &may_vote).is_ok()
+        check_sender(HERE, &envelope, &may_vote).is_ok()
     }
 
     #[test]

@@ -26,7 +26,7 @@ use openraft_rt::oneshot::Oneshot;
 use tokio::sync::{mpsc, oneshot};
 
 use self::demand::{Demand, Gang};
-use crate::proposer::{Pending, QUEUE, STOPPED, Submitted};
+use crate::proposer::{PendingGroup, QUEUE, STOPPED, SubmitResult};
 
 /// How long the first report of a batch waits for the others. The longest is below the timeout of a forwarded command.
 const WINDOW_BASE: Duration = Duration::from_millis(250);
@@ -37,8 +37,8 @@ const REVIEW_EVERY: Duration = Duration::from_millis(20);
 /// Approximate size of one encoded report.
 const REPORT_BYTES: usize = 128;
 
-type Proposer<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<Pending<RT>>;
-type Arrival = (GangAttempt, NodeId, Report, oneshot::Sender<Submitted>);
+type Proposer<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<PendingGroup<RT>>;
+type Arrival = (GangAttempt, NodeId, Report, oneshot::Sender<SubmitResult>);
 
 /// Handle for submitting reports to the batching task.
 pub(crate) struct Gatherer {
@@ -60,7 +60,7 @@ impl Gatherer {
     }
 
     /// Returns the outcome of the report's batch, or `None` at once if the command needs an entry of its own.
-    pub(crate) async fn submit(&self, envelope: &Envelope) -> Option<Submitted> {
+    pub(crate) async fn submit(&self, envelope: &Envelope) -> Option<SubmitResult> {
         let (named, node, report) = Report::of(&envelope.command)?;
         // The leader proposes the batch as itself, so the state machine cannot check the report's sender.
         let is_own = envelope.origin == node && envelope.principal == Principal::Node(node);
@@ -72,20 +72,20 @@ impl Gatherer {
         if !is_own || envelope.request.is_some() || !may_gather(&(self.state)()) {
             return None;
         }
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send((named, node, report, answer)).await.ok()?;
-        Some(answered.await.unwrap_or_else(|_| Submitted::Unknown(STOPPED.into())))
+        let (responder, response) = oneshot::channel();
+        self.inbox.send((named, node, report, responder)).await.ok()?;
+        Some(response.await.unwrap_or_else(|_| SubmitResult::Unknown(STOPPED.into())))
     }
 }
 
 /// A node's latest report, and the callers waiting for its outcome.
-struct Held {
+struct PendingReport {
     report: Report,
-    callers: Vec<oneshot::Sender<Submitted>>,
+    callers: Vec<oneshot::Sender<SubmitResult>>,
 }
 
-impl Held {
-    fn answer(self, submitted: &Submitted) {
+impl PendingReport {
+    fn respond(self, submitted: &SubmitResult) {
         for caller in self.callers {
             // The caller may have timed out.
             let _ = caller.send(submitted.clone());
@@ -97,7 +97,7 @@ impl Held {
 struct Batch<RT: AsyncRuntime> {
     kind: Report,
     opened: RT::Instant,
-    held: BTreeMap<NodeId, Held>,
+    held: BTreeMap<NodeId, PendingReport>,
 }
 
 impl<RT: AsyncRuntime> Batch<RT> {
@@ -113,7 +113,7 @@ impl<RT: AsyncRuntime> Batch<RT> {
                 None => is_complete = is_complete && !gang.expects(member, &self.kind),
                 Some(Demand::Urgent) => is_urgent = true,
                 Some(Demand::Duplicate) if let Some(held) = self.held.remove(&node) => {
-                    held.answer(&applied(state.applied.index));
+                    held.respond(&applied(state.applied.index));
                 }
                 Some(_) => {}
             }
@@ -123,31 +123,31 @@ impl<RT: AsyncRuntime> Batch<RT> {
     }
 
     /// Builds the batch's proposal, and responds to the callers once it is decided.
-    fn propose(self, me: NodeId, named: GangAttempt) -> Pending<RT> {
+    fn propose(self, me: NodeId, named: GangAttempt) -> PendingGroup<RT> {
         let held = self.held;
         let reports = held.iter().map(|(node, held)| (*node, held.report.clone()));
-        let (answer, decided) = RT::Oneshot::channel();
-        let pending = Pending::<RT> {
+        let (responder, decided) = RT::Oneshot::channel();
+        let pending = PendingGroup::<RT> {
             envelopes: vec![by_node(me, named.reports(reports.collect()))],
             bytes: held.len() * REPORT_BYTES,
-            answer,
+            responder,
         };
         drop(RT::spawn(async move {
             let submitted = match decided.await.unwrap_or_default().pop() {
-                Some((Submitted::Decided(reply), _)) if reply.outcome.is_ok() => applied(reply.index),
+                Some((SubmitResult::Decided(reply), _)) if reply.outcome.is_ok() => applied(reply.index),
                 Some((other, _)) => other,
                 None => return,
             };
-            held.into_values().for_each(|held| held.answer(&submitted));
+            held.into_values().for_each(|held| held.respond(&submitted));
         }));
         pending
     }
 }
 
 /// Omits the events, or each rank would receive those of every rank.
-fn applied(index: u64) -> Submitted {
+fn applied(index: u64) -> SubmitResult {
     let outcome = Ok(ReplyEvents::default());
-    Submitted::Decided(Reply { index, outcome })
+    SubmitResult::Decided(Reply { index, outcome })
 }
 
 fn hold<RT: AsyncRuntime>(open: &mut BTreeMap<GangAttempt, Vec<Batch<RT>>>, (named, node, report, caller): Arrival) {
@@ -166,7 +166,7 @@ fn hold<RT: AsyncRuntime>(open: &mut BTreeMap<GangAttempt, Vec<Batch<RT>>>, (nam
     let held = &mut batches[at].held;
     let mut callers = held.remove(&node).map_or_else(Vec::new, |earlier| earlier.callers);
     callers.push(caller);
-    held.insert(node, Held { report, callers });
+    held.insert(node, PendingReport { report, callers });
 }
 
 async fn run<RT: AsyncRuntime>(

@@ -18,7 +18,7 @@ use openraft_rt::watch::WatchReceiver;
 use crate::leadership::{Lead, Leadership};
 use crate::replica::Replica;
 use crate::voters::Departures;
-use crate::wire::{Answer, Question};
+use crate::wire::{ControlRequest, ControlResponse};
 
 /// A slower node is treated as unreachable.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
@@ -51,8 +51,9 @@ where
     pub async fn fetch_previous_key(&self, voters: Vec<NodeId>) -> Option<Secret<String>> {
         for voter in voters {
             if voter != self.me
-                && let Ok(Answer::AuthorityKey(key)) =
-                    self.ask_within(RESPONSE_WITHIN, voter, &Question::PreviousKey).await
+                && let Ok(ControlResponse::AuthorityKey(key)) = self
+                    .call_with_timeout(RESPONSE_WITHIN, voter, &ControlRequest::PreviousKey)
+                    .await
                 && !key.is_empty()
             {
                 return Some(Secret::new(key));
@@ -68,11 +69,13 @@ where
         let voters = metrics.membership_config.voter_ids().map(NodeId);
         let able = voters.filter(|node| *node != self.me && successors.contains(node) && is_caught_up(*node, &metrics));
         // openraft cannot cancel a transfer: if it fails, nothing commits until an election timeout. So only a fresh response counts.
-        let mut asked = FuturesUnordered::from_iter(able.map(|node| async move {
-            let response = self.ask_within(RESPONSE_WITHIN, node, &Question::Wall).await;
+        let mut probes = FuturesUnordered::from_iter(able.map(|node| async move {
+            let response = self
+                .call_with_timeout(RESPONSE_WITHIN, node, &ControlRequest::Wall)
+                .await;
             response.ok().map(|_| node)
         }));
-        while let Some(response) = asked.next().await {
+        while let Some(response) = probes.next().await {
             let Some(successor) = response else { continue };
             tracing::info!(%successor, "handing over leadership");
             if self.raft.trigger().transfer_leader(successor.0).await.is_ok() {
@@ -90,15 +93,19 @@ where
     }
 
     /// Sends a key request to the peers in `nodes`. Returns those that respond, and whether each has the key.
-    pub(crate) async fn key_holders(&self, nodes: &BTreeSet<NodeId>, question: &Question) -> BTreeMap<NodeId, bool> {
-        let ask = |node: NodeId| async move {
-            match self.ask_within(RESPONSE_WITHIN, node, question).await {
-                Ok(Answer::AuthorityKey(key)) => Some((node, !Secret::new(key).expose().is_empty())),
+    pub(crate) async fn key_holders(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        request: &ControlRequest,
+    ) -> BTreeMap<NodeId, bool> {
+        let probe = |node: NodeId| async move {
+            match self.call_with_timeout(RESPONSE_WITHIN, node, request).await {
+                Ok(ControlResponse::AuthorityKey(key)) => Some((node, !Secret::new(key).expose().is_empty())),
                 Err(NetError::Refused { .. }) => Some((node, false)),
                 _ => None,
             }
         };
-        let others = Vec::from_iter(nodes.iter().copied().filter(|node| *node != self.me).map(ask));
+        let others = Vec::from_iter(nodes.iter().copied().filter(|node| *node != self.me).map(probe));
         join_all(others).await.into_iter().flatten().collect()
     }
 }

@@ -47,9 +47,9 @@ pub fn leading<RT: AsyncRuntime>(metrics: &RaftMetrics<Types<RT>>) -> Option<Lea
 /// Boot-clock time of the last message from the leader. openraft reports the last leader until another is elected,
 /// which never happens without a quorum, so this shows how stale that report is.
 #[derive(Debug, Default)]
-pub struct Pulse(AtomicU64);
+pub struct LeaderContact(AtomicU64);
 
-impl Pulse {
+impl LeaderContact {
     /// Records a message from the leader.
     pub fn beat(&self, boot_ms: u64) {
         // Zero is reserved for "never".
@@ -65,7 +65,7 @@ impl Pulse {
 
 /// A leadership that a quorum has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct ConfirmedLeadership {
     /// The read index: the commit index when the round began. Apply up to it before acting on the confirmation.
     pub index: u64,
     /// The leadership that was confirmed.
@@ -82,5 +82,7 @@ pub trait Lead: Send + Sync + 'static {
 
     /// Confirms leadership with a quorum round that starts after the call. Fails unless this replica is the leader and
     /// has applied one of its own entries.
-    fn confirm(&self) -> BoxFuture<'_, Result<Confirmed, ReadError>>;
+    fn confirm(&self) -> BoxFuture<'_, Result<ConfirmedLeadership, ReadError>>;
 }
+
+released_names!(leadership);

@@ -6,6 +6,9 @@
 //! [`start`] assembles a [`replica`] with its [`network`], [`membership`] and [`compaction`]. [`nodelease`] is the renewal protocol
 //! that detects and fences failed nodes.
 
+#[macro_use]
+mod compat;
+
 pub mod acknowledged;
 pub mod agreement;
 mod backfill;

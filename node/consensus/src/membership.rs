@@ -22,15 +22,15 @@ use openraft::{AsyncRuntime, ChangeMembers, RaftMetrics};
 use openraft_rt::Instant;
 use openraft_rt::watch::WatchReceiver;
 
-use crate::acknowledged::{Promises, TOLD_EVERY};
-use crate::clock_skew::Walls;
-use crate::forward::AuthorityKey;
+use crate::acknowledged::{AckTracker, SYNC_INTERVAL};
+use crate::clock_skew::ClockSampler;
+use crate::forward::ReadCaKey;
 use crate::handover::{is_caught_up, is_safe};
 use crate::leadership::{Leadership, leading};
 use crate::replica::Replica;
 use crate::stamp::TRUST_MS;
 use crate::voters::{Candidate, Departures, plan};
-use crate::wire::{Answer, Question};
+use crate::wire::{ControlRequest, ControlResponse};
 use crate::{Outcome, Propose};
 
 /// Minimum interval between reconciliations.
@@ -38,17 +38,17 @@ const PERIOD: Duration = Duration::from_millis(250);
 /// Interval while no entries are applied, since reachability can still change.
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
 /// A membership change that takes longer is planned again.
-const CHANGE_WAIT: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A learner must have responded this recently to be promoted.
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
 /// A voter unreachable for this long may be replaced, even if it runs no executor and so is never marked lost.
 const LOST_AFTER: Duration = Duration::from_secs(30);
 /// How often the voters' wall clocks are compared.
-const WALLS_EVERY: Duration = Duration::from_secs(10);
+const SKEW_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node as recorded in the applied state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct MemberInfo {
     /// The node's ID.
     pub node: NodeId,
     /// Its failure domain.
@@ -65,15 +65,15 @@ pub struct Known {
 
 /// The nodes and voters in the applied state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Picture {
+pub struct MembershipView {
     /// All nodes that ever joined.
-    pub nodes: Vec<Known>,
+    pub nodes: Vec<MemberInfo>,
     /// The voters, as last recorded in the log.
     pub voters: Vec<NodeId>,
 }
 
-/// Reads a [`Picture`] from the applied state.
-pub type ReadPicture = Arc<dyn Fn() -> Picture + Send + Sync>;
+/// Reads a [`MembershipView`] from the applied state.
+pub type ReadMembership = Arc<dyn Fn() -> MembershipView + Send + Sync>;
 
 /// Background task that reconciles the membership while this replica is leader.
 pub struct Membership<RT, SM>
@@ -82,30 +82,30 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     replica: Arc<Replica<RT, SM>>,
-    picture: ReadPicture,
-    promises: Arc<Promises>,
-    key: AuthorityKey,
-    walls: Walls<RT>,
+    view: ReadMembership,
+    acks: Arc<AckTracker>,
+    key: ReadCaKey,
+    clock_sampler: ClockSampler<RT>,
     /// This replica's leader ID and when it became leader.
-    led: Option<(LeaderId, RT::Instant)>,
+    leader_since: Option<(LeaderId, RT::Instant)>,
     /// Time of the last clock skew check, or of becoming leader.
-    walls_at: RT::Instant,
-    suspects: BTreeSet<NodeId>,
+    skew_checked_at: RT::Instant,
+    skewed_nodes: BTreeSet<NodeId>,
     /// The acknowledged indexes last sent to the voters, and when.
-    told: (AckedIndexes, RT::Instant),
+    last_broadcast: (AckedIndexes, RT::Instant),
 }
 
 /// One membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
     /// Complete a joint configuration left by an earlier leader.
-    Settle(BTreeSet<u64>),
+    LeaveJoint(BTreeSet<u64>),
     /// Start replicating to nodes that have joined.
-    Learn(BTreeMap<u64, Peer>),
+    AddLearners(BTreeMap<u64, Peer>),
     /// Replace the set of voters.
-    Vote(BTreeSet<u64>),
+    SetVoters(BTreeSet<u64>),
     /// Stop replicating to removed nodes.
-    Forget(BTreeSet<u64>),
+    RemoveLearners(BTreeSet<u64>),
 }
 
 impl<RT, SM> Membership<RT, SM>
@@ -114,23 +114,23 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     /// Creates the task without starting it.
-    pub fn new(replica: Arc<Replica<RT, SM>>, picture: ReadPicture, promises: Arc<Promises>) -> Self {
-        let walls = Walls::new(replica.me, replica.transport.clone(), replica.clock.clone());
+    pub fn new(replica: Arc<Replica<RT, SM>>, view: ReadMembership, acks: Arc<AckTracker>) -> Self {
+        let clock_sampler = ClockSampler::new(replica.me, replica.transport.clone(), replica.clock.clone());
         Self {
             replica,
-            picture,
-            promises,
+            view,
+            acks,
             key: Arc::new(|| None),
-            walls,
-            led: None,
-            walls_at: RT::Instant::now(),
-            suspects: BTreeSet::new(),
-            told: (AckedIndexes::new(), RT::Instant::now()),
+            clock_sampler,
+            leader_since: None,
+            skew_checked_at: RT::Instant::now(),
+            skewed_nodes: BTreeSet::new(),
+            last_broadcast: (AckedIndexes::new(), RT::Instant::now()),
         }
     }
 
     /// Supplies the CA key, so that demotions never leave the voters without it.
-    pub(crate) fn with_key(self, key: AuthorityKey) -> Self {
+    pub(crate) fn with_key(self, key: ReadCaKey) -> Self {
         Self { key, ..self }
     }
 
@@ -138,21 +138,21 @@ where
     pub async fn run(mut self) {
         let mut applied = self.replica.raft.watch_apply_progress();
         loop {
-            let looked = RT::Instant::now();
+            let started = RT::Instant::now();
             RT::select2(applied.changed(), RT::sleep(IDLE_PERIOD)).await;
-            RT::sleep(PERIOD.saturating_sub(looked.elapsed())).await;
+            RT::sleep(PERIOD.saturating_sub(started.elapsed())).await;
             let metrics = self.replica.raft.metrics().borrow_watched().clone();
             if metrics.running_state.is_err() {
                 return;
             }
-            self.tell_forgetful().await;
+            self.recheck_excluded().await;
             match leading(&metrics).filter(|_| Leadership::of(&metrics).own_term_applied) {
-                None => self.led = None,
+                None => self.leader_since = None,
                 Some(leader) => {
-                    if self.led.is_none_or(|(led, _)| led != leader) {
-                        self.led = Some((leader, RT::Instant::now()));
-                        self.suspects.clear();
-                        self.walls_at = RT::Instant::now();
+                    if self.leader_since.is_none_or(|(previous, _)| previous != leader) {
+                        self.leader_since = Some((leader, RT::Instant::now()));
+                        self.skewed_nodes.clear();
+                        self.skew_checked_at = RT::Instant::now();
                     }
                     self.step(&metrics).await;
                 }
@@ -161,27 +161,27 @@ where
     }
 
     async fn step(&mut self, metrics: &RaftMetrics<Types<RT>>) {
-        let picture = (self.picture)();
+        let view = (self.view)();
         let members = members(metrics);
         let departures = self.replica.departures.get().and_then(|read| read());
         let voters = BTreeSet::from_iter(metrics.membership_config.voter_ids().map(NodeId));
-        let mut candidates = self.candidates(&picture, metrics);
+        let mut candidates = self.candidates(&view, metrics);
         for learner in candidates.iter_mut().filter(|one| !voters.contains(&one.node)) {
             learner.may_vote &= departures
                 .as_ref()
                 .is_none_or(|all| !all.departing.contains(&learner.node));
         }
-        if let Some(change) = next_change(&picture, &members, &candidates) {
+        if let Some(change) = next_change(&view, &members, &candidates) {
             self.change(change).await;
-        } else if !voters.iter().eq(&picture.voters) {
-            self.record_voters(&picture, metrics).await;
+        } else if !voters.iter().eq(&view.voters) {
+            self.record_voters(&view, metrics).await;
         } else if let Some(departures) = departures {
             self.depart(&departures, &candidates, &voters, metrics).await;
         }
-        self.tell_promises(metrics);
-        if self.walls_at.elapsed() >= WALLS_EVERY {
-            self.walls_at = RT::Instant::now();
-            self.check_walls(metrics).await;
+        self.broadcast_acks(metrics);
+        if self.skew_checked_at.elapsed() >= SKEW_CHECK_INTERVAL {
+            self.skew_checked_at = RT::Instant::now();
+            self.check_clock_skew(metrics).await;
         }
     }
 
@@ -194,77 +194,84 @@ where
         metrics: &RaftMetrics<Types<RT>>,
     ) {
         let me = self.replica.me;
-        let fit = candidates
+        let healthy = candidates
             .iter()
             .filter(|one| one.alive && one.caught_up)
             .map(|one| one.node);
-        let responsive =
-            BTreeSet::from_iter(fit.filter(|node| *node == me || self.silence(*node, metrics) <= ALIVE_WITHIN));
-        let mut heirs = &(voters & &responsive) & &departures.successors;
-        if departures.departing.contains(&me) && !heirs.is_empty() {
+        let responsive = BTreeSet::from_iter(
+            healthy.filter(|node| *node == me || self.since_last_ack(*node, metrics) <= ALIVE_WITHIN),
+        );
+        let mut successors = &(voters & &responsive) & &departures.successors;
+        if departures.departing.contains(&me) && !successors.is_empty() {
             // A leader needs the key to sign webhooks.
             if (self.key)().is_some() {
-                let has_key = self.replica.key_holders(&heirs, &Question::AuthorityKey).await;
-                heirs.retain(|node| has_key.get(node) == Some(&true));
+                let has_key = self
+                    .replica
+                    .key_holders(&successors, &ControlRequest::AuthorityKey)
+                    .await;
+                successors.retain(|node| has_key.get(node) == Some(&true));
             }
             // A new voter may not have received the acknowledged indexes yet.
-            let promised = Question::Promised(self.promises.lasting().into_iter().collect());
-            let told = Vec::from_iter(
-                heirs
+            let request = ControlRequest::Promised(self.acks.committed().into_iter().collect());
+            let sends = Vec::from_iter(
+                successors
                     .iter()
-                    .map(|heir| self.replica.ask_within(PERIOD, *heir, &promised)),
+                    .map(|successor| self.replica.call_with_timeout(PERIOD, *successor, &request)),
             );
-            join_all(told).await;
-            self.replica.hand_over(&heirs).await;
+            join_all(sends).await;
+            self.replica.hand_over(&successors).await;
         } else if let Some(next) = departures.plan(candidates, voters, &responsive, me) {
-            let asked = &(voters | &next) & &responsive;
+            let peers = &(voters | &next) & &responsive;
             if let Some(read) = self.replica.previous_key.get() {
-                let mut has_key = self.replica.key_holders(&asked, &Question::PreviousKey).await;
+                let mut has_key = self.replica.key_holders(&peers, &ControlRequest::PreviousKey).await;
                 has_key.insert(me, read().is_some());
                 if !is_safe(voters, &next, &has_key) {
                     return;
                 }
             }
-            let mut has_key = self.replica.key_holders(&asked, &Question::AuthorityKey).await;
+            let mut has_key = self.replica.key_holders(&peers, &ControlRequest::AuthorityKey).await;
             has_key.insert(me, (self.key)().is_some());
             // The responses took time, in which an operator may have drained or removed another node.
             let is_current = self.replica.departures.get().and_then(|read| read()).as_ref() == Some(departures);
             if is_current && is_safe(voters, &next, &has_key) {
                 let next = next.into_iter().map(|node| node.0).collect();
-                self.change(Change::Vote(next)).await;
+                self.change(Change::SetVoters(next)).await;
             }
         }
     }
 
-    fn candidates(&self, picture: &Picture, metrics: &RaftMetrics<Types<RT>>) -> Vec<Candidate> {
-        let broken = self.promises.broken();
-        let judge = |known: &Known| {
-            let me = known.node == self.replica.me;
-            let silence = self.silence(known.node, metrics);
-            let votes = metrics.membership_config.voter_ids().any(|voter| voter == known.node.0);
-            let heard = silence <= ALIVE_WITHIN;
+    fn candidates(&self, view: &MembershipView, metrics: &RaftMetrics<Types<RT>>) -> Vec<Candidate> {
+        let excluded = self.acks.excluded();
+        let to_candidate = |member: &MemberInfo| {
+            let me = member.node == self.replica.me;
+            let since_last_ack = self.since_last_ack(member.node, metrics);
+            let votes = metrics
+                .membership_config
+                .voter_ids()
+                .any(|voter| voter == member.node.0);
+            let responsive = since_last_ack <= ALIVE_WITHIN;
             // A voter keeps its vote through a restart, but an unreachable learner is not promoted.
             let alive = if votes {
-                heard || !(known.lost || silence > LOST_AFTER)
+                responsive || !(member.lost || since_last_ack > LOST_AFTER)
             } else {
-                heard
+                responsive
             };
             Candidate {
-                node: known.node,
-                zone: known.zone.clone(),
-                may_vote: known.role != NodeRole::Worker,
-                removed: known.removed,
-                alive: me || (alive && !broken.contains(&known.node)),
-                caught_up: me || is_caught_up(known.node, metrics),
-                witness: known.role == NodeRole::Witness,
+                node: member.node,
+                zone: member.zone.clone(),
+                may_vote: member.role != NodeRole::Worker,
+                removed: member.removed,
+                alive: me || (alive && !excluded.contains(&member.node)),
+                caught_up: me || is_caught_up(member.node, metrics),
+                witness: member.role == NodeRole::Witness,
             }
         };
-        picture.nodes.iter().map(judge).collect()
+        view.nodes.iter().map(to_candidate).collect()
     }
 
     /// Returns the time since a node last responded, capped at the time since this replica became leader.
-    fn silence(&self, node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> Duration {
-        let since = self.led.map_or(Duration::MAX, |(_, since)| since.elapsed());
+    fn since_last_ack(&self, node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> Duration {
+        let since = self.leader_since.map_or(Duration::MAX, |(_, since)| since.elapsed());
         let acked = metrics
             .heartbeat
             .as_ref()
@@ -275,18 +282,18 @@ where
     async fn change(&self, change: Change) {
         tracing::info!(?change, "changing the membership");
         let (members, retain) = match change.clone() {
-            Change::Settle(voters) | Change::Vote(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
-            Change::Learn(nodes) => (ChangeMembers::AddNodes(nodes), true),
-            Change::Forget(nodes) => (ChangeMembers::RemoveNodes(nodes), false),
+            Change::LeaveJoint(voters) | Change::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
+            Change::AddLearners(nodes) => (ChangeMembers::AddNodes(nodes), true),
+            Change::RemoveLearners(nodes) => (ChangeMembers::RemoveNodes(nodes), false),
         };
-        match RT::timeout(CHANGE_WAIT, self.replica.raft.change_membership(members, retain)).await {
+        match RT::timeout(CHANGE_TIMEOUT, self.replica.raft.change_membership(members, retain)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::warn!(?change, %error, "membership change failed; will retry"),
             Err(_) => tracing::warn!(?change, "membership change is slow; will re-evaluate"),
         }
     }
 
-    async fn record_voters(&self, picture: &Picture, metrics: &RaftMetrics<Types<RT>>) {
+    async fn record_voters(&self, view: &MembershipView, metrics: &RaftMetrics<Types<RT>>) {
         let committed = &metrics.committed_membership_config;
         let voters: Vec<NodeId> = committed
             .voter_ids()
@@ -294,68 +301,68 @@ where
             .collect::<BTreeSet<_>>()
             .into_iter()
             .collect();
-        if committed.membership().get_joint_config().len() == 1 && voters != picture.voters {
+        if committed.membership().get_joint_config().len() == 1 && voters != view.voters {
             self.propose(Command::RecordVoters { voters }).await;
         }
     }
 
     /// Readmits each excluded node that has restarted with its entries, and notifies the rest so that they stop with a
     /// clear error.
-    async fn tell_forgetful(&self) {
-        for node in self.promises.broken() {
-            let is_forgetful = match self.replica.ask(node, &Question::StartedWith).await {
-                Ok(Answer::StartedWith(end)) => !self.promises.readmit(node, end.map(Into::into)),
+    async fn recheck_excluded(&self) {
+        for node in self.acks.excluded() {
+            let has_lost_writes = match self.replica.call(node, &ControlRequest::StartedWith).await {
+                Ok(ControlResponse::StartedWith(end)) => !self.acks.readmit(node, end.map(Into::into)),
                 // Older releases reject this request, so they cannot prove that their log is intact.
                 Err(NetError::Refused { .. }) => true,
                 _ => false,
             };
-            if is_forgetful {
+            if has_lost_writes {
                 // The node may be down or already notified; the next round retries.
-                let _ = self.replica.ask(node, &Question::Forgot).await;
+                let _ = self.replica.call(node, &ControlRequest::Forgot).await;
             }
         }
     }
 
     /// Sends every node's acknowledged committed index to the voters, so that a later leader can detect lost entries.
-    fn tell_promises(&mut self, metrics: &RaftMetrics<Types<RT>>) {
+    fn broadcast_acks(&mut self, metrics: &RaftMetrics<Types<RT>>) {
         let committed = metrics.cluster_committed.map_or(0, |committed| committed.index);
         let matched = metrics.replication.iter().flatten();
         let acknowledged = matched.filter_map(|(node, matched)| Some((*node, matched.as_ref()?.index.min(committed))));
-        self.promises.note(acknowledged);
-        let lasting = self.promises.lasting();
-        if lasting == self.told.0 || self.told.1.elapsed() < TOLD_EVERY {
+        self.acks.note(acknowledged);
+        let indexes = self.acks.committed();
+        if indexes == self.last_broadcast.0 || self.last_broadcast.1.elapsed() < SYNC_INTERVAL {
             return;
         }
-        let question = Question::Promised(lasting.iter().map(|(node, index)| (*node, *index)).collect());
-        self.told = (lasting, RT::Instant::now());
+        let request = ControlRequest::Promised(indexes.iter().map(|(node, index)| (*node, *index)).collect());
+        self.last_broadcast = (indexes, RT::Instant::now());
         let voters = metrics.membership_config.voter_ids().map(NodeId);
         let others: BTreeSet<NodeId> = voters.filter(|voter| *voter != self.replica.me).collect();
         for voter in others {
-            let (replica, question) = (self.replica.clone(), question.clone());
+            let (replica, request) = (self.replica.clone(), request.clone());
             // No retry: a voter that is down catches up with a later broadcast.
-            let told: BoxFuture<'static, ()> = Box::pin(async move { drop(replica.ask(voter, &question).await) });
-            drop(RT::spawn(told));
+            let send: BoxFuture<'static, ()> = Box::pin(async move { drop(replica.call(voter, &request).await) });
+            drop(RT::spawn(send));
         }
     }
 
-    async fn check_walls(&mut self, metrics: &RaftMetrics<Types<RT>>) {
+    async fn check_clock_skew(&mut self, metrics: &RaftMetrics<Types<RT>>) {
         let voters = metrics.membership_config.voter_ids().count();
-        let offsets = self.walls.offsets(metrics).await;
+        let offsets = self.clock_sampler.offsets(metrics).await;
         if offsets.len() <= voters / 2 {
             return;
         }
-        let here = self.replica.clock.wall_ms();
-        let Some(median) = self.walls.median_of(&offsets) else {
+        let local_ms = self.replica.clock.wall_ms();
+        let Some(median) = self.clock_sampler.median_of(&offsets) else {
             return;
         };
-        self.replica.clock.judge(Some(median));
-        let trust = i64::try_from(TRUST_MS).unwrap_or(i64::MAX);
-        let median_offset = i64::try_from(i128::from(median) - i128::from(here)).unwrap_or(0);
+        self.replica.clock.check_skew(Some(median));
+        let tolerance_ms = i64::try_from(TRUST_MS).unwrap_or(i64::MAX);
+        let median_offset = i64::try_from(i128::from(median) - i128::from(local_ms)).unwrap_or(0);
         for (node, offset) in offsets {
             let offset_ms = offset.saturating_sub(median_offset);
-            if offset_ms.saturating_abs() <= trust {
-                self.suspects.remove(&node);
-            } else if self.suspects.insert(node) {
+            if offset_ms.saturating_abs() <= tolerance_ms {
+                self.skewed_nodes.remove(&node);
+            } else if self.skewed_nodes.insert(node) {
                 self.propose(Command::ReportClockSuspect { node, offset_ms }).await;
             }
         }
@@ -397,38 +404,38 @@ fn members<RT: AsyncRuntime>(metrics: &RaftMetrics<Types<RT>>) -> Members {
 }
 
 /// Returns the next change to make, if any.
-fn next_change(picture: &Picture, members: &Members, candidates: &[Candidate]) -> Option<Change> {
+fn next_change(view: &MembershipView, members: &Members, candidates: &[Candidate]) -> Option<Change> {
     let [voters] = &members.voters[..] else {
         // In a joint configuration, the last set is the target.
-        return members.voters.last().cloned().map(Change::Settle);
+        return members.voters.last().cloned().map(Change::LeaveJoint);
     };
-    let newcomers: BTreeMap<u64, Peer> = picture
+    let newcomers: BTreeMap<u64, Peer> = view
         .nodes
         .iter()
-        .filter(|known| !known.removed && !members.all.contains(&known.node.0))
-        .map(|known| {
+        .filter(|member| !member.removed && !members.all.contains(&member.node.0))
+        .map(|member| {
             (
-                known.node.0,
+                member.node.0,
                 Peer {
-                    address: known.address.clone(),
+                    address: member.address.clone(),
                 },
             )
         })
         .collect();
     if !newcomers.is_empty() {
-        return Some(Change::Learn(newcomers));
+        return Some(Change::AddLearners(newcomers));
     }
     let voting: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
     if let Some(wanted) = plan(candidates, &voting) {
-        return Some(Change::Vote(wanted.into_iter().map(|node| node.0).collect()));
+        return Some(Change::SetVoters(wanted.into_iter().map(|node| node.0).collect()));
     }
-    let gone: BTreeSet<u64> = picture
+    let gone: BTreeSet<u64> = view
         .nodes
         .iter()
-        .filter(|known| known.removed && members.all.contains(&known.node.0) && !voters.contains(&known.node.0))
-        .map(|known| known.node.0)
+        .filter(|member| member.removed && members.all.contains(&member.node.0) && !voters.contains(&member.node.0))
+        .map(|member| member.node.0)
         .collect();
-    (!gone.is_empty()).then_some(Change::Forget(gone))
+    (!gone.is_empty()).then_some(Change::RemoveLearners(gone))
 }
 
 /// Spawns the membership task.
@@ -441,13 +448,15 @@ where
     drop(RT::spawn(run));
 }
 
+released_names!(membership);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn known(node: u64, removed: bool) -> Known {
-        Known {
+    fn member(node: u64, removed: bool) -> MemberInfo {
+        MemberInfo {
             node: NodeId(node),
             zone: format!("z{node}").parse().unwrap(),
             role: NodeRole::Replica,
@@ -457,12 +466,12 @@ mod tests {
         }
     }
 
-    fn candidate(known: &Known, ready: bool) -> Candidate {
+    fn candidate(member: &MemberInfo, ready: bool) -> Candidate {
         Candidate {
-            node: known.node,
-            zone: known.zone.clone(),
+            node: member.node,
+            zone: member.zone.clone(),
             may_vote: true,
-            removed: known.removed,
+            removed: member.removed,
             alive: ready,
             caught_up: ready,
             witness: false,
@@ -470,12 +479,12 @@ mod tests {
     }
 
     fn next(nodes: &[(u64, bool, bool)], voters: &[&[u64]], all: &[u64]) -> Option<Change> {
-        let picture = Picture {
-            nodes: nodes.iter().map(|(node, removed, _)| known(*node, *removed)).collect(),
+        let view = MembershipView {
+            nodes: nodes.iter().map(|(node, removed, _)| member(*node, *removed)).collect(),
             voters: Vec::new(),
         };
         let ready = |node: NodeId| nodes.iter().any(|(other, _, ready)| *other == node.0 && *ready);
-        let candidates: Vec<Candidate> = picture
+        let candidates: Vec<Candidate> = view
             .nodes
             .iter()
             .map(|known| candidate(known, ready(known.node)))
@@ -484,7 +493,7 @@ mod tests {
             voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),
             all: all.iter().copied().collect(),
         };
-        next_change(&picture, &members, &candidates)
+        next_change(&view, &members, &candidates)
     }
 
     fn set(nodes: &[u64]) -> BTreeSet<u64> {
@@ -494,7 +503,7 @@ mod tests {
     #[test]
     fn nodes_that_joined_together_become_learners_in_one_change() {
         let change = next(&[(1, false, true), (2, false, false), (3, false, false)], &[&[1]], &[1]).unwrap();
-        assert!(matches!(change, Change::Learn(nodes) if nodes.len() == 2));
+        assert!(matches!(change, Change::AddLearners(nodes) if nodes.len() == 2));
     }
 
     #[test]
@@ -512,7 +521,7 @@ mod tests {
             &[&[1]],
             &[1, 2, 3],
         );
-        assert_eq!(change, Some(Change::Vote(set(&[1, 2, 3]))));
+        assert_eq!(change, Some(Change::SetVoters(set(&[1, 2, 3]))));
     }
 
     #[test]
@@ -522,7 +531,7 @@ mod tests {
             &[&[1, 2, 3], &[1, 2, 4]],
             &[1, 2, 3, 4],
         );
-        assert_eq!(change, Some(Change::Settle(set(&[1, 2, 4]))));
+        assert_eq!(change, Some(Change::LeaveJoint(set(&[1, 2, 4]))));
     }
 
     #[test]
@@ -530,9 +539,12 @@ mod tests {
         let nodes = [(1, false, true), (2, false, true), (3, true, true)];
         assert_eq!(
             next(&nodes, &[&[1, 2, 3]], &[1, 2, 3]),
-            Some(Change::Vote(set(&[1, 2])))
+            Some(Change::SetVoters(set(&[1, 2])))
         );
-        assert_eq!(next(&nodes, &[&[1, 2]], &[1, 2, 3]), Some(Change::Forget(set(&[3]))));
+        assert_eq!(
+            next(&nodes, &[&[1, 2]], &[1, 2, 3]),
+            Some(Change::RemoveLearners(set(&[3])))
+        );
         assert_eq!(next(&nodes, &[&[1, 2]], &[1, 2]), None);
     }
 

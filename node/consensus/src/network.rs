@@ -4,7 +4,7 @@
 //! synthesized, not even for pre-votes. A follower that has lost acknowledged entries is excluded rather than sent them
 //! again.
 
-mod encoded;
+mod append_cache;
 pub mod files;
 mod pipeline;
 pub mod serve;
@@ -28,12 +28,12 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
-use self::encoded::Encoded;
+use self::append_cache::AppendCache;
 #[cfg(test)]
 pub(crate) use self::pipeline::tests::request;
 use self::snapshot::{Snapshot, SnapshotFiles};
-use crate::acknowledged::{FORGOT, Promises};
-use crate::compaction::Departures;
+use crate::acknowledged::{AckTracker, LOST_WRITES};
+use crate::compaction::SnapshotTransfers;
 use crate::learners;
 use crate::quorum::Heartbeats;
 use crate::wire;
@@ -47,10 +47,10 @@ const BACKOFF_MS: [u64; 4] = [20, 50, 100, 200];
 pub struct Network<RT: AsyncRuntime, D> {
     transport: Arc<dyn Transport>,
     files: Arc<dyn SnapshotFiles<D>>,
-    promises: Arc<Promises>,
-    departures: Arc<Departures>,
-    encoded: Arc<Encoded>,
-    answered: Arc<Heartbeats<RT>>,
+    acks: Arc<AckTracker>,
+    transfers: Arc<SnapshotTransfers>,
+    append_cache: Arc<AppendCache>,
+    heartbeat_acks: Arc<Heartbeats<RT>>,
 }
 
 impl<RT: AsyncRuntime, D> Network<RT, D> {
@@ -58,31 +58,31 @@ impl<RT: AsyncRuntime, D> Network<RT, D> {
     pub fn new(
         transport: Arc<dyn Transport>,
         files: Arc<dyn SnapshotFiles<D>>,
-        promises: Arc<Promises>,
-        departures: Arc<Departures>,
-        answered: Arc<Heartbeats<RT>>,
+        acks: Arc<AckTracker>,
+        transfers: Arc<SnapshotTransfers>,
+        heartbeat_acks: Arc<Heartbeats<RT>>,
     ) -> Self {
         Self {
             transport,
             files,
-            promises,
-            departures,
-            encoded: Arc::default(),
-            answered,
+            acks,
+            transfers,
+            append_cache: Arc::default(),
+            heartbeat_acks,
         }
     }
 
-    fn connect(&self, to: u64, heartbeats: bool) -> PeerNetwork<RT, D> {
+    fn connect(&self, to: u64, is_heartbeat_client: bool) -> PeerNetwork<RT, D> {
         PeerNetwork {
             to: NodeId(to),
-            heartbeats,
+            is_heartbeat_client,
             skipped: None,
             transport: self.transport.clone(),
             files: self.files.clone(),
-            promises: self.promises.clone(),
-            departures: self.departures.clone(),
-            encoded: self.encoded.clone(),
-            answered: self.answered.clone(),
+            acks: self.acks.clone(),
+            transfers: self.transfers.clone(),
+            append_cache: self.append_cache.clone(),
+            heartbeat_acks: self.heartbeat_acks.clone(),
         }
     }
 }
@@ -106,15 +106,15 @@ where
 /// The Raft RPC client for one peer.
 pub struct PeerNetwork<RT: AsyncRuntime, D> {
     to: NodeId,
-    heartbeats: bool,
+    is_heartbeat_client: bool,
     /// When a heartbeat to this learner was last skipped.
     skipped: Option<RT::Instant>,
     transport: Arc<dyn Transport>,
     files: Arc<dyn SnapshotFiles<D>>,
-    promises: Arc<Promises>,
-    departures: Arc<Departures>,
-    encoded: Arc<Encoded>,
-    answered: Arc<Heartbeats<RT>>,
+    acks: Arc<AckTracker>,
+    transfers: Arc<SnapshotTransfers>,
+    append_cache: Arc<AppendCache>,
+    heartbeat_acks: Arc<Heartbeats<RT>>,
 }
 
 impl<RT, D> PeerNetwork<RT, D>
@@ -124,8 +124,8 @@ where
 {
     async fn call(&self, request: Bytes, wait: Duration) -> Result<Bytes, RPCError<Types<RT>>> {
         match RT::timeout(wait, self.transport.call(self.to, Class::Raft, request)).await {
-            Ok(answer) => answer.map_err(|error| rpc_error(&error)),
-            Err(_) => Err(late(self.to, wait)),
+            Ok(response) => response.map_err(|error| rpc_error(&error)),
+            Err(_) => Err(timeout_error(self.to, wait)),
         }
     }
 
@@ -136,12 +136,12 @@ where
         kind: u16,
         option: &RPCOption,
     ) -> Result<VoteResponse<Types<RT>>, RPCError<Types<RT>>> {
-        let before = self.promises.of(self.to);
-        let answer = self.call(wire::vote(rpc, kind), option.hard_ttl()).await?;
-        let voted: VoteResponse<Types<RT>> = wire::read_voted(&answer).map_err(|error| unreadable(&error))?;
-        match self.promises.judge_end(self.to.0, before, voted.last_log_id) {
+        let before = self.acks.of(self.to);
+        let response = self.call(wire::vote(rpc, kind), option.hard_ttl()).await?;
+        let voted: VoteResponse<Types<RT>> = wire::read_voted(&response).map_err(|error| decode_error(&error))?;
+        match self.acks.check_vote(self.to.0, before, voted.last_log_id) {
             true => Ok(voted),
-            false => Err(forgetful(self.to)),
+            false => Err(lost_writes_error(self.to)),
         }
     }
 }
@@ -159,13 +159,13 @@ where
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types<RT>>, RPCError<Types<RT>>> {
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let (before, sent) = (self.promises.of(self.to), RT::Instant::now());
-        let answer = self.call(wire::append(&rpc), option.hard_ttl()).await?;
-        let result = wire::read_appended::<RT>(&answer).map_err(|error| unreadable(&error))?;
-        checked::<RT>(&self.promises, self.to, rpc.vote.leader_id, before, &result)?;
-        self.answered.learners.align_response(self.to.0, sent).await;
+        let (before, sent) = (self.acks.of(self.to), RT::Instant::now());
+        let response = self.call(wire::append(&rpc), option.hard_ttl()).await?;
+        let result = wire::read_appended::<RT>(&response).map_err(|error| decode_error(&error))?;
+        check_acked::<RT>(&self.acks, self.to, rpc.vote.leader_id, before, &result)?;
+        self.heartbeat_acks.learners.align_response(self.to.0, sent).await;
         let follows = !matches!(result, Err(StreamAppendError::HigherVote(_)));
-        self.answered.note(self.to.0, rpc.vote.leader_id, sent, follows);
+        self.heartbeat_acks.record(self.to.0, rpc.vote.leader_id, sent, follows);
         Ok(match result {
             Ok(matching) if matching != last => AppendEntriesResponse::PartialSuccess(matching),
             other => other.into(),
@@ -183,10 +183,10 @@ where
     where
         S: Stream<Item = AppendEntriesRequest<Types<RT>>> + OptionalSend + Unpin + 'static,
     {
-        if self.heartbeats {
+        if self.is_heartbeat_client {
             // openraft sends every quorum round to learners too. A skipped heartbeat yields no response, not a fake
             // one.
-            if !self.answered.learners.is_heartbeat_due(self.to.0) {
+            if !self.heartbeat_acks.learners.is_heartbeat_due(self.to.0) {
                 return Box::pin(async move {
                     // When rounds are frequent, sleep through several of them, staying within openraft's timeout.
                     let pause = option.hard_ttl() * 3 / 4;
@@ -206,9 +206,10 @@ where
                 .open(self.to, Class::Raft)
                 .await
                 .map_err(|error| rpc_error(&error))?;
-            let (promises, encoded) = (self.promises.clone(), self.encoded.clone());
-            let input = learners::batched::<RT, S>(self.to.0, self.answered.learners.clone(), input);
-            let stream: BoxStream<'s, _> = Box::pin(pipeline::run::<RT, _>(self.to, channel, input, promises, encoded));
+            let (acks, append_cache) = (self.acks.clone(), self.append_cache.clone());
+            let input = learners::batched::<RT, S>(self.to.0, self.heartbeat_acks.learners.clone(), input);
+            let stream: BoxStream<'s, _> =
+                Box::pin(pipeline::run::<RT, _>(self.to, channel, input, acks, append_cache));
             Ok(stream)
         })
     }
@@ -236,18 +237,16 @@ where
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types<RT>>, StreamingError<Types<RT>>> {
-        let departure = self
-            .departures
-            .begin(snapshot.meta.last_log_id.map_or(0, |id| id.index));
+        let guard = self.transfers.begin(snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let send = async {
-            let _slot = self.answered.learners.snapshot_slot(self.to.0).await;
+            let _slot = self.heartbeat_acks.learners.snapshot_slot(self.to.0).await;
             snapshot::send::<RT, D>(self.to, &*self.transport, self.files.clone(), vote, snapshot).await
         };
         let sent = match RT::select2(cancel, send).await {
             openraft_rt::Select2::First(closed) => Err(closed.into()),
             openraft_rt::Select2::Second(sent) => sent,
         };
-        drop(departure);
+        drop(guard);
         sent
     }
 
@@ -256,8 +255,8 @@ where
         req: TransferLeaderRequest<Types<RT>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types<RT>>, RPCError<Types<RT>>> {
-        let answer = self.call(wire::transfer(&req), option.hard_ttl()).await?;
-        wire::read_transferred::<RT>(&answer).map_err(|error| unreadable(&error))
+        let response = self.call(wire::transfer(&req), option.hard_ttl()).await?;
+        wire::read_transferred::<RT>(&response).map_err(|error| decode_error(&error))
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -272,23 +271,23 @@ where
 }
 
 /// Records an append result, and fails if the follower has lost acknowledged entries.
-fn checked<RT: AsyncRuntime>(
-    promises: &Promises,
+fn check_acked<RT: AsyncRuntime>(
+    acks: &AckTracker,
     node: NodeId,
     leader: LeaderId,
     before: Option<u64>,
     result: &StreamAppendResult<Types<RT>>,
 ) -> Result<(), RPCError<Types<RT>>> {
-    if promises.judge::<RT>(node.0, leader, before, result) {
+    if acks.check_append::<RT>(node.0, leader, before, result) {
         return Ok(());
     }
-    Err(forgetful(node))
+    Err(lost_writes_error(node))
 }
 
-fn forgetful<RT: AsyncRuntime>(node: NodeId) -> RPCError<Types<RT>> {
-    tracing::error!(%node, "{FORGOT}: excluded from the quorum; remove the node, and rejoin the machine with an empty \
+fn lost_writes_error<RT: AsyncRuntime>(node: NodeId) -> RPCError<Types<RT>> {
+    tracing::error!(%node, "{LOST_WRITES}: excluded from the quorum; remove the node, and rejoin the machine with an empty \
         data directory");
-    Unreachable::from_string(FORGOT).into()
+    Unreachable::from_string(LOST_WRITES).into()
 }
 
 /// Maps a transport error. openraft backs off after `Unreachable` but retries a `NetworkError` immediately.
@@ -300,15 +299,15 @@ fn rpc_error<RT: AsyncRuntime>(error: &NetError) -> RPCError<Types<RT>> {
     }
 }
 
-fn unreadable<RT: AsyncRuntime>(error: &WireError) -> RPCError<Types<RT>> {
+fn decode_error<RT: AsyncRuntime>(error: &WireError) -> RPCError<Types<RT>> {
     Unreachable::new(error).into()
 }
 
-fn late<RT: AsyncRuntime>(node: NodeId, wait: Duration) -> RPCError<Types<RT>> {
+fn timeout_error<RT: AsyncRuntime>(node: NodeId, wait: Duration) -> RPCError<Types<RT>> {
     NetworkError::from_string(format!("node {node} did not respond within {} ms", wait.as_millis())).into()
 }
 
 /// Returns the follower's matching log ID once it has accepted the request.
-fn last_of<RT: AsyncRuntime>(request: &AppendEntriesRequest<Types<RT>>) -> Option<LogId> {
+fn last_log_id_of<RT: AsyncRuntime>(request: &AppendEntriesRequest<Types<RT>>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }

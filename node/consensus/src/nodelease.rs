@@ -17,17 +17,17 @@ pub mod server;
 pub mod thread;
 pub mod wire;
 
-mod cap;
 mod contact;
-mod notes;
+mod loss_limit;
+mod observations;
 mod phase;
 mod rules;
 mod view;
 
-pub use self::client::{Applied, Asker, AskerSetup, Permit, Standing};
+pub use self::client::{LeaseClient, LeaseClientConfig, LocalView, NodeRegistration, Permit};
 #[doc(hidden)]
 pub use self::rules::Rules;
-pub use self::server::{Answerer, ClusterView, NodeView, Verdict};
+pub use self::server::{ClusterView, LeaseServer, NodeView, Verdict};
 pub use self::wire::{Message, Refusal, Renew, Renewed, Reply, RunFor};
 
 /// Node lease timing, in boot-clock milliseconds unless stated otherwise. All nodes of a cluster must use the same
@@ -88,7 +88,7 @@ impl Timing {
     };
 
     /// Adjusts these durations to the cluster's replicated timing setting.
-    pub(crate) fn under(self, timing: LeaseTiming) -> Self {
+    pub(crate) fn adjusted_for(self, timing: LeaseTiming) -> Self {
         if timing == LeaseTiming::Metro {
             return self;
         }
@@ -131,3 +131,5 @@ pub(crate) fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 31)
 }
+
+released_names!(nodelease);

@@ -26,7 +26,7 @@ use openraft_rt::oneshot::{Oneshot, OneshotSender};
 use openraft_rt::watch::WatchReceiver;
 
 use crate::clock::ClusterClock;
-use crate::clock_skew::Walls;
+use crate::clock_skew::ClockSampler;
 use crate::leadership::{Leadership, leading};
 
 /// Queue capacity, in groups of proposals. A full queue applies backpressure.
@@ -47,7 +47,7 @@ const UNSTAMPED: Timestamp = Timestamp(0);
 
 /// The result of submitting a proposal to this replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Submitted {
+pub enum SubmitResult {
     /// Committed, and then applied or rejected by the state machine.
     Decided(Reply),
     /// Not proposed, because this replica is not the leader. Holds the leader, if known.
@@ -59,23 +59,23 @@ pub enum Submitted {
 }
 
 /// The results for a group of proposals. Retryable ones (`NotLeader` and `Unknown`) come with their envelope.
-pub(crate) type Returned = Vec<(Submitted, Option<Box<Envelope>>)>;
+pub(crate) type GroupResults = Vec<(SubmitResult, Option<Box<Envelope>>)>;
 
 /// Returns whether every replica can read trimmed frames.
 pub type Trims = Arc<dyn Fn() -> bool + Send + Sync>;
 
-type Answer<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<Returned>;
+type Responder<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<GroupResults>;
 
 /// A queued group of proposals from one caller, which gets a single response.
-pub(crate) struct Pending<RT: AsyncRuntime> {
+pub(crate) struct PendingGroup<RT: AsyncRuntime> {
     /// Never empty.
     pub(crate) envelopes: Vec<Envelope>,
     /// Approximate encoded size.
     pub(crate) bytes: usize,
-    pub(crate) answer: Answer<RT>,
+    pub(crate) responder: Responder<RT>,
 }
 
-type Queue<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Receiver<Pending<RT>>;
+type Queue<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Receiver<PendingGroup<RT>>;
 
 /// The task that drains the queue.
 pub(crate) struct Proposer<RT, SM>
@@ -85,10 +85,10 @@ where
 {
     pub(crate) raft: Raft<Types<RT>, SM>,
     pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) walls: Walls<RT>,
+    pub(crate) clock_sampler: ClockSampler<RT>,
     pub(crate) trims: Trims,
     /// The leader ID for which the clock was last switched to leader mode.
-    pub(crate) led: Option<LeaderId>,
+    pub(crate) leader_id: Option<LeaderId>,
     /// Each batch with a rewind holds a clone until it is applied.
     pub(crate) rewinds: Arc<()>,
 }
@@ -109,22 +109,22 @@ where
                 bytes += next.bytes;
                 batch.push(next);
             }
-            match self.ready().await {
+            match self.ensure_leader().await {
                 Ok(()) => self.propose(batch).await,
-                Err(leader) => answer_all(batch, &Submitted::NotLeader(leader)),
+                Err(leader) => fail_batch(batch, &SubmitResult::NotLeader(leader)),
             }
         }
     }
 
     /// Checks that this replica is the leader, and initializes the clock after an election. Fails with a leader hint.
-    async fn ready(&mut self) -> Result<(), Option<NodeId>> {
+    async fn ensure_leader(&mut self) -> Result<(), Option<NodeId>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let Some(own) = leading(&metrics) else {
-            self.led = None;
+            self.leader_id = None;
             self.clock.follow();
             return Err(metrics.current_leader.map(NodeId));
         };
-        if self.led == Some(own) {
+        if self.leader_id == Some(own) {
             return Ok(());
         }
         let applied_own = |metrics: &RaftMetrics<Types<RT>>| {
@@ -142,13 +142,13 @@ where
         let Some(applied) = applied else { return Err(None) };
         self.clock.applied(applied.index);
         let voters: Vec<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
-        self.clock.lead(self.walls.median(&voters).await);
-        (self.led, self.rewinds) = (Some(own), Arc::default());
+        self.clock.lead(self.clock_sampler.median(&voters).await);
+        (self.leader_id, self.rewinds) = (Some(own), Arc::default());
         Ok(())
     }
 
     /// Submits a batch as one append, with one timestamp.
-    async fn propose(&self, batch: Vec<Pending<RT>>) {
+    async fn propose(&self, batch: Vec<PendingGroup<RT>>) {
         let stamp = if Arc::strong_count(&self.rewinds) > 1 {
             UNSTAMPED
         } else {
@@ -159,12 +159,12 @@ where
         let (groups, proposals) = encode(batch, stamp, (self.trims)());
         match self.raft.client_write_many(proposals).await {
             Err(fatal) => {
-                let unknown = futures_util::stream::repeat_with(|| Submitted::Unknown(fatal.to_string()));
-                tell(groups, unknown).await;
+                let unknown = futures_util::stream::repeat_with(|| SubmitResult::Unknown(fatal.to_string()));
+                respond(groups, unknown).await;
             }
             // Results come when entries are applied; the next batch does not wait for them.
             Ok(results) => drop(RT::spawn(async move {
-                tell(groups, results.map(submitted::<RT>)).await;
+                respond(groups, results.map(from_write_result::<RT>)).await;
                 drop(rewind);
             })),
         }
@@ -176,14 +176,14 @@ fn is_rewind(envelope: &Envelope) -> bool {
 }
 
 /// One caller's proposals after encoding.
-struct Group<RT: AsyncRuntime> {
+struct EncodedGroup<RT: AsyncRuntime> {
     /// In the caller's order.
-    places: Vec<Place>,
-    answer: Answer<RT>,
+    slots: Vec<Slot>,
+    responder: Responder<RT>,
 }
 
 /// One proposal in a group.
-enum Place {
+enum Slot {
     /// Submitted to openraft, which supplies the result.
     InLog(Proposal),
     /// Not submitted. Holds the encoded size.
@@ -193,100 +193,105 @@ enum Place {
 /// Encodes each proposal once, for both the disk and replication. The batch shares one allocation, since its entries
 /// are freed together.
 fn encode<RT: AsyncRuntime>(
-    batch: Vec<Pending<RT>>,
+    batch: Vec<PendingGroup<RT>>,
     mut stamp: Timestamp,
     trims: bool,
-) -> (Vec<Group<RT>>, Vec<Proposal>) {
-    let room = |pending: &Pending<RT>| pending.bytes + pending.envelopes.len() * ENVELOPE_BYTES;
-    let mut page = Vec::with_capacity(batch.iter().map(room).sum());
+) -> (Vec<EncodedGroup<RT>>, Vec<Proposal>) {
+    let size = |pending: &PendingGroup<RT>| pending.bytes + pending.envelopes.len() * ENVELOPE_BYTES;
+    let mut buffer = Vec::with_capacity(batch.iter().map(size).sum());
     let mut placed = Vec::with_capacity(batch.len());
-    for Pending { envelopes, answer, .. } in batch {
+    for PendingGroup {
+        envelopes, responder, ..
+    } in batch
+    {
         let mut place = |mut envelope: Envelope| {
             envelope.stamp = stamp;
             if is_rewind(&envelope) {
                 stamp = UNSTAMPED;
             }
-            let range = envelope.encode_into(&mut page);
+            let range = envelope.encode_into(&mut buffer);
             if range.len() > COMMAND_BYTES_MAX {
-                page.truncate(range.start);
+                buffer.truncate(range.start);
             } else if trims {
-                let trimmed = frame::trimmed(&page[range.clone()]).len();
-                page.truncate(range.start + trimmed);
-                return range.start..page.len();
+                let trimmed = frame::trimmed(&buffer[range.clone()]).len();
+                buffer.truncate(range.start + trimmed);
+                return range.start..buffer.len();
             }
             range
         };
-        placed.push((envelopes.into_iter().map(&mut place).collect::<Vec<_>>(), answer));
+        placed.push((envelopes.into_iter().map(&mut place).collect::<Vec<_>>(), responder));
     }
-    let page = Bytes::from(page);
+    let buffer = Bytes::from(buffer);
     let mut proposals = Vec::new();
     let mut place = |range: Range<usize>| match range.len() {
-        bytes if bytes > COMMAND_BYTES_MAX => Place::TooLarge(bytes),
+        bytes if bytes > COMMAND_BYTES_MAX => Slot::TooLarge(bytes),
         _ => {
-            let proposal = Proposal(page.slice(range));
+            let proposal = Proposal(buffer.slice(range));
             proposals.push(proposal.clone());
-            Place::InLog(proposal)
+            Slot::InLog(proposal)
         }
     };
-    let groups = placed.into_iter().map(|(ranges, answer)| Group {
-        places: ranges.into_iter().map(&mut place).collect(),
-        answer,
+    let groups = placed.into_iter().map(|(ranges, responder)| EncodedGroup {
+        slots: ranges.into_iter().map(&mut place).collect(),
+        responder,
     });
     (groups.collect(), proposals)
 }
 
 /// Responds to each group in order, once all its results are in.
-async fn tell<RT: AsyncRuntime>(groups: Vec<Group<RT>>, results: impl Stream<Item = Submitted>) {
+async fn respond<RT: AsyncRuntime>(groups: Vec<EncodedGroup<RT>>, results: impl Stream<Item = SubmitResult>) {
     // The stream ends early if openraft stops, and must not be polled after that.
     let mut results = pin!(results.fuse());
-    for Group { places, answer } in groups {
-        let mut told = Vec::with_capacity(places.len());
-        for place in places {
-            told.push(match place {
-                Place::TooLarge(bytes) => (Submitted::TooLarge(bytes), None),
-                Place::InLog(proposal) => match results.next().await {
-                    Some(decided @ Submitted::Decided(_)) => (decided, None),
-                    left => (
-                        left.unwrap_or_else(|| Submitted::Unknown(STOPPED.into())),
-                        back(&proposal),
+    for EncodedGroup { slots, responder } in groups {
+        let mut response = Vec::with_capacity(slots.len());
+        for slot in slots {
+            response.push(match slot {
+                Slot::TooLarge(bytes) => (SubmitResult::TooLarge(bytes), None),
+                Slot::InLog(proposal) => match results.next().await {
+                    Some(decided @ SubmitResult::Decided(_)) => (decided, None),
+                    undecided => (
+                        undecided.unwrap_or_else(|| SubmitResult::Unknown(STOPPED.into())),
+                        decode_for_retry(&proposal),
                     ),
                 },
             });
         }
         // The caller may have timed out.
-        let _ = answer.send(told);
+        let _ = responder.send(response);
     }
 }
 
 /// Recovers the envelope so that the caller can retry it.
-fn back(proposal: &Proposal) -> Option<Box<Envelope>> {
+fn decode_for_retry(proposal: &Proposal) -> Option<Box<Envelope>> {
     let envelope = proposal.envelope();
     Some(Box::new(
         envelope.expect("a proposal that was just encoded must decode"),
     ))
 }
 
-fn submitted<RT: AsyncRuntime>(result: Result<WriteResult<Types<RT>>, Fatal<Types<RT>>>) -> Submitted {
+fn from_write_result<RT: AsyncRuntime>(result: Result<WriteResult<Types<RT>>, Fatal<Types<RT>>>) -> SubmitResult {
     match result {
-        Ok(Ok(written)) => Submitted::Decided(written.response),
-        Ok(Err(error)) => refused::<RT>(&error),
-        Err(fatal) => Submitted::Unknown(fatal.to_string()),
+        Ok(Ok(written)) => SubmitResult::Decided(written.response),
+        Ok(Err(error)) => from_write_error::<RT>(&error),
+        Err(fatal) => SubmitResult::Unknown(fatal.to_string()),
     }
 }
 
-fn refused<RT: AsyncRuntime>(error: &ClientWriteError<Types<RT>>) -> Submitted {
+fn from_write_error<RT: AsyncRuntime>(error: &ClientWriteError<Types<RT>>) -> SubmitResult {
     match error {
-        ClientWriteError::ForwardToLeader(forward) => Submitted::NotLeader(forward.leader_id.map(NodeId)),
-        other => Submitted::Unknown(other.to_string()),
+        ClientWriteError::ForwardToLeader(forward) => SubmitResult::NotLeader(forward.leader_id.map(NodeId)),
+        other => SubmitResult::Unknown(other.to_string()),
     }
 }
 
-fn answer_all<RT: AsyncRuntime>(batch: Vec<Pending<RT>>, submitted: &Submitted) {
+fn fail_batch<RT: AsyncRuntime>(batch: Vec<PendingGroup<RT>>, submitted: &SubmitResult) {
     for pending in batch {
-        let told = pending
+        let response = pending
             .envelopes
             .into_iter()
             .map(|envelope| (submitted.clone(), Some(Box::new(envelope))));
-        let _ = pending.answer.send(told.collect());
+        let _ = pending.responder.send(response.collect());
     }
 }
+
+released_names!(proposer);

@@ -13,11 +13,11 @@ use openraft_rt::watch::{Watch, WatchReceiver, WatchSender};
 
 use crate::learners::Learners;
 
-type Answers<RT> = BTreeMap<u64, Answer<RT>>;
-type Sender<RT> = <<RT as AsyncRuntime>::Watch as Watch>::Sender<Answers<RT>>;
+type Responses<RT> = BTreeMap<u64, HeartbeatResponse<RT>>;
+type Sender<RT> = <<RT as AsyncRuntime>::Watch as Watch>::Sender<Responses<RT>>;
 
 /// A node's latest heartbeat response.
-struct Answer<RT: AsyncRuntime> {
+struct HeartbeatResponse<RT: AsyncRuntime> {
     leader: LeaderId,
     sent: RT::Instant,
     follows: bool,
@@ -25,16 +25,16 @@ struct Answer<RT: AsyncRuntime> {
 
 /// Tracks each node's latest heartbeat response.
 pub struct Heartbeats<RT: AsyncRuntime> {
-    answers: Mutex<Sender<RT>>,
+    responses: Mutex<Sender<RT>>,
     /// Learners, whose responses do not count towards a quorum.
     pub(crate) learners: Arc<Learners<RT>>,
 }
 
 impl<RT: AsyncRuntime> Default for Heartbeats<RT> {
     fn default() -> Self {
-        let (answers, _) = RT::Watch::channel(BTreeMap::new());
+        let (responses, _) = RT::Watch::channel(BTreeMap::new());
         Self {
-            answers: Mutex::new(answers),
+            responses: Mutex::new(responses),
             learners: Arc::default(),
         }
     }
@@ -42,10 +42,10 @@ impl<RT: AsyncRuntime> Default for Heartbeats<RT> {
 
 impl<RT: AsyncRuntime> Heartbeats<RT> {
     /// Records the response to a heartbeat that `leader` sent at time `sent`.
-    pub(crate) fn note(&self, node: u64, leader: LeaderId, sent: RT::Instant, follows: bool) {
-        let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.send_if_modified(|answers| {
-            answers.insert(node, Answer { leader, sent, follows });
+    pub(crate) fn record(&self, node: u64, leader: LeaderId, sent: RT::Instant, follows: bool) {
+        let responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        responses.send_if_modified(|responses| {
+            responses.insert(node, HeartbeatResponse { leader, sent, follows });
             true
         });
     }
@@ -53,15 +53,19 @@ impl<RT: AsyncRuntime> Heartbeats<RT> {
     /// Waits until a quorum has acknowledged heartbeats sent since `begun`. Returns false if any node rejects `leader`.
     /// During joint consensus, `voters` holds two sets and each needs a quorum.
     pub(crate) async fn confirm(&self, leader: LeaderId, begun: RT::Instant, voters: &[BTreeSet<u64>]) -> bool {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner).subscribe();
+        let mut responses = self
+            .responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .subscribe();
         loop {
-            let answered = followers::<RT>(&answers.borrow_and_update(), leader, begun);
-            match answered {
+            let responded = followers::<RT>(&responses.borrow_and_update(), leader, begun);
+            match responded {
                 None => return false,
                 Some(followers) if is_quorum(voters, &followers) => return true,
                 Some(_) => {}
             }
-            if answers.changed().await.is_err() {
+            if responses.changed().await.is_err() {
                 return false;
             }
         }
@@ -69,13 +73,17 @@ impl<RT: AsyncRuntime> Heartbeats<RT> {
 }
 
 /// Returns the leader and the nodes that accepted it since `begun`, or `None` if any node has rejected it.
-fn followers<RT: AsyncRuntime>(answers: &Answers<RT>, leader: LeaderId, begun: RT::Instant) -> Option<BTreeSet<u64>> {
+fn followers<RT: AsyncRuntime>(
+    responses: &Responses<RT>,
+    leader: LeaderId,
+    begun: RT::Instant,
+) -> Option<BTreeSet<u64>> {
     let mut followers = BTreeSet::from([leader.node_id]);
-    for (node, answer) in answers.iter().filter(|(_, answer)| answer.leader == leader) {
-        if !answer.follows {
+    for (node, response) in responses.iter().filter(|(_, response)| response.leader == leader) {
+        if !response.follows {
             return None;
         }
-        if answer.sent >= begun {
+        if response.sent >= begun {
             followers.insert(*node);
         }
     }
@@ -83,8 +91,8 @@ fn followers<RT: AsyncRuntime>(answers: &Answers<RT>, leader: LeaderId, begun: R
 }
 
 fn is_quorum(voters: &[BTreeSet<u64>], followers: &BTreeSet<u64>) -> bool {
-    let most = |set: &BTreeSet<u64>| set.intersection(followers).count() * 2 > set.len();
-    voters.iter().all(most)
+    let has_quorum = |set: &BTreeSet<u64>| set.intersection(followers).count() * 2 > set.len();
+    voters.iter().all(has_quorum)
 }
 
 #[cfg(test)]
@@ -130,12 +138,12 @@ mod tests {
         let before = begun - Duration::from_millis(1);
         let voters = [set(&[1, 2, 3])];
         let confirmed = || heartbeats.confirm(LEADER, begun, &voters).now_or_never();
-        heartbeats.note(2, LEADER, before, true);
-        heartbeats.note(3, LeaderId { term: 2, node_id: 1 }, begun, true);
+        heartbeats.record(2, LEADER, before, true);
+        heartbeats.record(3, LeaderId { term: 2, node_id: 1 }, begun, true);
         assert_eq!(confirmed(), None);
-        heartbeats.note(2, LEADER, begun, true);
+        heartbeats.record(2, LEADER, begun, true);
         assert_eq!(confirmed(), Some(true));
-        heartbeats.note(3, LEADER, before, false);
+        heartbeats.record(3, LEADER, before, false);
         assert_eq!(confirmed(), Some(false));
     }
 }

@@ -25,24 +25,24 @@ use openraft_rt::oneshot::Oneshot;
 use openraft_rt::watch::WatchReceiver;
 
 use crate::clock::ClusterClock;
-use crate::clock_skew::Walls;
+use crate::clock_skew::ClockSampler;
 use crate::gather::Gatherer;
-use crate::leadership::{Confirmed, Lead, Leadership, Pulse, leading};
-use crate::proposer::{Pending, Proposer, QUEUE, Returned, STOPPED, Submitted, Trims};
+use crate::leadership::{ConfirmedLeadership, Lead, LeaderContact, Leadership, leading};
+use crate::proposer::{GroupResults, PendingGroup, Proposer, QUEUE, STOPPED, SubmitResult, Trims};
 use crate::quorum::Heartbeats;
 use crate::rounds::Rounds;
-use crate::ticker::Signs;
+use crate::ticker::LeaderLiveness;
 use crate::voters::Departures;
-use crate::wire::{Answer, Question, kind};
+use crate::wire::{ControlRequest, ControlResponse, kind};
 use crate::{Linearize, Outcome, Propose, ReadError};
 
 /// Timeout for a proposal or read, including retries.
-const PATIENCE_MS: u64 = 10_000;
+const REQUEST_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for one attempt. A leader change ends the attempt early.
-const TRY_WAIT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for an attempt that follows a redirect. Others learn of a new leader just before it does, so it can redirect
 /// to its dead predecessor. No leader change would end that attempt.
-const NAMED_WAIT: Duration = Duration::from_millis(500);
+const REDIRECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The reason reported when a proposal times out on the leader.
 const NO_QUORUM: &str = "leader cannot reach a quorum";
 /// Bounds of the exponential retry backoff, which lets an overloaded leader recover.
@@ -57,7 +57,7 @@ pub type Gate = Arc<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
 pub(crate) type ReadDepartures = Arc<dyn Fn() -> Option<Departures> + Send + Sync>;
 
 type ReadKey = Arc<dyn Fn() -> Option<Secret<String>> + Send + Sync>;
-type Sender<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<Pending<RT>>;
+type Sender<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<PendingGroup<RT>>;
 
 /// A running replica.
 pub struct Replica<RT, SM>
@@ -70,11 +70,11 @@ where
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Arc<ClusterClock>,
     /// Time of the last message from a leader.
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) pulse: Arc<LeaderContact>,
     queue: Sender<RT>,
     rounds: Rounds,
-    answered: Arc<Heartbeats<RT>>,
-    signs: Arc<Signs<RT>>,
+    heartbeats: Arc<Heartbeats<RT>>,
+    liveness: Arc<LeaderLiveness<RT>>,
     gate: OnceLock<Gate>,
     gatherer: OnceLock<Gatherer>,
     pub(crate) departures: OnceLock<ReadDepartures>,
@@ -93,18 +93,18 @@ where
         me: NodeId,
         transport: Arc<dyn Transport>,
         clock: Arc<ClusterClock>,
-        signs: Arc<Signs<RT>>,
-        answered: Arc<Heartbeats<RT>>,
+        liveness: Arc<LeaderLiveness<RT>>,
+        heartbeats: Arc<Heartbeats<RT>>,
         trims: Trims,
     ) -> Arc<Self> {
         let (queue, waiting) = RT::Mpsc::channel(QUEUE);
-        let walls = Walls::new(me, transport.clone(), clock.clone());
+        let wall_clocks = ClockSampler::new(me, transport.clone(), clock.clone());
         let proposer = Proposer {
             raft: raft.clone(),
             clock: clock.clone(),
-            walls,
+            clock_sampler: wall_clocks,
             trims,
-            led: None,
+            leader_id: None,
             rewinds: Arc::default(),
         };
         // Detach the tasks. They exit when the queue closes and when openraft stops, respectively.
@@ -118,8 +118,8 @@ where
             pulse: Arc::default(),
             queue,
             rounds: Rounds::default(),
-            answered,
-            signs,
+            heartbeats,
+            liveness,
             gate: OnceLock::new(),
             gatherer: OnceLock::new(),
             departures: OnceLock::new(),
@@ -142,12 +142,12 @@ where
     pub async fn wall_time(&self) -> Option<Timestamp> {
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let voters: Vec<NodeId> = members.voter_ids().map(NodeId).collect();
-        let walls = Walls::<RT>::new(self.me, self.transport.clone(), self.clock.clone());
-        walls.median(&voters).await.map(Timestamp)
+        let wall_clocks = ClockSampler::<RT>::new(self.me, self.transport.clone(), self.clock.clone());
+        wall_clocks.median(&voters).await.map(Timestamp)
     }
 
     /// Milliseconds since the last message from the leader or, on the leader, since the last quorum acknowledgement.
-    pub fn heard_ms_ago(&self) -> Option<u64> {
+    pub fn last_contact_ms_ago(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if !Leadership::of(&metrics).is_self {
@@ -183,24 +183,24 @@ where
     }
 
     /// Submits a command of size `bytes` to the local openraft, without retries.
-    pub(crate) async fn submit(&self, envelope: Envelope, bytes: usize) -> Submitted {
+    pub(crate) async fn submit(&self, envelope: Envelope, bytes: usize) -> SubmitResult {
         if let Some(gatherer) = self.gatherer.get().filter(|_| self.leadership().own_term_applied)
             && let Some(submitted) = gatherer.submit(&envelope).await
         {
             return submitted;
         }
         let returned = self.submit_many(vec![envelope], bytes).await.pop();
-        returned.map_or_else(|| Submitted::Unknown(STOPPED.into()), |(submitted, _)| submitted)
+        returned.map_or_else(|| SubmitResult::Unknown(STOPPED.into()), |(submitted, _)| submitted)
     }
 
     /// Submits a batch of roughly `bytes` bytes to the local openraft, without retries. Returns the results in order,
     /// or none if the replica shuts down.
-    async fn submit_many(&self, envelopes: Vec<Envelope>, bytes: usize) -> Returned {
-        let (answer, decided) = RT::Oneshot::channel();
-        let pending = Pending {
+    async fn submit_many(&self, envelopes: Vec<Envelope>, bytes: usize) -> GroupResults {
+        let (responder, decided) = RT::Oneshot::channel();
+        let pending = PendingGroup {
             envelopes,
             bytes,
-            answer,
+            responder,
         };
         if self.queue.send(pending).await.is_err() {
             return Vec::new();
@@ -210,84 +210,94 @@ where
 
     /// Proposes the commands as one batch, then retries unresolved ones individually. A follower forwards each
     /// individually.
-    async fn propose_group(&self, envelopes: Vec<Envelope>, bytes: usize, events: bool) -> Vec<Outcome> {
+    async fn propose_batch(&self, envelopes: Vec<Envelope>, bytes: usize, events: bool) -> Vec<Outcome> {
         if self.leadership().leader != Some(self.me) {
             return join_all(
                 envelopes
                     .into_iter()
-                    .map(|envelope| self.propose_anywhere(envelope, false)),
+                    .map(|envelope| self.propose_with_retries(envelope, false)),
             )
             .await;
         }
         let (mut outcomes, mut batch) = (Vec::with_capacity(envelopes.len()), Vec::with_capacity(envelopes.len()));
         for envelope in envelopes {
-            outcomes.push(self.admits(&envelope).map_err(refused));
+            outcomes.push(self.admits(&envelope).map_err(not_admitted));
             if matches!(outcomes.last(), Some(Ok(()))) {
                 batch.push(envelope);
             }
         }
-        let patience = Duration::from_millis(PATIENCE_MS);
+        let timeout = Duration::from_millis(REQUEST_TIMEOUT_MS);
         let returned = match batch.is_empty() {
             true => Vec::new(),
-            false => RT::timeout(patience, self.submit_many(batch, bytes))
+            false => RT::timeout(timeout, self.submit_many(batch, bytes))
                 .await
                 .unwrap_or_default(),
         };
-        let (mut returned, mut open) = (returned.into_iter(), Vec::new());
+        let (mut returned, mut unresolved) = (returned.into_iter(), Vec::new());
         let settle = |(at, admitted): (usize, Result<(), Outcome>)| match admitted {
-            Err(refused) => refused,
+            Err(rejected) => rejected,
             Ok(()) => match returned.next() {
-                Some((Submitted::Decided(reply), _)) => outcome(reply, events),
-                Some((Submitted::TooLarge(bytes), _)) => oversize(bytes),
+                Some((SubmitResult::Decided(reply), _)) => outcome(reply, events),
+                Some((SubmitResult::TooLarge(bytes), _)) => oversize(bytes),
                 Some((left, Some(envelope))) => {
-                    open.push((at, *envelope, matches!(left, Submitted::Unknown(_))));
-                    unreached()
+                    unresolved.push((at, *envelope, matches!(left, SubmitResult::Unknown(_))));
+                    no_quorum()
                 }
-                Some((_, None)) | None => unreached(),
+                Some((_, None)) | None => no_quorum(),
             },
         };
         let mut outcomes: Vec<Outcome> = outcomes.into_iter().enumerate().map(settle).collect();
-        let settling = open
-            .into_iter()
-            .map(|(at, envelope, doubted)| async move { (at, self.propose_anywhere(envelope, doubted).await) });
+        let settling = unresolved.into_iter().map(|(at, envelope, maybe_applied)| async move {
+            (at, self.propose_with_retries(envelope, maybe_applied).await)
+        });
         for (at, outcome) in join_all(settling).await {
             outcomes[at] = outcome;
         }
         outcomes
     }
 
-    /// Proposes through the current leader, retrying until the timeout. `doubted` means that an earlier attempt may
+    /// Proposes through the current leader, retrying until the timeout. `maybe_applied` means that an earlier attempt may
     /// have taken effect.
-    async fn propose_anywhere(&self, envelope: Envelope, mut doubted: bool) -> Outcome {
+    async fn propose_with_retries(&self, envelope: Envelope, mut maybe_applied: bool) -> Outcome {
         let bytes = envelope.encode();
         if bytes.len() > COMMAND_BYTES_MAX {
             return oversize(bytes.len());
         }
-        let give_up = self.clock.boot_ms() + PATIENCE_MS;
+        let deadline_ms = self.clock.boot_ms() + REQUEST_TIMEOUT_MS;
         let mut reason = String::from("no leader is known");
-        let (mut named, mut backoff) = (None, BACKOFF_MIN);
+        let (mut redirect, mut backoff) = (None, BACKOFF_MIN);
         loop {
             let seen = self.leadership();
-            let wait = if named.is_some() { NAMED_WAIT } else { TRY_WAIT };
-            let (tried, said) = match named.take().or(seen.leader) {
-                Some(leader) if leader == self.me => self.propose_here(envelope.clone(), bytes.len(), give_up).await,
-                Some(leader) => self.propose_there(leader, bytes.clone(), wait).await,
-                None => (Tried::Elsewhere(None), None),
+            let wait = if redirect.is_some() {
+                REDIRECT_TIMEOUT
+            } else {
+                ATTEMPT_TIMEOUT
             };
-            match tried {
-                Tried::Done(Outcome::Refused { rejection, .. }) if doubted && !settles(&envelope, &rejection) => {
+            let (attempt, failure) = match redirect.take().or(seen.leader) {
+                Some(leader) if leader == self.me => {
+                    self.propose_locally(envelope.clone(), bytes.len(), deadline_ms).await
+                }
+                Some(leader) => self.forward_proposal(leader, bytes.clone(), wait).await,
+                None => (AttemptResult::NotLeader(None), None),
+            };
+            match attempt {
+                AttemptResult::Done(Outcome::Refused { rejection, .. })
+                    if maybe_applied && !is_definitive(&envelope, &rejection) =>
+                {
                     return Outcome::Unknown {
                         reason: format!(
                             "an earlier attempt may have taken effect; the last one was rejected: {rejection}"
                         ),
                     };
                 }
-                Tried::Done(outcome) => return outcome,
-                Tried::Elsewhere(leader) => named = leader.filter(|other| Some(*other) != self.leadership().leader),
-                Tried::Unsure => doubted = true,
+                AttemptResult::Done(outcome) => return outcome,
+                AttemptResult::NotLeader(leader) => {
+                    redirect = leader.filter(|other| Some(*other) != self.leadership().leader)
+                }
+                AttemptResult::Unknown => maybe_applied = true,
             }
-            reason = said.unwrap_or(reason);
-            if self.clock.boot_ms() >= give_up {
+            reason = failure.unwrap_or(reason);
+            if self.clock.boot_ms() >= deadline_ms {
                 return Outcome::Unknown { reason };
             }
             backoff = self.back_off(seen, backoff).await;
@@ -303,47 +313,67 @@ where
     }
 
     /// Needs a deadline because a partitioned leader keeps the entry pending until it learns of a new leader.
-    async fn propose_here(&self, envelope: Envelope, bytes: usize, give_up: u64) -> (Tried, Option<String>) {
+    async fn propose_locally(
+        &self,
+        envelope: Envelope,
+        bytes: usize,
+        deadline_ms: u64,
+    ) -> (AttemptResult, Option<String>) {
         if let Err(why) = self.admits(&envelope) {
-            return (Tried::Done(refused(why)), None);
+            return (AttemptResult::Done(not_admitted(why)), None);
         }
-        let left = Duration::from_millis(give_up.saturating_sub(self.clock.boot_ms()));
+        let left = Duration::from_millis(deadline_ms.saturating_sub(self.clock.boot_ms()));
         match RT::timeout(left, self.submit(envelope, bytes)).await {
-            Ok(Submitted::Decided(reply)) => (Tried::Done(outcome(reply, true)), None),
-            Ok(Submitted::TooLarge(bytes)) => (Tried::Done(oversize(bytes)), None),
-            Ok(Submitted::NotLeader(leader)) => (Tried::Elsewhere(leader), None),
-            Ok(Submitted::Unknown(why)) => (Tried::Unsure, Some(why)),
-            Err(_) => (Tried::Unsure, Some(NO_QUORUM.into())),
+            Ok(SubmitResult::Decided(reply)) => (AttemptResult::Done(outcome(reply, true)), None),
+            Ok(SubmitResult::TooLarge(bytes)) => (AttemptResult::Done(oversize(bytes)), None),
+            Ok(SubmitResult::NotLeader(leader)) => (AttemptResult::NotLeader(leader), None),
+            Ok(SubmitResult::Unknown(why)) => (AttemptResult::Unknown, Some(why)),
+            Err(_) => (AttemptResult::Unknown, Some(NO_QUORUM.into())),
         }
     }
 
-    async fn propose_there(&self, leader: NodeId, bytes: bytes::Bytes, wait: Duration) -> (Tried, Option<String>) {
-        match self.ask_within(wait, leader, &Question::Propose(bytes)).await {
-            Ok(Answer::Applied { index, events }) => (Tried::Done(Outcome::Applied { index, events }), None),
-            Ok(Answer::Refused { rejection, index }) => (Tried::Done(Outcome::Refused { rejection, index }), None),
-            Ok(Answer::NotLeader { leader }) => (Tried::Elsewhere(leader.map(NodeId)), None),
-            Ok(Answer::Unknown { reason }) => (Tried::Unsure, Some(reason)),
-            Ok(_) => (Tried::Unsure, Some("unexpected response from the leader".into())),
-            Err(NetError::Refused { why, .. }) => (Tried::Done(refused(why)), None),
-            Err(error) => (Tried::Unsure, Some(error.to_string())),
+    async fn forward_proposal(
+        &self,
+        leader: NodeId,
+        bytes: bytes::Bytes,
+        wait: Duration,
+    ) -> (AttemptResult, Option<String>) {
+        match self
+            .call_with_timeout(wait, leader, &ControlRequest::Propose(bytes))
+            .await
+        {
+            Ok(ControlResponse::Applied { index, events }) => {
+                (AttemptResult::Done(Outcome::Applied { index, events }), None)
+            }
+            Ok(ControlResponse::Refused { rejection, index }) => {
+                (AttemptResult::Done(Outcome::Refused { rejection, index }), None)
+            }
+            Ok(ControlResponse::NotLeader { leader }) => (AttemptResult::NotLeader(leader.map(NodeId)), None),
+            Ok(ControlResponse::Unknown { reason }) => (AttemptResult::Unknown, Some(reason)),
+            Ok(_) => (
+                AttemptResult::Unknown,
+                Some("unexpected response from the leader".into()),
+            ),
+            Err(NetError::Refused { why, .. }) => (AttemptResult::Done(not_admitted(why)), None),
+            Err(error) => (AttemptResult::Unknown, Some(error.to_string())),
         }
     }
 
     /// Sends a control request to `leader`. Fails early if another node becomes leader.
-    pub(crate) async fn ask(&self, leader: NodeId, question: &Question) -> Result<Answer, NetError> {
-        self.ask_within(TRY_WAIT, leader, question).await
+    pub(crate) async fn call(&self, leader: NodeId, request: &ControlRequest) -> Result<ControlResponse, NetError> {
+        self.call_with_timeout(ATTEMPT_TIMEOUT, leader, request).await
     }
 
-    pub(crate) async fn ask_within(
+    pub(crate) async fn call_with_timeout(
         &self,
         wait: Duration,
         leader: NodeId,
-        question: &Question,
-    ) -> Result<Answer, NetError> {
+        request: &ControlRequest,
+    ) -> Result<ControlResponse, NetError> {
         let call = self
             .transport
-            .call(leader, Class::Control, frame::encode(kind::QUESTION, question));
-        let moved = async {
+            .call(leader, Class::Control, frame::encode(kind::CONTROL_REQUEST, request));
+        let leader_changed = async {
             let begun = self.leadership();
             let mut seen = begun;
             while seen.leader == begun.leader || seen.leader.is_none_or(|now| now == leader) {
@@ -354,16 +384,16 @@ where
             node: leader,
             why: why.into(),
         };
-        let answer = match RT::select3(call, moved, RT::sleep(wait)).await {
-            openraft_rt::Select3::First(answer) => answer?,
+        let response = match RT::select3(call, leader_changed, RT::sleep(wait)).await {
+            openraft_rt::Select3::First(response) => response?,
             openraft_rt::Select3::Second(()) => return Err(lost("leader changed")),
             openraft_rt::Select3::Third(()) => return Err(lost("request timed out")),
         };
-        frame::decode(kind::ANSWER, &answer).map_err(|error| lost(&error.to_string()))
+        frame::decode(kind::CONTROL_RESPONSE, &response).map_err(|error| lost(&error.to_string()))
     }
 
     async fn read_index(&self) -> Result<u64, ReadError> {
-        let give_up = self.clock.boot_ms() + PATIENCE_MS;
+        let deadline_ms = self.clock.boot_ms() + REQUEST_TIMEOUT_MS;
         let mut reason = String::from("no leader is known");
         let mut backoff = BACKOFF_MIN;
         loop {
@@ -373,14 +403,14 @@ where
                     Ok(confirmed) => return Ok(confirmed.index),
                     Err(error) => reason = error.reason,
                 },
-                Some(leader) => match self.ask(leader, &Question::ReadIndex).await {
-                    Ok(Answer::ReadIndex(index)) => return Ok(index),
+                Some(leader) => match self.call(leader, &ControlRequest::ReadIndex).await {
+                    Ok(ControlResponse::ReadIndex(index)) => return Ok(index),
                     Ok(_) => "the leader could not confirm its leadership".clone_into(&mut reason),
                     Err(error) => reason = error.to_string(),
                 },
                 None => {}
             }
-            if self.clock.boot_ms() >= give_up {
+            if self.clock.boot_ms() >= deadline_ms {
                 return Err(ReadError { reason });
             }
             backoff = self.back_off(seen, backoff).await;
@@ -389,9 +419,9 @@ where
 
     /// Fetches the CA key, which only voters may do. Tries each of `holders`, because any voter may have the only copy
     /// and the leader may have none.
-    pub async fn fetch_authority_key(&self, holders: impl IntoIterator<Item = NodeId>) -> Option<Secret<String>> {
+    pub async fn fetch_ca_key(&self, holders: impl IntoIterator<Item = NodeId>) -> Option<Secret<String>> {
         for holder in holders {
-            if let Ok(Answer::AuthorityKey(key)) = self.ask(holder, &Question::AuthorityKey).await {
+            if let Ok(ControlResponse::AuthorityKey(key)) = self.call(holder, &ControlRequest::AuthorityKey).await {
                 return Some(Secret::new(key));
             }
         }
@@ -400,7 +430,10 @@ where
 }
 
 /// Runs one quorum round to confirm that this replica is still the leader.
-async fn confirm_once<RT, SM>(raft: Raft<Types<RT>, SM>, answered: Arc<Heartbeats<RT>>) -> Result<Confirmed, ReadError>
+async fn confirm_once<RT, SM>(
+    raft: Raft<Types<RT>, SM>,
+    heartbeats: Arc<Heartbeats<RT>>,
+) -> Result<ConfirmedLeadership, ReadError>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
@@ -413,7 +446,7 @@ where
     let led = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        answered
+        heartbeats
             .learners
             .set(metrics.membership_config.membership().learner_ids());
         leading(&metrics).filter(|_| Leadership::of(&metrics).own_term_applied)
@@ -429,12 +462,12 @@ where
         let index = round.map_err(|error| failed(&error))?.read_log_id().index();
         let voters = raft.metrics().borrow_watched().membership_config.clone();
         let voters = voters.membership().get_joint_config();
-        match answered.confirm(leader, begun, voters).await {
+        match heartbeats.confirm(leader, begun, voters).await {
             true => Ok(index),
             false => Err(failed(&"leader changed")),
         }
     };
-    let index = RT::timeout(TRY_WAIT, round).await;
+    let index = RT::timeout(ATTEMPT_TIMEOUT, round).await;
     let index = index.map_err(|_| failed(&"timed out waiting for a quorum"))??;
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -442,29 +475,29 @@ where
         return Err(failed(&"leader changed"));
     }
     let leadership = Leadership::of(&metrics);
-    Ok(Confirmed { index, leadership })
+    Ok(ConfirmedLeadership { index, leadership })
 }
 
 /// Whether the rejection of a retry proves that no earlier attempt took effect. That needs a request ID that the
 /// cluster still deduplicates. Otherwise, a repeated placement may be rejected because the first succeeded.
-fn settles(envelope: &Envelope, rejection: &Rejection) -> bool {
+fn is_definitive(envelope: &Envelope, rejection: &Rejection) -> bool {
     envelope.request.is_some() && !matches!(rejection, Rejection::RequestTooOld { .. })
 }
 
 /// The outcome of a timeout while waiting for a quorum.
-fn unreached() -> Outcome {
+fn no_quorum() -> Outcome {
     Outcome::Unknown {
         reason: NO_QUORUM.into(),
     }
 }
 
 /// The result of one proposal attempt.
-enum Tried {
+enum AttemptResult {
     Done(Outcome),
     /// The attempt had no effect. Holds the leader, if known.
-    Elsewhere(Option<NodeId>),
+    NotLeader(Option<NodeId>),
     /// The attempt may have taken effect.
-    Unsure,
+    Unknown,
 }
 
 impl<RT, SM> Propose for Replica<RT, SM>
@@ -473,11 +506,11 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     fn propose(&self, envelope: Envelope) -> BoxFuture<'_, Outcome> {
-        Box::pin(self.propose_anywhere(envelope, false))
+        Box::pin(self.propose_with_retries(envelope, false))
     }
 
     fn propose_many(&self, envelopes: Vec<Envelope>, bytes: usize, events: bool) -> BoxFuture<'_, Vec<Outcome>> {
-        Box::pin(self.propose_group(envelopes, bytes, events))
+        Box::pin(self.propose_batch(envelopes, bytes, events))
     }
 }
 
@@ -489,7 +522,7 @@ where
     fn linearize(&self) -> BoxFuture<'_, Result<u64, ReadError>> {
         Box::pin(async move {
             let index = self.read_index().await?;
-            let wait = self.raft.wait(Some(Duration::from_millis(PATIENCE_MS)));
+            let wait = self.raft.wait(Some(Duration::from_millis(REQUEST_TIMEOUT_MS)));
             let applied = wait.applied_index_at_least(Some(index), "linearizable read").await;
             applied.map_err(|error| ReadError {
                 reason: error.to_string(),
@@ -520,8 +553,8 @@ where
                 // server metrics, which change with the leader. Those are published first, hence the second wait.
                 // Applying the term's first entry shows only in the full metrics.
                 let awaits_entry = now.is_self && !now.own_term_applied;
-                let heard = awaits_entry || server.changed().await.is_ok();
-                if !heard || metrics.changed().await.is_err() {
+                let is_running = awaits_entry || server.changed().await.is_ok();
+                if !is_running || metrics.changed().await.is_err() {
                     // openraft has stopped, so leadership will never change again.
                     std::future::pending::<()>().await;
                 }
@@ -529,11 +562,11 @@ where
         })
     }
 
-    fn confirm(&self) -> BoxFuture<'_, Result<Confirmed, ReadError>> {
-        let (raft, answered, signs) = (self.raft.clone(), self.answered.clone(), self.signs.clone());
+    fn confirm(&self) -> BoxFuture<'_, Result<ConfirmedLeadership, ReadError>> {
+        let (raft, heartbeats, liveness) = (self.raft.clone(), self.heartbeats.clone(), self.liveness.clone());
         Box::pin(self.rounds.join::<RT, _>(move || async move {
-            let confirmed = confirm_once(raft, answered).await?;
-            signs.note();
+            let confirmed = confirm_once(raft, heartbeats).await?;
+            liveness.record();
             Ok(confirmed)
         }))
     }
@@ -561,9 +594,9 @@ where
 /// Converts a state machine reply to an outcome. Includes the events only if `events` is set.
 pub(crate) fn outcome(reply: Reply, events: bool) -> Outcome {
     match reply.outcome {
-        Ok(told) => Outcome::Applied {
+        Ok(emitted) => Outcome::Applied {
             index: reply.index,
-            events: if events { told.into_events() } else { Vec::new() },
+            events: if events { emitted.into_events() } else { Vec::new() },
         },
         Err(rejection) => Outcome::Refused {
             rejection,
@@ -583,10 +616,12 @@ pub(crate) fn oversize(bytes: usize) -> Outcome {
 }
 
 /// Rejects a command that failed admission and never reached the log.
-fn refused(why: String) -> Outcome {
+fn not_admitted(why: String) -> Outcome {
     let rejection = Rejection::OriginNotAllowed {
         who: why,
         command: "this command".into(),
     };
     Outcome::Refused { rejection, index: 0 }
 }
+
+released_names!(replica);

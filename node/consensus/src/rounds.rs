@@ -14,16 +14,16 @@ use futures_util::future::{BoxFuture, Shared};
 use openraft::AsyncRuntime;
 
 use crate::ReadError;
-use crate::leadership::Confirmed;
+use crate::leadership::ConfirmedLeadership;
 
 /// The longest that an unfinished round delays the next.
-const HOLD: Duration = Duration::from_millis(20);
+const DELAY_MAX: Duration = Duration::from_millis(20);
 
-type Ended = Result<Confirmed, ReadError>;
+type RoundResult = Result<ConfirmedLeadership, ReadError>;
 
 #[derive(Clone)]
 struct Round {
-    ended: Shared<BoxFuture<'static, Ended>>,
+    ended: Shared<BoxFuture<'static, RoundResult>>,
     begun: Arc<AtomicBool>,
 }
 
@@ -36,14 +36,17 @@ pub(crate) struct Rounds {
 impl Rounds {
     /// Joins the pending round, creating one if needed. Any waiter can drive the shared future, so dropping one does
     /// not cancel the round.
-    pub(crate) fn join<RT, F>(&self, ask: impl FnOnce() -> F + Send + 'static) -> Shared<BoxFuture<'static, Ended>>
+    pub(crate) fn join<RT, F>(
+        &self,
+        confirm: impl FnOnce() -> F + Send + 'static,
+    ) -> Shared<BoxFuture<'static, RoundResult>>
     where
         RT: AsyncRuntime,
-        F: Future<Output = Ended> + Send + 'static,
+        F: Future<Output = RoundResult> + Send + 'static,
     {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        let forming = newest.as_ref().filter(|round| !round.begun.load(Ordering::SeqCst));
-        let round = match forming {
+        let pending = newest.as_ref().filter(|round| !round.begun.load(Ordering::SeqCst));
+        let round = match pending {
             Some(round) => round.clone(),
             None => {
                 let before = newest.take().map(|round| round.ended);
@@ -51,10 +54,10 @@ impl Rounds {
                 let begins = begun.clone();
                 let ended = async move {
                     if let Some(before) = before {
-                        RT::select2(before, RT::sleep(HOLD)).await;
+                        RT::select2(before, RT::sleep(DELAY_MAX)).await;
                     }
                     begins.store(true, Ordering::SeqCst);
-                    ask().await
+                    confirm().await
                 };
                 let ended = ended.boxed().shared();
                 newest.insert(Round { ended, begun }).clone()
@@ -77,22 +80,22 @@ mod tests {
 
     type Rt = openraft_rt_tokio::TokioRuntime;
 
-    fn confirmed(index: u64) -> Ended {
-        Ok(Confirmed {
+    fn confirmed(index: u64) -> RoundResult {
+        Ok(ConfirmedLeadership {
             index,
             leadership: Leadership::default(),
         })
     }
 
     /// A round that returns its sequence number as the read index.
-    fn numbered(asked: &Arc<AtomicU64>) -> impl FnOnce() -> std::future::Ready<Ended> + Send + 'static {
-        let asked = asked.clone();
-        move || std::future::ready(confirmed(asked.fetch_add(1, Ordering::SeqCst) + 1))
+    fn numbered(counter: &Arc<AtomicU64>) -> impl FnOnce() -> std::future::Ready<RoundResult> + Send + 'static {
+        let counter = counter.clone();
+        move || std::future::ready(confirmed(counter.fetch_add(1, Ordering::SeqCst) + 1))
     }
 
     #[tokio::test]
     async fn callers_join_the_pending_round_not_one_in_flight() {
-        let (rounds, asked) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
+        let (rounds, counter) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
         let (end, ends) = oneshot::channel();
         let first = rounds.join::<Rt, _>(move || async move {
             ends.await.unwrap();
@@ -100,20 +103,20 @@ mod tests {
         });
         let first = tokio::spawn(first);
         tokio::task::yield_now().await;
-        let second: Vec<_> = (0..5).map(|_| rounds.join::<Rt, _>(numbered(&asked))).collect();
+        let second: Vec<_> = (0..5).map(|_| rounds.join::<Rt, _>(numbered(&counter))).collect();
         end.send(()).unwrap();
         assert_eq!(first.await.unwrap(), confirmed(0));
         assert!(join_all(second).await.into_iter().all(|ended| ended == confirmed(1)));
-        assert_eq!(rounds.join::<Rt, _>(numbered(&asked)).await, confirmed(2));
+        assert_eq!(rounds.join::<Rt, _>(numbered(&counter)).await, confirmed(2));
     }
 
     #[tokio::test]
     async fn stuck_round_or_dropped_caller_does_not_block_others() {
-        let (rounds, asked) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
+        let (rounds, counter) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
         let hung = tokio::spawn(rounds.join::<Rt, _>(std::future::pending));
         tokio::task::yield_now().await;
-        let left = rounds.join::<Rt, _>(numbered(&asked));
-        let stays = rounds.join::<Rt, _>(numbered(&asked));
+        let left = rounds.join::<Rt, _>(numbered(&counter));
+        let stays = rounds.join::<Rt, _>(numbered(&counter));
         drop(left);
         assert_eq!(stays.await, confirmed(1));
         hung.abort();

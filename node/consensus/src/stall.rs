@@ -25,6 +25,9 @@ where
     #[doc(hidden)]
     pub fn quorum_ms_ago(&self) -> Option<u64> {
         let since_ms = self.stalled_since_ms.load(Ordering::Relaxed);
-        Some(self.heard_ms_ago()?.max(self.clock.boot_ms().saturating_sub(since_ms)))
+        Some(
+            self.last_contact_ms_ago()?
+                .max(self.clock.boot_ms().saturating_sub(since_ms)),
+        )
     }
 }

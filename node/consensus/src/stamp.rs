@@ -57,7 +57,7 @@ pub struct Stamper {
     /// Whether the estimate comes from a live leader rather than from log replay.
     live: bool,
     /// Whether the estimate comes from the leader whose entries are being applied.
-    tracks: bool,
+    tracks_leader: bool,
     /// Whether a running cluster's time must not jump now.
     defers_jump: bool,
     leading: bool,
@@ -78,7 +78,7 @@ impl Stamper {
             trusted_offset: offset(now),
             agrees: true,
             live: false,
-            tracks: false,
+            tracks_leader: false,
             defers_jump: false,
             leading: false,
             synchronized: false,
@@ -102,7 +102,7 @@ impl Stamper {
 
     /// Accepts the next timestamp without the drift bound, because it comes from another leader's clock.
     pub(crate) fn change_leader(&mut self) {
-        self.tracks = false;
+        self.tracks_leader = false;
     }
 
     pub(crate) fn defer_jump(&mut self, defers: bool) {
@@ -125,7 +125,7 @@ impl Stamper {
                 .boot_ms
                 .saturating_sub(self.at_boot_ms)
                 .saturating_mul(DRIFT_US_PER_MS);
-            let least_us = if self.tracks {
+            let least_us = if self.tracks_leader {
                 self.at(now.boot_ms).saturating_sub(drift_us)
             } else {
                 0
@@ -133,7 +133,7 @@ impl Stamper {
             self.time_us = stamp_us.max(least_us);
             self.at_boot_ms = now.boot_ms;
         }
-        self.tracks = live;
+        self.tracks_leader = live;
         if live && stamp.0.abs_diff(now.wall_ms) <= TRUST_MS {
             self.checked_against = self.checked_against.max(self.quality(now.wall_ms, now));
         }
@@ -151,7 +151,7 @@ impl Stamper {
         self.at_boot_ms = now.boot_ms;
         // Compare before setting `leading`: a running cluster must not jump until it is known whether a node is
         // restarting.
-        self.judge(median_wall_ms, now);
+        self.check_skew(median_wall_ms, now);
         self.leading = true;
         self.live = true;
     }
@@ -167,7 +167,7 @@ impl Stamper {
     }
 
     /// Compares the local wall clock with the voters' median. A leader may also jump to the median.
-    pub fn judge(&mut self, median_wall_ms: Option<u64>, now: Reading) {
+    pub fn check_skew(&mut self, median_wall_ms: Option<u64>, now: Reading) {
         self.agrees = median_wall_ms.is_none_or(|median| median.abs_diff(now.wall_ms) <= TRUST_MS);
         if median_wall_ms.is_some() && self.agrees {
             // The median vouches for the current reading, so forget any earlier step.
@@ -187,13 +187,13 @@ impl Stamper {
         // An anchor may be outdated, so it only vouches for time that the wall clock shows too.
         let anchored_ms = self.anchor_ms.map_or(0, |anchor| anchor.saturating_add(now.boot_ms));
         let known_ms = time_ms.max(anchored_ms.min(wall_ms));
-        let most_ms = match quality {
+        let max_jump_ms = match quality {
             // A new cluster has no earlier time to compare with.
             _ if self.floor_ms == 0 && !self.live => u64::MAX,
             Quality::Synchronized => SYNCHRONIZED_JUMP_MS_MAX,
             _ => JUMP_MS_MAX,
         };
-        let is_plausible = wall_ms.checked_sub(known_ms).is_some_and(|gap| gap <= most_ms);
+        let is_plausible = wall_ms.checked_sub(known_ms).is_some_and(|gap| gap <= max_jump_ms);
         let target_ms = if is_plausible { wall_ms } else { known_ms };
         // A running cluster slews a small difference away.
         if !self.live || target_ms - time_ms > TRUST_MS {
@@ -219,19 +219,20 @@ impl Stamper {
 
     /// Issues the timestamp for the next entry.
     pub fn take(&mut self, now: Reading) -> Timestamp {
-        let free_us = self.at(now.boot_ms);
+        let unslewed_us = self.at(now.boot_ms);
         let elapsed_ms = now.boot_ms.saturating_sub(self.at_boot_ms);
-        let most_us = elapsed_ms.saturating_mul(SLEW_HALF_US_PER_MS) / 2;
-        self.time_us = if self.trusts(now) && most_us > 0 {
-            now.wall_ms
-                .saturating_mul(1_000)
-                .clamp(free_us - most_us.min(free_us), free_us.saturating_add(most_us))
-        } else if most_us == 0 {
+        let max_slew_us = elapsed_ms.saturating_mul(SLEW_HALF_US_PER_MS) / 2;
+        self.time_us = if self.trusts(now) && max_slew_us > 0 {
+            now.wall_ms.saturating_mul(1_000).clamp(
+                unslewed_us - max_slew_us.min(unslewed_us),
+                unslewed_us.saturating_add(max_slew_us),
+            )
+        } else if max_slew_us == 0 {
             // The slew rounds to zero. Let the interval accumulate, or frequent calls would never slew.
-            self.floor_ms = self.floor_ms.max(free_us / 1_000);
+            self.floor_ms = self.floor_ms.max(unslewed_us / 1_000);
             return Timestamp(self.floor_ms);
         } else {
-            free_us
+            unslewed_us
         };
         self.at_boot_ms = now.boot_ms.max(self.at_boot_ms);
         self.floor_ms = self.floor_ms.max(self.time_us / 1_000);
@@ -250,15 +251,17 @@ impl Stamper {
 }
 
 /// Returns the median of simultaneous wall clock readings, or the lower median of an even number.
-pub fn median(mut walls: Vec<u64>) -> Option<u64> {
-    walls.sort_unstable();
-    let middle = walls.len().checked_sub(1)? / 2;
-    walls.get(middle).copied()
+pub fn median(mut readings: Vec<u64>) -> Option<u64> {
+    readings.sort_unstable();
+    let middle = readings.len().checked_sub(1)? / 2;
+    readings.get(middle).copied()
 }
 
 fn offset(now: Reading) -> i128 {
     i128::from(now.wall_ms) - i128::from(now.boot_ms)
 }
+
+released_names!(stamp);
 
 #[cfg(test)]
 mod tests {
@@ -333,9 +336,9 @@ mod tests {
     #[test]
     fn wall_clock_is_untrusted_until_it_matches_the_median() {
         let mut stamper = leader();
-        stamper.judge(Some(NOON + 10_000), at(1_000, NOON + 1_000));
+        stamper.check_skew(Some(NOON + 10_000), at(1_000, NOON + 1_000));
         assert!(!stamper.trusts(at(1_000, NOON + 1_000)));
-        stamper.judge(Some(NOON + 2_000), at(1_000, NOON + 1_000));
+        stamper.check_skew(Some(NOON + 2_000), at(1_000, NOON + 1_000));
         assert!(stamper.trusts(at(1_000, NOON + 1_000)));
     }
 
@@ -412,7 +415,7 @@ mod tests {
         let mut stamper = restarted(NOON + DAY, false, None);
         for (defers, time) in [(true, NOON), (false, NOON + DAY)] {
             stamper.defer_jump(defers);
-            assert_eq!(judged(&mut stamper, NOON + DAY, true), time);
+            assert_eq!(stamp_after_check(&mut stamper, NOON + DAY, true), time);
         }
     }
 
@@ -435,9 +438,9 @@ mod tests {
     }
 
     /// Returns the next timestamp after a skew check with median `wall_ms`.
-    fn judged(stamper: &mut Stamper, wall_ms: u64, synchronized: bool) -> u64 {
+    fn stamp_after_check(stamper: &mut Stamper, wall_ms: u64, synchronized: bool) -> u64 {
         stamper.set_synchronized(synchronized);
-        stamper.judge(Some(wall_ms), at(0, wall_ms));
+        stamper.check_skew(Some(wall_ms), at(0, wall_ms));
         stamper.take(at(0, wall_ms)).0
     }
 
@@ -454,7 +457,11 @@ mod tests {
             (HOUR, false, Some(200 * DAY), HOUR),
         ] {
             let mut stamper = restarted(NOON + gap, synchronized, by_boot_clock.map(|gap| NOON + gap));
-            assert_eq!(judged(&mut stamper, NOON + gap, synchronized) - NOON, taken, "{gap}");
+            assert_eq!(
+                stamp_after_check(&mut stamper, NOON + gap, synchronized) - NOON,
+                taken,
+                "{gap}"
+            );
         }
     }
 
@@ -462,8 +469,8 @@ mod tests {
     fn time_jumps_once_to_a_corrected_clock() {
         for wrong in [NOON + 200 * DAY, NOON - 200 * DAY] {
             let mut stamper = restarted(wrong, false, None);
-            assert_eq!(judged(&mut stamper, NOON + 60_000, false), NOON + 60_000);
-            assert_eq!(judged(&mut stamper, NOON + 120_000, false), NOON + 60_000);
+            assert_eq!(stamp_after_check(&mut stamper, NOON + 60_000, false), NOON + 60_000);
+            assert_eq!(stamp_after_check(&mut stamper, NOON + 120_000, false), NOON + 60_000);
         }
     }
 
@@ -472,9 +479,9 @@ mod tests {
         // With a working hardware clock, with a dead one, and with the time that was saved at shutdown.
         for booted in [NOON + 3 * DAY, 0, NOON] {
             let mut stamper = restarted(booted, false, None);
-            assert_eq!(judged(&mut stamper, booted, false), NOON);
-            assert_eq!(judged(&mut stamper, NOON + 3 * DAY, true), NOON + 3 * DAY);
-            assert_eq!(judged(&mut stamper, NOON + 4 * DAY, true), NOON + 3 * DAY);
+            assert_eq!(stamp_after_check(&mut stamper, booted, false), NOON);
+            assert_eq!(stamp_after_check(&mut stamper, NOON + 3 * DAY, true), NOON + 3 * DAY);
+            assert_eq!(stamp_after_check(&mut stamper, NOON + 4 * DAY, true), NOON + 3 * DAY);
         }
     }
 
@@ -484,8 +491,8 @@ mod tests {
             let mut stamper = Stamper::new(Timestamp(NOON - 1), at(0, wall_ms));
             stamper.applied(Timestamp(NOON), true, at(0, wall_ms));
             stamper.lead(Some(wall_ms), at(0, wall_ms));
-            assert_eq!(judged(&mut stamper, wall_ms, false), NOON);
-            assert_eq!(judged(&mut stamper, NOON + 60_000, false), then_ms);
+            assert_eq!(stamp_after_check(&mut stamper, wall_ms, false), NOON);
+            assert_eq!(stamp_after_check(&mut stamper, NOON + 60_000, false), then_ms);
         }
     }
 

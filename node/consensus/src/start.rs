@@ -16,20 +16,20 @@ use holdfast_storage::types::{LogId, Types};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{AsyncRuntime, Config, Raft};
 
-use crate::acknowledged::{FORGOT, Promises};
-use crate::agreement::{Agreement, Compared, Hashes, OnDiverged};
-use crate::backfill::{Backfill, Past, PastService};
+use crate::acknowledged::{AckTracker, LOST_WRITES};
+use crate::agreement::{Agreement, Hashes, LocalHashes, OnDiverged};
+use crate::backfill::{Backfill, BackfillService, EventFetcher};
 use crate::clock::{AppliedStamp, ClusterClock};
-use crate::compaction::{Compaction, Departures, Kept};
-use crate::forward::{AuthorityKey, OnForgot, QuestionService};
-use crate::membership::{Membership, ReadPicture};
+use crate::compaction::{Compaction, SnapshotTransfers, StorageStats};
+use crate::forward::{ControlService, OnLostWrites, ReadCaKey};
+use crate::membership::{Membership, ReadMembership};
 use crate::network::Network;
 use crate::network::serve::{MayVote, RaftService, SnapshotService};
 use crate::network::snapshot::SnapshotFiles;
 use crate::proposer::Trims;
 use crate::quorum::Heartbeats;
 use crate::replica::Replica;
-use crate::ticker::Signs;
+use crate::ticker::LeaderLiveness;
 use crate::{acknowledged, agreement, compaction, ticker};
 
 /// A replica's dependencies.
@@ -51,7 +51,7 @@ where
     /// Where snapshots are read and received.
     pub files: Arc<dyn SnapshotFiles<SM::SnapshotData>>,
     /// Reports log size and snapshot coverage, for compaction.
-    pub kept: Arc<dyn Kept>,
+    pub kept: Arc<dyn StorageStats>,
     /// Persists the log index that each replica has acknowledged.
     pub promises: PromiseFile,
     /// This replica's hashes of its state.
@@ -67,29 +67,29 @@ where
     /// Returns whether the cluster version allows frames with their trailing zeros trimmed.
     pub trims: Trims,
     /// Returns the cluster view: the members according to applied state.
-    pub picture: ReadPicture,
+    pub picture: ReadMembership,
     /// Returns whether a node's role allows it to vote.
     pub may_vote: MayVote,
     /// Returns the CA key, if this node has it.
-    pub authority_key: AuthorityKey,
+    pub authority_key: ReadCaKey,
     /// Called when this node's disk has lost acknowledged entries.
-    pub on_forgot: OnForgot,
+    pub on_forgot: OnLostWrites,
     /// Called when this node's state has diverged from the other voters'.
     pub on_diverged: OnDiverged,
 }
 
 /// Handles to a running replica.
-pub struct Started<RT, SM>
+pub struct RunningReplica<RT, SM>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
     /// The replica.
     pub replica: Arc<Replica<RT, SM>>,
-    /// Serves control requests. The caller registers it for [`crate::wire::kind::QUESTION`] in the control class.
-    pub questions: Arc<QuestionService<RT, SM>>,
+    /// Serves control requests. The caller registers it for [`crate::wire::kind::CONTROL_REQUEST`] in the control class.
+    pub questions: Arc<ControlService<RT, SM>>,
     /// The log index that each replica has acknowledged.
-    pub promises: Arc<Promises>,
+    pub promises: Arc<AckTracker>,
 }
 
 /// Identifies the error for a gap between the latest intact snapshot and the log. The machine must rejoin as a new
@@ -110,7 +110,7 @@ pub enum StartError {
     Promises(#[source] PromiseError),
     /// The log has lost entries that this node acknowledged.
     #[error(
-        "{FORGOT}: the raft log ends at entry {end}, but this node has acknowledged entry {promised}; move the data \
+        "{LOST_WRITES}: the raft log ends at entry {end}, but this node has acknowledged entry {promised}; move the data \
          directory away and rejoin this machine as a new node, or restore the original directory"
     )]
     Forgot {
@@ -144,31 +144,31 @@ pub enum StartError {
 ///
 /// # Errors
 /// [`StartError`] if storage is unreadable or has lost entries, or if openraft fails to start.
-pub async fn start<RT, SM, LS>(mut parts: Parts<RT, SM, LS>) -> Result<Started<RT, SM>, StartError>
+pub async fn start<RT, SM, LS>(mut parts: Parts<RT, SM, LS>) -> Result<RunningReplica<RT, SM>, StartError>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
     SM::SnapshotData: Clone + Send + Sync,
     LS: RaftLogStorage<Types<RT>>,
 {
-    let promises = parts.promises.load().map_err(StartError::Promises)?;
-    let promises = Arc::new(Promises::from_kept(promises));
+    let acknowledgements = parts.promises.load().map_err(StartError::Promises)?;
+    let acknowledgements = Arc::new(AckTracker::from_persisted(acknowledgements));
     // Replayed entries say nothing about the current time.
-    let replayed_to = check_log(&mut parts, &promises).await?;
-    let (departures, answered) = (Arc::new(Departures::default()), Arc::new(Heartbeats::default()));
+    let replayed_to = check_log(&mut parts, &acknowledgements).await?;
+    let (departures, heartbeats) = (Arc::new(SnapshotTransfers::default()), Arc::new(Heartbeats::default()));
     let network = Network::<RT, SM::SnapshotData>::new(
         parts.transport.clone(),
         parts.files.clone(),
-        promises.clone(),
+        acknowledgements.clone(),
         departures.clone(),
-        answered.clone(),
+        heartbeats.clone(),
     );
-    let (signs, election_ms) = (Arc::new(Signs::default()), parts.config.election_timeout_max);
+    let (liveness, election_ms) = (Arc::new(LeaderLiveness::default()), parts.config.election_timeout_max);
     let raft = Raft::new(parts.me.0, parts.config, network, parts.log, parts.machine).await;
     let raft = raft.map_err(|error| StartError::Raft {
         reason: error.to_string(),
     })?;
-    let past = Arc::new(Past {
+    let event_source = Arc::new(EventFetcher {
         events: parts.events.clone(),
         transport: parts.transport.clone(),
         clock: parts.clock.clone(),
@@ -179,49 +179,49 @@ where
         parts.me,
         parts.transport,
         clock,
-        signs.clone(),
-        answered,
+        liveness.clone(),
+        heartbeats,
         parts.trims,
     );
     // The task exits when openraft stops.
-    drop(RT::spawn(ticker::keep(raft.clone(), signs.clone(), election_ms)));
+    drop(RT::spawn(ticker::run(raft.clone(), liveness.clone(), election_ms)));
 
-    let (pulse, beats) = (replica.pulse.clone(), replica.clock.clone());
+    let (last_contact, cluster_clock) = (replica.pulse.clone(), replica.clock.clone());
     let raft_service = RaftService {
         raft: raft.clone(),
         may_vote: parts.may_vote.clone(),
-        heard: Arc::new(move || pulse.beat(beats.boot_ms())),
-        promises: promises.clone(),
-        signs,
+        heard: Arc::new(move || last_contact.beat(cluster_clock.boot_ms())),
+        promises: acknowledgements.clone(),
+        signs: liveness,
     };
     compaction::start(Compaction::new(raft.clone(), parts.kept, departures));
-    acknowledged::start::<RT>(&promises, parts.promises);
-    let backfill: BoxFuture<'static, ()> = Box::pin(Backfill::new(raft.clone(), past.clone()).run());
+    acknowledged::start::<RT>(&acknowledgements, parts.promises);
+    let backfill: BoxFuture<'static, ()> = Box::pin(Backfill::new(raft.clone(), event_source.clone()).run());
     drop(RT::spawn(backfill));
     let snapshot_service = SnapshotService {
         raft,
         files: parts.files,
-        past,
+        fetcher: event_source,
         may_vote: parts.may_vote.clone(),
     };
     serve::<RT>(&parts.router, raft_service, snapshot_service, parts.events);
 
-    let compared = Arc::new(Compared::new(parts.hashes));
-    agreement::start(Agreement::new(replica.clone(), compared.clone(), parts.on_diverged));
-    let membership = Membership::new(replica.clone(), parts.picture, promises.clone());
+    let state_hashes = Arc::new(LocalHashes::new(parts.hashes));
+    agreement::start(Agreement::new(replica.clone(), state_hashes.clone(), parts.on_diverged));
+    let membership = Membership::new(replica.clone(), parts.picture, acknowledgements.clone());
     crate::membership::start(membership.with_key(parts.authority_key.clone()));
-    let questions = Arc::new(QuestionService {
+    let control_service = Arc::new(ControlService {
         replica: replica.clone(),
         may_vote: parts.may_vote,
         authority_key: parts.authority_key,
-        promises: promises.clone(),
-        hashes: compared,
+        promises: acknowledgements.clone(),
+        hashes: state_hashes,
         on_forgot: parts.on_forgot,
     });
-    Ok(Started {
+    Ok(RunningReplica {
         replica,
-        questions,
-        promises,
+        questions: control_service,
+        promises: acknowledgements,
     })
 }
 
@@ -229,13 +229,13 @@ where
 fn serve<RT: AsyncRuntime>(router: &Router, raft: impl Service, snapshots: impl Service, events: EventLog) {
     let fresh = router.register(Class::Raft, Arc::new(raft))
         && router.register(Class::Snapshot, Arc::new(snapshots))
-        && router.register(Class::Events, Arc::new(PastService::<RT>::new(events)));
+        && router.register(Class::Events, Arc::new(BackfillService::<RT>::new(events)));
     debug_assert!(fresh, "a router serves one replica");
 }
 
 /// Checks that the log has every acknowledged entry and leaves no gap after the applied state. Aligns the log if the
 /// state is ahead of it. Returns the last log index before alignment.
-async fn check_log<RT, SM, LS>(parts: &mut Parts<RT, SM, LS>, promises: &Promises) -> Result<u64, StartError>
+async fn check_log<RT, SM, LS>(parts: &mut Parts<RT, SM, LS>, acknowledgements: &AckTracker) -> Result<u64, StartError>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
@@ -252,10 +252,12 @@ where
     }
     align(&mut parts.log, applied).await.map_err(StartError::Log)?;
     let aligned = parts.log.get_log_state().await.map_err(StartError::Log)?;
-    promises.note_start(aligned.last_log_id);
+    acknowledgements.record_start(aligned.last_log_id);
     let end = aligned.last_log_id.map_or(0, |last| last.index);
-    match promises.of(parts.me).filter(|promised| *promised > end) {
+    match acknowledgements.of(parts.me).filter(|promised| *promised > end) {
         Some(promised) => Err(StartError::Forgot { end, promised }),
         None => Ok(log.last_log_id.map_or(0, |last| last.index)),
     }
 }
+
+released_names!(start);

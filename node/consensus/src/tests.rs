@@ -33,20 +33,20 @@ use openraft::{Config, SnapshotPolicy};
 use openraft_rt::Instant as _;
 use openraft_rt::watch::WatchReceiver;
 
-use self::machine::Tape;
+use self::machine::Recorder;
 use super::agreement::Hashes;
 use super::config::{Profile, config};
 use super::leadership::Lead;
-use super::membership::{Known, Picture};
+use super::membership::{MemberInfo, MembershipView};
 use super::network::files::StoredSnapshots;
 use super::proposer::Trims;
-use super::start::{Parts, Started, start};
+use super::start::{Parts, RunningReplica, start};
 use super::{Linearize, Outcome, Propose, compaction};
 
 type Rt = openraft_rt_tokio::TokioRuntime;
 
 /// Generous, for heavily loaded machines.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn name(text: &str) -> holdfast_proto::id::Name {
     text.parse().unwrap()
@@ -66,26 +66,26 @@ impl Clock for SteppedClock {
 }
 
 struct Node {
-    started: Started<Rt, Tape>,
+    started: RunningReplica<Rt, Recorder>,
     clock: Arc<SteppedClock>,
-    tape: Tape,
+    recorder: Recorder,
     log: RaftLog<Rt>,
     _thread: LogThread,
 }
 
 /// The only node that holds the CA key.
-const LAST_HOLDER: u64 = 3;
+const CA_KEY_HOLDER: u64 = 3;
 
 /// The state hash of every healthy replica.
-const SOUND: Digest = Digest([7; 32]);
+const HEALTHY_HASH: Digest = Digest([7; 32]);
 
 /// State hashes of diverged nodes.
-type OtherHashes = Arc<Mutex<BTreeMap<u64, Digest>>>;
+type DivergedHashes = Arc<Mutex<BTreeMap<u64, Digest>>>;
 
 /// Reports the same hash at every log position.
 struct FixedHash {
     node: u64,
-    other: OtherHashes,
+    other: DivergedHashes,
     claim: Arc<Mutex<Option<StateClaim>>>,
 }
 
@@ -96,20 +96,20 @@ impl Hashes for FixedHash {
 
     fn hash_at(&self, _: Cursor) -> Option<Digest> {
         let other = self.other.lock().unwrap().get(&self.node).copied();
-        Some(other.unwrap_or(SOUND))
+        Some(other.unwrap_or(HEALTHY_HASH))
     }
 }
 
 /// A test cluster. Shared fields stand in for applied state.
 struct Cluster {
     network: Network,
-    picture: Arc<Mutex<Picture>>,
+    view: Arc<Mutex<MembershipView>>,
     disks: BTreeMap<u64, Arc<MemoryDisk>>,
     nodes: BTreeMap<u64, Node>,
     config: Config,
     /// Whether proposals are logged with their trailing zeros trimmed.
     trims: Arc<AtomicBool>,
-    hashes: OtherHashes,
+    hashes: DivergedHashes,
     /// The last state hash published in the log.
     claim: Arc<Mutex<Option<StateClaim>>>,
     /// Nodes notified that they have diverged, with the reason.
@@ -123,7 +123,7 @@ impl Cluster {
         adjust(&mut options);
         let mut cluster = Self {
             network: Network::default(),
-            picture: Arc::default(),
+            view: Arc::default(),
             disks: BTreeMap::new(),
             nodes: BTreeMap::new(),
             config: options,
@@ -134,12 +134,12 @@ impl Cluster {
         };
         cluster.join(1);
         cluster.start(1).await;
-        let founders = BTreeMap::from([(1, Peer { address: "h1:1".into() })]);
+        let initial_members = BTreeMap::from([(1, Peer { address: "h1:1".into() })]);
         cluster.nodes[&1]
             .started
             .replica
             .raft()
-            .initialize(founders)
+            .initialize(initial_members)
             .await
             .unwrap();
         for node in 2..=nodes {
@@ -150,7 +150,7 @@ impl Cluster {
     }
 
     fn join(&self, node: u64) {
-        let known = Known {
+        let member = MemberInfo {
             node: NodeId(node),
             zone: name(&format!("z{node}")),
             role: NodeRole::Replica,
@@ -158,7 +158,7 @@ impl Cluster {
             lost: false,
             address: format!("h{node}:1"),
         };
-        self.picture.lock().unwrap().nodes.push(known);
+        self.view.lock().unwrap().nodes.push(member);
     }
 
     fn trims(&self) -> Trims {
@@ -188,15 +188,15 @@ impl Cluster {
         };
         let events = EventLog::open(disk.clone(), Path::new("/events"), small);
         let (events, _) = events.unwrap();
-        let tape = Tape::open(store.clone());
-        let (router, stamps, picture) = (Arc::new(Router::new()), tape.clone(), self.picture.clone());
+        let recorder = Recorder::open(store.clone());
+        let (router, stamps, view) = (Arc::new(Router::new()), recorder.clone(), self.view.clone());
         let clock = Arc::<SteppedClock>::default();
         let parts = Parts {
             me: NodeId(node),
             config: Arc::new(self.config.clone()),
-            machine: tape.clone(),
+            machine: recorder.clone(),
             events,
-            kept: Arc::new(compaction::Stored {
+            kept: Arc::new(compaction::RaftStorage {
                 snapshots: store.clone(),
                 log: log.clone(),
             }),
@@ -208,9 +208,9 @@ impl Cluster {
             clock: clock.clone(),
             applied_stamp: Arc::new(move || stamps.stamp()),
             trims: self.trims(),
-            picture: Arc::new(move || picture.lock().unwrap().clone()),
+            picture: Arc::new(move || view.lock().unwrap().clone()),
             may_vote: Arc::new(|node| node != NodeId(99)),
-            authority_key: Arc::new(move || (node == LAST_HOLDER).then(|| Secret::new("the key".to_owned()))),
+            authority_key: Arc::new(move || (node == CA_KEY_HOLDER).then(|| Secret::new("the key".to_owned()))),
             on_forgot: Arc::new(|_| {}),
             hashes: Arc::new(FixedHash {
                 node,
@@ -223,7 +223,7 @@ impl Cluster {
             },
         };
         let started = start(parts).await.unwrap();
-        let control = KindRouter::default().with(super::wire::kind::QUESTION, started.questions.clone());
+        let control = KindRouter::default().with(super::wire::kind::CONTROL_REQUEST, started.questions.clone());
         assert!(router.register(Class::Control, Arc::new(control)));
         self.network.add(NodeId(node), router);
         self.nodes.insert(
@@ -231,7 +231,7 @@ impl Cluster {
             Node {
                 started,
                 clock,
-                tape,
+                recorder,
                 log,
                 _thread: thread,
             },
@@ -265,7 +265,7 @@ impl Cluster {
     }
 
     /// Retries a proposal until it is applied, and returns its index.
-    async fn insist(&self, through: u64, text: &str) -> u64 {
+    async fn commit(&self, through: u64, text: &str) -> u64 {
         let applied = async {
             loop {
                 if let Outcome::Applied { index, .. } = self.propose(through, text).await {
@@ -273,11 +273,11 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, applied).await.unwrap()
+        tokio::time::timeout(TIMEOUT, applied).await.unwrap()
     }
 
-    fn tape(&self, node: u64) -> Vec<String> {
-        self.nodes[&node].tape.texts()
+    fn applied_texts(&self, node: u64) -> Vec<String> {
+        self.nodes[&node].recorder.texts()
     }
 
     async fn until(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
@@ -286,7 +286,7 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, wait)
+        tokio::time::timeout(TIMEOUT, wait)
             .await
             .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
     }
@@ -329,12 +329,12 @@ async fn joined_nodes_become_voters_and_serve_writes_and_linearizable_reads() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     for node in 1..=3 {
-        let index = cluster.insist(node, &format!("through {node}")).await;
+        let index = cluster.commit(node, &format!("through {node}")).await;
         for reader in 1..=3 {
             let read = cluster.nodes[&reader].started.replica.linearize().await.unwrap();
             assert!(read >= index);
             assert!(
-                cluster.tape(reader).contains(&format!("through {node}")),
+                cluster.applied_texts(reader).contains(&format!("through {node}")),
                 "node {reader}"
             );
         }
@@ -346,13 +346,9 @@ async fn leader_fetches_the_ca_key_from_another_voter() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let lacking = cluster.until_leader().await;
-    assert_ne!(lacking, LAST_HOLDER);
+    assert_ne!(lacking, CA_KEY_HOLDER);
     let others = (1..=3).filter(|node| *node != lacking).map(NodeId);
-    let key = cluster.nodes[&lacking]
-        .started
-        .replica
-        .fetch_authority_key(others)
-        .await;
+    let key = cluster.nodes[&lacking].started.replica.fetch_ca_key(others).await;
     assert_eq!(key.unwrap().expose(), "the key");
 }
 
@@ -364,7 +360,7 @@ async fn command_with_a_forged_origin_is_rejected() {
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     let outcome = cluster.propose_as(follower, leader, "forged").await;
     assert!(matches!(outcome, Outcome::Refused { .. }), "{outcome:?}");
-    assert!(!cluster.tape(leader).contains(&"forged".to_owned()));
+    assert!(!cluster.applied_texts(leader).contains(&"forged".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -372,19 +368,19 @@ async fn leader_failover_keeps_acknowledged_commands() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
-    cluster.insist(leader, "before").await;
+    cluster.commit(leader, "before").await;
     cluster.stop(leader).await;
     let left: Vec<u64> = cluster.nodes.keys().copied().collect();
-    cluster.insist(left[0], "after").await;
+    cluster.commit(left[0], "after").await;
     cluster.nodes[&left[1]].started.replica.linearize().await.unwrap();
-    let tape = cluster.tape(left[1]);
-    let place = |text: &str| tape.iter().position(|other| other == text).unwrap();
+    let texts = cluster.applied_texts(left[1]);
+    let place = |text: &str| texts.iter().position(|other| other == text).unwrap();
     assert!(place("before") < place("after"));
 
     cluster.start(leader).await;
     cluster
         .until("the old leader has caught up", |cluster| {
-            cluster.tape(leader).contains(&"after".to_owned())
+            cluster.applied_texts(leader).contains(&"after".to_owned())
         })
         .await;
 }
@@ -397,7 +393,7 @@ async fn partitioned_leader_serves_no_linearizable_reads_or_writes() {
     let old = cluster.until_leader().await;
     cluster.network.partition(NodeId(old));
     let others: Vec<u64> = (1..=3).filter(|node| *node != old).collect();
-    cluster.insist(others[0], "on the other side").await;
+    cluster.commit(others[0], "on the other side").await;
 
     // Having applied all known entries does not make a read linearizable.
     assert!(cluster.nodes[&old].started.replica.confirm().await.is_err());
@@ -406,12 +402,16 @@ async fn partitioned_leader_serves_no_linearizable_reads_or_writes() {
         cluster.propose(old, "on the lost side").await,
         Outcome::Unknown { .. }
     ));
-    assert!(!cluster.tape(others[0]).contains(&"on the lost side".to_owned()));
+    assert!(
+        !cluster
+            .applied_texts(others[0])
+            .contains(&"on the lost side".to_owned())
+    );
 
     cluster.network.heal(NodeId(old));
     cluster
         .until("the old leader has caught up", |cluster| {
-            cluster.tape(old).contains(&"on the other side".to_owned())
+            cluster.applied_texts(old).contains(&"on the other side".to_owned())
         })
         .await;
     cluster.nodes[&old].started.replica.linearize().await.unwrap();
@@ -421,7 +421,7 @@ async fn partitioned_leader_serves_no_linearizable_reads_or_writes() {
 async fn a_command_for_an_unreachable_leader_is_retried_with_backoff() {
     // The second of two nodes is a learner, which never forgets its leader.
     let cluster = Cluster::of(2, |_| {}).await;
-    cluster.insist(2, "before").await;
+    cluster.commit(2, "before").await;
     cluster.network.partition(NodeId(1));
     let calls = || cluster.network.calls(NodeId(2), Class::Control);
     let before = calls();
@@ -443,10 +443,10 @@ async fn a_follower_that_flaps_does_not_unseat_the_leader() {
         // Without pre-vote, the follower would start several elections in this time.
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         cluster.network.heal(NodeId(follower));
-        cluster.insist(leader, &format!("round {round}")).await;
+        cluster.commit(leader, &format!("round {round}")).await;
         cluster
             .until("the follower is back", |cluster| {
-                cluster.tape(follower).contains(&format!("round {round}"))
+                cluster.applied_texts(follower).contains(&format!("round {round}"))
             })
             .await;
     }
@@ -470,7 +470,7 @@ async fn purged() -> (Cluster, u64) {
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
     for number in 0..200 {
-        cluster.insist(leader, &number.to_string()).await;
+        cluster.commit(leader, &number.to_string()).await;
     }
     cluster
         .until("the log is purged", |cluster| {
@@ -488,10 +488,10 @@ async fn new_node_catches_up_from_a_snapshot() {
     cluster.start(4).await;
     cluster
         .until("the new node has caught up", |cluster| {
-            cluster.tape(4).contains(&"199".to_owned())
+            cluster.applied_texts(4).contains(&"199".to_owned())
         })
         .await;
-    assert_eq!(cluster.tape(4), cluster.tape(leader));
+    assert_eq!(cluster.applied_texts(4), cluster.applied_texts(leader));
     assert!(cluster.network.opened(Class::Snapshot) > 0);
 }
 
@@ -509,24 +509,24 @@ async fn stalled_snapshot_does_not_block_heartbeats() {
         .await;
     let begun_ms = OsClock.boot_ms();
     for number in 200..300 {
-        cluster.insist(leader, &number.to_string()).await;
+        cluster.commit(leader, &number.to_string()).await;
     }
     // Expect an acknowledgement over 5 s into the stall, beyond any election timeout. The leader may have changed.
     cluster
         .until("the new node still acknowledges heartbeats", |cluster| {
             let Some(leader) = cluster.leader() else { return false };
             let metrics = cluster.nodes[&leader].started.replica.raft().metrics();
-            let heard = metrics.borrow_watched().heartbeat.clone();
-            let heard = heard.and_then(|all| all.get(&4).copied().flatten());
+            let acked = metrics.borrow_watched().heartbeat.clone();
+            let acked = acked.and_then(|all| all.get(&4).copied().flatten());
             let since = Duration::from_millis(OsClock.boot_ms() - begun_ms);
-            heard.is_some_and(|heard| heard.elapsed() + Duration::from_secs(5) < since)
+            acked.is_some_and(|acked| acked.elapsed() + Duration::from_secs(5) < since)
         })
         .await;
-    assert!(!cluster.tape(4).contains(&"0".to_owned()));
+    assert!(!cluster.applied_texts(4).contains(&"0".to_owned()));
     cluster.network.resume(Class::Snapshot);
     cluster
         .until("the new node has caught up", |cluster| {
-            cluster.tape(4).contains(&"299".to_owned())
+            cluster.applied_texts(4).contains(&"299".to_owned())
         })
         .await;
 }
@@ -540,8 +540,8 @@ async fn repeated_disk_wipes_do_not_grow_the_quorum() {
         let wiped = *cluster.voters(leader).iter().find(|node| **node != leader).unwrap();
         cluster.stop(wiped).await;
         // With an empty data directory, the machine rejoins as a new node.
-        for known in &mut cluster.picture.lock().unwrap().nodes {
-            known.removed |= known.node == NodeId(wiped);
+        for member in &mut cluster.view.lock().unwrap().nodes {
+            member.removed |= member.node == NodeId(wiped);
         }
         cluster.join(next);
         cluster.start(next).await;
@@ -563,15 +563,15 @@ async fn stamps_never_decrease_across_leaders() {
     for round in 0..2 {
         let leader = cluster.until_leader().await;
         for number in 0..20 {
-            cluster.insist(leader, &format!("{round} {number}")).await;
+            cluster.commit(leader, &format!("{round} {number}")).await;
         }
         cluster.stop(leader).await;
         let left = *cluster.nodes.keys().next().unwrap();
-        cluster.insist(left, "next").await;
+        cluster.commit(left, "next").await;
         cluster.start(leader).await;
     }
     let node = *cluster.nodes.keys().next().unwrap();
-    let stamps = cluster.nodes[&node].tape.stamps();
+    let stamps = cluster.nodes[&node].recorder.stamps();
     assert!(stamps.windows(2).all(|pair| pair[0] <= pair[1]), "{stamps:?}");
     assert!(stamps[0].0 > 1_577_836_800_000);
 }
@@ -596,13 +596,13 @@ async fn a_node_that_never_comes_up_does_not_become_a_voter() {
         })
         .await;
     for number in 0..20 {
-        cluster.insist(leader, &number.to_string()).await;
+        cluster.commit(leader, &number.to_string()).await;
     }
     assert_eq!(cluster.voters(leader), BTreeSet::from([1, 2, 3]));
     // The dead learners do not count towards the quorum, so two of the three voters still suffice.
     let stopped = (1..=3).find(|node| *node != leader).unwrap();
     cluster.stop(stopped).await;
-    let index = cluster.insist(leader, "with two of three").await;
+    let index = cluster.commit(leader, "with two of three").await;
     assert!(cluster.nodes[&leader].started.replica.linearize().await.unwrap() >= index);
     assert!(cluster.voters(leader).is_disjoint(&BTreeSet::from([7, 8])));
 }
@@ -616,8 +616,8 @@ async fn removed_voter_is_replaced_and_leaves_the_membership() {
     let leader = cluster.until_leader().await;
     let voters = cluster.voters(leader);
     let gone = *voters.iter().find(|node| **node != leader).unwrap();
-    for known in &mut cluster.picture.lock().unwrap().nodes {
-        known.removed |= known.node == NodeId(gone);
+    for member in &mut cluster.view.lock().unwrap().nodes {
+        member.removed |= member.node == NodeId(gone);
     }
     let left: BTreeSet<u64> = (1..=4).filter(|node| *node != gone).collect();
     cluster
@@ -637,7 +637,7 @@ async fn concurrent_join_and_removal_converge() {
     let leader = cluster.until_leader().await;
     let gone = *cluster.voters(leader).iter().find(|node| **node != leader).unwrap();
     // Make both changes under one lock, so that the leader sees them together.
-    let added = Known {
+    let added = MemberInfo {
         node: NodeId(5),
         zone: name("z5"),
         role: NodeRole::Replica,
@@ -646,11 +646,11 @@ async fn concurrent_join_and_removal_converge() {
         address: "h5:1".into(),
     };
     {
-        let mut picture = cluster.picture.lock().unwrap();
-        for known in &mut picture.nodes {
-            known.removed |= known.node == NodeId(gone);
+        let mut view = cluster.view.lock().unwrap();
+        for member in &mut view.nodes {
+            member.removed |= member.node == NodeId(gone);
         }
-        picture.nodes.push(added);
+        view.nodes.push(added);
     }
     cluster.start(5).await;
     cluster.stop(gone).await;
@@ -670,7 +670,7 @@ async fn concurrent_join_and_removal_converge() {
     cluster
         .until("one configuration without the removed node", settled)
         .await;
-    let index = cluster.insist(5, "through the one that joined").await;
+    let index = cluster.commit(5, "through the one that joined").await;
     assert!(cluster.nodes[&5].started.replica.linearize().await.unwrap() >= index);
     assert!(settled(&cluster), "membership must stay converged");
 }
@@ -682,18 +682,18 @@ async fn wall_clock_steps_do_not_affect_reads_or_stamps() {
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
     let follower = (1..=3).find(|node| *node != leader).unwrap();
-    cluster.insist(leader, "before").await;
+    cluster.commit(leader, "before").await;
     for (stepped, by) in [(leader, HOUR), (leader, -HOUR), (follower, HOUR), (follower, -HOUR)] {
         let begun = OsClock.boot_ms();
-        let before = *cluster.nodes[&leader].tape.stamps().last().unwrap();
+        let before = *cluster.nodes[&leader].recorder.stamps().last().unwrap();
         cluster.nodes[&stepped].clock.0.store(by, Ordering::SeqCst);
         let text = format!("{stepped} by {by}");
         for (writer, reader) in [(leader, follower), (follower, leader), (stepped, stepped)] {
-            let index = cluster.insist(writer, &text).await;
+            let index = cluster.commit(writer, &text).await;
             let read = cluster.nodes[&reader].started.replica.linearize().await.unwrap();
-            assert!(read >= index && cluster.tape(reader).contains(&text), "{text}");
+            assert!(read >= index && cluster.applied_texts(reader).contains(&text), "{text}");
         }
-        let after = *cluster.nodes[&leader].tape.stamps().last().unwrap();
+        let after = *cluster.nodes[&leader].recorder.stamps().last().unwrap();
         // Timestamps advance by the elapsed time. The margin for slewing is far smaller than the step.
         let passed = OsClock.boot_ms() - begun;
         assert!(
@@ -712,7 +712,7 @@ async fn vote_request_from_a_forged_or_ineligible_node_is_rejected() {
     let term = cluster.nodes[&leader].started.replica.leadership().term;
     for (from, claimed) in [(2, 3), (99, 99), (99, 2)] {
         for kind in [super::wire::kind::VOTE, super::wire::kind::PRE_VOTE] {
-            let asked = super::wire::VoteAsked {
+            let vote_request = super::wire::WireVoteRequest {
                 vote: super::wire::WireVote {
                     term: 1_000_000,
                     node: claimed,
@@ -721,7 +721,7 @@ async fn vote_request_from_a_forged_or_ineligible_node_is_rejected() {
                 last: None,
                 transfer: true,
             };
-            let forged = holdfast_proto::frame::encode(kind, &asked);
+            let forged = holdfast_proto::frame::encode(kind, &vote_request);
             let transport = cluster.network.transport(NodeId(from));
             assert!(
                 transport.call(NodeId(leader), Class::Raft, forged).await.is_err(),
@@ -741,14 +741,14 @@ async fn delayed_vote_request_is_not_mistaken_for_data_loss() {
     cluster.until_voters(&[1, 2, 3]).await;
     let leader = cluster.until_leader().await;
     let late = leader % 3 + 1;
-    let promises = &cluster.nodes[&leader].started.promises;
+    let acknowledged = &cluster.nodes[&leader].started.promises;
     cluster
         .until("the follower has acknowledged entries", |_| {
-            promises.of(NodeId(late)) > Some(1)
+            acknowledged.of(NodeId(late)) > Some(1)
         })
         .await;
     // A delayed request, sent while the follower's log was still empty.
-    let asked = super::wire::VoteAsked {
+    let vote_request = super::wire::WireVoteRequest {
         vote: super::wire::WireVote {
             term: 0,
             node: late,
@@ -759,10 +759,10 @@ async fn delayed_vote_request_is_not_mistaken_for_data_loss() {
     };
     let transport = cluster.network.transport(NodeId(late));
     for kind in [super::wire::kind::VOTE, super::wire::kind::PRE_VOTE] {
-        let request = holdfast_proto::frame::encode(kind, &asked);
+        let request = holdfast_proto::frame::encode(kind, &vote_request);
         assert!(transport.call(NodeId(leader), Class::Raft, request).await.is_err());
     }
-    assert!(promises.broken().is_empty());
+    assert!(acknowledged.excluded().is_empty());
     assert_eq!(cluster.until_leader().await, leader);
 }
 
@@ -778,10 +778,10 @@ async fn diverged_follower_or_leader_is_notified() {
         let claim = StateClaim {
             at: Cursor { index: 5, sub: 0 },
             // The leader proposes its own state hash.
-            hash: if wrong_leads { other } else { SOUND },
+            hash: if wrong_leads { other } else { HEALTHY_HASH },
         };
         *cluster.claim.lock().unwrap() = Some(claim);
-        let told = |cluster: &Cluster| {
+        let notified = |cluster: &Cluster| {
             cluster
                 .diverged
                 .lock()
@@ -791,9 +791,9 @@ async fn diverged_follower_or_leader_is_notified() {
                 .collect::<Vec<_>>()
         };
         cluster
-            .until("the diverged node is notified", |cluster| !told(cluster).is_empty())
+            .until("the diverged node is notified", |cluster| !notified(cluster).is_empty())
             .await;
-        assert_eq!(told(&cluster), [wrong]);
+        assert_eq!(notified(&cluster), [wrong]);
         assert!(
             cluster.diverged.lock().unwrap()[0]
                 .1
@@ -807,12 +807,12 @@ async fn diverged_follower_or_leader_is_notified() {
 async fn proposals_are_trimmed_once_the_cluster_version_allows() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
-    let whole = cluster.insist(1, "some words").await;
+    let whole = cluster.commit(1, "some words").await;
     cluster.trims.store(true, Ordering::SeqCst);
-    let trimmed = cluster.insist(1, "some words").await;
+    let trimmed = cluster.commit(1, "some words").await;
     cluster
         .until("both applied everywhere", |cluster| {
-            (2..=3).all(|node| cluster.tape(node) == cluster.tape(1))
+            (2..=3).all(|node| cluster.applied_texts(node) == cluster.applied_texts(1))
         })
         .await;
     for node in cluster.nodes.values() {

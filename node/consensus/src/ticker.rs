@@ -14,24 +14,24 @@ use openraft_rt::Instant;
 use openraft_rt::watch::WatchReceiver;
 
 /// Tracks when the leader was last known to be alive.
-pub struct Signs<RT: AsyncRuntime> {
+pub struct LeaderLiveness<RT: AsyncRuntime> {
     last: Mutex<Option<RT::Instant>>,
 }
 
-impl<RT: AsyncRuntime> Default for Signs<RT> {
+impl<RT: AsyncRuntime> Default for LeaderLiveness<RT> {
     fn default() -> Self {
         Self { last: Mutex::new(None) }
     }
 }
 
-impl<RT: AsyncRuntime> Signs<RT> {
+impl<RT: AsyncRuntime> LeaderLiveness<RT> {
     /// Records that the leader is alive now.
-    pub fn note(&self) {
+    pub fn record(&self) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(RT::Instant::now());
     }
 
     /// Time since the last proof of liveness, or `Duration::MAX` if there was none.
-    fn silence(&self) -> Duration {
+    fn elapsed(&self) -> Duration {
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.map_or(Duration::MAX, |last| last.elapsed())
     }
@@ -42,12 +42,12 @@ impl<RT: AsyncRuntime> Signs<RT> {
 /// The ticker resumes after `election_ms`, the maximum election timeout, without proof of liveness. That is early
 /// enough, because an election starts only after a further random delay. A leader whose quorum rounds stop falls back
 /// to openraft's heartbeats before its followers campaign.
-pub(crate) async fn keep<RT, SM>(raft: Raft<Types<RT>, SM>, signs: Arc<Signs<RT>>, election_ms: u64)
+pub(crate) async fn run<RT, SM>(raft: Raft<Types<RT>, SM>, liveness: Arc<LeaderLiveness<RT>>, election_ms: u64)
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    let patience = Duration::from_millis(election_ms);
+    let timeout = Duration::from_millis(election_ms);
     let mut ticks = true;
     while raft.metrics().borrow_watched().running_state.is_ok() {
         let is_learner = {
@@ -61,18 +61,20 @@ where
         };
         // A learner never campaigns, and its heartbeat interval can exceed the election timeout.
         let left = if is_learner {
-            2 * patience
+            2 * timeout
         } else {
-            patience.saturating_sub(signs.silence())
+            timeout.saturating_sub(liveness.elapsed())
         };
         let needed = left.is_zero();
         if needed != ticks {
             raft.runtime_config().tick(needed);
             ticks = needed;
         }
-        RT::sleep(if needed { patience } else { left }).await;
+        RT::sleep(if needed { timeout } else { left }).await;
     }
 }
+
+released_names!(ticker);
 
 #[cfg(test)]
 mod tests {
@@ -82,9 +84,9 @@ mod tests {
 
     #[test]
     fn elapsed_time_is_unbounded_until_liveness_is_recorded() {
-        let signs = Signs::<Rt>::default();
-        assert_eq!(signs.silence(), Duration::MAX);
-        signs.note();
-        assert!(signs.silence() < Duration::from_secs(3_600));
+        let liveness = LeaderLiveness::<Rt>::default();
+        assert_eq!(liveness.elapsed(), Duration::MAX);
+        liveness.record();
+        assert!(liveness.elapsed() < Duration::from_secs(3_600));
     }
 }

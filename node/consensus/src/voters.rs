@@ -37,7 +37,7 @@ pub struct Candidate {
 
 /// Returns the new voter set, or `None` if no change is needed.
 pub fn plan(candidates: &[Candidate], voters: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
-    let known: BTreeMap<NodeId, &Candidate> = candidates.iter().map(|candidate| (candidate.node, candidate)).collect();
+    let by_id: BTreeMap<NodeId, &Candidate> = candidates.iter().map(|candidate| (candidate.node, candidate)).collect();
     let fit =
         |candidate: &&Candidate| candidate.may_vote && !candidate.removed && candidate.alive && candidate.caught_up;
     let ready: Vec<&Candidate> = candidates.iter().filter(fit).collect();
@@ -47,25 +47,25 @@ pub fn plan(candidates: &[Candidate], voters: &BTreeSet<NodeId>) -> Option<BTree
         .iter()
         .copied()
         .filter(|node| {
-            known
+            by_id
                 .get(node)
                 .is_some_and(|candidate| candidate.may_vote && !candidate.removed)
         })
         .collect();
-    let size = wanted(&ready, &staying);
+    let size = target_size(&ready, &staying);
 
-    let chosen = choose(&ready, &staying, &known, size, None);
+    let chosen = choose(&ready, &staying, &by_id, size, None);
     if chosen.is_empty() || chosen == *voters {
         return None;
     }
     let forced = staying.len() != voters.len();
-    let better = score(&chosen, &known) < score(&staying, &known);
+    let better = score(&chosen, &by_id) < score(&staying, &by_id);
     (forced || better).then_some(chosen)
 }
 
 /// How many voters there should be.
-fn wanted(ready: &[&Candidate], staying: &BTreeSet<NodeId>) -> usize {
-    let able = ready
+fn target_size(ready: &[&Candidate], staying: &BTreeSet<NodeId>) -> usize {
+    let eligible = ready
         .iter()
         .map(|candidate| candidate.node)
         .chain(staying.iter().copied())
@@ -76,7 +76,7 @@ fn wanted(ready: &[&Candidate], staying: &BTreeSet<NodeId>) -> usize {
         .map(|candidate| &candidate.zone)
         .collect::<BTreeSet<_>>()
         .len();
-    let grown = match able {
+    let grown = match eligible {
         0..=2 => 1,
         3..=4 => 3,
         5..=6 => 5,
@@ -92,13 +92,13 @@ fn wanted(ready: &[&Candidate], staying: &BTreeSet<NodeId>) -> usize {
 fn choose(
     ready: &[&Candidate],
     staying: &BTreeSet<NodeId>,
-    known: &BTreeMap<NodeId, &Candidate>,
+    by_id: &BTreeMap<NodeId, &Candidate>,
     size: usize,
     first: Option<NodeId>,
 ) -> BTreeSet<NodeId> {
     let mut pool: BTreeMap<NodeId, &Candidate> = ready.iter().map(|candidate| (candidate.node, *candidate)).collect();
     for node in staying {
-        if let Some(candidate) = known.get(node) {
+        if let Some(candidate) = by_id.get(node) {
             pool.entry(*node).or_insert(candidate);
         }
     }
@@ -108,10 +108,10 @@ fn choose(
         let best = pool.values().min_by_key(|candidate| {
             let stays = staying.contains(&candidate.node);
             // A current voter is penalized for being unreachable, but not for lagging.
-            let heard = candidate.alive;
+            let reachable = candidate.alive;
             (
                 first != Some(candidate.node),
-                !heard,
+                !reachable,
                 in_zone.get(&candidate.zone).copied().unwrap_or(0),
                 !stays,
                 !candidate.witness,
@@ -127,17 +127,17 @@ fn choose(
 }
 
 /// Scores a voter set by reachability, then by the most voters in one zone. Lower is better.
-fn score(set: &BTreeSet<NodeId>, known: &BTreeMap<NodeId, &Candidate>) -> (usize, usize) {
-    let members = || set.iter().filter_map(|node| known.get(node).copied());
-    let heard = members().filter(|candidate| candidate.alive).count();
+fn score(set: &BTreeSet<NodeId>, by_id: &BTreeMap<NodeId, &Candidate>) -> (usize, usize) {
+    let members = || set.iter().filter_map(|node| by_id.get(node).copied());
+    let reachable = members().filter(|candidate| candidate.alive).count();
     let mut in_zone: BTreeMap<&ZoneId, usize> = BTreeMap::new();
     for candidate in members() {
         *in_zone.entry(&candidate.zone).or_default() += 1;
     }
-    let unheard = set.len() - heard;
+    let unreachable = set.len() - reachable;
     // An unreachable voter only enlarges the quorum, so it cancels out a reachable one.
     (
-        usize::MAX - heard + unheard,
+        usize::MAX - reachable + unreachable,
         in_zone.values().copied().max().unwrap_or(0),
     )
 }
@@ -149,10 +149,10 @@ mod tests {
 
     /// Parses `1a 2b* 3c! 4d- 5ew 6ft 7gx`: node and zone, then `*` voter, `!` unreachable, `-` lagging, `w` witness,
     /// `t` worker (never votes), `x` removed.
-    pub(super) fn parse(picture: &str) -> (Vec<Candidate>, BTreeSet<NodeId>) {
+    pub(super) fn parse(layout: &str) -> (Vec<Candidate>, BTreeSet<NodeId>) {
         let mut voters = BTreeSet::new();
         let mut candidates = Vec::new();
-        for word in picture.split_whitespace() {
+        for word in layout.split_whitespace() {
             let mut chars = word.chars();
             let node = NodeId(u64::from(chars.next().unwrap().to_digit(10).unwrap()));
             let zone = chars.next().unwrap().to_string().parse().unwrap();
@@ -184,9 +184,9 @@ mod tests {
         })
     }
 
-    fn check(picture: &str, expected: &str) {
-        let (candidates, voters) = parse(picture);
-        assert_eq!(listed(plan(&candidates, &voters)), expected, "{picture}");
+    fn check(layout: &str, expected: &str) {
+        let (candidates, voters) = parse(layout);
+        assert_eq!(listed(plan(&candidates, &voters)), expected, "{layout}");
     }
 
     #[test]

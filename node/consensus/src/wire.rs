@@ -24,36 +24,38 @@ use rkyv::Archived;
 pub mod kind {
     use holdfast_proto::frame::kind::NODE;
 
-    /// [`super::VoteAsked`].
+    /// [`super::WireVoteRequest`].
     pub const VOTE: u16 = NODE + 0x01;
-    /// [`super::VoteAsked`], as a pre-vote.
+    /// [`super::WireVoteRequest`], as a pre-vote.
     pub const PRE_VOTE: u16 = NODE + 0x02;
-    /// [`super::VoteGiven`].
+    /// [`super::WireVoteResponse`].
     pub const VOTED: u16 = NODE + 0x03;
     /// [`super::Append`].
     pub const APPEND: u16 = NODE + 0x04;
-    /// [`super::Appended`].
+    /// [`super::AppendResponse`].
     pub const APPENDED: u16 = NODE + 0x05;
     /// [`super::Transfer`].
     pub const TRANSFER: u16 = NODE + 0x06;
-    /// [`super::Transferred`].
+    /// [`super::TransferResponse`].
     pub const TRANSFERRED: u16 = NODE + 0x07;
     /// [`super::SnapshotOffer`].
     pub const SNAPSHOT_OFFER: u16 = NODE + 0x08;
-    /// [`super::SnapshotWanted`].
-    pub const SNAPSHOT_WANTED: u16 = NODE + 0x09;
+    /// [`super::SnapshotOfferResponse`].
+    pub const SNAPSHOT_OFFER_RESPONSE: u16 = NODE + 0x09;
     /// [`super::SnapshotChunk`].
     pub const SNAPSHOT_CHUNK: u16 = NODE + 0x0a;
-    /// [`super::SnapshotTaken`].
-    pub const SNAPSHOT_TAKEN: u16 = NODE + 0x0b;
-    /// [`super::EventsWanted`].
-    pub const EVENTS_WANTED: u16 = NODE + 0x0c;
-    /// [`super::EventsGiven`].
-    pub const EVENTS_GIVEN: u16 = NODE + 0x0d;
-    /// [`super::Question`].
-    pub const QUESTION: u16 = NODE + 0x10;
-    /// [`super::Answer`].
-    pub const ANSWER: u16 = NODE + 0x11;
+    /// [`super::SnapshotResult`].
+    pub const SNAPSHOT_RESULT: u16 = NODE + 0x0b;
+    /// [`super::EventsRequest`].
+    pub const EVENTS_REQUEST: u16 = NODE + 0x0c;
+    /// [`super::EventsResponse`].
+    pub const EVENTS_RESPONSE: u16 = NODE + 0x0d;
+    /// [`super::ControlRequest`].
+    pub const CONTROL_REQUEST: u16 = NODE + 0x10;
+    /// [`super::ControlResponse`].
+    pub const CONTROL_RESPONSE: u16 = NODE + 0x11;
+
+    released_names!(wire::kind);
 }
 
 /// Why a message could not be decoded.
@@ -110,7 +112,7 @@ impl From<WireVote> for Vote {
 
 /// A vote or pre-vote request.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct VoteAsked {
+pub struct WireVoteRequest {
     /// The candidate and its term.
     pub vote: WireVote,
     /// End of the candidate's log.
@@ -119,9 +121,9 @@ pub struct VoteAsked {
     pub transfer: bool,
 }
 
-/// The response to a [`VoteAsked`].
+/// The response to a [`WireVoteRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct VoteGiven {
+pub struct WireVoteResponse {
     /// The voter's current vote.
     pub vote: WireVote,
     /// Whether it was granted.
@@ -165,7 +167,7 @@ pub enum WirePayload {
 
 /// The response to an [`Append`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum Appended {
+pub enum AppendResponse {
     /// The log matches the leader's, and is durable, up to this entry.
     Matching(Option<EntryId>),
     /// The log does not contain the request's `prev` entry.
@@ -187,7 +189,7 @@ pub struct Transfer {
 
 /// The response to a [`Transfer`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum Transferred {
+pub enum TransferResponse {
     /// The target starts an election.
     Accepted,
     /// The target's vote has changed.
@@ -223,7 +225,7 @@ pub struct SnapshotOffer {
 
 /// The response to a [`SnapshotOffer`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum SnapshotWanted {
+pub enum SnapshotOfferResponse {
     /// Resume from this offset. An earlier attempt delivered the bytes before it.
     From(u64),
     /// The follower knows a newer leader or candidate.
@@ -241,7 +243,7 @@ pub struct SnapshotChunk {
 
 /// The result of a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum SnapshotTaken {
+pub enum SnapshotResult {
     /// The snapshot is installed. Carries the follower's vote.
     Installed(WireVote),
     /// The data does not match the offer. The next attempt starts from the beginning.
@@ -250,14 +252,14 @@ pub enum SnapshotTaken {
 
 /// Requests events from another replica, for backfill.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct EventsWanted {
+pub struct EventsRequest {
     /// The last event that the requester has.
     pub after: Cursor,
 }
 
-/// The response to an [`EventsWanted`].
+/// The response to an [`EventsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum EventsGiven {
+pub enum EventsResponse {
     /// The next event frames, never splitting a log entry. Empty at the end of the log.
     Events(Vec<Bytes>),
     /// This replica lacks some of the requested events, up to this position.
@@ -268,7 +270,7 @@ pub enum EventsGiven {
 
 /// A request between replicas outside the Raft protocol.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum Question {
+pub enum ControlRequest {
     /// Forwards an encoded envelope for the leader to propose.
     Propose(Bytes),
     /// Requests the read index for a linearizable read.
@@ -280,19 +282,19 @@ pub enum Question {
     /// Notifies the receiver that it has lost acknowledged entries and must stop.
     Forgot,
     /// Shares how much of the committed log each node has acknowledged, as (node, index) pairs. The response is
-    /// [`Answer::Noted`].
+    /// [`ControlResponse::Noted`].
     Promised(Vec<(u64, u64)>),
     /// Requests the state hash at a position where replicas disagree. Also prompts the receiver to check its own.
     StateHash(Cursor),
     /// Requests the receiver's last log entry at startup. Earlier releases reject this.
     StartedWith,
-    /// Requests the CA key from before a restore. The [`Answer::AuthorityKey`] is empty if the node has none.
+    /// Requests the CA key from before a restore. The [`ControlResponse::AuthorityKey`] is empty if the node has none.
     PreviousKey,
 }
 
-/// The response to a [`Question`].
+/// The response to a [`ControlRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum Answer {
+pub enum ControlResponse {
     /// The command took effect.
     Applied {
         /// Log index.
@@ -352,13 +354,13 @@ const APPEND_ENTRY_BYTES: usize = 128;
 
 /// Decodes entries to append.
 pub fn read_append<RT: AsyncRuntime>(bytes: &Bytes) -> Result<AppendEntriesRequest<Types<RT>>, WireError> {
-    let held = frame::aligned_payload(kind::APPEND, bytes)?;
-    let append = frame::view::<Append>(&held)?;
+    let buffer = frame::aligned_payload(kind::APPEND, bytes)?;
+    let append = frame::view::<Append>(&buffer)?;
     let prev = append.prev.as_ref().map(log_id);
     let first = prev.map_or(0, |prev| prev.index.saturating_add(1));
     let entries = (first..).zip(append.entries.iter()).map(|(wanted, entry)| {
         let log_id = log_id(&entry.id);
-        let payload = payload(&held, &entry.payload)?;
+        let payload = payload(&buffer, &entry.payload)?;
         match log_id.index == wanted {
             true => Ok(Entry { log_id, payload }),
             false => Err(WireError::Gap {
@@ -405,10 +407,10 @@ fn log_id(id: &Archived<EntryId>) -> LogId {
 
 /// Decodes a payload without copying proposals. Sharing the frame's buffer wastes little, because the log keeps all
 /// entries of an append for about the same time.
-fn payload(held: &Bytes, wire: &Archived<WirePayload>) -> Result<Payload, WireError> {
+fn payload(buffer: &Bytes, wire: &Archived<WirePayload>) -> Result<Payload, WireError> {
     Ok(match wire {
         ArchivedWirePayload::Blank => Payload::Blank,
-        ArchivedWirePayload::Proposal(bytes) => Payload::Normal(Proposal(held.slice_ref(bytes))),
+        ArchivedWirePayload::Proposal(bytes) => Payload::Normal(Proposal(buffer.slice_ref(bytes))),
         ArchivedWirePayload::Members(members) => Payload::Membership(frame::own::<Members>(members)?.try_into()?),
     })
 }
@@ -416,9 +418,9 @@ fn payload(held: &Bytes, wire: &Archived<WirePayload>) -> Result<Payload, WireEr
 /// Encodes an append response.
 pub fn appended<RT: AsyncRuntime>(result: &StreamAppendResult<Types<RT>>) -> Bytes {
     let appended = match result {
-        Ok(matching) => Appended::Matching(matching.map(EntryId::from)),
-        Err(StreamAppendError::Conflict(at)) => Appended::Conflict((*at).into()),
-        Err(StreamAppendError::HigherVote(vote)) => Appended::HigherVote(vote.into()),
+        Ok(matching) => AppendResponse::Matching(matching.map(EntryId::from)),
+        Err(StreamAppendError::Conflict(at)) => AppendResponse::Conflict((*at).into()),
+        Err(StreamAppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote.into()),
     };
     frame::encode(kind::APPENDED, &appended)
 }
@@ -426,47 +428,47 @@ pub fn appended<RT: AsyncRuntime>(result: &StreamAppendResult<Types<RT>>) -> Byt
 /// Decodes an append response.
 pub fn read_appended<RT: AsyncRuntime>(bytes: &[u8]) -> Result<StreamAppendResult<Types<RT>>, WireError> {
     Ok(match frame::decode(kind::APPENDED, bytes)? {
-        Appended::Matching(matching) => Ok(matching.map(LogId::from)),
-        Appended::Conflict(at) => Err(StreamAppendError::Conflict(at.into())),
-        Appended::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+        AppendResponse::Matching(matching) => Ok(matching.map(LogId::from)),
+        AppendResponse::Conflict(at) => Err(StreamAppendError::Conflict(at.into())),
+        AppendResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
     })
 }
 
 /// Encodes a vote or pre-vote request, depending on `kind`.
 pub fn vote<RT: AsyncRuntime>(request: &VoteRequest<Types<RT>>, kind: u16) -> Bytes {
-    let asked = VoteAsked {
+    let message = WireVoteRequest {
         vote: (&request.vote).into(),
         last: request.last_log_id.map(EntryId::from),
         transfer: request.leadership_transfer,
     };
-    frame::encode(kind, &asked)
+    frame::encode(kind, &message)
 }
 
 /// Decodes a vote or pre-vote request.
 pub fn read_vote<RT: AsyncRuntime>(bytes: &[u8], kind: u16) -> Result<VoteRequest<Types<RT>>, WireError> {
-    let asked: VoteAsked = frame::decode(kind, bytes)?;
-    let mut request = VoteRequest::new(asked.vote.into(), asked.last.map(LogId::from));
-    request.leadership_transfer = asked.transfer;
+    let message: WireVoteRequest = frame::decode(kind, bytes)?;
+    let mut request = VoteRequest::new(message.vote.into(), message.last.map(LogId::from));
+    request.leadership_transfer = message.transfer;
     Ok(request)
 }
 
 /// Encodes a vote response.
 pub fn voted<RT: AsyncRuntime>(response: &VoteResponse<Types<RT>>) -> Bytes {
-    let given = VoteGiven {
+    let message = WireVoteResponse {
         vote: (&response.vote).into(),
         granted: response.vote_granted,
         last: response.last_log_id.map(EntryId::from),
     };
-    frame::encode(kind::VOTED, &given)
+    frame::encode(kind::VOTED, &message)
 }
 
 /// Decodes a vote response.
 pub fn read_voted<RT: AsyncRuntime>(bytes: &[u8]) -> Result<VoteResponse<Types<RT>>, WireError> {
-    let given: VoteGiven = frame::decode(kind::VOTED, bytes)?;
+    let message: WireVoteResponse = frame::decode(kind::VOTED, bytes)?;
     Ok(VoteResponse::new(
-        Vote::from(given.vote),
-        given.last.map(LogId::from),
-        given.granted,
+        Vote::from(message.vote),
+        message.last.map(LogId::from),
+        message.granted,
     ))
 }
 
@@ -493,12 +495,12 @@ pub fn read_transfer<RT: AsyncRuntime>(bytes: &[u8]) -> Result<TransferLeaderReq
 /// Encodes a leadership transfer response.
 pub fn transferred<RT: AsyncRuntime>(response: &TransferLeaderResponse<Types<RT>>) -> Bytes {
     let transferred = match response {
-        Ok(()) => Transferred::Accepted,
-        Err(TransferLeaderError::VoteChanged { expected, actual }) => Transferred::VoteChanged {
+        Ok(()) => TransferResponse::Accepted,
+        Err(TransferLeaderError::VoteChanged { expected, actual }) => TransferResponse::VoteChanged {
             expected: expected.into(),
             actual: actual.into(),
         },
-        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => Transferred::LogNotFlushed {
+        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => TransferResponse::LogNotFlushed {
             expected: expected.map(EntryId::from),
             actual: actual.map(EntryId::from),
         },
@@ -509,12 +511,12 @@ pub fn transferred<RT: AsyncRuntime>(response: &TransferLeaderResponse<Types<RT>
 /// Decodes a leadership transfer response.
 pub fn read_transferred<RT: AsyncRuntime>(bytes: &[u8]) -> Result<TransferLeaderResponse<Types<RT>>, WireError> {
     Ok(match frame::decode(kind::TRANSFERRED, bytes)? {
-        Transferred::Accepted => Ok(()),
-        Transferred::VoteChanged { expected, actual } => Err(TransferLeaderError::VoteChanged {
+        TransferResponse::Accepted => Ok(()),
+        TransferResponse::VoteChanged { expected, actual } => Err(TransferLeaderError::VoteChanged {
             expected: expected.into(),
             actual: actual.into(),
         }),
-        Transferred::LogNotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
+        TransferResponse::LogNotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
             expected: expected.map(LogId::from),
             actual: actual.map(LogId::from),
         }),
@@ -539,6 +541,8 @@ pub fn snapshot_meta(offer: &SnapshotOffer) -> Result<SnapshotMeta, WireError> {
         last_membership: offer.members.clone().try_into()?,
     })
 }
+
+released_names!(wire);
 
 #[cfg(test)]
 mod tests {
@@ -668,14 +672,14 @@ mod tests {
             }],
         };
         let bytes = append(&request);
-        for place in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut changed = bytes.to_vec();
-            changed[place] ^= 0x41;
+            changed[offset] ^= 0x41;
             // The reserved bytes of the header are covered by the checksum too.
-            assert!(read_append::<Rt>(&changed.into()).is_err(), "byte {place}");
+            assert!(read_append::<Rt>(&changed.into()).is_err(), "byte {offset}");
             assert!(
-                read_append::<Rt>(&bytes.slice(..place)).is_err(),
-                "truncated at {place}"
+                read_append::<Rt>(&bytes.slice(..offset)).is_err(),
+                "truncated at {offset}"
             );
         }
     }

@@ -243,7 +243,7 @@ pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
                 }
             }
             let others = voters.iter().copied().filter(|voter| *voter != me);
-            let written = match replica.fetch_authority_key(others).await {
+            let written = match replica.fetch_ca_key(others).await {
                 Some(key) => write_durably(&path, key.expose().as_bytes(), 0o600),
                 None => Ok(()),
             };

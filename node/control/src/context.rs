@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_consensus::Propose;
-use holdfast_consensus::nodelease::thread::Keeper;
+use holdfast_consensus::nodelease::thread::LeaseDriver;
 use holdfast_consensus::replica::Replica;
 use holdfast_net::Transport;
 use holdfast_proto::host::HostReport;
@@ -19,7 +19,7 @@ use crate::node_lease::NodeSurroundings;
 /// The Raft replica of a production node.
 pub type NodeReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
 /// The node lease driver of a production node.
-pub type NodeKeeper = Keeper<NodeSurroundings>;
+pub type NodeKeeper = LeaseDriver<NodeSurroundings>;
 /// The planned-restart handler of a production node.
 #[doc(hidden)]
 pub type NodeRestarts = crate::restart::Restarts<NodeSurroundings, TokioRuntime>;

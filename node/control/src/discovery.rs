@@ -96,6 +96,6 @@ pub fn look_for_others(shared: &Shared, book: Arc<AddressBook>) {
 /// Whether this node has had recent contact with a leader; `None` once the replica has stopped.
 pub(crate) fn is_led(replica: &Weak<NodeReplica>) -> Option<bool> {
     let replica = replica.upgrade()?;
-    let heard = replica.heard_ms_ago().is_some_and(|silent| silent < SILENT_MS);
+    let heard = replica.last_contact_ms_ago().is_some_and(|silent| silent < SILENT_MS);
     Some(heard && replica.leadership().leader.is_some())
 }

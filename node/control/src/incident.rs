@@ -120,7 +120,10 @@ async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<W
         let (is_renewed, deadline_ms) = keeper
             .upgrade()
             .map(|keeper| (keeper.in_force(), keeper.deadline_ms()))?;
-        let is_heard = shared.replica.heard_ms_ago().is_some_and(|ms| ms < HEARD_WITHIN_MS);
+        let is_heard = shared
+            .replica
+            .last_contact_ms_ago()
+            .is_some_and(|ms| ms < HEARD_WITHIN_MS);
         let is_waiting = is_heard && !is_renewed && !leadership.is_self;
         let stalled_ms = stall.since_ms(now_ms, is_waiting, (shared.state)().applied.index);
         shared.replica.set_stalled(stalled_ms);

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use holdfast_consensus::leadership::Lead;
-use holdfast_consensus::nodelease::Applied;
+use holdfast_consensus::nodelease::LocalView;
 use holdfast_consensus::nodelease::server::Verdict;
-use holdfast_consensus::nodelease::thread::{Duty, Keeper, Leadership, Surroundings};
+use holdfast_consensus::nodelease::thread::{HostAction, Leadership, LeaseDriver, LeaseHost};
 use holdfast_consensus::replica::Replica;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_proto::command::{Command, by_node};
@@ -48,7 +48,7 @@ pub struct NodeSurroundings {
     leadership: ReadLeadership,
     confirm: Confirm,
     time: Arc<dyn Fn() -> Timestamp + Send + Sync>,
-    duties: mpsc::UnboundedSender<Duty>,
+    duties: mpsc::UnboundedSender<HostAction>,
 }
 
 impl NodeSurroundings {
@@ -57,7 +57,7 @@ impl NodeSurroundings {
         me: NodeId,
         replica: &Arc<Replica<RT, SM>>,
         state: ReadState,
-    ) -> (Self, mpsc::UnboundedReceiver<Duty>)
+    ) -> (Self, mpsc::UnboundedReceiver<HostAction>)
     where
         RT: AsyncRuntime,
         SM: RaftStateMachine<Types<RT>>,
@@ -94,14 +94,14 @@ impl NodeSurroundings {
     }
 }
 
-impl Surroundings for NodeSurroundings {
+impl LeaseHost for NodeSurroundings {
     type View = LeaseView;
 
     fn view(&self) -> Arc<LeaseView> {
         Arc::new(LeaseView((self.state)()))
     }
 
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> LocalView {
         view::standing(&(self.state)(), self.me)
     }
 
@@ -117,25 +117,25 @@ impl Surroundings for NodeSurroundings {
         (self.confirm)()
     }
 
-    fn duty(&self, duty: Duty) {
+    fn duty(&self, duty: HostAction) {
         // The receiver is dropped during shutdown.
         let _ = self.duties.send(duty);
     }
 }
 
 /// Wakes the node lease on every leadership change, until the node stops.
-pub async fn tell_leaders<S: Surroundings, RT: AsyncRuntime>(keeper: Weak<Keeper<S, RT>>, lead: Arc<dyn Lead>) {
+pub async fn tell_leaders<S: LeaseHost, RT: AsyncRuntime>(keeper: Weak<LeaseDriver<S, RT>>, lead: Arc<dyn Lead>) {
     let mut seen = lead.leadership();
     while let Some(keeper) = keeper.upgrade() {
-        keeper.look();
+        keeper.wake();
         drop(keeper);
         seen = lead.changed(seen).await;
     }
 }
 
 /// Returns the `last_heard` of [`DutyTask::run_with`]. It yields nothing until the cluster version has that field.
-pub fn last_heard<S: Surroundings, RT: AsyncRuntime>(
-    keeper: Weak<Keeper<S, RT>>,
+pub fn last_heard<S: LeaseHost, RT: AsyncRuntime>(
+    keeper: Weak<LeaseDriver<S, RT>>,
     state: ReadState,
 ) -> impl Fn(NodeId) -> Option<Timestamp> + Send + Sync {
     move |node| {
@@ -193,21 +193,21 @@ pub struct DutyTask {
 
 impl DutyTask {
     /// Runs until the node lease ends. One registration or return is in flight at a time; verdicts are not awaited.
-    pub async fn run<RT: AsyncRuntime>(self, duties: mpsc::UnboundedReceiver<Duty>) {
+    pub async fn run<RT: AsyncRuntime>(self, duties: mpsc::UnboundedReceiver<HostAction>) {
         self.run_with::<RT>(duties, |_| None).await;
     }
 
     /// Like [`Self::run`], and records an unreachable node's last contact, from which its leases' downtime counts.
     pub async fn run_with<RT: AsyncRuntime>(
         self,
-        mut duties: mpsc::UnboundedReceiver<Duty>,
+        mut duties: mpsc::UnboundedReceiver<HostAction>,
         last_heard: impl Fn(NodeId) -> Option<Timestamp>,
     ) {
         let busy = Arc::new(OneAtATime::default());
         while let Some(duty) = duties.recv().await {
             match duty {
-                Duty::Register { replaces } => self.alone::<RT>(&busy, self.register(replaces)),
-                Duty::Return { generation, nonce } => self.alone::<RT>(
+                HostAction::Register { replaces } => self.alone::<RT>(&busy, self.register(replaces)),
+                HostAction::Return { generation, nonce } => self.alone::<RT>(
                     &busy,
                     Command::ReturnNode {
                         node: self.me,
@@ -217,8 +217,8 @@ impl DutyTask {
                         work: (self.work)(),
                     },
                 ),
-                Duty::Superseded => (self.superseded)(),
-                Duty::Verdict(verdict) => self.verdict::<RT>(verdict, &last_heard),
+                HostAction::Superseded => (self.superseded)(),
+                HostAction::Verdict(verdict) => self.verdict::<RT>(verdict, &last_heard),
             }
         }
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use holdfast_base::env::Clock;
-use holdfast_consensus::nodelease::thread::{Keeper, Surroundings};
+use holdfast_consensus::nodelease::thread::{LeaseDriver, LeaseHost};
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::id::{Incarnation, NodeId};
@@ -48,14 +48,14 @@ pub struct Restarts<S, RT> {
     /// The boot clock.
     pub clock: Arc<dyn Clock>,
     /// The node lease.
-    pub keeper: Weak<Keeper<S, RT>>,
+    pub keeper: Weak<LeaseDriver<S, RT>>,
     /// Proposes through the leader.
     pub propose: Weak<dyn Propose>,
     /// Starts as the default.
     pub progress: Mutex<Progress>,
 }
 
-impl<S: Surroundings, RT: AsyncRuntime> Restarts<S, RT> {
+impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
     /// Announces this daemon's stop. If the quorum stops with it, waits until the other nodes have taken their quiet times.
     pub async fn announce(&self, has_work: bool) {
         self.progress().is_stopping = true;

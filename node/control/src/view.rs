@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use holdfast_consensus::membership::{Known, Picture};
+use holdfast_consensus::membership::{MemberInfo, MembershipView};
 use holdfast_consensus::nodelease::server::Quiet;
-use holdfast_consensus::nodelease::thread::{Keeper, Surroundings};
-use holdfast_consensus::nodelease::{Applied, ClusterView, NodeView, client};
+use holdfast_consensus::nodelease::thread::{LeaseDriver, LeaseHost};
+use holdfast_consensus::nodelease::{ClusterView, LocalView, NodeView, client};
 use holdfast_executor::core::Authority;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, NodeId};
@@ -76,20 +76,20 @@ fn node_view(state: &State, node: &Node) -> NodeView {
 }
 
 /// Returns this node's registration and the applied index.
-pub fn standing(state: &State, me: NodeId) -> Applied {
-    let standing = state.nodes.get(&me).map(|node| client::Standing {
+pub fn standing(state: &State, me: NodeId) -> LocalView {
+    let standing = state.nodes.get(&me).map(|node| client::NodeRegistration {
         incarnation: node.incarnation,
         generation: node.generation,
         status: node.status,
     });
-    Applied {
+    LocalView {
         index: state.applied.index,
         standing,
     }
 }
 
 /// Returns the permit and deadlines that the node lease currently grants the executor.
-pub fn authority<S: Surroundings, RT: AsyncRuntime>(keeper: &Keeper<S, RT>) -> Authority {
+pub fn authority<S: LeaseHost, RT: AsyncRuntime>(keeper: &LeaseDriver<S, RT>) -> Authority {
     Authority {
         permit_until_ms: keeper.permit().map(|permit| permit.until_ms),
         deadline_ms: keeper.deadline_ms(),
@@ -98,8 +98,8 @@ pub fn authority<S: Surroundings, RT: AsyncRuntime>(keeper: &Keeper<S, RT>) -> A
 }
 
 /// Returns the nodes and voters, as input for membership changes.
-pub fn picture(state: &State) -> Picture {
-    let known = |node: &Arc<Node>| Known {
+pub fn picture(state: &State) -> MembershipView {
+    let known = |node: &Arc<Node>| MemberInfo {
         node: node.spec.node,
         zone: node.spec.zone.clone(),
         role: node.spec.role,
@@ -112,7 +112,7 @@ pub fn picture(state: &State) -> Picture {
         .nodes
         .values()
         .filter(|node| node.spec.address.host != MODELLED_HOST);
-    Picture {
+    MembershipView {
         nodes: real.map(known).collect(),
         voters: state.cluster.voters.clone(),
     }

@@ -8,13 +8,13 @@ use holdfast_base::env::Clock;
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::Peer;
 use holdfast_checkpoint::pacing;
-use holdfast_consensus::acknowledged::FORGOT;
-use holdfast_consensus::agreement::Applied;
-use holdfast_consensus::compaction::Stored;
+use holdfast_consensus::acknowledged::LOST_WRITES;
+use holdfast_consensus::agreement::AppliedHashes;
+use holdfast_consensus::compaction::RaftStorage;
 use holdfast_consensus::network::files::StoredSnapshots;
 use holdfast_consensus::network::serve::MayVote;
 use holdfast_consensus::nodelease::thread::LeaseRuntime;
-use holdfast_consensus::start::{Parts, Started};
+use holdfast_consensus::start::{Parts, RunningReplica};
 use holdfast_consensus::{config as consensus_config, start, wire};
 use holdfast_control::certificate::Signer;
 use holdfast_control::context::{Fatal, Shared, Stopper};
@@ -38,7 +38,7 @@ use crate::cli::daemon::DaemonError;
 use crate::config::{Config, MAIN_PORT};
 
 /// A running Raft replica with the production runtime and storage.
-pub(super) type NodeConsensus = Started<TokioRuntime, Adapter<TokioRuntime>>;
+pub(super) type NodeConsensus = RunningReplica<TokioRuntime, Adapter<TokioRuntime>>;
 
 /// The node's QUIC endpoints, request router and peer addresses.
 pub(super) struct Link {
@@ -115,7 +115,7 @@ impl Link {
             me: beginning.identity.node,
             config: raft_config,
             log: storage.log.clone(),
-            kept: Arc::new(Stored {
+            kept: Arc::new(RaftStorage {
                 snapshots: storage.snapshots.clone(),
                 log: storage.log.clone(),
             }),
@@ -131,7 +131,7 @@ impl Link {
             picture: Arc::new(move || view::picture(&members())),
             may_vote: may_vote(storage.state.clone()),
             authority_key: Arc::new(move || std::fs::read_to_string(&key_file).ok().map(Secret::new)),
-            hashes: Arc::new(Applied(storage.source.clone())),
+            hashes: Arc::new(AppliedHashes(storage.source.clone())),
             on_diverged: {
                 let (stopper, file) = (stopper.clone(), beginning.folder.part(DIVERGED_FILE));
                 Arc::new(move |reason: String| {
@@ -141,7 +141,7 @@ impl Link {
             },
             on_forgot: Arc::new(move |leader| {
                 stopper.stop(format!(
-                    "node {leader} reports: {FORGOT}; move the data directory aside and rejoin as a new node"
+                    "node {leader} reports: {LOST_WRITES}; move the data directory aside and rejoin as a new node"
                 ));
             }),
         });
@@ -151,7 +151,7 @@ impl Link {
         let previous = beginning.folder.part("identity").join("previous-ca.key");
         replica.share_previous_key(move || holdfast_control::certificate::read_key(&previous));
         let questions = KindRouter::default()
-            .with(wire::kind::QUESTION, started.questions.clone())
+            .with(wire::kind::CONTROL_REQUEST, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))
             .with(peer::KIND, self.responder.clone())
             .with(holdfast_api::auth::grant::KIND, self.responder.clone())

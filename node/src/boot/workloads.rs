@@ -7,8 +7,8 @@ use std::sync::Arc;
 use holdfast_api::metrics::timings::Timings;
 use holdfast_base::env::Clock;
 use holdfast_checkpoint::Engine;
-use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, LeaseRuntime};
-use holdfast_consensus::nodelease::{AskerSetup, Timing};
+use holdfast_consensus::nodelease::thread::{HostAction, LeaseDriverConfig, LeaseRuntime};
+use holdfast_consensus::nodelease::{LeaseClientConfig, Timing};
 use holdfast_control::context::{NodeKeeper, NodeRestarts, Shared};
 use holdfast_control::executor::watch_executor;
 use holdfast_control::node_lease::{DutyTask, NodeSurroundings, last_heard, report_timing, tell_leaders};
@@ -41,13 +41,13 @@ pub(super) fn start_keeper(
     parts: &Shared,
     lease_runtime: &LeaseRuntime,
     timings: &Timings,
-) -> (Arc<NodeKeeper>, mpsc::UnboundedReceiver<Duty>) {
+) -> (Arc<NodeKeeper>, mpsc::UnboundedReceiver<HostAction>) {
     let (surroundings, received) = NodeSurroundings::of(parts.me, &parts.replica, parts.state.clone());
     let boot = boot_proof(&*parts.clock);
     let last_boot = (parts.state)().nodes.get(&parts.me).and_then(|node| node.boot);
-    let (keeper, task) = NodeKeeper::new(KeeperSetup {
+    let (keeper, task) = NodeKeeper::new(LeaseDriverConfig {
         timing: Timing::METRO,
-        asker: AskerSetup {
+        asker: LeaseClientConfig {
             node: parts.me,
             incarnation: parts.incarnation,
             nonce_seed: parts.entropy.random_u64(),
@@ -150,7 +150,7 @@ pub(super) fn start_executor(
 pub(super) fn start_duties(
     parts: &Shared,
     beginning: &Beginning,
-    duties: mpsc::UnboundedReceiver<Duty>,
+    duties: mpsc::UnboundedReceiver<HostAction>,
     keeper: &Arc<NodeKeeper>,
     worker: &Arc<Worker>,
 ) {

@@ -3,8 +3,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use holdfast_consensus::clock::ClusterClock;
-use holdfast_consensus::clock_skew::Walls;
-use holdfast_consensus::wire::{Answer, kind};
+use holdfast_consensus::clock_skew::ClockSampler;
+use holdfast_consensus::wire::{ControlResponse, kind};
 use holdfast_net::Refusal;
 use holdfast_proto::frame;
 use holdfast_proto::time::Timestamp;
@@ -198,7 +198,12 @@ struct Wall;
 
 impl Service for Wall {
     fn call(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        Box::pin(async { Ok(frame::encode(kind::ANSWER, &Answer::Wall(true_wall_ms()))) })
+        Box::pin(async {
+            Ok(frame::encode(
+                kind::CONTROL_RESPONSE,
+                &ControlResponse::Wall(true_wall_ms()),
+            ))
+        })
     }
 }
 
@@ -209,7 +214,7 @@ fn new_leader_does_not_wait_for_the_clock_of_the_dead_one() {
         network.serve(TWO, Class::Control, Arc::new(Wall));
         let clock = Arc::new(SimulatedClock::new(ONE));
         let clock = Arc::new(ClusterClock::new(clock, Arc::new(Timestamp::default), 0));
-        let walls = Walls::<Simulated>::new(NodeId(1), Arc::new(network.transport(ONE)), clock);
+        let walls = ClockSampler::<Simulated>::new(NodeId(1), Arc::new(network.transport(ONE)), clock);
         let before = runtime::true_now_ns();
         let told = walls.median(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
         assert!(told.abs_diff(true_wall_ms()) < 1_000);

@@ -6,12 +6,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_consensus::compaction::Stored;
+use holdfast_consensus::compaction::RaftStorage;
 use holdfast_consensus::config::{Profile, config};
 use holdfast_consensus::network::files::StoredSnapshots;
 use holdfast_consensus::replica::Replica;
 use holdfast_consensus::start as consensus;
-use holdfast_consensus::start::Started;
+use holdfast_consensus::start::RunningReplica;
 use holdfast_control::view::picture;
 use holdfast_net::Class;
 use holdfast_net::router::Router;
@@ -168,7 +168,7 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
     let parts = consensus::Parts {
         me: id,
         config: settings(mutant)?,
-        kept: Arc::new(Stored {
+        kept: Arc::new(RaftStorage {
             snapshots: snapshots.clone(),
             log,
         }),
@@ -185,13 +185,13 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         picture: Arc::new(move || picture(&members.state())),
         may_vote: Arc::new(|_| true),
         authority_key: Arc::new(|| None),
-        hashes: Arc::new(holdfast_consensus::agreement::Applied(source.clone())),
+        hashes: Arc::new(holdfast_consensus::agreement::AppliedHashes(source.clone())),
         on_diverged: Arc::new(move |reason| diverged.violate("agreement", format!("{seen} diverged: {reason}"))),
         on_forgot: Arc::new(move |by| {
             forgotten.forgot(id, &format!("detected by {by} in {seen}"));
         }),
     };
-    let Started { replica, questions, .. } = consensus::start(parts).await.map_err(|error| text(&error))?;
+    let RunningReplica { replica, questions, .. } = consensus::start(parts).await.map_err(|error| text(&error))?;
     super::demote::follow(&replica, source.clone(), mutant);
     if mutant == Some(Mutant::WrongClockTrusted) {
         replica.clock().anchor(u64::MAX);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use holdfast_base::env::Clock as _;
-use holdfast_consensus::acknowledged::FORGOT;
+use holdfast_consensus::acknowledged::LOST_WRITES;
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::start::GONE_FROM_DISK;
 use holdfast_device::script::Action;
@@ -332,7 +332,7 @@ impl Cluster {
             Ok(live) => live,
             // Power was lost during startup. `watch_power` restarts the machine.
             Err(_) if machine.disk.is_off() => return,
-            Err(error) if error.contains(FORGOT) || self.judge.expects_forgetting(machine.id) => {
+            Err(error) if error.contains(LOST_WRITES) || self.judge.expects_forgetting(machine.id) => {
                 return self.judge.forgot(machine.id, &error);
             }
             Err(_) if machine.disk.has_failed() => return self.end(place),

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_consensus::Propose;
-use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, Leadership, Surroundings};
+use holdfast_consensus::nodelease::thread::{HostAction, Leadership, LeaseDriverConfig, LeaseHost};
 use holdfast_consensus::nodelease::wire::{Message, Reply};
-use holdfast_consensus::nodelease::{Applied, AskerSetup, Timing, thread, wire};
+use holdfast_consensus::nodelease::{LeaseClientConfig, LocalView, Timing, thread, wire};
 use holdfast_control::node_lease::{NodeSurroundings, report_timing, tell_leaders};
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::id::{Incarnation, NodeId};
@@ -36,7 +36,7 @@ const WAN_STARTS_PER_1000: u64 = 350;
 pub(super) type Restarts = holdfast_control::restart::Restarts<Planted, Simulated>;
 
 /// The production node lease driver on the simulated runtime.
-pub type Keeper = thread::Keeper<Planted, Simulated>;
+pub type Keeper = thread::LeaseDriver<Planted, Simulated>;
 
 /// The node lease's view of its replica, with an optional injected bug.
 pub struct Planted {
@@ -45,14 +45,14 @@ pub struct Planted {
     hasty: Option<Arc<SimulatedReplica>>,
 }
 
-impl Surroundings for Planted {
-    type View = <NodeSurroundings as Surroundings>::View;
+impl LeaseHost for Planted {
+    type View = <NodeSurroundings as LeaseHost>::View;
 
     fn view(&self) -> Arc<Self::View> {
         self.product.view()
     }
 
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> LocalView {
         self.product.applied()
     }
 
@@ -74,7 +74,7 @@ impl Surroundings for Planted {
         })
     }
 
-    fn duty(&self, duty: Duty) {
+    fn duty(&self, duty: HostAction) {
         self.product.duty(duty);
     }
 }
@@ -137,7 +137,7 @@ pub fn keep(
     live: &Live,
     (incarnation, boot): (Incarnation, BootProof),
     state: &ReadState,
-) -> (Arc<Keeper>, UnboundedReceiver<Duty>) {
+) -> (Arc<Keeper>, UnboundedReceiver<HostAction>) {
     let machine = &cluster.machines[place];
     let (node, host, (life, _)) = (machine.id, machine.host, machine.life());
     let (product, duties) = NodeSurroundings::of(node, &live.replica, state.clone());
@@ -145,9 +145,9 @@ pub fn keep(
     let surroundings = Planted { product, hasty };
     let last_boot = state().nodes.get(&node).and_then(|node| node.boot);
     let draws = |name| runtime::stream(name, &[node.0, life.into()]);
-    let keeper = KeeperSetup {
+    let keeper = LeaseDriverConfig {
         timing: Timing::METRO,
-        asker: AskerSetup {
+        asker: LeaseClientConfig {
             node,
             incarnation,
             nonce_seed: draws("nonces").next(),

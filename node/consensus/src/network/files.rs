@@ -9,21 +9,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use holdfast_storage::snapshot::{Incoming, SnapshotError, SnapshotFile, SnapshotStore};
 
-use super::snapshot::{Described, SnapshotFiles};
+use super::snapshot::{SnapshotFiles, SnapshotFingerprint};
 
 /// Read size when hashing a snapshot.
-const PIECE_BYTES: usize = 1024 * 1024;
+const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// [`SnapshotFiles`] backed by a replica's snapshot store.
 pub struct StoredSnapshots {
     store: SnapshotStore,
-    partial: Mutex<Option<Partial>>,
+    partial: Mutex<Option<PartialSnapshot>>,
 }
 
-struct Partial {
-    described: Described,
+struct PartialSnapshot {
+    fingerprint: SnapshotFingerprint,
     incoming: Incoming,
-    arrived: u64,
+    received: u64,
 }
 
 impl StoredSnapshots {
@@ -35,82 +35,82 @@ impl StoredSnapshots {
         }
     }
 
-    fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
+    fn partial(&self) -> MutexGuard<'_, Option<PartialSnapshot>> {
         self.partial.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl SnapshotFiles<SnapshotFile> for StoredSnapshots {
-    fn describe(&self, snapshot: &SnapshotFile) -> io::Result<Described> {
+    fn describe(&self, snapshot: &SnapshotFile) -> io::Result<SnapshotFingerprint> {
         let mut hasher = blake3::Hasher::new();
         let mut offset = 0;
         while offset < snapshot.size() {
-            let piece = self.read(snapshot, offset, PIECE_BYTES)?;
-            if piece.is_empty() {
+            let chunk = self.read(snapshot, offset, CHUNK_BYTES)?;
+            if chunk.is_empty() {
                 return Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,
                     "snapshot file was truncated",
                 ));
             }
-            hasher.update(&piece);
-            offset += piece.len() as u64;
+            hasher.update(&chunk);
+            offset += chunk.len() as u64;
         }
-        Ok(Described {
+        Ok(SnapshotFingerprint {
             bytes: snapshot.size(),
             digest: *hasher.finalize().as_bytes(),
         })
     }
 
-    fn read(&self, snapshot: &SnapshotFile, offset: u64, most: usize) -> io::Result<Bytes> {
-        let mut piece = vec![0; most];
+    fn read(&self, snapshot: &SnapshotFile, offset: u64, max_bytes: usize) -> io::Result<Bytes> {
+        let mut chunk = vec![0; max_bytes];
         let mut filled = 0;
-        while filled < most {
+        while filled < max_bytes {
             let got = snapshot
-                .read_at(&mut piece[filled..], offset + filled as u64)
+                .read_at(&mut chunk[filled..], offset + filled as u64)
                 .map_err(io::Error::other)?;
             if got == 0 {
                 break;
             }
             filled += got;
         }
-        piece.truncate(filled);
-        Ok(piece.into())
+        chunk.truncate(filled);
+        Ok(chunk.into())
     }
 
-    fn begin(&self, described: &Described) -> io::Result<u64> {
+    fn begin(&self, fingerprint: &SnapshotFingerprint) -> io::Result<u64> {
         let mut partial = self.partial();
-        if let Some(there) = partial.as_ref().filter(|there| there.described == *described) {
-            return Ok(there.arrived);
+        if let Some(current) = partial.as_ref().filter(|current| current.fingerprint == *fingerprint) {
+            return Ok(current.received);
         }
         if let Some(old) = partial.take() {
             old.incoming.discard();
         }
         let incoming = self.store.receive().map_err(io::Error::other)?;
-        *partial = Some(Partial {
-            described: *described,
+        *partial = Some(PartialSnapshot {
+            fingerprint: *fingerprint,
             incoming,
-            arrived: 0,
+            received: 0,
         });
         Ok(0)
     }
 
-    fn write(&self, described: &Described, offset: u64, piece: &Bytes) -> io::Result<()> {
+    fn write(&self, fingerprint: &SnapshotFingerprint, offset: u64, chunk: &Bytes) -> io::Result<()> {
         let mut partial = self.partial();
-        let there = partial
+        let current = partial
             .as_mut()
-            .filter(|there| there.described == *described && there.arrived == offset);
-        let there = there.ok_or_else(replaced)?;
-        there.incoming.write_at(piece, offset).map_err(io::Error::other)?;
-        there.arrived += piece.len() as u64;
+            .filter(|current| current.fingerprint == *fingerprint && current.received == offset);
+        let current = current.ok_or_else(replaced)?;
+        current.incoming.write_at(chunk, offset).map_err(io::Error::other)?;
+        current.received += chunk.len() as u64;
         Ok(())
     }
 
-    fn finish(&self, described: &Described) -> io::Result<Option<SnapshotFile>> {
-        let whole = self
+    fn finish(&self, fingerprint: &SnapshotFingerprint) -> io::Result<Option<SnapshotFile>> {
+        let complete = self
             .partial()
-            .take_if(|there| there.described == *described && there.arrived == described.bytes);
-        match whole.ok_or_else(replaced)?.incoming.finish() {
-            Ok(file) if self.describe(&file)? == *described => Ok(Some(file)),
+            .take_if(|current| current.fingerprint == *fingerprint && current.received == fingerprint.bytes);
+        match complete.ok_or_else(replaced)?.incoming.finish() {
+            Ok(file) if self.describe(&file)? == *fingerprint => Ok(Some(file)),
             Ok(_) | Err(SnapshotError::Damaged { .. }) => Ok(None),
             Err(error) => Err(io::Error::other(error)),
         }
@@ -152,20 +152,20 @@ mod tests {
     #[test]
     fn interrupted_transfer_resumes() {
         let (from, to) = (snapshots(1), snapshots(2));
-        for bytes in [0, 1, PIECE_BYTES - 1, 3 * PIECE_BYTES + 5] {
+        for bytes in [0, 1, CHUNK_BYTES - 1, 3 * CHUNK_BYTES + 5] {
             let file = saved(&from, &vec![7; bytes]);
-            let described = from.describe(&file).unwrap();
-            let mut offset = to.begin(&described).unwrap();
+            let fingerprint = from.describe(&file).unwrap();
+            let mut offset = to.begin(&fingerprint).unwrap();
             assert_eq!(offset, 0);
-            while offset < described.bytes {
-                let piece = from.read(&file, offset, 999_983).unwrap();
-                to.write(&described, offset, &piece).unwrap();
-                offset += piece.len() as u64;
+            while offset < fingerprint.bytes {
+                let chunk = from.read(&file, offset, 999_983).unwrap();
+                to.write(&fingerprint, offset, &chunk).unwrap();
+                offset += chunk.len() as u64;
                 // Simulate an interruption after every chunk.
-                assert_eq!(to.begin(&described).unwrap(), offset);
+                assert_eq!(to.begin(&fingerprint).unwrap(), offset);
             }
-            let taken = to.finish(&described).unwrap().unwrap();
-            assert_eq!(taken.body().unwrap(), vec![7; bytes]);
+            let received = to.finish(&fingerprint).unwrap().unwrap();
+            assert_eq!(received.body().unwrap(), vec![7; bytes]);
         }
     }
 
@@ -173,29 +173,33 @@ mod tests {
     fn mismatched_or_corrupt_snapshot_is_discarded() {
         let (from, to) = (snapshots(1), snapshots(2));
         let file = saved(&from, b"state");
-        let mut described = from.describe(&file).unwrap();
+        let mut fingerprint = from.describe(&file).unwrap();
         let whole = from.read(&file, 0, 1_000).unwrap();
-        described.digest[0] ^= 1;
-        to.begin(&described).unwrap();
-        to.write(&described, 0, &whole).unwrap();
-        assert!(to.finish(&described).unwrap().is_none());
+        fingerprint.digest[0] ^= 1;
+        to.begin(&fingerprint).unwrap();
+        to.write(&fingerprint, 0, &whole).unwrap();
+        assert!(to.finish(&fingerprint).unwrap().is_none());
 
-        let described = from.describe(&file).unwrap();
+        let fingerprint = from.describe(&file).unwrap();
         let mut damaged = whole.to_vec();
         *damaged.last_mut().unwrap() ^= 1;
-        assert_eq!(to.begin(&described).unwrap(), 0);
-        to.write(&described, 0, &damaged.into()).unwrap();
-        assert!(to.finish(&described).unwrap().is_none());
+        assert_eq!(to.begin(&fingerprint).unwrap(), 0);
+        to.write(&fingerprint, 0, &damaged.into()).unwrap();
+        assert!(to.finish(&fingerprint).unwrap().is_none());
     }
 
     #[test]
     fn chunk_at_wrong_offset_or_of_replaced_transfer_is_rejected() {
         let (from, to) = (snapshots(1), snapshots(2));
-        let described = from.describe(&saved(&from, b"state")).unwrap();
-        to.begin(&described).unwrap();
-        assert!(to.write(&described, 1, &Bytes::from_static(b"x")).is_err());
-        to.begin(&Described { bytes: 1, ..described }).unwrap();
-        assert!(to.write(&described, 0, &Bytes::from_static(b"x")).is_err());
-        assert!(to.finish(&described).is_err());
+        let fingerprint = from.describe(&saved(&from, b"state")).unwrap();
+        to.begin(&fingerprint).unwrap();
+        assert!(to.write(&fingerprint, 1, &Bytes::from_static(b"x")).is_err());
+        to.begin(&SnapshotFingerprint {
+            bytes: 1,
+            ..fingerprint
+        })
+        .unwrap();
+        assert!(to.write(&fingerprint, 0, &Bytes::from_static(b"x")).is_err());
+        assert!(to.finish(&fingerprint).is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! Pipelined log replication to one peer: requests are sent without waiting, and responses arrive in order.
 //!
 //! A session never hangs or ends cleanly with requests in flight: it fails if the peer closes the stream early or does
-//! not respond within [`PROGRESS_WAIT`].
+//! not respond within [`PROGRESS_TIMEOUT`].
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,29 +21,29 @@ use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use openraft_rt::Instant;
 
-use super::encoded::Encoded;
-use super::{checked, last_of, late, rpc_error, unreadable};
-use crate::acknowledged::Promises;
+use super::append_cache::AppendCache;
+use super::{check_acked, decode_error, last_log_id_of, rpc_error, timeout_error};
+use crate::acknowledged::AckTracker;
 use crate::wire;
 
 /// Timeout for the next response. It is long enough to tolerate a disk stall; the transport detects a dead peer much
 /// sooner.
-const PROGRESS_WAIT: Duration = Duration::from_secs(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a commit index update waits to piggyback on new entries. Sent separately, it would cost the follower a
 /// second wake-up and response for each write of a sequential client.
-const CARRY_WAIT: Duration = Duration::from_millis(2);
+const PIGGYBACK_WAIT: Duration = Duration::from_millis(2);
 
 /// Appends are split at about this size, to stay well below the transport's frame limit.
-const PIECE_BYTES: usize = 4 * 1024 * 1024;
+const CHUNK_BYTES: usize = 4 * 1024 * 1024;
 
 /// Sends `input` to `peer` and yields the responses, until both streams end or an error occurs.
 pub(super) fn run<RT, S>(
     peer: NodeId,
     channel: Channel,
     input: S,
-    promises: Arc<Promises>,
-    encoded: Arc<Encoded>,
+    acks: Arc<AckTracker>,
+    append_cache: Arc<AppendCache>,
 ) -> impl Stream<Item = Result<StreamAppendResult<Types<RT>>, RPCError<Types<RT>>>> + Send
 where
     RT: AsyncRuntime,
@@ -59,12 +59,12 @@ where
     });
     Session::<RT> {
         peer,
-        writer: Some(Box::pin(write::<RT, S>(sink, input, in_flight.clone(), encoded))),
+        writer: Some(Box::pin(write::<RT, S>(sink, input, in_flight.clone(), append_cache))),
         reader: Box::pin(reader),
         in_flight,
         watchdog: None,
-        promised: promises.of(peer),
-        promises,
+        acked: acks.of(peer),
+        acks,
         ended: false,
     }
 }
@@ -80,7 +80,7 @@ async fn write<RT, S>(
     mut sink: Box<dyn FrameSink>,
     input: S,
     in_flight: Arc<InFlight>,
-    encoded: Arc<Encoded>,
+    append_cache: Arc<AppendCache>,
 ) -> Result<(), NetError>
 where
     RT: AsyncRuntime,
@@ -88,17 +88,17 @@ where
 {
     // openraft's stream must not be polled after it has ended.
     let mut input = input.fuse();
-    let mut carry = Carry::<RT>::new(CARRY_WAIT);
+    let mut piggyback = Piggyback::<RT>::new(PIGGYBACK_WAIT);
     while let Some(request) = input.next().await {
-        let request = carry.take(request, &mut input).await;
+        let request = piggyback.coalesce(request, &mut input).await;
         let compacted = is_compacted::<RT>(&request);
         *in_flight
             .leader
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner) = Some(request.vote.leader_id);
-        for piece in pieces::<RT>(request) {
+        for chunk in split::<RT>(request) {
             in_flight.count.fetch_add(1, Ordering::SeqCst);
-            sink.send(encoded.append(&piece)).await?;
+            sink.send(append_cache.encode(&chunk)).await?;
         }
         if compacted {
             break;
@@ -115,26 +115,26 @@ fn is_compacted<RT: AsyncRuntime>(request: &AppendEntriesRequest<Types<RT>>) -> 
 }
 
 /// Piggybacks commit index updates on the next append while writes arrive back to back.
-struct Carry<RT: AsyncRuntime> {
+struct Piggyback<RT: AsyncRuntime> {
     wait: Duration,
     /// When an update was last sent without entries.
-    alone: Option<RT::Instant>,
+    sent_empty_at: Option<RT::Instant>,
     /// Whether entries followed that update within `wait`, so that waiting is likely to pay off.
-    followed: bool,
+    should_wait: bool,
 }
 
-impl<RT: AsyncRuntime> Carry<RT> {
+impl<RT: AsyncRuntime> Piggyback<RT> {
     fn new(wait: Duration) -> Self {
         Self {
             wait,
-            alone: None,
-            followed: false,
+            sent_empty_at: None,
+            should_wait: false,
         }
     }
 
     /// Returns `request` or, if it has no entries, possibly the next request instead. That one starts at the same log
     /// position with the same or a later commit index, so its response covers both.
-    async fn take<S>(
+    async fn coalesce<S>(
         &mut self,
         request: AppendEntriesRequest<Types<RT>>,
         input: &mut S,
@@ -143,27 +143,27 @@ impl<RT: AsyncRuntime> Carry<RT> {
         S: Stream<Item = AppendEntriesRequest<Types<RT>>> + Send + Unpin,
     {
         if !request.entries.is_empty() {
-            if let Some(alone) = self.alone.take() {
-                self.followed = alone.elapsed() < self.wait;
+            if let Some(sent_at) = self.sent_empty_at.take() {
+                self.should_wait = sent_at.elapsed() < self.wait;
             }
             return request;
         }
-        if !self.followed {
-            self.alone = Some(RT::Instant::now());
+        if !self.should_wait {
+            self.sent_empty_at = Some(RT::Instant::now());
             return request;
         }
         match RT::select2(input.next(), RT::sleep(self.wait)).await {
             openraft_rt::Select2::First(Some(next)) => next,
             _ => {
-                self.followed = false;
+                self.should_wait = false;
                 request
             }
         }
     }
 }
 
-/// Splits an append into consecutive requests of about [`PIECE_BYTES`] each.
-fn pieces<RT: AsyncRuntime>(request: AppendEntriesRequest<Types<RT>>) -> Vec<AppendEntriesRequest<Types<RT>>> {
+/// Splits an append into consecutive requests of about [`CHUNK_BYTES`] each.
+fn split<RT: AsyncRuntime>(request: AppendEntriesRequest<Types<RT>>) -> Vec<AppendEntriesRequest<Types<RT>>> {
     let AppendEntriesRequest {
         vote,
         prev_log_id,
@@ -176,21 +176,21 @@ fn pieces<RT: AsyncRuntime>(request: AppendEntriesRequest<Types<RT>>) -> Vec<App
         leader_commit,
         entries: Vec::new(),
     };
-    let mut pieces = Vec::new();
-    let (mut piece, mut bytes) = (begin(prev_log_id), 0);
+    let mut chunks = Vec::new();
+    let (mut chunk, mut bytes) = (begin(prev_log_id), 0);
     for entry in entries {
-        if bytes >= PIECE_BYTES {
-            let next = begin(last_of::<RT>(&piece));
-            pieces.push(std::mem::replace(&mut piece, next));
+        if bytes >= CHUNK_BYTES {
+            let next = begin(last_log_id_of::<RT>(&chunk));
+            chunks.push(std::mem::replace(&mut chunk, next));
             bytes = 0;
         }
         if let Payload::Normal(proposal) = &entry.payload {
             bytes += proposal.0.len();
         }
-        piece.entries.push(entry);
+        chunk.entries.push(entry);
     }
-    pieces.push(piece);
-    pieces
+    chunks.push(chunk);
+    chunks
 }
 
 struct Session<RT: AsyncRuntime> {
@@ -199,9 +199,9 @@ struct Session<RT: AsyncRuntime> {
     reader: BoxStream<'static, Result<Bytes, NetError>>,
     in_flight: Arc<InFlight>,
     watchdog: Option<Pin<Box<RT::Sleep>>>,
-    promises: Arc<Promises>,
+    acks: Arc<AckTracker>,
     /// The peer's acknowledged index at the start of the session, before any request was sent.
-    promised: Option<u64>,
+    acked: Option<u64>,
     ended: bool,
 }
 
@@ -217,15 +217,15 @@ impl<RT: AsyncRuntime> Session<RT> {
             }
         }
         match self.reader.poll_next_unpin(context) {
-            Poll::Ready(Some(Ok(frame))) => return self.answer(&frame),
+            Poll::Ready(Some(Ok(frame))) => return self.on_response(&frame),
             Poll::Ready(Some(Err(error))) => return self.fail(rpc_error(&error)),
             Poll::Ready(None) => return self.peer_ended(),
             Poll::Pending => {}
         }
-        self.watch(context)
+        self.poll_watchdog(context)
     }
 
-    fn answer(&mut self, frame: &[u8]) -> Poll<Step<RT>> {
+    fn on_response(&mut self, frame: &[u8]) -> Poll<Step<RT>> {
         self.watchdog = None;
         let before = self.in_flight.count.load(Ordering::SeqCst);
         let leader = *self
@@ -234,17 +234,17 @@ impl<RT: AsyncRuntime> Session<RT> {
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
         let (Some(leader), true) = (leader, before > 0) else {
-            let unasked = NetError::Lost {
+            let unsolicited = NetError::Lost {
                 node: self.peer,
                 why: "unsolicited response".into(),
             };
-            return self.fail(rpc_error(&unasked));
+            return self.fail(rpc_error(&unsolicited));
         };
         self.in_flight.count.fetch_sub(1, Ordering::SeqCst);
         match wire::read_appended::<RT>(frame) {
-            Err(error) => self.fail(unreadable(&error)),
+            Err(error) => self.fail(decode_error(&error)),
             Ok(result) => {
-                if let Err(error) = checked::<RT>(&self.promises, self.peer, leader, self.promised, &result) {
+                if let Err(error) = check_acked::<RT>(&self.acks, self.peer, leader, self.acked, &result) {
                     return self.fail(error);
                 }
                 self.ended = result.is_err();
@@ -265,14 +265,16 @@ impl<RT: AsyncRuntime> Session<RT> {
         self.fail(rpc_error(&early))
     }
 
-    fn watch(&mut self, context: &mut Context<'_>) -> Poll<Step<RT>> {
+    fn poll_watchdog(&mut self, context: &mut Context<'_>) -> Poll<Step<RT>> {
         if self.in_flight.count.load(Ordering::SeqCst) == 0 {
             self.watchdog = None;
             return Poll::Pending;
         }
-        let watchdog = self.watchdog.get_or_insert_with(|| Box::pin(RT::sleep(PROGRESS_WAIT)));
+        let watchdog = self
+            .watchdog
+            .get_or_insert_with(|| Box::pin(RT::sleep(PROGRESS_TIMEOUT)));
         if watchdog.as_mut().poll(context).is_ready() {
-            return self.fail(late(self.peer, PROGRESS_WAIT));
+            return self.fail(timeout_error(self.peer, PROGRESS_TIMEOUT));
         }
         Poll::Pending
     }
@@ -332,20 +334,20 @@ pub(super) mod tests {
     }
 
     /// A peer that returns scripted responses once enough requests have been sent. `None` drops the connection.
-    struct Scripted {
-        answers: VecDeque<Option<StreamAppendResult<Types<Rt>>>>,
+    struct ScriptedPeer {
+        responses: VecDeque<Option<StreamAppendResult<Types<Rt>>>>,
         sent: Arc<AtomicUsize>,
-        answer_after: usize,
+        respond_after: usize,
     }
 
-    impl FrameSource for Scripted {
+    impl FrameSource for ScriptedPeer {
         fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, NetError>> {
             Box::pin(async move {
-                while self.sent.load(Ordering::SeqCst) < self.answer_after {
+                while self.sent.load(Ordering::SeqCst) < self.respond_after {
                     tokio::task::yield_now().await;
                 }
-                match self.answers.pop_front() {
-                    Some(Some(answer)) => Ok(Some(wire::appended::<Rt>(&answer))),
+                match self.responses.pop_front() {
+                    Some(Some(response)) => Ok(Some(wire::appended::<Rt>(&response))),
                     Some(None) => Err(NetError::Lost {
                         node: NodeId(2),
                         why: "disconnected".into(),
@@ -356,9 +358,9 @@ pub(super) mod tests {
         }
     }
 
-    struct Counting(Arc<AtomicUsize>);
+    struct CountingSink(Arc<AtomicUsize>);
 
-    impl FrameSink for Counting {
+    impl FrameSink for CountingSink {
         fn send(&mut self, _: Bytes) -> BoxFuture<'_, Result<(), NetError>> {
             self.0.fetch_add(1, Ordering::SeqCst);
             Box::pin(std::future::ready(Ok(())))
@@ -371,17 +373,17 @@ pub(super) mod tests {
 
     async fn session(
         requests: Vec<AppendEntriesRequest<Types<Rt>>>,
-        answer_after: usize,
-        answers: Vec<Option<StreamAppendResult<Types<Rt>>>>,
+        respond_after: usize,
+        responses: Vec<Option<StreamAppendResult<Types<Rt>>>>,
     ) -> Vec<Result<StreamAppendResult<Types<Rt>>, RPCError<Types<Rt>>>> {
         let sent = Arc::new(AtomicUsize::new(0));
-        let source = Scripted {
-            answers: answers.into(),
+        let source = ScriptedPeer {
+            responses: responses.into(),
             sent: sent.clone(),
-            answer_after,
+            respond_after,
         };
         let channel = Channel {
-            sink: Box::new(Counting(sent)),
+            sink: Box::new(CountingSink(sent)),
             source: Box::new(source),
         };
         run::<Rt, _>(
@@ -399,11 +401,11 @@ pub(super) mod tests {
     async fn requests_do_not_wait_for_responses() {
         // The peer responds only after all three requests, so this would hang without pipelining.
         let requests = vec![request(1..3, 1), request(3..5, 1), request(5..6, 1)];
-        let answers = [2, 4, 5].map(|index| Some(Ok(Some(id(index))))).to_vec();
-        let got = session(requests, 3, answers).await;
+        let responses = [2, 4, 5].map(|index| Some(Ok(Some(id(index))))).to_vec();
+        let got = session(requests, 3, responses).await;
         assert_eq!(
             got.into_iter()
-                .map(|answer| answer.unwrap().unwrap())
+                .map(|response| response.unwrap().unwrap())
                 .collect::<Vec<_>>(),
             [2, 4, 5].map(|index| Some(id(index)))
         );
@@ -424,8 +426,8 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn disconnect_or_early_close_is_an_error() {
-        let cut = session(vec![request(1..2, 1)], 1, vec![None]).await;
-        assert!(matches!(cut[..], [Err(_)]));
+        let dropped = session(vec![request(1..2, 1)], 1, vec![None]).await;
+        assert!(matches!(dropped[..], [Err(_)]));
         let early = session(vec![request(1..2, 1), request(2..3, 1)], 2, vec![Some(Ok(Some(id(1))))]).await;
         assert!(matches!(early[..], [Ok(_), Err(_)]));
     }
@@ -454,9 +456,9 @@ pub(super) mod tests {
     /// Queues six requests and returns the entry count of each one that is actually sent.
     async fn sent(wait: Duration) -> Vec<usize> {
         let requests = [1..3, 3..3, 3..4, 4..4, 4..6, 6..6].map(|indexes| request(indexes, 1));
-        let (mut input, mut carry, mut sent) = (stream::iter(requests), Carry::<Rt>::new(wait), Vec::new());
+        let (mut input, mut piggyback, mut sent) = (stream::iter(requests), Piggyback::<Rt>::new(wait), Vec::new());
         while let Some(next) = input.next().await {
-            sent.push(carry.take(next, &mut input).await.entries.len());
+            sent.push(piggyback.coalesce(next, &mut input).await.entries.len());
         }
         sent
     }
@@ -470,16 +472,16 @@ pub(super) mod tests {
     #[test]
     fn large_append_is_split_into_consecutive_chunks() {
         let whole = request(1..101, 256 * 1024);
-        let pieces = pieces::<Rt>(whole.clone());
-        assert_eq!(pieces.len(), 7);
+        let chunks = split::<Rt>(whole.clone());
+        assert_eq!(chunks.len(), 7);
         let mut prev = whole.prev_log_id;
-        for piece in &pieces {
-            assert_eq!(piece.prev_log_id, prev);
-            prev = last_of::<Rt>(piece);
+        for chunk in &chunks {
+            assert_eq!(chunk.prev_log_id, prev);
+            prev = last_log_id_of::<Rt>(chunk);
         }
-        let joined: Vec<Entry> = pieces.into_iter().flat_map(|piece| piece.entries).collect();
+        let joined: Vec<Entry> = chunks.into_iter().flat_map(|chunk| chunk.entries).collect();
         assert_eq!(joined, whole.entries);
         // An empty request still yields one chunk.
-        assert_eq!(super::pieces::<Rt>(request(1..1, 1)).len(), 1);
+        assert_eq!(super::split::<Rt>(request(1..1, 1)).len(), 1);
     }
 }

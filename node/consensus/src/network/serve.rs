@@ -18,9 +18,9 @@ use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, Raft, Snapshot};
 
 use super::snapshot::{Install, ReceiveError, SnapshotFiles, receive};
-use crate::acknowledged::Promises;
-use crate::backfill::Past;
-use crate::ticker::Signs;
+use crate::acknowledged::AckTracker;
+use crate::backfill::EventFetcher;
+use crate::ticker::LeaderLiveness;
 use crate::wire;
 use crate::wire::{SnapshotOffer, kind};
 
@@ -41,9 +41,9 @@ where
     /// Called on each append request, to record contact with the leader.
     pub heard: Arc<dyn Fn() + Send + Sync>,
     /// The log indexes that replicas have acknowledged.
-    pub promises: Arc<Promises>,
+    pub promises: Arc<AckTracker>,
     /// Notified of each append whose sender openraft accepts as leader.
-    pub signs: Arc<Signs<RT>>,
+    pub signs: Arc<LeaderLiveness<RT>>,
 }
 
 impl<RT, SM> RaftService<RT, SM>
@@ -51,7 +51,7 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    fn own(&self, from: NodeId, vote: &Vote) -> Result<(), Refusal> {
+    fn check_sender(&self, from: NodeId, vote: &Vote) -> Result<(), Refusal> {
         if vote.leader_id.node_id != from.0 {
             tracing::warn!(%from, claimed = %NodeId(vote.leader_id.node_id), "rejected a message with a mismatched sender");
             return Err(Refusal("message sender does not match the connection".into()));
@@ -65,43 +65,43 @@ where
 
     /// Rejects a candidate whose log is behind its acknowledged index. Either it has lost entries and must not lead, or
     /// the request is stale and it no longer needs the vote.
-    fn remembers(&self, from: NodeId, end: Option<LogId>) -> Result<(), Refusal> {
-        if self.promises.suffices(from.0, end) {
+    fn check_candidate_log(&self, from: NodeId, end: Option<LogId>) -> Result<(), Refusal> {
+        if self.promises.covers_acked(from.0, end) {
             return Ok(());
         }
         tracing::warn!(%from, ?end, "rejected a vote request: the candidate's log is behind its acknowledged index");
         Err(Refusal("sender's log is behind its acknowledged index".into()))
     }
 
-    async fn answer(&self, from: NodeId, request: &Bytes) -> Result<Bytes, Refusal> {
+    async fn handle(&self, from: NodeId, request: &Bytes) -> Result<Bytes, Refusal> {
         let (kind, _) = frame::open(request).map_err(refusal)?;
         match kind {
             kind::VOTE => {
                 let request = wire::read_vote(request, kind).map_err(refusal)?;
-                self.own(from, &request.vote)?;
-                self.remembers(from, request.last_log_id)?;
+                self.check_sender(from, &request.vote)?;
+                self.check_candidate_log(from, request.last_log_id)?;
                 Ok(wire::voted(&self.raft.vote(request).await.map_err(refusal)?))
             }
             kind::PRE_VOTE => {
                 let request = wire::read_vote(request, kind).map_err(refusal)?;
-                self.own(from, &request.vote)?;
-                self.remembers(from, request.last_log_id)?;
+                self.check_sender(from, &request.vote)?;
+                self.check_candidate_log(from, request.last_log_id)?;
                 Ok(wire::voted(&self.raft.pre_vote(request).await.map_err(refusal)?))
             }
             kind::APPEND => {
                 let request = wire::read_append(request).map_err(refusal)?;
-                self.own(from, &request.vote)?;
+                self.check_sender(from, &request.vote)?;
                 (self.heard)();
-                let mut answers = Box::pin(self.raft.stream_append(stream::once(std::future::ready(request))));
-                let answer = answers
+                let mut responses = Box::pin(self.raft.stream_append(stream::once(std::future::ready(request))));
+                let response = responses
                     .next()
                     .await
                     .ok_or_else(|| Refusal("this replica has stopped".into()))?;
-                Ok(self.appended(&answer.map_err(refusal)?))
+                Ok(self.append_response(&response.map_err(refusal)?))
             }
             kind::TRANSFER => {
                 let request = wire::read_transfer(request).map_err(refusal)?;
-                self.own(from, request.from_leader())?;
+                self.check_sender(from, request.from_leader())?;
                 Ok(wire::transferred::<RT>(
                     &self.raft.handle_transfer_leader(request).await.map_err(refusal)?,
                 ))
@@ -113,25 +113,25 @@ where
     }
 
     /// Encodes an append result. Any result but a higher vote means that openraft accepts the sender as leader.
-    fn appended(&self, answer: &StreamAppendResult<Types<RT>>) -> Bytes {
-        if !matches!(answer, Err(StreamAppendError::HigherVote(_))) {
-            self.signs.note();
+    fn append_response(&self, response: &StreamAppendResult<Types<RT>>) -> Bytes {
+        if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
+            self.signs.record();
         }
-        wire::appended::<RT>(answer)
+        wire::appended::<RT>(response)
     }
 
     /// Serves one append stream until either side ends it.
-    async fn appends(self: Arc<Self>, from: NodeId, channel: Channel) {
+    async fn serve_appends(self: Arc<Self>, from: NodeId, channel: Channel) {
         let Channel { mut sink, source } = channel;
         let service = self.clone();
         let requests = stream::unfold(source, move |source| {
             let service = service.clone();
             async move { service.next_append(from, source).await }
         });
-        let mut answers = Box::pin(self.raft.stream_append(requests));
-        while let Some(answer) = answers.next().await {
-            let Ok(answer) = answer else { return };
-            if sink.send(self.appended(&answer)).await.is_err() {
+        let mut responses = Box::pin(self.raft.stream_append(requests));
+        while let Some(response) = responses.next().await {
+            let Ok(response) = response else { return };
+            if sink.send(self.append_response(&response)).await.is_err() {
                 return;
             }
         }
@@ -146,7 +146,7 @@ where
     ) -> Option<(AppendEntriesRequest<Types<RT>>, Box<dyn FrameSource>)> {
         let frame = source.next().await.ok()??;
         match wire::read_append(&frame) {
-            Ok(request) if self.own(from, &request.vote).is_ok() => {
+            Ok(request) if self.check_sender(from, &request.vote).is_ok() => {
                 (self.heard)();
                 Some((request, source))
             }
@@ -165,11 +165,11 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        Box::pin(async move { self.answer(from, &request).await })
+        Box::pin(async move { self.handle(from, &request).await })
     }
 
     fn channel(self: Arc<Self>, from: NodeId, channel: Channel) -> BoxFuture<'static, ()> {
-        Box::pin(self.appends(from, channel))
+        Box::pin(self.serve_appends(from, channel))
     }
 }
 
@@ -186,7 +186,7 @@ where
     /// Whether a node's role allows it to lead.
     pub may_vote: MayVote,
     /// Fetches the events of the entries that a snapshot replaces.
-    pub(crate) past: Arc<Past>,
+    pub(crate) fetcher: Arc<EventFetcher>,
 }
 
 impl<RT, SM> SnapshotService<RT, SM>
@@ -195,7 +195,7 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     /// Fetches the events of acknowledged but unapplied entries before the snapshot replaces them.
-    async fn hold_events(&self, offer: &SnapshotOffer) {
+    async fn fetch_acked_events(&self, offer: &SnapshotOffer) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let covered = offer.last.as_ref().map_or(0, |last| last.index);
         let acknowledged = metrics.last_log_index.unwrap_or(0).min(covered);
@@ -208,7 +208,7 @@ where
             .filter(|node| node.0 != metrics.id)
             .collect();
         let sender = NodeId(offer.vote.node);
-        self.past.hold::<RT>(sender, &others, acknowledged).await;
+        self.fetcher.fetch_acked::<RT>(sender, &others, acknowledged).await;
     }
 }
 
@@ -224,7 +224,7 @@ where
 
     fn install(&self, offer: SnapshotOffer, snapshot: SM::SnapshotData) -> BoxFuture<'_, Result<Vote, ReceiveError>> {
         Box::pin(async move {
-            self.hold_events(&offer).await;
+            self.fetch_acked_events(&offer).await;
             let snapshot = Snapshot {
                 meta: wire::snapshot_meta(&offer)?,
                 snapshot,

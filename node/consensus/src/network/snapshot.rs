@@ -20,20 +20,20 @@ use openraft::raft::SnapshotResponse;
 
 use super::rpc_error;
 use crate::wire;
-use crate::wire::{SnapshotChunk, SnapshotOffer, SnapshotTaken, SnapshotWanted, WireError, kind};
+use crate::wire::{SnapshotChunk, SnapshotOffer, SnapshotOfferResponse, SnapshotResult, WireError, kind};
 
-const PIECE_BYTES: usize = 1024 * 1024;
+const CHUNK_BYTES: usize = 1024 * 1024;
 /// Timeout for one chunk, the offer or its response.
-const PIECE_WAIT: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for verification and installation after the last chunk.
-const INSTALL_WAIT: Duration = Duration::from_secs(600);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Snapshot data with its Raft metadata.
 pub(super) type Snapshot<D> = openraft::Snapshot<LeaderId, u64, Peer, D>;
 
 /// Identifies a snapshot file by size and digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Described {
+pub struct SnapshotFingerprint {
     /// File size.
     pub bytes: u64,
     /// BLAKE3 hash of the whole file.
@@ -43,19 +43,19 @@ pub struct Described {
 /// Byte-level access to snapshots of type `D`. Methods may block, so they run on a blocking thread.
 pub trait SnapshotFiles<D>: Send + Sync + 'static {
     /// Returns the size and digest of a local snapshot.
-    fn describe(&self, snapshot: &D) -> io::Result<Described>;
+    fn describe(&self, snapshot: &D) -> io::Result<SnapshotFingerprint>;
 
     /// Reads a chunk at `offset`, up to the given length.
     fn read(&self, snapshot: &D, offset: u64, max_bytes: usize) -> io::Result<Bytes>;
 
     /// Starts or resumes receiving a snapshot. Returns the number of bytes already received.
-    fn begin(&self, fingerprint: &Described) -> io::Result<u64>;
+    fn begin(&self, fingerprint: &SnapshotFingerprint) -> io::Result<u64>;
 
     /// Writes a chunk at `offset`, which must be the end of the previous chunk.
-    fn write(&self, fingerprint: &Described, offset: u64, chunk: &Bytes) -> io::Result<()>;
+    fn write(&self, fingerprint: &SnapshotFingerprint, offset: u64, chunk: &Bytes) -> io::Result<()>;
 
     /// Verifies the snapshot and makes it durable. Discards it and returns `None` if it does not match the offer.
-    fn finish(&self, fingerprint: &Described) -> io::Result<Option<D>>;
+    fn finish(&self, fingerprint: &SnapshotFingerprint) -> io::Result<Option<D>>;
 }
 
 /// Sends `snapshot` to `to`, and waits until it is installed there.
@@ -70,62 +70,62 @@ where
     RT: AsyncRuntime,
     D: Clone + Send + Sync + 'static,
 {
-    let unsent = |error: &NetError| StreamingError::from(rpc_error::<RT>(error));
-    let local = |error: io::Error| StreamingError::Unreachable(Unreachable::new(&error));
+    let net_error = |error: &NetError| StreamingError::from(rpc_error::<RT>(error));
+    let io_error = |error: io::Error| StreamingError::Unreachable(Unreachable::new(&error));
     let data = snapshot.snapshot;
-    let (files_there, data_there) = (files.clone(), data.clone());
-    let described = blocking::<RT, _>(move || files_there.describe(&data_there))
+    let (task_files, task_data) = (files.clone(), data.clone());
+    let fingerprint = blocking::<RT, _>(move || task_files.describe(&task_data))
         .await
-        .map_err(local)?;
+        .map_err(io_error)?;
 
     let mut channel = transport
         .open(to, Class::Snapshot)
         .await
-        .map_err(|error| unsent(&error))?;
-    let offer = wire::snapshot_offer(&vote, &snapshot.meta, described.bytes, described.digest);
+        .map_err(|error| net_error(&error))?;
+    let offer = wire::snapshot_offer(&vote, &snapshot.meta, fingerprint.bytes, fingerprint.digest);
     channel
         .sink
         .send(frame::encode(kind::SNAPSHOT_OFFER, &offer))
         .await
-        .map_err(|error| unsent(&error))?;
-    let wanted = next::<RT>(&mut channel, to, PIECE_WAIT)
+        .map_err(|error| net_error(&error))?;
+    let response = next::<RT>(&mut channel, to, CHUNK_TIMEOUT)
         .await
-        .map_err(|error| unsent(&error))?;
-    let mut offset = match read::<RT, SnapshotWanted>(kind::SNAPSHOT_WANTED, &wanted)? {
-        SnapshotWanted::HigherVote(vote) => return Ok(SnapshotResponse::new(vote.into())),
-        SnapshotWanted::From(offset) => offset,
+        .map_err(|error| net_error(&error))?;
+    let mut offset = match read::<RT, SnapshotOfferResponse>(kind::SNAPSHOT_OFFER_RESPONSE, &response)? {
+        SnapshotOfferResponse::HigherVote(vote) => return Ok(SnapshotResponse::new(vote.into())),
+        SnapshotOfferResponse::From(offset) => offset,
     };
 
-    while offset < described.bytes {
+    while offset < fingerprint.bytes {
         let (files, data) = (files.clone(), data.clone());
-        let piece = blocking::<RT, _>(move || files.read(&data, offset, PIECE_BYTES))
+        let bytes = blocking::<RT, _>(move || files.read(&data, offset, CHUNK_BYTES))
             .await
-            .map_err(local)?;
-        if piece.is_empty() {
-            return Err(local(io::Error::new(
+            .map_err(io_error)?;
+        if bytes.is_empty() {
+            return Err(io_error(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "snapshot file was truncated",
             )));
         }
         let chunk = SnapshotChunk {
             offset,
-            bytes: piece.clone(),
+            bytes: bytes.clone(),
         };
         let sending = channel.sink.send(frame::encode(kind::SNAPSHOT_CHUNK, &chunk));
-        match RT::timeout(PIECE_WAIT, sending).await {
-            Ok(sent) => sent.map_err(|error| unsent(&error))?,
+        match RT::timeout(CHUNK_TIMEOUT, sending).await {
+            Ok(sent) => sent.map_err(|error| net_error(&error))?,
             Err(_) => return Err(NetworkError::from_string(format!("snapshot transfer to node {to} stalled")).into()),
         }
-        offset += piece.len() as u64;
+        offset += bytes.len() as u64;
     }
-    channel.sink.finish().await.map_err(|error| unsent(&error))?;
+    channel.sink.finish().await.map_err(|error| net_error(&error))?;
 
-    let taken = next::<RT>(&mut channel, to, INSTALL_WAIT)
+    let result = next::<RT>(&mut channel, to, INSTALL_TIMEOUT)
         .await
-        .map_err(|error| unsent(&error))?;
-    match read::<RT, SnapshotTaken>(kind::SNAPSHOT_TAKEN, &taken)? {
-        SnapshotTaken::Installed(vote) => Ok(SnapshotResponse::new(vote.into())),
-        SnapshotTaken::Damaged => Err(NetworkError::from_string(format!("corrupt snapshot at node {to}")).into()),
+        .map_err(|error| net_error(&error))?;
+    match read::<RT, SnapshotResult>(kind::SNAPSHOT_RESULT, &result)? {
+        SnapshotResult::Installed(vote) => Ok(SnapshotResponse::new(vote.into())),
+        SnapshotResult::Damaged => Err(NetworkError::from_string(format!("corrupt snapshot at node {to}")).into()),
     }
 }
 
@@ -177,48 +177,54 @@ where
     RT: AsyncRuntime,
     D: Clone + Send + Sync + 'static,
 {
-    let offer = next::<RT>(&mut channel, from, PIECE_WAIT).await?;
+    let offer = next::<RT>(&mut channel, from, CHUNK_TIMEOUT).await?;
     let offer: SnapshotOffer = frame::decode(kind::SNAPSHOT_OFFER, &offer).map_err(WireError::from)?;
     if offer.vote.node != from.0 {
         return Err(ReceiveError::Forged);
     }
     if let Some(higher) = replica.higher_vote(&offer.vote.into()) {
-        let answer = SnapshotWanted::HigherVote((&higher).into());
-        channel.sink.send(frame::encode(kind::SNAPSHOT_WANTED, &answer)).await?;
+        let response = SnapshotOfferResponse::HigherVote((&higher).into());
+        channel
+            .sink
+            .send(frame::encode(kind::SNAPSHOT_OFFER_RESPONSE, &response))
+            .await?;
         return Ok(channel.sink.finish().await?);
     }
 
-    let described = Described {
+    let fingerprint = SnapshotFingerprint {
         bytes: offer.bytes,
         digest: offer.digest,
     };
     let begun = files.clone();
-    let mut offset = blocking::<RT, _>(move || begun.begin(&described)).await?;
+    let mut offset = blocking::<RT, _>(move || begun.begin(&fingerprint)).await?;
     channel
         .sink
-        .send(frame::encode(kind::SNAPSHOT_WANTED, &SnapshotWanted::From(offset)))
+        .send(frame::encode(
+            kind::SNAPSHOT_OFFER_RESPONSE,
+            &SnapshotOfferResponse::From(offset),
+        ))
         .await?;
-    while offset < described.bytes {
-        let chunk = next::<RT>(&mut channel, from, PIECE_WAIT).await?;
+    while offset < fingerprint.bytes {
+        let chunk = next::<RT>(&mut channel, from, CHUNK_TIMEOUT).await?;
         let chunk: SnapshotChunk = frame::decode(kind::SNAPSHOT_CHUNK, &chunk).map_err(WireError::from)?;
         let length = chunk.bytes.len() as u64;
-        if chunk.offset != offset || length == 0 || length > described.bytes - offset {
+        if chunk.offset != offset || length == 0 || length > fingerprint.bytes - offset {
             return Err(ReceiveError::OutOfOrder {
                 got: chunk.offset,
                 expected: offset,
             });
         }
         let files = files.clone();
-        blocking::<RT, _>(move || files.write(&described, chunk.offset, &chunk.bytes)).await?;
+        blocking::<RT, _>(move || files.write(&fingerprint, chunk.offset, &chunk.bytes)).await?;
         offset += length;
     }
 
     let finished = files.clone();
-    let taken = match blocking::<RT, _>(move || finished.finish(&described)).await? {
-        None => SnapshotTaken::Damaged,
-        Some(snapshot) => SnapshotTaken::Installed((&replica.install(offer, snapshot).await?).into()),
+    let result = match blocking::<RT, _>(move || finished.finish(&fingerprint)).await? {
+        None => SnapshotResult::Damaged,
+        Some(snapshot) => SnapshotResult::Installed((&replica.install(offer, snapshot).await?).into()),
     };
-    channel.sink.send(frame::encode(kind::SNAPSHOT_TAKEN, &taken)).await?;
+    channel.sink.send(frame::encode(kind::SNAPSHOT_RESULT, &result)).await?;
     Ok(channel.sink.finish().await?)
 }
 
@@ -246,10 +252,12 @@ where
 }
 
 /// Runs file IO on a blocking thread.
-async fn blocking<RT, T>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T>
+async fn blocking<RT, T>(operation: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T>
 where
     RT: AsyncRuntime,
     T: Send + 'static,
 {
-    RT::spawn_blocking(work).await?
+    RT::spawn_blocking(operation).await?
 }
+
+released_names!(network::snapshot);

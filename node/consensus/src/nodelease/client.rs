@@ -10,12 +10,12 @@ use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::node_lease::LeaseTiming;
 
-pub use super::view::{Applied, Standing};
+pub use super::view::{LocalView, NodeRegistration};
 use super::wire::{NODE_LEASE, Refusal, Renew, Renewed, Reply};
 use super::{Rules, Timing, mix};
 
 /// Maximum number of tracked requests. The oldest is evicted first, and its response is then ignored.
-const QUESTIONS_MAX: usize = 128;
+const REQUESTS_MAX: usize = 128;
 /// Maximum number of tracked renewals. Evicting the oldest is safe: it can only deny a permit.
 const RENEWALS_MAX: usize = 64;
 /// Minimum interval between following leader hints, so that two voters that name each other cannot cause a busy loop.
@@ -29,7 +29,7 @@ const RETRIES_PER_VOTER: u32 = 8;
 
 /// The identity and startup parameters of a lease client.
 #[derive(Debug, Clone)]
-pub struct AskerSetup {
+pub struct LeaseClientConfig {
     /// This node.
     pub node: NodeId,
     /// Identifies this run of the daemon.
@@ -77,8 +77,8 @@ pub struct Permit {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Question {
-    asked_ms: u64,
+struct SentRequest {
+    sent_ms: u64,
     generation: Generation,
 }
 
@@ -91,19 +91,19 @@ struct Renewal {
 
 #[derive(Debug, Clone, Copy)]
 struct RunUntil {
-    asked_ms: u64,
+    sent_ms: u64,
     until_ms: u64,
 }
 
 /// The client state machine. It performs no IO: the caller supplies boot-clock time and executes each [`Output`].
 #[derive(Debug)]
-pub struct Asker {
+pub struct LeaseClient {
     configured: Timing,
     /// `configured`, adjusted to the replicated timing setting. It paces requests but never lengthens a renewal.
     timing: Timing,
     rules: Rules,
-    setup: AskerSetup,
-    asked_count: u64,
+    config: LeaseClientConfig,
+    request_count: u64,
     voters: Vec<NodeId>,
     leader: Option<NodeId>,
     /// Retry interval, scaled to the cluster size.
@@ -113,8 +113,8 @@ pub struct Asker {
     /// Retries since the last renewal.
     retries: u32,
     /// Round-robin position in `voters`, used when the leader does not respond.
-    turn: usize,
-    questions: BTreeMap<Nonce, Question>,
+    voter_index: usize,
+    requests: BTreeMap<Nonce, SentRequest>,
     /// Start of the current round, which is one request and its retries. `None` before the first request.
     round_ms: Option<u64>,
     /// When the next round starts.
@@ -129,42 +129,42 @@ pub struct Asker {
     deadline_ms: Option<u64>,
     quiet_until_ms: Option<u64>,
     run_until: BTreeMap<LeaseId, RunUntil>,
-    applied: Applied,
+    applied: LocalView,
     /// A generation learned from a response, which the local replica may not have applied yet.
-    learnt: Option<Generation>,
+    reported_generation: Option<Generation>,
     /// Whether this incarnation's registration has been applied locally.
     registered: bool,
-    refused: Option<(Generation, Nonce)>,
+    revoked: Option<(Generation, Nonce)>,
     /// When `RegisterNeeded` or `ReturnNeeded` was last emitted.
-    nagged_ms: Option<u64>,
+    proposed_ms: Option<u64>,
     /// After a reboot, the wait for the old incarnation's renewals starts here.
     first_renewed_ms: Option<u64>,
 }
 
-impl Asker {
+impl LeaseClient {
     /// Creates a client with the voters of the last known membership.
     #[must_use]
-    pub fn new(timing: Timing, setup: AskerSetup, voters: Vec<NodeId>) -> Self {
-        Self::with_rules(timing, Rules::ALL, setup, voters)
+    pub fn new(timing: Timing, config: LeaseClientConfig, voters: Vec<NodeId>) -> Self {
+        Self::with_rules(timing, Rules::ALL, config, voters)
     }
 
     /// Like [`Self::new`], but can disable safety rules for mutation testing.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_rules(timing: Timing, rules: Rules, setup: AskerSetup, voters: Vec<NodeId>) -> Self {
+    pub fn with_rules(timing: Timing, rules: Rules, config: LeaseClientConfig, voters: Vec<NodeId>) -> Self {
         Self {
             configured: timing,
             timing,
             rules,
-            setup,
-            asked_count: 0,
+            config,
+            request_count: 0,
             voters,
             leader: None,
             retry_gap_ms: 0,
             responsive: None,
             retries: 0,
-            turn: 0,
-            questions: BTreeMap::new(),
+            voter_index: 0,
+            requests: BTreeMap::new(),
             round_ms: None,
             next_ms: 0,
             sent_ms: None,
@@ -174,11 +174,11 @@ impl Asker {
             deadline_ms: None,
             quiet_until_ms: None,
             run_until: BTreeMap::new(),
-            applied: Applied::default(),
-            learnt: None,
+            applied: LocalView::default(),
+            reported_generation: None,
             registered: false,
-            refused: None,
-            nagged_ms: None,
+            revoked: None,
+            proposed_ms: None,
             first_renewed_ms: None,
         }
     }
@@ -202,7 +202,7 @@ impl Asker {
     /// Adopts the timing setting from the local applied state.
     #[doc(hidden)]
     pub fn set_timing(&mut self, timing: LeaseTiming) {
-        self.timing = self.configured.under(timing);
+        self.timing = self.configured.adjusted_for(timing);
     }
 
     /// Reports whether this incarnation's registration has been applied.
@@ -215,51 +215,51 @@ impl Asker {
     }
 
     /// Updates the client with newly applied state.
-    pub fn applied(&mut self, applied: Applied) -> Vec<Output> {
+    pub fn applied(&mut self, applied: LocalView) -> Vec<Output> {
         let mut outputs = Vec::new();
         self.applied = applied;
-        if let Some(standing) = applied.standing {
-            if standing.incarnation == Some(self.setup.incarnation) {
+        if let Some(registration) = applied.standing {
+            if registration.incarnation == Some(self.config.incarnation) {
                 self.registered = true;
             } else if self.registered {
                 outputs.push(Output::Superseded);
             }
-            self.refused = self
-                .refused
-                .filter(|(generation, _)| *generation >= standing.generation);
+            self.revoked = self
+                .revoked
+                .filter(|(generation, _)| *generation >= registration.generation);
         }
         outputs
     }
 
     /// Records a generation from a response, ahead of the local replica. Renewing under it extends the deadline, but
     /// yields no permit until the replica catches up.
-    pub fn learnt(&mut self, generation: Generation) {
-        self.learnt = self.learnt.max(Some(generation));
-        self.refused = self.refused.filter(|(refused, _)| *refused >= generation);
+    pub fn observe_generation(&mut self, generation: Generation) {
+        self.reported_generation = self.reported_generation.max(Some(generation));
+        self.revoked = self.revoked.filter(|(revoked, _)| *revoked >= generation);
     }
 
     /// Advances time, and returns the requests and proposals that are due.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Output> {
-        self.forget(now_ms);
+        self.prune_expired(now_ms);
         let mut outputs = Vec::new();
-        let Some(standing) = self.applied.standing else {
+        let Some(registration) = self.applied.standing else {
             return outputs;
         };
-        if !self.registered && self.nag_due(now_ms) {
+        if !self.registered && self.is_proposal_due(now_ms) {
             outputs.push(Output::RegisterNeeded {
-                replaces: standing.incarnation,
+                replaces: registration.incarnation,
             });
         }
-        if let Some((generation, nonce)) = self.way_back(standing)
-            && self.nag_due(now_ms)
+        if let Some((generation, nonce)) = self.return_challenge(registration)
+            && self.is_proposal_due(now_ms)
         {
             outputs.push(Output::ReturnNeeded { generation, nonce });
         }
         if !outputs.is_empty() {
-            self.nagged_ms = Some(now_ms);
+            self.proposed_ms = Some(now_ms);
         }
-        if self.may_ask() {
-            outputs.extend(self.due(now_ms));
+        if self.can_request() {
+            outputs.extend(self.due_request(now_ms));
         }
         outputs
     }
@@ -267,18 +267,18 @@ impl Asker {
     /// Returns when `tick` should next be called.
     #[must_use]
     pub fn wake_ms(&self, now_ms: u64) -> u64 {
-        let owes = self.applied.standing.is_some() && (!self.registered || self.refused.is_some());
-        let nag = self
-            .nagged_ms
-            .map_or(now_ms, |nagged| nagged + self.timing.renew_every_ms);
-        let ask = match self.sent_ms {
+        let must_propose = self.applied.standing.is_some() && (!self.registered || self.revoked.is_some());
+        let propose_ms = self
+            .proposed_ms
+            .map_or(now_ms, |proposed| proposed + self.timing.renew_every_ms);
+        let request_ms = match self.sent_ms {
             Some(_) if self.settled => self.next_ms,
-            Some(sent) => sent + self.patience_ms(),
+            Some(sent) => sent + self.retry_after_ms(),
             None => now_ms,
         };
-        let ask = if self.may_ask() { ask } else { u64::MAX };
-        let nag = if owes { nag } else { u64::MAX };
-        ask.min(nag).max(now_ms)
+        let request_ms = if self.can_request() { request_ms } else { u64::MAX };
+        let propose_ms = if must_propose { propose_ms } else { u64::MAX };
+        request_ms.min(propose_ms).max(now_ms)
     }
 
     /// Handles a voter's response, which may trigger another request immediately.
@@ -286,39 +286,39 @@ impl Asker {
         self.responsive = Some(from);
         match reply {
             Reply::Renewed(renewed) => {
-                let starved = !self.in_force(now_ms);
-                if !self.renewed(now_ms, renewed) {
+                let was_expired = !self.in_force(now_ms);
+                if !self.on_renewal(now_ms, renewed) {
                     return Vec::new();
                 }
                 self.leader = Some(from);
                 self.retries = 0;
                 // The leader counts only requests with `in_force` set as contact, so send one immediately.
-                if starved {
-                    vec![self.ask(now_ms, from)]
+                if was_expired {
+                    vec![self.request(now_ms, from)]
                 } else {
                     Vec::new()
                 }
             }
-            Reply::Refused { nonce, refusal } => self.refusal(now_ms, from, *nonce, *refusal),
+            Reply::Refused { nonce, refusal } => self.on_rejection(now_ms, from, *nonce, *refusal),
         }
     }
 
-    fn renewed(&mut self, now_ms: u64, renewed: &Renewed) -> bool {
-        if renewed.node != self.setup.node || renewed.incarnation != self.setup.incarnation {
+    fn on_renewal(&mut self, now_ms: u64, renewed: &Renewed) -> bool {
+        if renewed.node != self.config.node || renewed.incarnation != self.config.incarnation {
             return false;
         }
-        let asked_ms = match self.questions.get(&renewed.nonce) {
-            Some(question) if question.generation != renewed.generation => return false,
-            Some(question) if self.rules.deadline_from_asking => question.asked_ms,
+        let sent_ms = match self.requests.get(&renewed.nonce) {
+            Some(request) if request.generation != renewed.generation => return false,
+            Some(request) if self.rules.deadline_from_asking => request.sent_ms,
             None if self.rules.only_remembered => return false,
             Some(_) | None => now_ms,
         };
         let granted = renewed.run_for.iter().find(|run| run.lease == NODE_LEASE);
-        let until_ms = asked_ms.saturating_add(granted.map_or(self.configured.node_ttl_ms, |run| run.ms));
+        let until_ms = sent_ms.saturating_add(granted.map_or(self.configured.node_ttl_ms, |run| run.ms));
         if until_ms <= now_ms {
             return false;
         }
-        if self.round_ms.is_some_and(|round| asked_ms >= round) {
+        if self.round_ms.is_some_and(|round| sent_ms >= round) {
             self.settled = true;
             let period = self.timing.renew_every_ms;
             self.next_ms = now_ms + renewed.again_ms.clamp(period / 4, period + period / 4);
@@ -335,45 +335,45 @@ impl Asker {
         });
         for run in renewed.run_for.iter().filter(|run| run.lease != NODE_LEASE) {
             let fresh = RunUntil {
-                asked_ms,
-                until_ms: asked_ms.saturating_add(run.ms),
+                sent_ms,
+                until_ms: sent_ms.saturating_add(run.ms),
             };
-            let kept = self.run_until.entry(run.lease).or_insert(fresh);
+            let current = self.run_until.entry(run.lease).or_insert(fresh);
             // Responses can be reordered, so the limit from the latest request wins.
-            if kept.asked_ms <= asked_ms {
-                *kept = fresh;
+            if current.sent_ms <= sent_ms {
+                *current = fresh;
             }
         }
         true
     }
 
-    fn refusal(&mut self, now_ms: u64, from: NodeId, nonce: Nonce, refusal: Refusal) -> Vec<Output> {
-        let Some(question) = self.questions.remove(&nonce) else {
+    fn on_rejection(&mut self, now_ms: u64, from: NodeId, nonce: Nonce, rejection: Refusal) -> Vec<Output> {
+        let Some(request) = self.requests.remove(&nonce) else {
             return Vec::new();
         };
-        match refusal {
+        match rejection {
             Refusal::NotLeader { leader } => {
-                let named = leader.filter(|leader| *leader != from);
-                if self.leader == Some(from) || named.is_some() {
-                    self.leader = named;
+                let hint = leader.filter(|leader| *leader != from);
+                if self.leader == Some(from) || hint.is_some() {
+                    self.leader = hint;
                 }
-                let spun = self.hinted_ms.is_some_and(|hinted| now_ms < hinted + HINT_GAP_MS);
-                if let Some(leader) = named
-                    && !spun
+                let throttled = self.hinted_ms.is_some_and(|hinted| now_ms < hinted + HINT_GAP_MS);
+                if let Some(leader) = hint
+                    && !throttled
                     && !self.settled
                 {
                     self.hinted_ms = Some(now_ms);
-                    return vec![self.ask(now_ms, leader)];
+                    return vec![self.request(now_ms, leader)];
                 }
             }
             Refusal::GivenUp { generation, challenge } => {
-                if generation == question.generation {
+                if generation == request.generation {
                     // Emit only on the first rejection of a generation; `tick` handles the retries.
-                    let first = self.refused.is_none_or(|(known, _)| known < generation);
-                    self.refused = Some((generation, challenge));
+                    let first = self.revoked.is_none_or(|(known, _)| known < generation);
+                    self.revoked = Some((generation, challenge));
                     self.settled = true;
                     if first {
-                        self.nagged_ms = Some(now_ms);
+                        self.proposed_ms = Some(now_ms);
                         return vec![Output::ReturnNeeded {
                             generation,
                             nonce: challenge,
@@ -381,7 +381,7 @@ impl Asker {
                     }
                 }
             }
-            Refusal::Moved { generation } => self.learnt(generation),
+            Refusal::Moved { generation } => self.observe_generation(generation),
             Refusal::Unknown => self.settled = true,
         }
         Vec::new()
@@ -397,13 +397,13 @@ impl Asker {
     /// renewal qualifies, not just the newest, so that a slightly lagging replica is not starved.
     #[must_use]
     pub fn permit(&self, now_ms: u64) -> Option<Permit> {
-        let standing = self.applied.standing?;
-        if self.setup.rebooted && now_ms < self.first_renewed_ms? + self.timing.lost_wait_ms() {
+        let registration = self.applied.standing?;
+        if self.config.rebooted && now_ms < self.first_renewed_ms? + self.timing.lost_wait_ms() {
             return None;
         }
         let allowed = |renewal: &&Renewal| {
             (!self.rules.step_in_force || now_ms < renewal.until_ms)
-                && (!self.rules.step_generation || renewal.generation == standing.generation)
+                && (!self.rules.step_generation || renewal.generation == registration.generation)
                 && (!self.rules.step_barrier || renewal.barrier <= self.applied.index)
         };
         let best = self
@@ -412,7 +412,7 @@ impl Asker {
             .filter(allowed)
             .max_by_key(|renewal| renewal.until_ms)?;
         Some(Permit {
-            generation: standing.generation,
+            generation: registration.generation,
             until_ms: best.until_ms,
         })
     }
@@ -426,8 +426,8 @@ impl Asker {
 
     /// Extends the deadline by a committed quiet time (the grace period for a planned restart), measured from when it
     /// was requested. The leader ignores missed renewals until it ends.
-    pub fn quiet(&mut self, asked_ms: u64, for_ms: u64) {
-        self.quiet_until_ms = self.quiet_until_ms.max(Some(asked_ms + for_ms));
+    pub fn quiet(&mut self, sent_ms: u64, for_ms: u64) {
+        self.quiet_until_ms = self.quiet_until_ms.max(Some(sent_ms + for_ms));
     }
 
     /// Cancels the quiet time and returns the deadline based on renewals alone.
@@ -454,9 +454,9 @@ impl Asker {
         self.leader
     }
 
-    fn forget(&mut self, now_ms: u64) {
+    fn prune_expired(&mut self, now_ms: u64) {
         let ttl = self.timing.node_ttl_ms;
-        self.questions.retain(|_, question| now_ms < question.asked_ms + ttl);
+        self.requests.retain(|_, request| now_ms < request.sent_ms + ttl);
         if self.rules.step_in_force {
             self.renewals.retain(|renewal| now_ms < renewal.until_ms);
         }
@@ -464,26 +464,28 @@ impl Asker {
 
     /// Returns the generation and challenge for `ReturnNode`. They must come from a rejection: the replicated status
     /// does not prove that the leader's responses reach this node.
-    fn way_back(&self, standing: Standing) -> Option<(Generation, Nonce)> {
-        let given_up = matches!(standing.status, NodeStatus::Unreachable | NodeStatus::Lost);
-        match self.refused {
-            None if given_up && !self.rules.return_nonce => Some((standing.generation, Nonce(0))),
-            refused => refused,
+    fn return_challenge(&self, registration: NodeRegistration) -> Option<(Generation, Nonce)> {
+        let is_revoked = matches!(registration.status, NodeStatus::Unreachable | NodeStatus::Lost);
+        match self.revoked {
+            None if is_revoked && !self.rules.return_nonce => Some((registration.generation, Nonce(0))),
+            revoked => revoked,
         }
     }
 
-    fn nag_due(&self, now_ms: u64) -> bool {
-        self.nagged_ms
-            .is_none_or(|nagged| now_ms >= nagged + self.timing.renew_every_ms)
+    fn is_proposal_due(&self, now_ms: u64) -> bool {
+        self.proposed_ms
+            .is_none_or(|proposed| now_ms >= proposed + self.timing.renew_every_ms)
     }
 
     /// An unregistered incarnation would be rejected, so wait until the local state or a response confirms the
     /// registration.
-    fn may_ask(&self) -> bool {
-        self.applied.standing.is_some() && (self.registered || self.learnt.is_some()) && !self.voters.is_empty()
+    fn can_request(&self) -> bool {
+        self.applied.standing.is_some()
+            && (self.registered || self.reported_generation.is_some())
+            && !self.voters.is_empty()
     }
 
-    fn patience_ms(&self) -> u64 {
+    fn retry_after_ms(&self) -> u64 {
         if self.is_large() {
             self.retry_gap_ms
         } else if self.leader.is_some() {
@@ -495,25 +497,25 @@ impl Asker {
 
     /// Returns the request that is due, if any. A round starts every renewal period, or when the last response advised.
     /// It tries the leader first, then each voter in turn.
-    fn due(&mut self, now_ms: u64) -> Option<Output> {
+    fn due_request(&mut self, now_ms: u64) -> Option<Output> {
         let round_due = now_ms >= self.next_ms;
-        let unanswered = !self.settled && self.sent_ms.is_some_and(|sent| now_ms >= sent + self.patience_ms());
-        if round_due && (self.settled || unanswered || self.sent_ms.is_none()) {
+        let timed_out = !self.settled && self.sent_ms.is_some_and(|sent| now_ms >= sent + self.retry_after_ms());
+        if round_due && (self.settled || timed_out || self.sent_ms.is_none()) {
             // After a failed round, keep rotating through the voters: the cached leader may be dead.
-            let silent = self.sent_ms.is_some() && !self.settled;
+            let last_round_failed = self.sent_ms.is_some() && !self.settled;
             self.round_ms = Some(now_ms);
             self.next_ms = now_ms + self.timing.renew_every_ms;
             self.settled = false;
-            let to = if silent {
+            let to = if last_round_failed {
                 self.retry_target()
             } else {
                 self.leader.unwrap_or_else(|| self.next_voter())
             };
-            return Some(self.ask(now_ms, to));
+            return Some(self.request(now_ms, to));
         }
-        if unanswered {
+        if timed_out {
             let to = self.retry_target();
-            return Some(self.ask(now_ms, to));
+            return Some(self.request(now_ms, to));
         }
         None
     }
@@ -527,33 +529,35 @@ impl Asker {
     }
 
     fn next_voter(&mut self) -> NodeId {
-        assert!(!self.voters.is_empty()); // Checked by `may_ask`.
-        self.turn = (self.turn + 1) % self.voters.len();
-        self.voters[self.turn]
+        assert!(!self.voters.is_empty()); // Checked by `can_request`.
+        self.voter_index = (self.voter_index + 1) % self.voters.len();
+        self.voters[self.voter_index]
     }
 
-    fn ask(&mut self, now_ms: u64, to: NodeId) -> Output {
+    fn request(&mut self, now_ms: u64, to: NodeId) -> Output {
         let replica = self
             .applied
             .standing
-            .map_or(Generation(0), |standing| standing.generation);
-        let generation = self.learnt.map_or(replica, |learnt| learnt.max(replica));
-        let nonce = Nonce(mix(self.setup.nonce_seed.wrapping_add(self.asked_count)));
-        self.asked_count += 1;
+            .map_or(Generation(0), |registration| registration.generation);
+        let generation = self
+            .reported_generation
+            .map_or(replica, |reported| reported.max(replica));
+        let nonce = Nonce(mix(self.config.nonce_seed.wrapping_add(self.request_count)));
+        self.request_count += 1;
         self.sent_ms = Some(now_ms);
-        if self.questions.len() == QUESTIONS_MAX
+        if self.requests.len() == REQUESTS_MAX
             && let Some(oldest) = self
-                .questions
+                .requests
                 .iter()
-                .min_by_key(|(_, question)| question.asked_ms)
+                .min_by_key(|(_, request)| request.sent_ms)
                 .map(|(nonce, _)| *nonce)
         {
-            self.questions.remove(&oldest);
+            self.requests.remove(&oldest);
         }
-        self.questions.insert(
+        self.requests.insert(
             nonce,
-            Question {
-                asked_ms: now_ms,
+            SentRequest {
+                sent_ms: now_ms,
                 generation,
             },
         );
@@ -564,8 +568,8 @@ impl Asker {
         Output::Send {
             to,
             renew: Renew {
-                node: self.setup.node,
-                incarnation: self.setup.incarnation,
+                node: self.config.node,
+                incarnation: self.config.incarnation,
                 generation,
                 nonce,
                 in_force,
@@ -573,3 +577,5 @@ impl Asker {
         }
     }
 }
+
+released_names!(nodelease::client);

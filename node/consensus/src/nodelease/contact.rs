@@ -47,14 +47,14 @@ mod tests {
 
     #[test]
     fn last_contact_defaults_to_that_with_the_old_leader() {
-        let [old_leader, heard_long_ago, survivor] = [1, 2, 3].map(NodeId);
+        let [old_leader, stale, survivor] = [1, 2, 3].map(NodeId);
         let mut contacts = Contacts::default();
         assert_eq!(contacts.last_ms(old_leader), None);
-        contacts.requested(heard_long_ago, 1_000);
+        contacts.requested(stale, 1_000);
         contacts.renewed_elsewhere(60_000);
         contacts.requested(survivor, 62_000);
         assert_eq!(
-            [old_leader, heard_long_ago, survivor].map(|node| contacts.last_ms(node)),
+            [old_leader, stale, survivor].map(|node| contacts.last_ms(node)),
             [60_000, 60_000, 62_000].map(Some)
         );
     }

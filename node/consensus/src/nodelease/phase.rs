@@ -7,7 +7,7 @@ use holdfast_proto::id::NodeId;
 use super::Timing;
 
 /// Nodes that renew at the same moment. Their requests fit in an unprivileged Linux socket's receive buffer.
-const TOGETHER: usize = 64;
+const GROUP_SIZE: usize = 64;
 
 /// Returns the delay until `node`'s next request. `ticks` is the leader's tick count and the time of its last tick, and
 /// `nodes` is the number of clients.
@@ -15,16 +15,22 @@ const TOGETHER: usize = 64;
 /// A quorum round wakes each voter several times, so nodes renew together just before a tick, which then needs no round
 /// of its own. Large clusters are split into groups across the period, since one burst would overflow the socket
 /// buffer.
-pub(super) fn again_ms(timing: &Timing, now_ms: u64, ticks: Option<(u64, u64)>, node: NodeId, nodes: usize) -> u64 {
+pub(super) fn next_request_delay_ms(
+    timing: &Timing,
+    now_ms: u64,
+    ticks: Option<(u64, u64)>,
+    node: NodeId,
+    nodes: usize,
+) -> u64 {
     let (period, tick) = (timing.renew_every_ms, timing.tick_ms);
     let Some((ticks, ticked_ms)) = ticks else {
         return period;
     };
-    let groups = (nodes / TOGETHER + 1) as u64;
+    let groups = (nodes / GROUP_SIZE + 1) as u64;
     let offset = period * (node.0 % groups) / groups;
     let since_shared_tick = ticks % (period / tick).max(1) * tick;
     // One of this group's slots. The others are whole periods away.
-    let aim = ticked_ms + 2 * period + offset - since_shared_tick - tick / 4;
-    let least = now_ms + period / 4;
-    period / 4 + (aim + (least / period + 1) * period - least) % period
+    let slot = ticked_ms + 2 * period + offset - since_shared_tick - tick / 4;
+    let earliest = now_ms + period / 4;
+    period / 4 + (slot + (earliest / period + 1) * period - earliest) % period
 }

@@ -17,10 +17,10 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
 use holdfast_proto::time::Timestamp;
 
-use super::notes::Notes;
+use super::observations::Observations;
 pub use super::view::{ClusterView, NodeView, Quiet};
 use super::wire::{NODE_LEASE, Refusal, Renew, Renewed, Reply, RunFor};
-use super::{Rules, Timing, cap, mix, phase};
+use super::{Rules, Timing, loss_limit, mix, phase};
 
 /// Challenges kept per node. Any recent one is accepted, because a node's `ReturnNode` can race with the next
 /// rejection.
@@ -63,44 +63,44 @@ pub struct Now {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Waiting {
+struct PendingRequest {
     renew: Renew,
     /// Whether the request was valid on arrival. Used only by mutation tests that disable `judged_at_sending`.
-    fit_at_arrival: bool,
+    valid_on_arrival: bool,
 }
 
 #[derive(Debug)]
 struct Round {
     number: u64,
-    covers: Vec<Waiting>,
+    requests: Vec<PendingRequest>,
 }
 
 /// The leader's state for one node, within one term.
 #[derive(Debug, Default)]
-struct Memory {
+struct NodeTracker {
     generation: Generation,
-    silent_ticks: u32,
-    heard_ms: u64,
-    answered_ms: Option<u64>,
-    given_up: Option<Generation>,
+    missed_ticks: u32,
+    contact_ms: u64,
+    renewed_ms: Option<u64>,
+    revoked: Option<Generation>,
     /// Healthy ticks since the last proposal about this node.
     proposed_ticks: Option<u32>,
     challenges: VecDeque<(Generation, Nonce)>,
 }
 
 #[derive(Debug)]
-struct Leading {
+struct LeaderState {
     /// When this leader applied the first entry of its term. Until then it grants no renewals and detects no failures.
     ready_ms: Option<u64>,
     challenge_seed: u64,
     challenges: u64,
-    waiting: BTreeMap<NodeId, Waiting>,
+    waiting: BTreeMap<NodeId, PendingRequest>,
     round: Option<Round>,
     round_began_ms: Option<u64>,
     round_ended: bool,
     ticked_ms: Option<u64>,
     /// Time of the last healthy tick.
-    judged_ms: Option<u64>,
+    healthy_tick_ms: Option<u64>,
     /// When the quorum was last restored after an outage longer than the lease duration.
     resumed_ms: u64,
     ticks: u64,
@@ -109,19 +109,19 @@ struct Leading {
 /// The server state machine. It performs no IO: the caller supplies requests, quorum round results and ticks, and
 /// executes each [`Output`].
 #[derive(Debug)]
-pub struct Answerer {
+pub struct LeaseServer {
     configured: Timing,
     /// `configured`, adjusted to the replicated timing setting as of the last tick.
     timing: Timing,
     rules: Rules,
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
     leader_hint: Option<NodeId>,
-    memory: BTreeMap<NodeId, Memory>,
-    notes: Notes,
+    trackers: BTreeMap<NodeId, NodeTracker>,
+    observations: Observations,
     rounds: u64,
 }
 
-impl Answerer {
+impl LeaseServer {
     /// Creates a server in follower mode.
     #[must_use]
     pub fn new(timing: Timing) -> Self {
@@ -138,8 +138,8 @@ impl Answerer {
             rules,
             leading: None,
             leader_hint: None,
-            memory: BTreeMap::new(),
-            notes: Notes::default(),
+            trackers: BTreeMap::new(),
+            observations: Observations::default(),
             rounds: 0,
         }
     }
@@ -147,16 +147,16 @@ impl Answerer {
     /// Starts a term as leader, clearing all per-node state. `seed` is a random seed for challenges.
     pub fn lead(&mut self, now_ms: u64, seed: u64) {
         if self.rules.empty_with_term {
-            self.memory.clear();
+            self.trackers.clear();
         } else {
             // Mutation testing: simulate an incomplete reset.
-            self.memory.values_mut().for_each(|memory| {
-                memory.given_up = None;
-                memory.silent_ticks = 0;
-                memory.heard_ms = now_ms;
+            self.trackers.values_mut().for_each(|tracker| {
+                tracker.revoked = None;
+                tracker.missed_ticks = 0;
+                tracker.contact_ms = now_ms;
             });
         }
-        self.leading = Some(Leading {
+        self.leading = Some(LeaderState {
             ready_ms: None,
             challenge_seed: seed,
             challenges: 0,
@@ -165,7 +165,7 @@ impl Answerer {
             round_began_ms: None,
             round_ended: false,
             ticked_ms: None,
-            judged_ms: None,
+            healthy_tick_ms: None,
             resumed_ms: 0,
             ticks: 0,
         });
@@ -186,14 +186,14 @@ impl Answerer {
 
     /// Records newly applied status changes. Call it on every voter, not just the leader.
     pub fn applied(&mut self, now_ms: u64, view: &impl ClusterView) {
-        self.notes.take(now_ms, &self.timing, view);
-        let notes = &self.notes;
-        self.memory.retain(|node, _| notes.knows(*node));
+        self.observations.update(now_ms, &self.timing, view);
+        let observations = &self.observations;
+        self.trackers.retain(|node, _| observations.contains(*node));
     }
 
     /// Handles a request from the authenticated `peer`. A follower rejects it immediately; the leader queues it for a
     /// quorum round.
-    pub fn question(&mut self, now: Now, peer: NodeId, renew: Renew, view: &impl ClusterView) -> Vec<Output> {
+    pub fn request(&mut self, now: Now, peer: NodeId, renew: Renew, view: &impl ClusterView) -> Vec<Output> {
         if peer != renew.node {
             // Drop requests that impersonate another node.
             return Vec::new();
@@ -211,20 +211,26 @@ impl Answerer {
             }];
         };
         let known = view.node(renew.node);
-        let same = known
+        let is_current = known
             .is_some_and(|node| node.generation == renew.generation && node.incarnation == Some(renew.incarnation));
-        let memory = self.memory.entry(renew.node).or_default();
+        let tracker = self.trackers.entry(renew.node).or_default();
         // A node that can send but not receive must still become unreachable, so only a valid lease counts as contact.
-        if (renew.in_force || !self.rules.deaf_is_silent) && (same || !self.rules.generation) {
-            memory.silent_ticks = 0;
-            memory.heard_ms = now.boot_ms;
+        if (renew.in_force || !self.rules.deaf_is_silent) && (is_current || !self.rules.generation) {
+            tracker.missed_ticks = 0;
+            tracker.contact_ms = now.boot_ms;
         }
-        let given_up = memory.given_up == Some(renew.generation);
-        let fit_at_arrival = same && !given_up && known.is_some_and(|node| is_heard(node.status));
-        leading.waiting.insert(renew.node, Waiting { renew, fit_at_arrival });
+        let revoked = tracker.revoked == Some(renew.generation);
+        let valid_on_arrival = is_current && !revoked && known.is_some_and(|node| is_renewable(node.status));
+        leading.waiting.insert(
+            renew.node,
+            PendingRequest {
+                renew,
+                valid_on_arrival,
+            },
+        );
         if !self.rules.quorum_round {
             let waiting: Vec<_> = std::mem::take(&mut leading.waiting).into_values().collect();
-            return self.hand_over(now, 0, waiting, view);
+            return self.respond(now, 0, waiting, view);
         }
         self.begin_round(now.boot_ms).into_iter().collect()
     }
@@ -239,7 +245,7 @@ impl Answerer {
             return Vec::new();
         };
         leading.round_ended = true;
-        let mut outputs = self.hand_over(now, barrier, round.covers, view);
+        let mut outputs = self.respond(now, barrier, round.requests, view);
         if self.leading.as_ref().is_some_and(|leading| !leading.waiting.is_empty()) {
             outputs.extend(self.begin_round(now.boot_ms));
         }
@@ -252,14 +258,14 @@ impl Answerer {
         let Some(round) = leading.round.take_if(|round| round.number == number) else {
             return;
         };
-        for waiting in round.covers {
+        for waiting in round.requests {
             leading.waiting.entry(waiting.renew.node).or_insert(waiting);
         }
     }
 
     /// Runs one tick. `drained` is whether the request queue has been emptied since the last tick.
     pub fn tick(&mut self, now: Now, drained: bool, view: &impl ClusterView) -> Vec<Output> {
-        self.timing = self.configured.under(view.timing());
+        self.timing = self.configured.adjusted_for(view.timing());
         let Some(leading) = &mut self.leading else {
             return Vec::new();
         };
@@ -267,21 +273,21 @@ impl Answerer {
         leading.ticks += 1;
         let on_time = last.is_some_and(|last| now.boot_ms - last <= self.timing.tick_ms + self.timing.tick_ms / 2);
         let ended = std::mem::replace(&mut leading.round_ended, false);
-        let good = !self.rules.good_ticks || (on_time && drained && ended);
+        let healthy = !self.rules.good_ticks || (on_time && drained && ended);
         let mut outputs = Vec::new();
-        if good && let Some(ready_ms) = leading.ready_ms {
-            let before_ms = leading.judged_ms.replace(now.boot_ms).unwrap_or(now.boot_ms);
+        if healthy && let Some(ready_ms) = leading.ready_ms {
+            let before_ms = leading.healthy_tick_ms.replace(now.boot_ms).unwrap_or(now.boot_ms);
             // Every lease expired while there was no quorum, so give each node a full timeout again.
             if now.boot_ms - before_ms > self.timing.node_ttl_ms {
-                self.memory.values_mut().for_each(|memory| memory.silent_ticks = 0);
+                self.trackers.values_mut().for_each(|tracker| tracker.missed_ticks = 0);
                 leading.resumed_ms = now.boot_ms;
             }
-            outputs.extend(self.judge(now.boot_ms, ready_ms, view));
+            outputs.extend(self.detect_failures(now.boot_ms, ready_ms, view));
         }
         // A tick is healthy only if a round finished during it, so start one on every tick while a node is overdue.
         // Otherwise a recent round suffices. Rounds double as Raft heartbeats, so they are at most 1.5 ticks apart.
         let recent = self.began_since(now.boot_ms.saturating_sub(self.timing.tick_ms / 2));
-        if !recent || self.awaits_somebody(now.boot_ms, view) {
+        if !recent || self.has_overdue_node(now.boot_ms, view) {
             outputs.extend(self.begin_round(now.boot_ms));
         }
         outputs
@@ -293,18 +299,18 @@ impl Answerer {
     }
 
     /// Whether any node is late to renew, or is unreachable but not yet lost.
-    fn awaits_somebody(&self, now_ms: u64, view: &impl ClusterView) -> bool {
-        let patience_ms = self.timing.renew_every_ms + self.timing.reask_after_ms;
-        let mut awaited = false;
+    fn has_overdue_node(&self, now_ms: u64, view: &impl ClusterView) -> bool {
+        let timeout_ms = self.timing.renew_every_ms + self.timing.reask_after_ms;
+        let mut overdue = false;
         view.for_each_node(&mut |node| {
-            let heard_ms = self.memory.get(&node.node).map_or(0, |memory| memory.heard_ms);
-            awaited |= match node.status {
-                NodeStatus::Ready => heard_ms + patience_ms <= now_ms,
+            let contact_ms = self.trackers.get(&node.node).map_or(0, |tracker| tracker.contact_ms);
+            overdue |= match node.status {
+                NodeStatus::Ready => contact_ms + timeout_ms <= now_ms,
                 NodeStatus::Unreachable => true,
                 NodeStatus::Joined | NodeStatus::Lost | NodeStatus::Removed => false,
             };
         });
-        awaited
+        overdue
     }
 
     /// Starts a round for the pending requests if the minimum interval has passed. Call it at `wake_ms`.
@@ -329,11 +335,11 @@ impl Answerer {
     /// may be proposed only if so.
     #[must_use]
     pub fn admits_return(&self, node: NodeId, generation: Generation, nonce: Nonce) -> bool {
-        let shown = (generation, nonce);
+        let challenge = (generation, nonce);
         let known = || {
-            self.memory
+            self.trackers
                 .get(&node)
-                .is_some_and(|memory| memory.challenges.contains(&shown))
+                .is_some_and(|tracker| tracker.challenges.contains(&challenge))
         };
         self.leading.is_some() && (!self.rules.return_nonce || known())
     }
@@ -357,16 +363,22 @@ impl Answerer {
         let covers = std::mem::take(&mut leading.waiting).into_values().collect();
         leading.round = Some(Round {
             number: self.rounds,
-            covers,
+            requests: covers,
         });
         Some(Output::BeginRound(self.rounds))
     }
 
     /// Validates and responds in one step, so that no revocation can come between the check and the response.
-    fn hand_over(&mut self, now: Now, barrier: u64, questions: Vec<Waiting>, view: &impl ClusterView) -> Vec<Output> {
+    fn respond(
+        &mut self,
+        now: Now,
+        barrier: u64,
+        requests: Vec<PendingRequest>,
+        view: &impl ClusterView,
+    ) -> Vec<Output> {
         let ready = self.leading.as_ref().is_some_and(|leading| leading.ready_ms.is_some());
-        let mut outputs = Vec::with_capacity(questions.len());
-        for waiting in questions {
+        let mut outputs = Vec::with_capacity(requests.len());
+        for waiting in requests {
             let node = waiting.renew.node;
             if !ready && self.rules.own_term {
                 if let Some(leading) = &mut self.leading {
@@ -374,14 +386,15 @@ impl Answerer {
                 }
                 continue;
             }
-            match self.judge_question(&waiting, view) {
-                Judgement::Answer => {
-                    self.memory.entry(node).or_default().answered_ms = Some(now.boot_ms);
+            match self.decide(&waiting, view) {
+                Decision::Grant => {
+                    self.trackers.entry(node).or_default().renewed_ms = Some(now.boot_ms);
                     let ticks = self.leading.as_ref().and_then(|led| Some((led.ticks, led.ticked_ms?)));
-                    let again_ms = phase::again_ms(&self.timing, now.boot_ms, ticks, node, self.memory.len());
-                    outputs.push(answer(now, barrier, again_ms, waiting.renew, view));
+                    let again_ms =
+                        phase::next_request_delay_ms(&self.timing, now.boot_ms, ticks, node, self.trackers.len());
+                    outputs.push(grant(now, barrier, again_ms, waiting.renew, view));
                 }
-                Judgement::Refuse(refusal) => {
+                Decision::Reject(refusal) => {
                     outputs.push(Output::Reply {
                         to: node,
                         reply: Reply::Refused {
@@ -390,40 +403,40 @@ impl Answerer {
                         },
                     });
                 }
-                Judgement::Ignore => {}
+                Decision::Ignore => {}
             }
         }
         outputs
     }
 
-    fn judge_question(&mut self, waiting: &Waiting, view: &impl ClusterView) -> Judgement {
+    fn decide(&mut self, waiting: &PendingRequest, view: &impl ClusterView) -> Decision {
         let renew = waiting.renew;
         let Some(known) = view.node(renew.node) else {
-            return Judgement::Refuse(Refusal::Unknown);
+            return Decision::Reject(Refusal::Unknown);
         };
-        if !self.rules.judged_at_sending && waiting.fit_at_arrival {
-            return Judgement::Answer;
+        if !self.rules.judged_at_sending && waiting.valid_on_arrival {
+            return Decision::Grant;
         }
         if !self.rules.generation {
-            return Judgement::Answer;
+            return Decision::Grant;
         }
         if renew.generation > known.generation {
             // The node learned its new generation before this replica applied it. It will retry shortly.
-            return Judgement::Ignore;
+            return Decision::Ignore;
         }
         if renew.generation < known.generation || known.incarnation != Some(renew.incarnation) {
-            return Judgement::Refuse(Refusal::Moved {
+            return Decision::Reject(Refusal::Moved {
                 generation: known.generation,
             });
         }
-        let given_up = self
-            .memory
+        let revoked = self
+            .trackers
             .get(&renew.node)
-            .is_some_and(|memory| memory.given_up == Some(renew.generation));
-        if self.rules.refuse_after_unreachable && (given_up || !is_heard(known.status)) {
-            return Judgement::Refuse(self.challenge(renew));
+            .is_some_and(|tracker| tracker.revoked == Some(renew.generation));
+        if self.rules.refuse_after_unreachable && (revoked || !is_renewable(known.status)) {
+            return Decision::Reject(self.challenge(renew));
         }
-        Judgement::Answer
+        Decision::Grant
     }
 
     fn challenge(&mut self, renew: Renew) -> Refusal {
@@ -432,11 +445,11 @@ impl Answerer {
         };
         let challenge = Nonce(mix(leading.challenge_seed.wrapping_add(leading.challenges)));
         leading.challenges += 1;
-        let kept = &mut self.memory.entry(renew.node).or_default().challenges;
-        if kept.len() == CHALLENGES_MAX {
-            kept.pop_front();
+        let issued = &mut self.trackers.entry(renew.node).or_default().challenges;
+        if issued.len() == CHALLENGES_MAX {
+            issued.pop_front();
         }
-        kept.push_back((renew.generation, challenge));
+        issued.push_back((renew.generation, challenge));
         Refusal::GivenUp {
             generation: renew.generation,
             challenge,
@@ -444,24 +457,24 @@ impl Answerer {
     }
 
     /// Runs the failure detector for one healthy tick.
-    fn judge(&mut self, now_ms: u64, ready_ms: u64, view: &impl ClusterView) -> Vec<Output> {
+    fn detect_failures(&mut self, now_ms: u64, ready_ms: u64, view: &impl ClusterView) -> Vec<Output> {
         let (mut unreachable, mut lost) = (Vec::new(), Vec::new());
-        self.notes.forget_losses(now_ms);
+        self.observations.prune_losses(now_ms);
         view.for_each_node(&mut |node| match node.status {
-            NodeStatus::Ready if self.falls_silent(now_ms, ready_ms, node) => {
+            NodeStatus::Ready if self.check_unreachable(now_ms, ready_ms, node) => {
                 unreachable.push((node.node, node.generation))
             }
-            NodeStatus::Unreachable if self.surely_stopped(now_ms, ready_ms, node) => {
+            NodeStatus::Unreachable if self.check_lost(now_ms, ready_ms, node) => {
                 lost.push((node.node, node.generation))
             }
             _ => {}
         });
         if self.rules.loss_cap {
-            cap::apply(&self.timing, &self.notes, view, &mut lost);
+            loss_limit::apply(&self.timing, &self.observations, view, &mut lost);
         }
         for (node, generation) in &lost {
-            self.notes.declare_lost((*node, *generation), now_ms);
-            self.memory.entry(*node).or_default().proposed_ticks = Some(0);
+            self.observations.declare_lost((*node, *generation), now_ms);
+            self.trackers.entry(*node).or_default().proposed_ticks = Some(0);
         }
         let mut outputs = Vec::new();
         if !unreachable.is_empty() {
@@ -475,80 +488,87 @@ impl Answerer {
 
     /// Counts a healthy tick against a ready node. Returns true if it should be proposed unreachable, in which case its
     /// generation is revoked.
-    fn falls_silent(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
-        let quiet = self.rules.quiet && self.notes.quiet(node.node).is_some_and(|quiet| now_ms < quiet.over_ms);
-        let memory = self.memory.entry(node.node).or_default();
-        if memory.generation != node.generation {
+    fn check_unreachable(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
+        let quiet = self.rules.quiet
+            && self
+                .observations
+                .quiet(node.node)
+                .is_some_and(|quiet| now_ms < quiet.over_ms);
+        let tracker = self.trackers.entry(node.node).or_default();
+        if tracker.generation != node.generation {
             // A new generation resets the failure detector and invalidates older challenges.
-            memory.generation = node.generation;
-            memory.silent_ticks = 0;
-            memory.heard_ms = now_ms;
-            memory.proposed_ticks = None;
-            memory
+            tracker.generation = node.generation;
+            tracker.missed_ticks = 0;
+            tracker.contact_ms = now_ms;
+            tracker.proposed_ticks = None;
+            tracker
                 .challenges
                 .retain(|(generation, _)| *generation >= node.generation);
         }
         if quiet {
-            memory.silent_ticks = 0;
-            memory.heard_ms = now_ms;
+            tracker.missed_ticks = 0;
+            tracker.contact_ms = now_ms;
             return false;
         }
-        memory.silent_ticks = memory.silent_ticks.saturating_add(1);
-        if memory.given_up == Some(node.generation) {
-            return again(&mut memory.proposed_ticks);
+        tracker.missed_ticks = tracker.missed_ticks.saturating_add(1);
+        if tracker.revoked == Some(node.generation) {
+            return tick_repropose(&mut tracker.proposed_ticks);
         }
-        let subtracted = now_ms.saturating_sub(memory.heard_ms.max(ready_ms)) / self.timing.tick_ms;
-        let silent = if self.rules.good_ticks {
-            u64::from(memory.silent_ticks)
+        let elapsed_ticks = now_ms.saturating_sub(tracker.contact_ms.max(ready_ms)) / self.timing.tick_ms;
+        let missed = if self.rules.good_ticks {
+            u64::from(tracker.missed_ticks)
         } else {
-            subtracted
+            elapsed_ticks
         };
-        if silent < u64::from(self.timing.silence_ticks) {
+        if missed < u64::from(self.timing.silence_ticks) {
             return false;
         }
-        memory.given_up = Some(node.generation);
-        memory.proposed_ticks = Some(0);
+        tracker.revoked = Some(node.generation);
+        tracker.proposed_ticks = Some(0);
         true
     }
 
     /// Whether to propose an unreachable node as lost: its renewals have expired and its workloads have had time to
     /// stop, even with maximum clock drift.
-    fn surely_stopped(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
-        let noted = self.notes.unreachable_ms(node.node, node.generation);
-        let quiet_until = self.notes.quiet(node.node).map_or(0, |quiet| quiet.stopped_ms);
-        let memory = self.memory.entry(node.node).or_default();
+    fn check_lost(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
+        let observed = self.observations.unreachable_ms(node.node, node.generation);
+        let quiet_until = self.observations.quiet(node.node).map_or(0, |quiet| quiet.stopped_ms);
+        let tracker = self.trackers.entry(node.node).or_default();
         // Any renewal from an earlier leader was requested before this one was elected. The wait can therefore start at
         // `ready_ms`, even if `NodeUnreachable` was applied later.
-        let unanswered_ms = noted.map_or(ready_ms, |noted| noted.min(ready_ms));
+        let inherited_ms = observed.map_or(ready_ms, |observed| observed.min(ready_ms));
         // Without a quorum the node could not return, so that time does not count.
         let resumed_ms = self.leading.as_ref().map_or(0, |leading| leading.resumed_ms);
-        let base_ms = memory.answered_ms.unwrap_or(unanswered_ms).max(resumed_ms);
+        let base_ms = tracker.renewed_ms.unwrap_or(inherited_ms).max(resumed_ms);
         // Nor could it return without a leader, so it gets as long as a ready node to discover this one.
-        let found_ms = ready_ms + u64::from(self.timing.silence_ticks) * self.timing.tick_ms;
-        let waited = now_ms >= (base_ms + self.timing.lost_wait_ms()).max(quiet_until).max(found_ms);
+        let discovery_ms = ready_ms + u64::from(self.timing.silence_ticks) * self.timing.tick_ms;
+        let waited = now_ms
+            >= (base_ms + self.timing.lost_wait_ms())
+                .max(quiet_until)
+                .max(discovery_ms);
         if self.rules.lost_wait && !waited {
             return false;
         }
-        match memory.proposed_ticks {
+        match tracker.proposed_ticks {
             // The counter may be left over from marking it unreachable. The loss itself has not been proposed yet.
-            Some(_) if !self.notes.has_lost((node.node, node.generation)) => true,
-            _ => again(&mut memory.proposed_ticks),
+            Some(_) if !self.observations.has_lost((node.node, node.generation)) => true,
+            _ => tick_repropose(&mut tracker.proposed_ticks),
         }
     }
 }
 
-enum Judgement {
-    Answer,
-    Refuse(Refusal),
+enum Decision {
+    Grant,
+    Reject(Refusal),
     Ignore,
 }
 
-fn is_heard(status: NodeStatus) -> bool {
+fn is_renewable(status: NodeStatus) -> bool {
     matches!(status, NodeStatus::Ready)
 }
 
 /// Counts a healthy tick since the last proposal, and returns whether to propose again.
-fn again(proposed_ticks: &mut Option<u32>) -> bool {
+fn tick_repropose(proposed_ticks: &mut Option<u32>) -> bool {
     let ticks = proposed_ticks.map_or(REPROPOSE_TICKS, |ticks| ticks + 1);
     let due = ticks >= REPROPOSE_TICKS;
     *proposed_ticks = Some(if due { 0 } else { ticks });
@@ -556,12 +576,12 @@ fn again(proposed_ticks: &mut Option<u32>) -> bool {
 }
 
 /// Builds a renewal, including the remaining time of every workload lease on the node.
-fn answer(now: Now, barrier: u64, again_ms: u64, renew: Renew, view: &impl ClusterView) -> Output {
-    let long = RunFor {
+fn grant(now: Now, barrier: u64, again_ms: u64, renew: Renew, view: &impl ClusterView) -> Output {
+    let wan_ttl = RunFor {
         lease: NODE_LEASE,
         ms: WAN_TTL_MS,
     };
-    let mut run_for = Vec::from_iter((view.timing() == LeaseTiming::Wan).then_some(long));
+    let mut run_for = Vec::from_iter((view.timing() == LeaseTiming::Wan).then_some(wan_ttl));
     view.for_each_limit(renew.node, &mut |lease, until| {
         run_for.push(RunFor {
             lease,
@@ -582,3 +602,5 @@ fn answer(now: Now, barrier: u64, again_ms: u64, renew: Renew, view: &impl Clust
         reply: Reply::Renewed(renewed),
     }
 }
+
+released_names!(nodelease::server);

@@ -1,8 +1,8 @@
 //! Drives a node's lease client and server on a dedicated thread.
 //!
-//! The [`Keeper`] runs on a [`LeaseRuntime`], or on the simulator's runtime, and serves [`Class::Lease`]. It must never
+//! The [`LeaseDriver`] runs on a [`LeaseRuntime`], or on the simulator's runtime, and serves [`Class::Lease`]. It must never
 //! block on Raft, disk IO or bulk transfers, so it reads consensus state by value and hands off each proposal as a
-//! [`Duty`].
+//! [`HostAction`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -23,9 +23,9 @@ use openraft_rt_tokio::TokioRuntime;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::client::{Applied, Asker, AskerSetup, Permit};
+use super::client::{LeaseClient, LeaseClientConfig, LocalView, Permit};
 use super::contact::Contacts;
-use super::server::{Answerer, ClusterView, Now, Verdict};
+use super::server::{ClusterView, LeaseServer, Now, Verdict};
 use super::wire::{Message, Renew, Reply, decode, encode};
 use super::{Rules, Timing, client, server};
 
@@ -34,9 +34,9 @@ const INBOX_MAX: usize = 16_384;
 /// Maximum pending requests per node. The oldest is dropped first.
 const PENDING_MAX: usize = 4;
 /// A later response is of little use, since the client has already retried with another voter.
-const CALL_WAIT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// When a quorum round times out, its requests move to the next round.
-const ROUND_WAIT: Duration = Duration::from_secs(1);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the nodes are counted. Only pacing depends on the number.
 const COUNT_EVERY_MS: u64 = 4_000;
 /// With this many nodes or more, the leader lingers before reading requests, so that a burst shares one quorum round.
@@ -59,9 +59,9 @@ pub struct Leadership {
     pub own_term_applied: bool,
 }
 
-/// An action that the driver delegates to its [`Surroundings`], usually a proposal.
+/// An action that the driver delegates to its [`LeaseHost`], usually a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Duty {
+pub enum HostAction {
     /// Propose `RegisterNode`.
     Register {
         /// The incarnation currently registered in the local state.
@@ -81,14 +81,14 @@ pub enum Duty {
 }
 
 /// The driver's interface to the rest of the node. No method may block.
-pub trait Surroundings: Send + Sync + 'static {
+pub trait LeaseHost: Send + Sync + 'static {
     /// The replicated state.
     type View: ClusterView;
 
     /// Returns the locally applied state.
     fn view(&self) -> Arc<Self::View>;
     /// Returns the applied index and this node's registration.
-    fn applied(&self) -> Applied;
+    fn applied(&self) -> LocalView;
     /// Returns the current leadership state.
     fn leadership(&self) -> Leadership;
     /// Returns the current cluster time.
@@ -96,7 +96,7 @@ pub trait Surroundings: Send + Sync + 'static {
     /// Starts a quorum round. Resolves to its commit index, or `None` if leadership was not confirmed.
     fn confirm(&self) -> BoxFuture<'static, Option<u64>>;
     /// Submits an action. It may be dropped, since the driver repeats it until it takes effect.
-    fn duty(&self, action: Duty);
+    fn duty(&self, action: HostAction);
 }
 
 /// A dedicated OS thread and runtime for lease traffic, so that a busy node still renews on time.
@@ -147,12 +147,12 @@ impl Drop for LeaseRuntime {
     }
 }
 
-/// The configuration and dependencies of a [`Keeper`].
-pub struct KeeperSetup<S> {
+/// The configuration and dependencies of a [`LeaseDriver`].
+pub struct LeaseDriverConfig<S> {
     /// Durations, the same on all nodes.
     pub timing: Timing,
     /// The lease client's configuration.
-    pub asker: AskerSetup,
+    pub asker: LeaseClientConfig,
     /// The interface to the rest of the node.
     pub surroundings: Arc<S>,
     /// The transport to other nodes.
@@ -164,36 +164,36 @@ pub struct KeeperSetup<S> {
 }
 
 enum Input {
-    Question {
+    Request {
         from: NodeId,
         renew: Renew,
-        answer: oneshot::Sender<Bytes>,
+        responder: oneshot::Sender<Bytes>,
     },
     Reply {
         from: NodeId,
         reply: Reply,
     },
-    RoundOver {
+    RoundFinished {
         number: u64,
         barrier: Option<u64>,
     },
-    Look,
+    Wake,
 }
 
 /// Both state machines, and the calls awaiting the server's response.
 struct Core {
-    asker: Asker,
-    answerer: Answerer,
+    client: LeaseClient,
+    server: LeaseServer,
     contacts: Contacts,
     pending: BTreeMap<NodeId, VecDeque<(Nonce, oneshot::Sender<Bytes>)>>,
 }
 
 /// Connects a node's lease client and server to the clock and network. Cheap to query from any thread.
-pub struct Keeper<S, RT = TokioRuntime> {
+pub struct LeaseDriver<S, RT = TokioRuntime> {
     node: NodeId,
     core: Mutex<Core>,
     inbox: mpsc::Sender<Input>,
-    surroundings: Arc<S>,
+    host: Arc<S>,
     transport: Arc<dyn Transport>,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
@@ -201,110 +201,113 @@ pub struct Keeper<S, RT = TokioRuntime> {
     runtime: PhantomData<fn() -> RT>,
 }
 
-impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
+impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
     /// Returns the driver and its task, which should be spawned on a [`LeaseRuntime`]. The task exits once the driver
     /// is dropped.
-    pub fn new(setup: KeeperSetup<S>) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
-        Self::with_rules(setup, Rules::ALL)
+    pub fn new(config: LeaseDriverConfig<S>) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
+        Self::with_rules(config, Rules::ALL)
     }
 
     /// Like [`Self::new`], but can disable safety rules for mutation testing.
     #[doc(hidden)]
-    pub fn with_rules(setup: KeeperSetup<S>, rules: Rules) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
+    pub fn with_rules(
+        config: LeaseDriverConfig<S>,
+        rules: Rules,
+    ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
         let (inbox, received) = mpsc::channel(INBOX_MAX);
-        let leadership = setup.surroundings.leadership();
-        let node = setup.asker.node;
+        let leadership = config.surroundings.leadership();
+        let node = config.asker.node;
         let core = Core {
-            asker: Asker::with_rules(setup.timing, rules, setup.asker, leadership.voters),
-            answerer: Answerer::with_rules(setup.timing, rules),
+            client: LeaseClient::with_rules(config.timing, rules, config.asker, leadership.voters),
+            server: LeaseServer::with_rules(config.timing, rules),
             contacts: Contacts::default(),
             pending: BTreeMap::new(),
         };
-        let keeper = Arc::new(Self {
+        let driver = Arc::new(Self {
             node,
             core: Mutex::new(core),
             inbox,
-            surroundings: setup.surroundings,
-            transport: setup.transport,
-            clock: setup.clock,
-            entropy: setup.entropy,
-            timing: setup.timing,
+            host: config.surroundings,
+            transport: config.transport,
+            clock: config.clock,
+            entropy: config.entropy,
+            timing: config.timing,
             runtime: PhantomData,
         });
         // A weak reference, so that the task does not keep the driver alive.
-        let task = run(Arc::downgrade(&keeper), received);
-        (keeper, task)
+        let task = run(Arc::downgrade(&driver), received);
+        (driver, task)
     }
 
     /// Returns permission for one executor step, based on the latest applied state.
     pub fn permit(&self) -> Option<Permit> {
-        let applied = self.surroundings.applied();
-        let timing = self.surroundings.view().timing();
+        let applied = self.host.applied();
+        let timing = self.host.view().timing();
         let mut core = self.lock();
-        core.asker.set_timing(timing);
-        let outputs = core.asker.applied(applied);
-        let permit = core.asker.permit(self.clock.boot_ms());
-        self.asker_outputs(outputs);
+        core.client.set_timing(timing);
+        let outputs = core.client.applied(applied);
+        let permit = core.client.permit(self.clock.boot_ms());
+        self.submit_client_actions(outputs);
         permit
     }
 
     /// Returns the supervisors' deadline on the boot clock, or `None` before this incarnation's first renewal.
     pub fn deadline_ms(&self) -> Option<u64> {
-        self.lock().asker.deadline_ms()
+        self.lock().client.deadline_ms()
     }
 
     /// Whether any renewal is unexpired.
     pub fn in_force(&self) -> bool {
-        self.lock().asker.in_force(self.clock.boot_ms())
+        self.lock().client.in_force(self.clock.boot_ms())
     }
 
     /// Returns when each workload lease must end regardless of its isolation policy, on the boot clock.
     pub fn run_until(&self) -> Vec<(LeaseId, u64)> {
-        self.lock().asker.run_until().collect()
+        self.lock().client.run_until().collect()
     }
 
     /// Drops the end times of the leases for which `keep` returns false.
     pub fn keep_leases(&self, keep: impl Fn(LeaseId) -> bool) {
-        self.lock().asker.keep_leases(keep);
+        self.lock().client.keep_leases(keep);
     }
 
     /// Wakes the task to handle a leadership change before its next tick.
-    pub fn look(&self) {
+    pub fn wake(&self) {
         // If the inbox is full, the task is about to wake anyway.
-        let _ = self.inbox.try_send(Input::Look);
+        let _ = self.inbox.try_send(Input::Wake);
     }
 
     /// Records the generation returned by `RegisterNode` or `ReturnNode`, so that the node can renew before its replica
     /// catches up.
-    pub fn learnt(&self, generation: Generation) {
-        self.lock().asker.learnt(generation);
+    pub fn observe_generation(&self, generation: Generation) {
+        self.lock().client.observe_generation(generation);
     }
 
     /// Extends the deadline for a planned restart once `QuietNode` is applied. The quiet time is measured from when it
     /// was requested.
-    pub fn quiet(&self, asked_ms: u64, for_ms: u64) {
-        self.lock().asker.quiet(asked_ms, for_ms);
+    pub fn quiet(&self, sent_ms: u64, for_ms: u64) {
+        self.lock().client.quiet(sent_ms, for_ms);
     }
 
     /// Cancels the quiet time and returns the deadline based on renewals alone.
     #[doc(hidden)]
     pub fn end_quiet(&self) -> Option<u64> {
-        self.lock().asker.end_quiet()
+        self.lock().client.end_quiet()
     }
 
     /// Returns the cluster time of `node`'s last renewal request to this replica or, if later, the time at which
     /// another leader last registered or renewed the local node.
     pub fn last_heard(&self, node: NodeId) -> Option<Timestamp> {
-        let heard_ms = self.lock().contacts.last_ms(node)?;
+        let contact_ms = self.lock().contacts.last_ms(node)?;
         let now = self.now();
         Some(Timestamp(
-            now.stamp.0.saturating_sub(now.boot_ms.saturating_sub(heard_ms)),
+            now.stamp.0.saturating_sub(now.boot_ms.saturating_sub(contact_ms)),
         ))
     }
 
     /// Whether this leader issued `nonce` in its current term, and so may propose `ReturnNode` with it.
     pub fn admits_return(&self, node: NodeId, generation: Generation, nonce: Nonce) -> bool {
-        self.lock().answerer.admits_return(node, generation, nonce)
+        self.lock().server.admits_return(node, generation, nonce)
     }
 
     /// Validates a command before it is proposed. `ReturnNode` must carry a challenge, which only the leader that
@@ -333,16 +336,16 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
     fn now(&self) -> Now {
         Now {
             boot_ms: self.clock.boot_ms(),
-            stamp: self.surroundings.stamp(),
+            stamp: self.host.stamp(),
         }
     }
 
-    fn take(self: &Arc<Self>, input: Input) {
-        let view = self.surroundings.view();
+    fn handle_input(self: &Arc<Self>, input: Input) {
+        let view = self.host.view();
         let now = self.now();
         let mut core = self.lock();
         match input {
-            Input::Question { from, renew, answer } => {
+            Input::Request { from, renew, responder } => {
                 // A node that sends but cannot receive has frozen its workloads.
                 if renew.in_force {
                     core.contacts.requested(from, now.boot_ms);
@@ -351,121 +354,121 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
                 if pending.len() == PENDING_MAX {
                     pending.pop_front();
                 }
-                pending.push_back((renew.nonce, answer));
-                let outputs = core.answerer.question(now, from, renew, &*view);
-                self.answerer_outputs(&mut core, outputs);
+                pending.push_back((renew.nonce, responder));
+                let outputs = core.server.request(now, from, renew, &*view);
+                self.handle_server_outputs(&mut core, outputs);
             }
             Input::Reply { from, reply } => {
                 if from != self.node && matches!(reply, Reply::Renewed(_)) {
                     core.contacts.renewed_elsewhere(now.boot_ms);
                 }
-                let outputs = core.asker.reply(now.boot_ms, from, &reply);
+                let outputs = core.client.reply(now.boot_ms, from, &reply);
                 drop(core);
-                self.ask(outputs);
+                self.handle_client_outputs(outputs);
             }
-            Input::RoundOver { number, barrier } => match barrier {
+            Input::RoundFinished { number, barrier } => match barrier {
                 Some(barrier) => {
-                    let outputs = core.answerer.round_finished(now, number, barrier, &*view);
-                    self.answerer_outputs(&mut core, outputs);
+                    let outputs = core.server.round_finished(now, number, barrier, &*view);
+                    self.handle_server_outputs(&mut core, outputs);
                 }
-                None => core.answerer.round_failed(number),
+                None => core.server.round_failed(number),
             },
             // The loop checks leadership whenever it wakes.
-            Input::Look => {}
+            Input::Wake => {}
         }
     }
 
     /// Runs the timers of both state machines and returns the next wake time. `ticks` is whether a server tick is due,
     /// and `drained` whether the inbox is empty.
-    fn turn(self: &Arc<Self>, ticks: bool, drained: bool) -> u64 {
-        let view = self.surroundings.view();
+    fn run_timers(self: &Arc<Self>, ticks: bool, drained: bool) -> u64 {
+        let view = self.host.view();
         let now = self.now();
         // A learner does not tick its server. Once promoted, it observes status changes late, which only lengthens its
         // waits.
-        let leadership = ticks.then(|| self.surroundings.leadership());
+        let leadership = ticks.then(|| self.host.leadership());
         let mut core = self.lock();
         if ticks {
-            core.asker.set_timing(view.timing());
+            core.client.set_timing(view.timing());
         }
         if leadership.is_some_and(|known| known.leads || known.voters.contains(&self.node)) {
-            core.answerer.applied(now.boot_ms, &*view);
-            let outputs = core.answerer.tick(now, drained, &*view);
-            self.answerer_outputs(&mut core, outputs);
+            core.server.applied(now.boot_ms, &*view);
+            let outputs = core.server.tick(now, drained, &*view);
+            self.handle_server_outputs(&mut core, outputs);
         }
-        let polled = core.answerer.poll(now.boot_ms);
-        self.answerer_outputs(&mut core, polled.into_iter().collect());
-        let mut outputs = core.asker.applied(self.surroundings.applied());
-        if core.asker.is_registered() {
-            let leads = core.answerer.is_ready();
+        let polled = core.server.poll(now.boot_ms);
+        self.handle_server_outputs(&mut core, polled.into_iter().collect());
+        let mut outputs = core.client.applied(self.host.applied());
+        if core.client.is_registered() {
+            let leads = core.server.is_ready();
             core.contacts.registered(now.boot_ms, leads);
         }
-        outputs.extend(core.asker.tick(now.boot_ms));
-        let wake = core.asker.wake_ms(now.boot_ms);
-        let wake = core.answerer.wake_ms().map_or(wake, |other| wake.min(other));
+        outputs.extend(core.client.tick(now.boot_ms));
+        let wake = core.client.wake_ms(now.boot_ms);
+        let wake = core.server.wake_ms().map_or(wake, |other| wake.min(other));
         drop(core);
-        self.ask(outputs);
+        self.handle_client_outputs(outputs);
         wake
     }
 
     fn count_nodes(&self) -> u64 {
         let mut nodes = 0;
-        self.surroundings.view().for_each_node(&mut |_| nodes += 1);
-        self.lock().asker.set_nodes(nodes);
+        self.host.view().for_each_node(&mut |_| nodes += 1);
+        self.lock().client.set_nodes(nodes);
         nodes
     }
 
     /// Passes a leadership change to the client and server.
-    fn follow(&self, before: &Leadership, after: &Leadership) {
+    fn on_leadership_change(&self, before: &Leadership, after: &Leadership) {
         let now_ms = self.clock.boot_ms();
         let mut core = self.lock();
         if (before.leader, &before.voters) != (after.leader, &after.voters) {
-            core.asker.cluster(after.voters.clone(), after.leader);
+            core.client.cluster(after.voters.clone(), after.leader);
         }
         if after.leads && (!before.leads || before.term != after.term) {
             core.pending.clear();
-            core.answerer.lead(now_ms, self.entropy.random_u64());
+            core.server.lead(now_ms, self.entropy.random_u64());
         }
         if after.own_term_applied {
-            core.answerer.own_term_applied(now_ms);
+            core.server.own_term_applied(now_ms);
         }
         if !after.leads {
             if before.leads {
                 core.pending.clear();
             }
-            core.answerer.follow(after.leader);
+            core.server.follow(after.leader);
         }
     }
 
-    fn answerer_outputs(self: &Arc<Self>, core: &mut Core, outputs: Vec<server::Output>) {
+    fn handle_server_outputs(self: &Arc<Self>, core: &mut Core, outputs: Vec<server::Output>) {
         for output in outputs {
             match output {
-                server::Output::BeginRound(number) => self.round(number),
+                server::Output::BeginRound(number) => self.start_round(number),
                 server::Output::Reply { to, reply } => {
                     let nonce = nonce_of(&reply);
                     let pending = core.pending.entry(to).or_default();
-                    if let Some(place) = pending.iter().position(|(waiting, _)| *waiting == nonce)
-                        && let Some((_, answer)) = pending.remove(place)
+                    if let Some(position) = pending.iter().position(|(waiting, _)| *waiting == nonce)
+                        && let Some((_, responder)) = pending.remove(position)
                     {
                         // A caller that has disconnected will retry.
-                        let _ = answer.send(encode(&Message::Reply(reply)));
+                        let _ = responder.send(encode(&Message::Reply(reply)));
                     }
                 }
-                server::Output::Propose(verdict) => self.surroundings.duty(Duty::Verdict(verdict)),
+                server::Output::Propose(verdict) => self.host.duty(HostAction::Verdict(verdict)),
             }
         }
     }
 
-    fn round(self: &Arc<Self>, number: u64) {
-        let confirm = self.surroundings.confirm();
+    fn start_round(self: &Arc<Self>, number: u64) {
+        let confirm = self.host.confirm();
         let inbox = self.inbox.clone();
         drop(RT::spawn(async move {
-            let barrier = RT::timeout(ROUND_WAIT, confirm).await.ok().flatten();
+            let barrier = RT::timeout(ROUND_TIMEOUT, confirm).await.ok().flatten();
             // Fails only if the driver has been dropped.
-            let _ = inbox.send(Input::RoundOver { number, barrier }).await;
+            let _ = inbox.send(Input::RoundFinished { number, barrier }).await;
         }));
     }
 
-    fn ask(self: &Arc<Self>, outputs: Vec<client::Output>) {
+    fn handle_client_outputs(self: &Arc<Self>, outputs: Vec<client::Output>) {
         let rest = outputs.into_iter().filter_map(|output| match output {
             client::Output::Send { to, renew } => {
                 self.send(to, renew);
@@ -473,15 +476,15 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
             }
             other => Some(other),
         });
-        self.asker_outputs(rest.collect());
+        self.submit_client_actions(rest.collect());
     }
 
-    fn asker_outputs(&self, outputs: Vec<client::Output>) {
+    fn submit_client_actions(&self, outputs: Vec<client::Output>) {
         for output in outputs {
-            self.surroundings.duty(match output {
-                client::Output::RegisterNeeded { replaces } => Duty::Register { replaces },
-                client::Output::ReturnNeeded { generation, nonce } => Duty::Return { generation, nonce },
-                client::Output::Superseded => Duty::Superseded,
+            self.host.duty(match output {
+                client::Output::RegisterNeeded { replaces } => HostAction::Register { replaces },
+                client::Output::ReturnNeeded { generation, nonce } => HostAction::Return { generation, nonce },
+                client::Output::Superseded => HostAction::Superseded,
                 client::Output::Send { .. } => continue,
             });
         }
@@ -490,46 +493,46 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
     fn send(self: &Arc<Self>, to: NodeId, renew: Renew) {
         let frame = encode(&Message::Question(renew));
         let inbox = self.inbox.clone();
-        let own = (to == self.node).then(|| self.clone().answer(to, frame.clone()));
+        let local = (to == self.node).then(|| self.clone().serve(to, frame.clone()));
         let transport = self.transport.clone();
         drop(RT::spawn(async move {
             let call = async {
-                match own {
+                match local {
                     // A request to this node takes the same path, minus the network.
-                    Some(own) => own.await.ok(),
+                    Some(local) => local.await.ok(),
                     None => transport.call(to, Class::Lease, frame).await.ok(),
                 }
             };
-            let answer = RT::timeout(CALL_WAIT, call).await.ok().flatten();
-            if let Some(Ok(Message::Reply(reply))) = answer.map(|frame| decode(&frame)) {
+            let response = RT::timeout(CALL_TIMEOUT, call).await.ok().flatten();
+            if let Some(Ok(Message::Reply(reply))) = response.map(|frame| decode(&frame)) {
                 let _ = inbox.send(Input::Reply { from: to, reply }).await;
             }
         }));
     }
 
-    fn answer(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        let refuse = |why: String| Refusal(why);
+    fn serve(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+        let reject = |why: String| Refusal(why);
         Box::pin(async move {
-            let Message::Question(renew) = decode(&request).map_err(|error| refuse(error.to_string()))? else {
-                return Err(refuse("expected a request, got a response".to_owned()));
+            let Message::Question(renew) = decode(&request).map_err(|error| reject(error.to_string()))? else {
+                return Err(reject("expected a request, got a response".to_owned()));
             };
             if renew.node != from {
-                return Err(refuse(format!("node {from} sent a request as node {}", renew.node)));
+                return Err(reject(format!("node {from} sent a request as node {}", renew.node)));
             }
-            let (answer, answered) = oneshot::channel();
-            let question = Input::Question { from, renew, answer };
+            let (responder, response) = oneshot::channel();
+            let input = Input::Request { from, renew, responder };
             self.inbox
-                .try_send(question)
-                .map_err(|_| refuse("too many pending requests".to_owned()))?;
+                .try_send(input)
+                .map_err(|_| reject("too many pending requests".to_owned()))?;
             drop(self);
-            answered.await.map_err(|_| refuse("request dropped; retry".to_owned()))
+            response.await.map_err(|_| reject("request dropped; retry".to_owned()))
         })
     }
 }
 
-impl<S: Surroundings, RT: AsyncRuntime> Service for Keeper<S, RT> {
+impl<S: LeaseHost, RT: AsyncRuntime> Service for LeaseDriver<S, RT> {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        self.answer(from, request)
+        self.serve(from, request)
     }
 }
 
@@ -541,8 +544,8 @@ fn nonce_of(reply: &Reply) -> Nonce {
 }
 
 /// The event loop: tracks leadership, drains the inbox and runs the timers.
-async fn run<S: Surroundings, RT: AsyncRuntime>(
-    keeper: std::sync::Weak<Keeper<S, RT>>,
+async fn run<S: LeaseHost, RT: AsyncRuntime>(
+    driver: std::sync::Weak<LeaseDriver<S, RT>>,
     mut inbox: mpsc::Receiver<Input>,
 ) {
     let mut leadership = Leadership::default();
@@ -550,41 +553,43 @@ async fn run<S: Surroundings, RT: AsyncRuntime>(
     let mut wait = Duration::ZERO;
     loop {
         let first = RT::timeout(wait, inbox.recv()).await;
-        if leadership.leads && nodes >= LINGER_FROM_NODES && matches!(first, Ok(Some(Input::Question { .. }))) {
+        if leadership.leads && nodes >= LINGER_FROM_NODES && matches!(first, Ok(Some(Input::Request { .. }))) {
             RT::sleep(LINGER).await;
         }
-        let Some(keeper) = keeper.upgrade() else { return };
-        let now = keeper.surroundings.leadership();
+        let Some(driver) = driver.upgrade() else { return };
+        let now = driver.host.leadership();
         if now != leadership {
-            keeper.follow(&leadership, &now);
+            driver.on_leadership_change(&leadership, &now);
             leadership = now;
         }
         if let Ok(Some(input)) = first {
-            keeper.take(input);
+            driver.handle_input(input);
         }
         // Bounded, so that a flood of requests cannot starve the timers.
         for _ in 0..INBOX_MAX {
             let Ok(input) = inbox.try_recv() else { break };
-            keeper.take(input);
+            driver.handle_input(input);
         }
-        let now_ms = keeper.clock.boot_ms();
+        let now_ms = driver.clock.boot_ms();
         if now_ms >= count_ms {
-            (nodes, count_ms) = (keeper.count_nodes(), now_ms + COUNT_EVERY_MS);
+            (nodes, count_ms) = (driver.count_nodes(), now_ms + COUNT_EVERY_MS);
         }
         let ticks = now_ms >= tick_ms;
         if ticks {
             // Tick at a fixed rate, but skip the ticks missed in a stall.
-            let next = tick_ms + keeper.timing.tick_ms;
+            let next = tick_ms + driver.timing.tick_ms;
             tick_ms = if next > now_ms {
                 next
             } else {
-                now_ms + keeper.timing.tick_ms
+                now_ms + driver.timing.tick_ms
             };
         }
-        let wake = keeper.turn(ticks, inbox.is_empty());
+        let wake = driver.run_timers(ticks, inbox.is_empty());
         // A learner runs no failure detector, so while its lease is valid it wakes only to renew.
-        let is_at_rest = !leadership.leads && !leadership.voters.contains(&keeper.node) && keeper.in_force();
-        let latest_ms = tick_ms + u64::from(is_at_rest) * keeper.timing.renew_every_ms;
-        wait = Duration::from_millis(wake.min(latest_ms).saturating_sub(keeper.clock.boot_ms()));
+        let is_idle = !leadership.leads && !leadership.voters.contains(&driver.node) && driver.in_force();
+        let latest_ms = tick_ms + u64::from(is_idle) * driver.timing.renew_every_ms;
+        wait = Duration::from_millis(wake.min(latest_ms).saturating_sub(driver.clock.boot_ms()));
     }
 }
+
+released_names!(nodelease::thread);

@@ -60,16 +60,16 @@ pub struct Quiet {
 
 /// The lease client's view of the locally applied state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct LocalView {
     /// The last applied log index.
     pub index: u64,
     /// This node's registration, or `None` before it has joined.
-    pub standing: Option<Standing>,
+    pub standing: Option<NodeRegistration>,
 }
 
 /// The local node's record in the replicated state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub struct NodeRegistration {
     /// The registered incarnation, or `None` if it has never registered.
     pub incarnation: Option<Incarnation>,
     /// Generation of the node lease.

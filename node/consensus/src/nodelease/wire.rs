@@ -177,34 +177,34 @@ mod tests {
 
     #[test]
     fn messages_round_trip_including_the_largest() {
-        let question = Renew {
+        let request = Renew {
             node: NodeId(1),
             incarnation: Incarnation(2),
             generation: Generation(3),
             nonce: Nonce(4),
             in_force: true,
         };
-        let refused = |refusal| {
+        let rejected = |refusal| {
             Message::Reply(Reply::Refused {
                 nonce: Nonce(7),
                 refusal,
             })
         };
         for message in [
-            Message::Question(question),
+            Message::Question(request),
             renewed(0),
             renewed(limits::NODE_DEVICES_MAX),
-            refused(Refusal::NotLeader {
+            rejected(Refusal::NotLeader {
                 leader: Some(NodeId(9)),
             }),
-            refused(Refusal::GivenUp {
+            rejected(Refusal::GivenUp {
                 generation: Generation(1),
                 challenge: Nonce(2),
             }),
-            refused(Refusal::Moved {
+            rejected(Refusal::Moved {
                 generation: Generation(1),
             }),
-            refused(Refusal::Unknown),
+            rejected(Refusal::Unknown),
         ] {
             assert_eq!(decode(&encode(&message)).unwrap(), message);
         }

@@ -9,9 +9,9 @@ async fn the_only_holder_of_the_ca_key_keeps_its_vote() {
     cluster.until_voters(&[1, 2, 3]).await;
     let (all, holder) = (
         BTreeSet::from([1, 2, 3].map(NodeId)),
-        BTreeSet::from([NodeId(LAST_HOLDER)]),
+        BTreeSet::from([NodeId(CA_KEY_HOLDER)]),
     );
-    cluster.picture.lock().unwrap().voters = all.iter().copied().collect();
+    cluster.view.lock().unwrap().voters = all.iter().copied().collect();
     let departures = Departures {
         successors: &all - &holder,
         departing: holder.clone(),
@@ -31,7 +31,7 @@ async fn the_only_holder_of_the_ca_key_keeps_its_vote() {
             *reads.lock().unwrap() > 4
         })
         .await;
-    assert_eq!(cluster.voters(LAST_HOLDER), [1, 2, 3].into());
+    assert_eq!(cluster.voters(CA_KEY_HOLDER), [1, 2, 3].into());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,7 +51,7 @@ async fn an_election_follows_a_transfer_to_a_node_that_has_just_died() {
         }
     };
     tokio::select! {
-        _ = cluster.insist(leader, "after") => {}
+        _ = cluster.commit(leader, "after") => {}
         () = renewals => {}
     }
 }

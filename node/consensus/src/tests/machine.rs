@@ -17,7 +17,7 @@ use openraft::{OptionalSend, Snapshot};
 use super::Rt;
 
 #[derive(Clone)]
-pub(super) struct Tape {
+pub(super) struct Recorder {
     inner: Arc<Mutex<Inner>>,
     store: SnapshotStore,
 }
@@ -29,16 +29,16 @@ struct Inner {
     envelopes: Vec<Envelope>,
 }
 
-impl Tape {
+impl Recorder {
     pub(super) fn open(store: SnapshotStore) -> Self {
-        let tape = Self {
+        let recorder = Self {
             inner: Arc::default(),
             store,
         };
-        if let (Some(newest), _) = tape.store.newest().unwrap() {
-            tape.load(&newest);
+        if let (Some(newest), _) = recorder.store.newest().unwrap() {
+            recorder.load(&newest);
         }
-        tape
+        recorder
     }
 
     fn load(&self, snapshot: &SnapshotFile) {
@@ -78,7 +78,7 @@ impl Tape {
     }
 }
 
-impl RaftSnapshotBuilder<Types<Rt>> for Tape {
+impl RaftSnapshotBuilder<Types<Rt>> for Recorder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, Peer, SnapshotFile>> {
@@ -108,7 +108,7 @@ impl RaftSnapshotBuilder<Types<Rt>> for Tape {
     }
 }
 
-impl RaftStateMachine<Types<Rt>> for Tape {
+impl RaftStateMachine<Types<Rt>> for Recorder {
     type SnapshotData = SnapshotFile;
     type SnapshotBuilder = Self;
 

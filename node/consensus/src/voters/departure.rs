@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::id::NodeId;
 
-use super::{Candidate, choose, wanted};
+use super::{Candidate, choose, target_size};
 
 /// Pending drains and removals, according to applied state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Departures {
             return None;
         }
         let all = Vec::from_iter(&pool);
-        let size = wanted(&all, &BTreeSet::new()).min(2 * live - 1);
+        let size = target_size(&all, &BTreeSet::new()).min(2 * live - 1);
         let known = pool.iter().map(|one| (one.node, one)).collect();
         let chosen = choose(&all, voters, &known, size, Some(leader));
         // Only a voter can fetch the CA key and take over leadership, so the successors first vote beside this leader.
@@ -73,10 +73,10 @@ mod tests {
     use super::*;
 
     /// Further marks: `L` leads, `d` is drained and keeps any vote, `y` must yield its vote.
-    fn planned(picture: &str) -> String {
-        let (candidates, voters) = parse(picture);
+    fn planned(layout: &str) -> String {
+        let (candidates, voters) = parse(layout);
         let marked = |marks: &[char], has: bool| {
-            let words = picture.split_whitespace().zip(&candidates);
+            let words = layout.split_whitespace().zip(&candidates);
             let found = words.filter(|(word, _)| word[2..].contains(marks) == has);
             BTreeSet::from_iter(found.map(|(_, one)| one.node))
         };
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn voters_leave_without_risk_to_the_quorum() {
-        for (why, picture, expected) in [
+        for (why, layout, expected) in [
             ("nobody yields", "1a*L 2b* 3c*d", "same"),
             ("a drained node votes again", "1a*L 2b 3cd", "1 2 3"),
             ("only one of them", "1a*L 2b 3cd 4dd", "1 2 3"),
@@ -118,7 +118,7 @@ mod tests {
             ("all voters are drained", "1a*Ly 2b*y 3c*y 4a", "1 2 3 4"),
             ("no successor responds", "1a*Ly 2b-", "same"),
         ] {
-            assert_eq!(planned(picture), expected, "{why}");
+            assert_eq!(planned(layout), expected, "{why}");
         }
     }
 }

@@ -5,11 +5,11 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::node_lease::LeaseTiming;
 
 use crate::machine::{ModelRules, VOTERS};
-use crate::scenarios::{EVEN, SLOW_NODES, lost, needs_model, play};
-use crate::world::{Letter, World};
+use crate::scenarios::{NO_DRIFT, SLOW_NODES, assert_needs_model_rule, lost, play};
+use crate::world::{Packet, World};
 
 fn holds(scenario: fn(&mut World)) {
-    for rates in [EVEN, SLOW_NODES] {
+    for rates in [NO_DRIFT, SLOW_NODES] {
         let world = play(Rules::ALL, ModelRules::ALL, false, rates, scenario);
         assert_eq!(world.violations, Vec::<String>::new());
     }
@@ -21,7 +21,7 @@ fn lengthen(world: &mut World) {
 }
 
 fn restart(world: &mut World) {
-    world.take_quiet(0);
+    world.start_quiet(0);
     world.kill_daemon(0);
     world.advance(5_000);
     world.start_daemon(0);
@@ -32,7 +32,7 @@ fn restart(world: &mut World) {
 /// Partitions node 0 and returns the milliseconds until it is declared lost.
 fn lose(world: &mut World) -> u64 {
     let cut_ms = world.now_ms;
-    world.cut(0);
+    world.partition(0);
     world.advance_until(lost(0));
     world.now_ms - cut_ms
 }
@@ -46,7 +46,7 @@ fn a_long_lease_outlasts_a_slow_election_and_switching_freezes_nothing() {
         world.elect(1, 2);
         world.peers = [[true; VOTERS]; VOTERS];
         world.wan = false;
-        world.advance_until(|world| world.truth().timing == LeaseTiming::Metro);
+        world.advance_until(|world| world.committed().timing == LeaseTiming::Metro);
         world.advance(2_000);
         assert_eq!((world.counted("freeze"), world.counted("unreachable")), (0, 0));
         assert!(lose(world) < 6_000);
@@ -61,7 +61,7 @@ fn long_leases_are_waited_out_before_the_timing_is_short_again() {
         lose(world);
     };
     holds(scenario);
-    needs_model(|model| model.shortening_wait = false, false, "L", scenario);
+    assert_needs_model_rule(|model| model.shortening_wait = false, false, "L", scenario);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_new_leader_waits_out_the_long_leases_of_one_that_had_not_applied_the_change
         lose(world);
     };
     holds(scenario);
-    needs_model(|model| model.shortening_wait = false, false, "L", scenario);
+    assert_needs_model_rule(|model| model.shortening_wait = false, false, "L", scenario);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_lagging_replica_does_not_lengthen_its_lease() {
     holds(|world| {
         lengthen(world);
         (world.wan, world.nodes[0].follows) = (false, false);
-        world.advance_until(|world| world.truth().timing == LeaseTiming::Metro);
+        world.advance_until(|world| world.committed().timing == LeaseTiming::Metro);
         lose(world);
     });
 }
@@ -95,16 +95,16 @@ fn deadlines_are_shortened_before_a_quiet_period_ends() {
         assert!(lose(world) < 6_000, "it fails over in the usual time");
     };
     holds(scenario);
-    needs_model(|model| model.shorten_first = false, false, "L", scenario);
+    assert_needs_model_rule(|model| model.shorten_first = false, false, "L", scenario);
 }
 
 #[test]
 fn a_node_that_fails_before_it_has_shortened_is_unreachable_at_once_and_lost_late() {
     holds(|world| {
         restart(world);
-        world.cut(0);
+        world.partition(0);
         world.advance(2_000);
-        assert_eq!(world.truth().nodes[0].status, NodeStatus::Unreachable);
+        assert_eq!(world.committed().nodes[0].status, NodeStatus::Unreachable);
         world.elect(1, 2);
         lose(world);
     });
@@ -113,13 +113,13 @@ fn a_node_that_fails_before_it_has_shortened_is_unreachable_at_once_and_lost_lat
 #[test]
 fn a_delayed_command_does_not_end_a_later_quiet_period() {
     let scenario = |world: &mut World| {
-        world.take_quiet(0);
+        world.start_quiet(0);
         world.end_quiet(0);
         world.advance(1_000);
-        world.take_quiet(0);
-        world.release(|letter| matches!(letter, Letter::Proposal { .. }));
+        world.start_quiet(0);
+        world.release(|letter| matches!(letter, Packet::Proposal { .. }));
         lose(world);
     };
     holds(scenario);
-    needs_model(|model| model.named_quiet = false, false, "L", scenario);
+    assert_needs_model_rule(|model| model.named_quiet = false, false, "L", scenario);
 }

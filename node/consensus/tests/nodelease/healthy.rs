@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_consensus::nodelease::client::{Applied, Asker, AskerSetup, Standing};
-use holdfast_consensus::nodelease::server::{Answerer, ClusterView, NodeView, Now, Verdict};
+use holdfast_consensus::nodelease::client::{LeaseClient, LeaseClientConfig, LocalView, NodeRegistration};
+use holdfast_consensus::nodelease::server::{ClusterView, LeaseServer, NodeView, Now, Verdict};
 use holdfast_consensus::nodelease::wire::{Message, decode, encode};
 use holdfast_consensus::nodelease::{Timing, client, server};
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId};
@@ -41,7 +41,7 @@ impl ClusterView for Healthy {
 
 #[derive(Debug, Clone)]
 enum Event {
-    Question {
+    Request {
         voter: usize,
         frame: bytes::Bytes,
         from: NodeId,
@@ -59,7 +59,7 @@ enum Event {
 }
 
 /// Drops one in 30 requests and replies, and delays the rest by 1 to 8 ms.
-struct Wire {
+struct LossyNetwork {
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
     seed: u64,
@@ -67,7 +67,7 @@ struct Wire {
     retransmits: bool,
 }
 
-impl Wire {
+impl LossyNetwork {
     fn random(&mut self, below: u64) -> u64 {
         self.seed = mix(self.seed);
         self.seed % below
@@ -89,68 +89,68 @@ impl Wire {
 
 struct Run {
     now_ms: u64,
-    askers: Vec<Asker>,
-    answerers: Vec<Answerer>,
+    clients: Vec<LeaseClient>,
+    servers: Vec<LeaseServer>,
     leader: Option<usize>,
     term: u64,
-    wire: Wire,
-    given_up: Vec<(u64, NodeId)>,
-    least_left_ms: u64,
+    network: LossyNetwork,
+    marked_down: Vec<(u64, NodeId)>,
+    min_remaining_ms: u64,
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let asker = |id: u64| {
-            let setup = AskerSetup {
+        let client = |id: u64| {
+            let setup = LeaseClientConfig {
                 node: NodeId(100 + id),
                 incarnation: Incarnation(1),
                 nonce_seed: mix(seed ^ id),
                 rebooted: false,
             };
-            let mut asker = Asker::new(Timing::METRO, setup, (0..VOTERS as u64).map(NodeId).collect());
-            let standing = Standing {
+            let mut client = LeaseClient::new(Timing::METRO, setup, (0..VOTERS as u64).map(NodeId).collect());
+            let registration = NodeRegistration {
                 incarnation: Some(Incarnation(1)),
                 generation: Generation(1),
                 status: NodeStatus::Ready,
             };
-            asker.applied(Applied {
+            client.applied(LocalView {
                 index: 1,
-                standing: Some(standing),
+                standing: Some(registration),
             });
-            asker
+            client
         };
         Self {
             now_ms: 0,
-            askers: (0..NODES).map(asker).collect(),
-            answerers: (0..VOTERS).map(|_| Answerer::new(Timing::METRO)).collect(),
+            clients: (0..NODES).map(client).collect(),
+            servers: (0..VOTERS).map(|_| LeaseServer::new(Timing::METRO)).collect(),
             leader: None,
             term: 0,
-            wire: Wire {
+            network: LossyNetwork {
                 events: BTreeMap::new(),
                 count: 0,
                 seed,
                 retransmits: false,
             },
-            given_up: Vec::new(),
-            least_left_ms: u64::MAX,
+            marked_down: Vec::new(),
+            min_remaining_ms: u64::MAX,
         }
     }
 
     fn elect(&mut self, voter: usize) {
-        self.answerers
+        self.servers
             .iter_mut()
-            .for_each(|answerer| answerer.follow(Some(NodeId(voter as u64))));
+            .for_each(|server| server.follow(Some(NodeId(voter as u64))));
         (self.leader, self.term) = (Some(voter), self.term + 1);
-        self.answerers[voter].lead(self.now_ms, self.term);
-        self.answerers[voter].own_term_applied(self.now_ms);
+        self.servers[voter].lead(self.now_ms, self.term);
+        self.servers[voter].own_term_applied(self.now_ms);
     }
 
     /// Kills the leader and drops messages in flight to and from it.
     fn kill(&mut self) {
         if let Some(dead) = self.leader.take() {
-            self.answerers.iter_mut().for_each(|answerer| answerer.follow(None));
-            self.wire.events.retain(|_, event| match event {
-                Event::Question { voter, .. } | Event::RoundOver { voter, .. } => *voter != dead,
+            self.servers.iter_mut().for_each(|server| server.follow(None));
+            self.network.events.retain(|_, event| match event {
+                Event::Request { voter, .. } | Event::RoundOver { voter, .. } => *voter != dead,
                 Event::Reply { from, .. } => from.0 != dead as u64,
             });
         }
@@ -159,7 +159,7 @@ impl Run {
     fn outputs(&mut self, voter: usize, outputs: Vec<server::Output>) {
         for output in outputs {
             match output {
-                server::Output::BeginRound(number) => self.wire.send(
+                server::Output::BeginRound(number) => self.network.send(
                     self.now_ms,
                     Event::RoundOver {
                         voter,
@@ -169,7 +169,7 @@ impl Run {
                 ),
                 server::Output::Reply { to, reply } => {
                     let frame = encode(&Message::Reply(reply));
-                    self.wire.send(
+                    self.network.send(
                         self.now_ms,
                         Event::Reply {
                             frame,
@@ -179,20 +179,21 @@ impl Run {
                     );
                 }
                 server::Output::Propose(Verdict::Unreachable(pairs) | Verdict::Lost(pairs)) => {
-                    self.given_up.extend(pairs.iter().map(|(node, _)| (self.now_ms, *node)));
+                    self.marked_down
+                        .extend(pairs.iter().map(|(node, _)| (self.now_ms, *node)));
                 }
             }
         }
     }
 
-    fn ask(&mut self, outputs: Vec<client::Output>, from: NodeId) {
+    fn send_requests(&mut self, outputs: Vec<client::Output>, from: NodeId) {
         for output in outputs {
             let client::Output::Send { to, renew } = output else {
                 panic!("a healthy node sends only renewal requests: {output:?}")
             };
-            self.wire.send(
+            self.network.send(
                 self.now_ms,
-                Event::Question {
+                Event::Request {
                     voter: to.0 as usize,
                     frame: encode(&Message::Question(renew)),
                     from,
@@ -201,29 +202,29 @@ impl Run {
         }
     }
 
-    fn arrive(&mut self, event: Event) {
+    fn deliver(&mut self, event: Event) {
         let now = Now {
             boot_ms: self.now_ms,
             stamp: Timestamp(self.now_ms),
         };
         match event {
-            Event::Question { voter, frame, from } => {
+            Event::Request { voter, frame, from } => {
                 let Message::Question(renew) = decode(&frame).unwrap() else {
                     panic!("expected a request")
                 };
-                let outputs = self.answerers[voter].question(now, from, renew, &Healthy);
+                let outputs = self.servers[voter].request(now, from, renew, &Healthy);
                 self.outputs(voter, outputs);
             }
             Event::Reply { frame, from, to } => {
                 let Message::Reply(reply) = decode(&frame).unwrap() else {
                     panic!("expected a reply")
                 };
-                let outputs = self.askers[(to.0 - 100) as usize].reply(self.now_ms, from, &reply);
-                self.ask(outputs, to);
+                let outputs = self.clients[(to.0 - 100) as usize].reply(self.now_ms, from, &reply);
+                self.send_requests(outputs, to);
             }
             Event::RoundOver { voter, number, term } => {
                 if (self.leader, self.term) == (Some(voter), term) {
-                    let outputs = self.answerers[voter].round_finished(now, number, 1, &Healthy);
+                    let outputs = self.servers[voter].round_finished(now, number, 1, &Healthy);
                     self.outputs(voter, outputs);
                 }
             }
@@ -234,31 +235,31 @@ impl Run {
         for _ in 0..ms / STEP_MS {
             self.now_ms += STEP_MS;
             while let Some(entry) = self
-                .wire
+                .network
                 .events
                 .first_entry()
                 .filter(|entry| entry.key().0 <= self.now_ms)
             {
                 let event = entry.remove();
-                self.arrive(event);
+                self.deliver(event);
             }
             if let Some(leader) = self.leader {
                 let now = Now {
                     boot_ms: self.now_ms,
                     stamp: Timestamp(self.now_ms),
                 };
-                let mut outputs = self.answerers[leader].poll(self.now_ms).into_iter().collect::<Vec<_>>();
+                let mut outputs = self.servers[leader].poll(self.now_ms).into_iter().collect::<Vec<_>>();
                 if self.now_ms.is_multiple_of(Timing::METRO.tick_ms) {
-                    outputs.extend(self.answerers[leader].tick(now, true, &Healthy));
+                    outputs.extend(self.servers[leader].tick(now, true, &Healthy));
                 }
                 self.outputs(leader, outputs);
             }
-            for place in 0..self.askers.len() {
+            for index in 0..self.clients.len() {
                 let now_ms = self.now_ms;
-                let outputs = self.askers[place].tick(now_ms);
-                self.ask(outputs, NodeId(100 + place as u64));
-                if let Some(deadline_ms) = self.askers[place].deadline_ms() {
-                    self.least_left_ms = self.least_left_ms.min(deadline_ms.saturating_sub(now_ms));
+                let outputs = self.clients[index].tick(now_ms);
+                self.send_requests(outputs, NodeId(100 + index as u64));
+                if let Some(deadline_ms) = self.clients[index].deadline_ms() {
+                    self.min_remaining_ms = self.min_remaining_ms.min(deadline_ms.saturating_sub(now_ms));
                 }
             }
         }
@@ -274,8 +275,8 @@ fn a_thousand_healthy_nodes_outlive_five_leader_changes() {
 #[test]
 fn a_thousand_nodes_with_paced_retries_outlive_five_leader_changes() {
     let mut run = Run::new(20_261_130);
-    run.wire.retransmits = true;
-    run.askers.iter_mut().for_each(|asker| asker.set_nodes(NODES));
+    run.network.retransmits = true;
+    run.clients.iter_mut().for_each(|client| client.set_nodes(NODES));
     outlive_five_leader_changes(run);
 }
 
@@ -288,7 +289,7 @@ fn outlive_five_leader_changes(mut run: Run) {
         run.elect(change % VOTERS);
         run.advance(3_000);
     }
-    assert_eq!(run.given_up, []);
-    assert!(run.askers.iter().all(|asker| asker.in_force(run.now_ms)));
-    assert!(run.least_left_ms > 0, "a node lease expired");
+    assert_eq!(run.marked_down, []);
+    assert!(run.clients.iter().all(|client| client.in_force(run.now_ms)));
+    assert!(run.min_remaining_ms > 0, "a node lease expired");
 }

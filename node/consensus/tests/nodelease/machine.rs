@@ -15,12 +15,12 @@ use crate::world::extensions::QUIET_MS;
 pub(crate) const NODES: usize = 3;
 pub(crate) const VOTERS: usize = 3;
 
-pub(crate) fn node_id(place: usize) -> NodeId {
-    NodeId(11 + place as u64)
+pub(crate) fn node_id(index: usize) -> NodeId {
+    NodeId(11 + index as u64)
 }
 
-pub(crate) fn voter_id(place: usize) -> NodeId {
-    NodeId(1 + place as u64)
+pub(crate) fn voter_id(index: usize) -> NodeId {
+    NodeId(1 + index as u64)
 }
 
 /// Safety rules of the state machine and executor that tests can disable.
@@ -37,7 +37,7 @@ pub(crate) struct ModelRules {
     /// `Prepared` names the previous attempt, and an attempt starts only after all ranks of that one have ended.
     pub(crate) attempts_follow: bool,
     /// An accepted attempt is spawned only by the incarnation that prepared it.
-    pub(crate) bound: bool,
+    pub(crate) same_incarnation: bool,
     /// The supervisor enforces the deadline while the daemon is down.
     pub(crate) supervisor: bool,
     /// The store receives the fencing token before the workload starts.
@@ -57,7 +57,7 @@ impl ModelRules {
         earlier_ended: true,
         revive: true,
         attempts_follow: true,
-        bound: true,
+        same_incarnation: true,
         supervisor: true,
         fence_first: true,
         shortening_wait: true,
@@ -130,7 +130,7 @@ pub(crate) struct NodeState {
 
 /// One rank of a placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct Rank {
     pub(crate) epoch: u32,
     pub(crate) node: usize,
     /// Whether the rank may still be running.
@@ -142,19 +142,19 @@ pub(crate) struct Member {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     pub(crate) nodes: [NodeState; NODES],
     pub(crate) epoch: u32,
     pub(crate) attempt: u32,
     pub(crate) prepared: BTreeSet<usize>,
-    pub(crate) members: Vec<Member>,
+    pub(crate) ranks: Vec<Rank>,
     pub(crate) timing: LeaseTiming,
 }
 
-impl Machine {
+impl StateMachine {
     /// Starts with epoch 1, attempt 1 running on node 0, and for a gang also on node 1.
     pub(crate) fn new(gang: bool) -> Self {
-        let member = |node| Member {
+        let rank = |node| Rank {
             epoch: 1,
             node,
             open: true,
@@ -174,46 +174,46 @@ impl Machine {
             epoch: 1,
             attempt: 1,
             prepared: BTreeSet::new(),
-            members: (0..1 + usize::from(gang)).map(member).collect(),
+            ranks: (0..1 + usize::from(gang)).map(rank).collect(),
         }
     }
 
-    fn present(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.epoch == self.epoch)
+    fn current_ranks(&self) -> impl Iterator<Item = &Rank> {
+        self.ranks.iter().filter(|rank| rank.epoch == self.epoch)
     }
 
     /// Whether this attempt should be running on `node`.
     pub(crate) fn current(&self, node: usize, epoch: u32, attempt: u32) -> bool {
         (epoch, attempt) == (self.epoch, self.attempt)
-            && self.present().all(|member| member.open && member.attempt == attempt)
-            && self.present().any(|member| member.node == node)
+            && self.current_ranks().all(|rank| rank.open && rank.attempt == attempt)
+            && self.current_ranks().any(|rank| rank.node == node)
     }
 
     /// Whether this attempt is obsolete: a newer one is in the log, or one of its ranks has ended.
     pub(crate) fn superseded(&self, epoch: u32, attempt: u32) -> bool {
         epoch < self.epoch
             || (epoch == self.epoch
-                && (attempt < self.attempt || self.present().any(|member| member.attempt != attempt)))
+                && (attempt < self.attempt || self.current_ranks().any(|rank| rank.attempt != attempt)))
     }
 
     /// Whether `node` still holds its rank in `epoch`, with `attempt` as the accepted attempt.
     pub(crate) fn owns(&self, node: usize, epoch: u32, attempt: u32) -> bool {
-        self.members
+        self.ranks
             .iter()
             .any(|m| (m.node, m.epoch, m.attempt, m.open) == (node, epoch, attempt, true))
     }
 
     pub(crate) fn needs_placement(&self) -> bool {
-        self.present().any(|member| !member.open)
+        self.current_ranks().any(|rank| !rank.open)
     }
 
     pub(crate) fn can_start(&self, rules: ModelRules) -> bool {
-        let ended = |member: &Member| member.epoch == self.epoch || !member.open;
-        let idle = |member: &&Member| member.attempt == 0;
-        self.present()
-            .all(|member| member.open && self.prepared.contains(&member.node))
-            && (!rules.earlier_ended || self.members.iter().all(ended))
-            && (!rules.attempts_follow || self.present().all(|member| idle(&member)))
+        let ended = |rank: &Rank| rank.epoch == self.epoch || !rank.open;
+        let idle = |rank: &&Rank| rank.attempt == 0;
+        self.current_ranks()
+            .all(|rank| rank.open && self.prepared.contains(&rank.node))
+            && (!rules.earlier_ended || self.ranks.iter().all(ended))
+            && (!rules.attempts_follow || self.current_ranks().all(|rank| idle(&rank)))
     }
 
     pub(crate) fn apply(&mut self, rules: ModelRules, command: &Command) {
@@ -255,20 +255,20 @@ impl Machine {
                 if epoch == self.epoch && attempt == self.attempt + 1 && self.can_start(rules) {
                     self.attempt = attempt;
                     self.prepared.clear();
-                    self.members
+                    self.ranks
                         .iter_mut()
                         .filter(|m| m.epoch == epoch)
                         .for_each(|m| m.attempt = attempt);
                 }
             }
             Command::Exited { node, epoch, attempt } => {
-                let hit = |m: &&mut Member| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);
-                self.members.iter_mut().filter(hit).for_each(|m| m.attempt = 0);
+                let hit = |m: &&mut Rank| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);
+                self.ranks.iter_mut().filter(hit).for_each(|m| m.attempt = 0);
             }
             Command::Ended { node, epoch } => {
-                let present = self.epoch;
-                let hit = |m: &&mut Member| (m.node, m.epoch, m.open) == (node, epoch, true) && epoch < present;
-                self.members
+                let current_epoch = self.epoch;
+                let hit = |m: &&mut Rank| (m.node, m.epoch, m.open) == (node, epoch, true) && epoch < current_epoch;
+                self.ranks
                     .iter_mut()
                     .filter(hit)
                     .for_each(|m| (m.open, m.attempt) = (false, 0));
@@ -301,7 +301,7 @@ impl Machine {
             let attempt = u32::from(!rules.start_command);
             (self.epoch, self.attempt) = (epoch, attempt);
             self.prepared.clear();
-            let member = |&node| Member {
+            let rank = |&node| Rank {
                 epoch,
                 node,
                 open: true,
@@ -309,30 +309,30 @@ impl Machine {
                 attempt,
                 incarnation: 0,
             };
-            self.members.extend(nodes.iter().map(member));
+            self.ranks.extend(nodes.iter().map(rank));
         }
     }
 
     fn prepared(&mut self, rules: ModelRules, node: usize, epoch: u32, follows: u32, incarnation: u64) {
-        let right = epoch == self.epoch
+        let is_valid = epoch == self.epoch
             && self.nodes[node].incarnation == incarnation
             && (!rules.attempts_follow || follows == self.attempt);
-        let member = self
-            .members
+        let rank = self
+            .ranks
             .iter_mut()
             .find(|m| (m.epoch, m.node, m.open) == (epoch, node, true));
-        if let Some(member) = member.filter(|member| right && (!rules.attempts_follow || member.attempt == 0)) {
-            member.incarnation = incarnation;
+        if let Some(rank) = rank.filter(|rank| is_valid && (!rules.attempts_follow || rank.attempt == 0)) {
+            rank.incarnation = incarnation;
             self.prepared.insert(node);
         }
     }
 
     fn lost(&mut self, rules: ModelRules, node: usize, generation: u64) {
         let state = &mut self.nodes[node];
-        let right = state.status == NodeStatus::Unreachable && state.generation == generation;
-        if right || (!rules.lost_for_generation && state.status != NodeStatus::Lost) {
+        let is_valid = state.status == NodeStatus::Unreachable && state.generation == generation;
+        if is_valid || (!rules.lost_for_generation && state.status != NodeStatus::Lost) {
             state.status = NodeStatus::Lost;
-            self.members
+            self.ranks
                 .iter_mut()
                 .filter(|m| m.node == node && m.open)
                 .for_each(|m| (m.open, m.lost) = (false, true));
@@ -346,8 +346,8 @@ impl Machine {
             (state.generation, state.status) = (generation + 1, NodeStatus::Ready);
             state.is_away = false;
             let epoch = self.epoch;
-            let back = |m: &&mut Member| rules.revive && (m.node, m.lost, m.epoch) == (node, true, epoch);
-            self.members
+            let back = |m: &&mut Rank| rules.revive && (m.node, m.lost, m.epoch) == (node, true, epoch);
+            self.ranks
                 .iter_mut()
                 .filter(back)
                 .for_each(|m| (m.open, m.lost) = (true, false));
@@ -355,9 +355,9 @@ impl Machine {
     }
 }
 
-impl ClusterView for Machine {
+impl ClusterView for StateMachine {
     fn for_each_node(&self, visit: &mut dyn FnMut(NodeView)) {
-        (0..NODES).filter_map(|place| self.node(node_id(place))).for_each(visit);
+        (0..NODES).filter_map(|index| self.node(node_id(index))).for_each(visit);
     }
 
     fn node(&self, node: NodeId) -> Option<NodeView> {

@@ -6,11 +6,11 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod asker_alone;
 mod extensions;
 mod healthy;
+mod lease_client;
+mod lease_server;
 mod machine;
-mod rules_alone;
 mod scenarios;
 mod thread;
 mod walk;

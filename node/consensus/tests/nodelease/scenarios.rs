@@ -6,40 +6,40 @@ use holdfast_consensus::nodelease::wire::Reply;
 use holdfast_proto::node::NodeStatus;
 
 use crate::machine::{Command, ModelRules, NODES, VOTERS};
-use crate::world::{Letter, STEP_MS, Work, World};
+use crate::world::{Packet, STEP_MS, Workload, World};
 
-type Story = fn(&mut World);
+type Scenario = fn(&mut World);
 
-pub(crate) fn play(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6], story: Story) -> World {
+pub(crate) fn play(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6], scenario: Scenario) -> World {
     let mut world = World::new(rules, model, gang, rates);
     world.advance(1_000);
-    story(&mut world);
+    scenario(&mut world);
     world
 }
 
-pub(crate) const EVEN: [u64; VOTERS + NODES] = [1_000; 6];
+pub(crate) const NO_DRIFT: [u64; VOTERS + NODES] = [1_000; 6];
 /// Clock rates in thousandths. Fast voters and slow nodes leave the smallest safety margin.
 pub(crate) const SLOW_NODES: [u64; VOTERS + NODES] = [1_100, 1_100, 1_100, 900, 900, 900];
 
 /// Asserts that the scenario passes with all rules, and violates one of the invariants in `kind` after `off` disables
 /// one.
-fn needs(off: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, kind: &str, story: Story) {
-    let clean = play(Rules::ALL, ModelRules::ALL, gang, rates, story);
+fn assert_needs_rule(off: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, kind: &str, scenario: Scenario) {
+    let clean = play(Rules::ALL, ModelRules::ALL, gang, rates, scenario);
     assert_eq!(clean.violations, Vec::<String>::new(), "with all rules");
     let mut rules = Rules::ALL;
     off(&mut rules);
-    caught(&play(rules, ModelRules::ALL, gang, rates, story), kind);
+    assert_violated(&play(rules, ModelRules::ALL, gang, rates, scenario), kind);
 }
 
-pub(crate) fn needs_model(off: impl Fn(&mut ModelRules), gang: bool, kind: &str, story: Story) {
-    let clean = play(Rules::ALL, ModelRules::ALL, gang, EVEN, story);
+pub(crate) fn assert_needs_model_rule(off: impl Fn(&mut ModelRules), gang: bool, kind: &str, scenario: Scenario) {
+    let clean = play(Rules::ALL, ModelRules::ALL, gang, NO_DRIFT, scenario);
     assert_eq!(clean.violations, Vec::<String>::new(), "with all rules");
     let mut model = ModelRules::ALL;
     off(&mut model);
-    caught(&play(Rules::ALL, model, gang, EVEN, story), kind);
+    assert_violated(&play(Rules::ALL, model, gang, NO_DRIFT, scenario), kind);
 }
 
-fn caught(world: &World, kind: &str) {
+fn assert_violated(world: &World, kind: &str) {
     let hit = world
         .violations
         .iter()
@@ -52,47 +52,47 @@ fn caught(world: &World, kind: &str) {
 }
 
 pub(crate) fn lost(node: usize) -> impl Fn(&World) -> bool {
-    move |world| world.truth().nodes[node].status == NodeStatus::Lost
+    move |world| world.committed().nodes[node].status == NodeStatus::Lost
 }
 
 #[test]
 fn deposed_leader_grants_no_renewals() {
-    needs(
+    assert_needs_rule(
         |rules| rules.quorum_round = false,
         SLOW_NODES,
         false,
         "L P6",
         |world| {
             // Node 0 can reach only voter 0, which does not know that voter 1 was elected.
-            world.hears[0] = [true, false, false];
-            world.tells[0] = [true, false, false];
+            world.uplinks[0] = [true, false, false];
+            world.downlinks[0] = [true, false, false];
             world.nodes[0].follows = false;
             world.isolate(0);
             world.elect(1, 2);
             world.advance(12_000);
-            assert_eq!(world.truth().nodes[0].status, NodeStatus::Lost);
+            assert_eq!(world.committed().nodes[0].status, NodeStatus::Lost);
         },
     );
 }
 
 #[test]
 fn deadline_counts_from_the_request_time() {
-    needs(
+    assert_needs_rule(
         |rules| rules.deadline_from_asking = false,
         SLOW_NODES,
         false,
         "L P6",
         |world| {
             world.nodes[0].follows = false;
-            world.tells[0] = [false; VOTERS];
+            world.downlinks[0] = [false; VOTERS];
             world.advance(1_000);
-            world.cut(0);
+            world.partition(0);
             // Delay the last response until just before the client forgets the request.
             world.advance(3_100);
-            let newest = world.held.iter().rposition(|letter| {
+            let newest = world.held.iter().rposition(|packet| {
                 matches!(
-                    letter,
-                    Letter::Reply {
+                    packet,
+                    Packet::Reply {
                         node: 0,
                         reply: Reply::Renewed(_),
                         ..
@@ -107,18 +107,18 @@ fn deadline_counts_from_the_request_time() {
 
 #[test]
 fn response_to_a_forgotten_request_is_ignored() {
-    needs(
+    assert_needs_rule(
         |rules| rules.only_remembered = false,
         SLOW_NODES,
         false,
         "L P6",
         |world| {
             world.nodes[0].follows = false;
-            world.tells[0] = [false; VOTERS];
+            world.downlinks[0] = [false; VOTERS];
             world.advance(500);
-            world.cut(0);
+            world.partition(0);
             world.advance_until(lost(0));
-            world.release(|letter| matches!(letter, Letter::Reply { node: 0, .. }));
+            world.release(|packet| matches!(packet, Packet::Reply { node: 0, .. }));
             world.advance(500);
         },
     );
@@ -126,14 +126,14 @@ fn response_to_a_forgotten_request_is_ignored() {
 
 #[test]
 fn expired_lease_permits_no_executor_step() {
-    needs(
+    assert_needs_rule(
         |rules| rules.step_in_force = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "L P6",
         |world| {
             world.nodes[0].follows = false;
-            world.cut(0);
+            world.partition(0);
             world.advance_until(lost(0));
             world.advance(500);
         },
@@ -142,43 +142,43 @@ fn expired_lease_permits_no_executor_step() {
 
 #[test]
 fn restarted_daemon_with_a_stale_replica_waits_for_the_barrier() {
-    needs(
+    assert_needs_rule(
         |rules| rules.step_barrier = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "P5",
         |world| {
             world.exit(0);
-            world.advance_until(|world| world.nodes[0].work.is_some_and(|work| work.attempt == 2));
+            world.advance_until(|world| world.nodes[0].workload.is_some_and(|workload| workload.attempt == 2));
             world.kill_daemon(0);
             world.start_daemon(0);
             world.nodes[0].follows = false;
             world.advance(2_000);
-            assert_eq!(world.truth().nodes[0].incarnation, 2);
+            assert_eq!(world.committed().nodes[0].incarnation, 2);
             world.nodes[0].follows = true;
             world.advance(1_000);
-            world.advance_until(World::whole);
+            world.advance_until(World::all_ranks_running);
         },
     );
 }
 
 #[test]
 fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
-    needs(
+    assert_needs_rule(
         |rules| rules.own_term = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "L P6",
         |world| {
             // Voter 0 declares node 0 lost. Voter 1 has that entry, but does not know that it is committed.
             world.schedules = false;
             world.voters[1].applies = false;
-            world.cut(0);
+            world.partition(0);
             let loss = Command::Lost { node: 0, generation: 1 };
-            while !world.ordered(&loss) {
+            while !world.is_logged(&loss) {
                 world.exchange();
                 world.pass_time();
-                world.ask();
+                world.tick_clients();
                 world.tick_voters();
             }
             world.nodes[0].follows = false;
@@ -187,11 +187,11 @@ fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
             world.isolate(0);
             world.elect(1, 2);
             // The request joins the new leader's first round, whose commit index predates the loss.
-            world.tells[0] = [false, true, false];
+            world.downlinks[0] = [false, true, false];
             let newest = world
                 .held
                 .iter()
-                .rposition(|letter| matches!(letter, Letter::Question { node: 0, voter: 1, .. }));
+                .rposition(|packet| matches!(packet, Packet::Request { node: 0, voter: 1, .. }));
             world.release_one(newest.unwrap(), false);
             world.exchange();
             world.advance(200);
@@ -200,20 +200,20 @@ fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
 }
 
 /// Node 0's request arrives just after its loss is proposed.
-fn question_and_loss_cross(world: &mut World) {
+fn request_races_with_loss(world: &mut World) {
     world.nodes[0].follows = false;
-    world.cut(0);
+    world.partition(0);
     let loss = Command::Lost { node: 0, generation: 1 };
-    while !world.ordered(&loss) {
+    while !world.is_logged(&loss) {
         world.pass_time();
-        world.ask();
+        world.tick_clients();
         world.tick_voters();
-        if world.ordered(&loss) {
+        if world.is_logged(&loss) {
             world.heal(0);
             let newest = world
                 .held
                 .iter()
-                .rposition(|letter| matches!(letter, Letter::Question { node: 0, voter: 0, .. }));
+                .rposition(|packet| matches!(packet, Packet::Request { node: 0, voter: 0, .. }));
             world.release_one(newest.unwrap(), false);
         }
         world.exchange();
@@ -223,36 +223,36 @@ fn question_and_loss_cross(world: &mut World) {
 
 #[test]
 fn unreachable_generation_is_never_renewed() {
-    needs(
+    assert_needs_rule(
         |rules| rules.refuse_after_unreachable = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "A L P6",
-        question_and_loss_cross,
+        request_races_with_loss,
     );
 }
 
 #[test]
 fn renewal_requires_the_current_generation() {
-    needs(
+    assert_needs_rule(
         |rules| rules.generation = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "A L P6",
-        question_and_loss_cross,
+        request_races_with_loss,
     );
 }
 
 #[test]
 fn loss_waits_for_every_renewal_to_expire() {
-    needs(
+    assert_needs_rule(
         |rules| rules.lost_wait = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "L",
         |world| {
             world.nodes[0].follows = false;
-            world.cut(0);
+            world.partition(0);
             world.advance(3_000);
         },
     );
@@ -260,9 +260,9 @@ fn loss_waits_for_every_renewal_to_expire() {
 
 #[test]
 fn leader_resets_its_renewal_times_each_term() {
-    needs(
+    assert_needs_rule(
         |rules| rules.empty_with_term = false,
-        EVEN,
+        NO_DRIFT,
         false,
         "L",
         |world| {
@@ -271,7 +271,7 @@ fn leader_resets_its_renewal_times_each_term() {
             world.elect(1, 2);
             world.advance(6_000);
             assert_eq!(world.counted("unreachable"), 0);
-            world.cut(0);
+            world.partition(0);
             world.elect(0, 1);
             world.advance(3_000);
         },
@@ -280,17 +280,17 @@ fn leader_resets_its_renewal_times_each_term() {
 
 #[test]
 fn a_loss_of_an_older_generation_is_rejected() {
-    needs_model(
+    assert_needs_model_rule(
         |model| model.lost_for_generation = false,
         false,
         "L",
         |world| {
-            world.cut(0);
-            world.advance_until(|world| world.truth().nodes[0].status == NodeStatus::Unreachable);
+            world.partition(0);
+            world.advance_until(|world| world.committed().nodes[0].status == NodeStatus::Unreachable);
             world.heal(0);
-            world.advance_until(|world| world.truth().nodes[0].generation == 2);
+            world.advance_until(|world| world.committed().nodes[0].generation == 2);
             world.advance(500);
-            assert!(world.whole());
+            assert!(world.all_ranks_running());
             // The old leader's verdict about generation 1 arrives at last.
             let leader = &mut world.voters[0];
             let entry = (leader.term, Command::Lost { node: 0, generation: 1 });
@@ -303,7 +303,7 @@ fn a_loss_of_an_older_generation_is_rejected() {
 
 #[test]
 fn supervisor_enforces_the_deadline_without_the_daemon() {
-    needs_model(
+    assert_needs_model_rule(
         |model| model.supervisor = false,
         false,
         "L",
@@ -317,15 +317,15 @@ fn supervisor_enforces_the_deadline_without_the_daemon() {
 
 #[test]
 fn a_gangs_next_epoch_starts_only_after_the_earlier_one_has_ended_everywhere() {
-    needs_model(
-        |model| (model.start_command, model.bound) = (false, false),
+    assert_needs_model_rule(
+        |model| (model.start_command, model.same_incarnation) = (false, false),
         true,
         "P1",
         |world| {
             // Node 0 is lost. Node 1 keeps running epoch 1 because its replica lags.
-            world.cut(0);
+            world.partition(0);
             world.nodes[1].follows = false;
-            world.advance_until(|world| world.truth().epoch == 2);
+            world.advance_until(|world| world.committed().epoch == 2);
             world.advance(2_000);
         },
     );
@@ -333,7 +333,7 @@ fn a_gangs_next_epoch_starts_only_after_the_earlier_one_has_ended_everywhere() {
 
 #[test]
 fn store_is_fenced_before_the_workload_starts() {
-    needs_model(
+    assert_needs_model_rule(
         |model| model.fence_first = false,
         false,
         "P2",
@@ -341,30 +341,30 @@ fn store_is_fenced_before_the_workload_starts() {
             world.store_open = false;
             world.upload(0);
             world.exit(0);
-            world.advance_until(|world| world.nodes[0].work.is_some_and(|work| work.attempt == 2));
-            world.release(|letter| matches!(letter, Letter::Effect { .. }));
+            world.advance_until(|world| world.nodes[0].workload.is_some_and(|workload| workload.attempt == 2));
+            world.release(|packet| matches!(packet, Packet::Upload { .. }));
         },
     );
 }
 
 #[test]
 fn lost_node_keeps_its_workload_unless_replaced() {
-    needs_model(
+    assert_needs_model_rule(
         |model| model.revive = false,
         false,
         "P5 Q5",
         |world| {
             world.schedules = false;
-            world.cut(0);
+            world.partition(0);
             world.advance_until(lost(0));
             world.advance(1_000);
             world.heal(0);
             world.advance(3_000);
             world.schedules = true;
-            world.advance_until(World::whole);
+            world.advance_until(World::all_ranks_running);
             assert_eq!(
-                world.truth().epoch,
-                if world.model.revive { 1 } else { world.truth().epoch }
+                world.committed().epoch,
+                if world.model.revive { 1 } else { world.committed().epoch }
             );
         },
     );
@@ -373,7 +373,7 @@ fn lost_node_keeps_its_workload_unless_replaced() {
 #[test]
 fn a_late_duplicate_of_prepared_starts_no_second_attempt() {
     // `attempts_follow` disables both of its checks, because either alone suffices in the model.
-    needs_model(
+    assert_needs_model_rule(
         |model| (model.attempts_follow, model.earlier_ended) = (false, false),
         true,
         "P1",
@@ -388,7 +388,7 @@ fn a_late_duplicate_of_prepared_starts_no_second_attempt() {
             world.nodes[1].follows = false;
             world.voters[0].log.push((term, again(0)));
             world.voters[0].log.push((term, again(1)));
-            world.nodes[0].work = None;
+            world.nodes[0].workload = None;
             world.advance(2_000);
         },
     );
@@ -397,13 +397,13 @@ fn a_late_duplicate_of_prepared_starts_no_second_attempt() {
 #[test]
 fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
     // Attempt 2 runs and exits. Before the exit is reported, the daemon restarts with a journal that lacks the attempt.
-    needs_model(
-        |model| model.bound = false,
+    assert_needs_model_rule(
+        |model| model.same_incarnation = false,
         false,
         "P6 P5",
         |world| {
             world.exit(0);
-            world.advance_until(|world| world.nodes[0].work.is_some_and(|work| work.attempt == 2));
+            world.advance_until(|world| world.nodes[0].workload.is_some_and(|workload| workload.attempt == 2));
             world.exit(0);
             world.kill_daemon(0);
             world.nodes[0].journal = (0, 0);
@@ -426,77 +426,85 @@ fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
             world.nodes[0].acts = true;
             world.advance(1_000);
             world.nodes[0].follows = true;
-            world.advance_until(World::whole);
+            world.advance_until(World::all_ranks_running);
         },
     );
 }
 
 #[test]
 fn paused_leader_marks_no_node_unreachable() {
-    let story: Story = |world| {
-        world.voters[0].asleep = true;
+    let scenario: Scenario = |world| {
+        world.voters[0].paused = true;
         world.advance(3_050);
-        world.voters[0].asleep = false;
+        world.voters[0].paused = false;
         world.advance(2_000);
     };
-    let clean = play(Rules::ALL, ModelRules::ALL, false, EVEN, story);
+    let clean = play(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, scenario);
     assert_eq!((clean.counted("unreachable"), clean.counted("freeze")), (0, 0));
     let rules = Rules {
         good_ticks: false,
         ..Rules::ALL
     };
     assert_eq!(
-        play(rules, ModelRules::ALL, false, EVEN, story).counted("unreachable"),
+        play(rules, ModelRules::ALL, false, NO_DRIFT, scenario).counted("unreachable"),
         NODES as u64
     );
 }
 
 /// Node 0's requests arrive, but all responses are lost.
-fn deaf(world: &mut World) {
-    world.tells[0] = [false; VOTERS];
+fn one_way_partition(world: &mut World) {
+    world.downlinks[0] = [false; VOTERS];
     world.advance(30_000);
 }
 
 #[test]
 fn one_way_partition_causes_failover() {
-    let clean = play(Rules::ALL, ModelRules::ALL, false, EVEN, deaf);
+    let clean = play(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
     assert_eq!(clean.violations, Vec::<String>::new());
-    assert!(clean.whole() && clean.truth().epoch == 2, "the lease runs elsewhere");
-    let mute = Rules {
+    assert!(
+        clean.all_ranks_running() && clean.committed().epoch == 2,
+        "the lease runs elsewhere"
+    );
+    let weakened = Rules {
         deaf_is_silent: false,
         ..Rules::ALL
     };
-    let hung = play(mute, ModelRules::ALL, false, EVEN, deaf);
+    let hung = play(weakened, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
     assert!(
-        !hung.whole() && hung.truth().epoch == 1,
+        !hung.all_ranks_running() && hung.committed().epoch == 1,
         "without the rule, the workload stays frozen"
     );
 }
 
 #[test]
 fn return_requires_the_nonce_from_a_rejection() {
-    let believed = Rules {
+    let weakened = Rules {
         return_nonce: false,
         ..Rules::ALL
     };
-    let hung = play(believed, ModelRules::ALL, false, EVEN, deaf);
+    let hung = play(weakened, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
     assert!(
-        hung.truth().nodes[0].generation > 2 && hung.truth().epoch == 1,
+        hung.committed().nodes[0].generation > 2 && hung.committed().epoch == 1,
         "without the rule, the node keeps returning and its workload stays frozen"
     );
 }
 
 #[test]
 fn partitioned_node_returns_renews_and_thaws() {
-    let world = play(Rules::ALL, ModelRules::ALL, false, EVEN, |world| {
-        world.cut(0);
+    let world = play(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, |world| {
+        world.partition(0);
         world.advance(4_500);
         world.heal(0);
         world.advance(3_000);
     });
     assert_eq!(world.violations, Vec::<String>::new());
-    assert_eq!(world.truth().nodes[0].generation, 2);
-    assert!(world.whole(), "{:?} {:?}", world.nodes[0].work, world.truth());
+    assert_eq!(world.committed().nodes[0].generation, 2);
+    assert!(
+        world.all_ranks_running(),
+        "{:?} {:?}",
+        world.nodes[0].workload,
+        world.committed()
+    );
     assert_eq!(
         (world.counted("freeze"), world.counted("thaw"), world.counted("lost")),
         (1, 1, 0)
@@ -505,13 +513,13 @@ fn partitioned_node_returns_renews_and_thaws() {
 
 #[test]
 fn workload_on_a_dead_node_fails_over_in_time() {
-    let mut world = World::new(Rules::ALL, ModelRules::ALL, false, EVEN);
+    let mut world = World::new(Rules::ALL, ModelRules::ALL, false, NO_DRIFT);
     world.advance(1_000);
     world.reboot(0);
-    world.advance_until(|world| world.truth().epoch == 2);
+    world.advance_until(|world| world.committed().epoch == 2);
     // The loss wait is 5.195 s at ten times production's clock drift. The rest is tick slack.
     assert!(world.now_ms <= 1_000 + 5_195 + 500, "placed at {} ms", world.now_ms);
-    world.advance_until(World::whole);
+    world.advance_until(World::all_ranks_running);
     assert_eq!(world.violations, Vec::<String>::new());
 }
 
@@ -521,20 +529,20 @@ fn clean_leader_change_causes_no_freeze_or_unreachable_node() {
     world.advance(1_000);
     for change in 0..10 {
         let (old, new) = (change % VOTERS, (change + 1) % VOTERS);
-        world.voters[old].asleep = true;
+        world.voters[old].paused = true;
         world.isolate(old);
         world.advance(900);
         world.elect(new, (new + 1) % VOTERS);
         world.advance(1_500);
         world.peers = [[true; VOTERS]; VOTERS];
-        world.voters[old].asleep = false;
+        world.voters[old].paused = false;
         world.advance(1_000);
     }
     assert_eq!((world.counted("freeze"), world.counted("unreachable")), (0, 0));
     assert!(
-        world.whole()
-            && world.nodes[0].work
-                == Some(Work {
+        world.all_ranks_running()
+            && world.nodes[0].workload
+                == Some(Workload {
                     epoch: 1,
                     attempt: 1,
                     runs: true

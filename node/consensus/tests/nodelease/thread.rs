@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_base::env::{OsClock, OsEntropy};
-use holdfast_consensus::nodelease::client::{Applied, AskerSetup, Standing};
-use holdfast_consensus::nodelease::thread::{Duty, Keeper, KeeperSetup, Leadership, LeaseRuntime, Surroundings};
+use holdfast_consensus::nodelease::client::{LeaseClientConfig, LocalView, NodeRegistration};
+use holdfast_consensus::nodelease::thread::{
+    HostAction, Leadership, LeaseDriver, LeaseDriverConfig, LeaseHost, LeaseRuntime,
+};
 use holdfast_consensus::nodelease::{ClusterView, Message, NodeView, Refusal, Renew, Reply, Timing, Verdict, wire};
 use holdfast_net::memory::Network;
 use holdfast_net::{Class, Service};
@@ -17,7 +19,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
 
 const NODES: u64 = 3;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct View(BTreeMap<NodeId, NodeView>);
@@ -39,7 +41,7 @@ struct Cluster {
     view: Mutex<View>,
     index: Mutex<u64>,
     leader: Mutex<Option<NodeId>>,
-    duties: Mutex<Vec<(NodeId, Duty)>>,
+    actions: Mutex<Vec<(NodeId, HostAction)>>,
     network: Network,
 }
 
@@ -51,32 +53,37 @@ impl Cluster {
         *self.index.lock().unwrap() += 1;
     }
 
-    fn saw(&self, wanted: impl Fn(&(NodeId, Duty)) -> bool) -> Option<(NodeId, Duty)> {
-        self.duties.lock().unwrap().iter().find(|duty| wanted(duty)).cloned()
+    fn find_action(&self, wanted: impl Fn(&(NodeId, HostAction)) -> bool) -> Option<(NodeId, HostAction)> {
+        self.actions
+            .lock()
+            .unwrap()
+            .iter()
+            .find(|action| wanted(action))
+            .cloned()
     }
 }
 
-struct Place {
+struct TestNode {
     node: NodeId,
     cluster: Arc<Cluster>,
 }
 
-impl Surroundings for Place {
+impl LeaseHost for TestNode {
     type View = View;
 
     fn view(&self) -> Arc<View> {
         Arc::new(self.cluster.view.lock().unwrap().clone())
     }
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> LocalView {
         let node = self.cluster.view.lock().unwrap().node(self.node).unwrap();
-        let standing = Standing {
+        let registration = NodeRegistration {
             incarnation: node.incarnation,
             generation: node.generation,
             status: node.status,
         };
-        Applied {
+        LocalView {
             index: *self.cluster.index.lock().unwrap(),
-            standing: Some(standing),
+            standing: Some(registration),
         }
     }
     fn leadership(&self) -> Leadership {
@@ -97,24 +104,24 @@ impl Surroundings for Place {
         let barrier = self.leadership().leads.then(|| *self.cluster.index.lock().unwrap());
         Box::pin(std::future::ready(barrier))
     }
-    fn duty(&self, duty: Duty) {
-        self.cluster.duties.lock().unwrap().push((self.node, duty));
+    fn duty(&self, action: HostAction) {
+        self.cluster.actions.lock().unwrap().push((self.node, action));
     }
 }
 
-struct Rig {
+struct Fixture {
     cluster: Arc<Cluster>,
-    keepers: Vec<Arc<Keeper<Place>>>,
+    drivers: Vec<Arc<LeaseDriver<TestNode>>>,
     // Dropped last.
     runtimes: Vec<LeaseRuntime>,
 }
 
-fn rig() -> Rig {
-    rig_with_cut(Vec::new())
+fn fixture() -> Fixture {
+    fixture_with_partition(Vec::new())
 }
 
 /// The given nodes see the log but cannot renew.
-fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
+fn fixture_with_partition(partitioned: Vec<NodeId>) -> Fixture {
     let node = |id| NodeView {
         node: NodeId(id),
         incarnation: Some(Incarnation(1)),
@@ -126,25 +133,25 @@ fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
         view: Mutex::new(View((1..=NODES).map(|id| (NodeId(id), node(id))).collect())),
         index: Mutex::new(5),
         leader: Mutex::new(Some(NodeId(1))),
-        duties: Mutex::new(Vec::new()),
+        actions: Mutex::new(Vec::new()),
         network: Network::only(Class::Lease),
     });
-    for node in cut {
+    for node in partitioned {
         cluster.network.partition(node);
     }
-    let (mut keepers, mut runtimes) = (Vec::new(), Vec::new());
+    let (mut drivers, mut runtimes) = (Vec::new(), Vec::new());
     for id in 1..=NODES {
         let runtime = LeaseRuntime::start().unwrap();
         let (node, cluster) = (NodeId(id), cluster.clone());
-        let (keeper, task): (Arc<Keeper<Place>>, _) = Keeper::new(KeeperSetup {
+        let (driver, task): (Arc<LeaseDriver<TestNode>>, _) = LeaseDriver::new(LeaseDriverConfig {
             timing: Timing::METRO,
-            asker: AskerSetup {
+            asker: LeaseClientConfig {
                 node,
                 incarnation: Incarnation(1),
                 nonce_seed: id << 32,
                 rebooted: false,
             },
-            surroundings: Arc::new(Place {
+            surroundings: Arc::new(TestNode {
                 node,
                 cluster: cluster.clone(),
             }),
@@ -153,21 +160,21 @@ fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
             entropy: Arc::new(OsEntropy),
         });
         // The executor may be the first to see the registration.
-        assert_eq!(keeper.permit(), None);
+        assert_eq!(driver.permit(), None);
         runtime.handle().spawn(task);
-        cluster.network.add_service(node, Class::Lease, keeper.clone());
-        keepers.push(keeper);
+        cluster.network.add_service(node, Class::Lease, driver.clone());
+        drivers.push(driver);
         runtimes.push(runtime);
     }
-    Rig {
+    Fixture {
         cluster,
-        keepers,
+        drivers,
         runtimes,
     }
 }
 
 fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
@@ -176,41 +183,43 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 
 #[test]
 fn all_nodes_renew_and_a_partitioned_node_returns() {
-    let rig = rig();
+    let rig = fixture();
     until("a permit on every node", || {
-        rig.keepers.iter().all(|keeper| keeper.permit().is_some())
+        rig.drivers.iter().all(|driver| driver.permit().is_some())
     });
-    for (id, keeper) in (1..).zip(&rig.keepers) {
-        let limits = keeper.run_until();
+    for (id, driver) in (1..).zip(&rig.drivers) {
+        let limits = driver.run_until();
         assert!(
             matches!(limits[..], [(lease, until_ms)] if lease.index == id && until_ms > 60_000),
             "{limits:?}"
         );
     }
 
-    let lone = NodeId(3);
-    rig.cluster.network.partition(lone);
+    let isolated = NodeId(3);
+    rig.cluster.network.partition(isolated);
     // On a heavily loaded machine, other nodes may time out in the same tick.
-    let given_up = |duty: &(NodeId, Duty)| matches!(&duty.1, Duty::Verdict(Verdict::Unreachable(nodes)) if nodes.contains(&(lone, Generation(1))));
-    until("the unreachable verdict", || rig.cluster.saw(given_up).is_some());
-    rig.cluster.set_status(lone, 1, NodeStatus::Unreachable);
-    rig.cluster.network.heal(lone);
-    let returns = |duty: &(NodeId, Duty)| duty.0 == lone && matches!(duty.1, Duty::Return { .. });
-    until("the return request", || rig.cluster.saw(returns).is_some());
-    let Some((_, Duty::Return { generation, nonce })) = rig.cluster.saw(returns) else {
+    let is_unreachable = |action: &(NodeId, HostAction)| matches!(&action.1, HostAction::Verdict(Verdict::Unreachable(nodes)) if nodes.contains(&(isolated, Generation(1))));
+    until("the unreachable verdict", || {
+        rig.cluster.find_action(is_unreachable).is_some()
+    });
+    rig.cluster.set_status(isolated, 1, NodeStatus::Unreachable);
+    rig.cluster.network.heal(isolated);
+    let returns = |action: &(NodeId, HostAction)| action.0 == isolated && matches!(action.1, HostAction::Return { .. });
+    until("the return request", || rig.cluster.find_action(returns).is_some());
+    let Some((_, HostAction::Return { generation, nonce })) = rig.cluster.find_action(returns) else {
         panic!("expected a return request")
     };
-    assert!(rig.keepers[0].admits_return(lone, generation, nonce));
-    assert!(!rig.keepers[0].admits_return(lone, generation, Nonce(nonce.0 ^ 1)));
+    assert!(rig.drivers[0].admits_return(isolated, generation, nonce));
+    assert!(!rig.drivers[0].admits_return(isolated, generation, Nonce(nonce.0 ^ 1)));
     assert!(
-        !rig.keepers[1].admits_return(lone, generation, nonce),
+        !rig.drivers[1].admits_return(isolated, generation, nonce),
         "a follower must not admit a return"
     );
 
-    rig.cluster.set_status(lone, 2, NodeStatus::Ready);
-    rig.keepers[2].learnt(Generation(2));
+    rig.cluster.set_status(isolated, 2, NodeStatus::Ready);
+    rig.drivers[2].observe_generation(Generation(2));
     until("a permit of the new generation", || {
-        rig.keepers[2]
+        rig.drivers[2]
             .permit()
             .is_some_and(|permit| permit.generation == Generation(2))
     });
@@ -218,41 +227,41 @@ fn all_nodes_renew_and_a_partitioned_node_returns() {
 
 #[test]
 fn new_leader_is_discovered_and_a_forged_sender_is_rejected() {
-    let rig = rig();
+    let rig = fixture();
     until("a permit on every node", || {
-        rig.keepers.iter().all(|keeper| keeper.permit().is_some())
+        rig.drivers.iter().all(|driver| driver.permit().is_some())
     });
     *rig.cluster.leader.lock().unwrap() = Some(NodeId(2));
-    let before = rig.keepers[2].deadline_ms();
+    let before = rig.drivers[2].deadline_ms();
     until("renewals by the new leader", || {
-        rig.keepers[2].deadline_ms() > before.map(|before| before + 2_000)
+        rig.drivers[2].deadline_ms() > before.map(|before| before + 2_000)
     });
 
-    let question = |node| Renew {
+    let request = |node| Renew {
         node,
         incarnation: Incarnation(1),
         generation: Generation(1),
         nonce: Nonce(1),
         in_force: true,
     };
-    let ask = |to: usize, from: u64, renew: Renew| {
+    let send = |to: usize, from: u64, renew: Renew| {
         let frame = wire::encode(&Message::Question(renew));
-        let service: Arc<Keeper<Place>> = rig.keepers[to].clone();
+        let service: Arc<LeaseDriver<TestNode>> = rig.drivers[to].clone();
         rig.runtimes[to].handle().block_on(service.call(NodeId(from), frame))
     };
-    assert!(ask(1, 3, question(NodeId(1))).is_err(), "another node's renewal");
-    let told = wire::decode(&ask(0, 3, question(NodeId(3))).unwrap()).unwrap();
-    let refusal = Refusal::NotLeader {
+    assert!(send(1, 3, request(NodeId(1))).is_err(), "another node's renewal");
+    let response = wire::decode(&send(0, 3, request(NodeId(3))).unwrap()).unwrap();
+    let rejection = Refusal::NotLeader {
         leader: Some(NodeId(2)),
     };
     assert_eq!(
-        told,
+        response,
         Message::Reply(Reply::Refused {
             nonce: Nonce(1),
-            refusal
+            refusal: rejection
         })
     );
-    let service: Arc<Keeper<Place>> = rig.keepers[0].clone();
+    let service: Arc<LeaseDriver<TestNode>> = rig.drivers[0].clone();
     assert!(
         rig.runtimes[0]
             .handle()
@@ -264,17 +273,19 @@ fn new_leader_is_discovered_and_a_forged_sender_is_rejected() {
 #[test]
 fn registration_counts_as_contact_with_the_old_leader() {
     let (old, new) = (NodeId(1), NodeId(2));
-    let rig = rig_with_cut(vec![new]);
-    until("a contact with the leader", || rig.keepers[1].last_heard(old).is_some());
-    assert_eq!(rig.keepers[1].deadline_ms(), None);
-    until("the leader's permit", || rig.keepers[0].permit().is_some());
+    let fixture = fixture_with_partition(vec![new]);
+    until("a contact with the leader", || {
+        fixture.drivers[1].last_heard(old).is_some()
+    });
+    assert_eq!(fixture.drivers[1].deadline_ms(), None);
+    until("the leader's permit", || fixture.drivers[0].permit().is_some());
     assert_eq!(
-        rig.keepers[0].last_heard(new),
+        fixture.drivers[0].last_heard(new),
         None,
         "the leader's own registration is not a contact"
     );
 
-    *rig.cluster.leader.lock().unwrap() = Some(new);
-    until("the new leader's permit", || rig.keepers[1].permit().is_some());
-    assert!(rig.keepers[1].last_heard(old).is_some());
+    *fixture.cluster.leader.lock().unwrap() = Some(new);
+    until("the new leader's permit", || fixture.drivers[1].permit().is_some());
+    assert!(fixture.drivers[1].last_heard(old).is_some());
 }

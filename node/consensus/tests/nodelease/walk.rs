@@ -6,7 +6,7 @@ use holdfast_consensus::nodelease::Rules;
 use crate::machine::{ModelRules, NODES, VOTERS};
 use crate::mix;
 use crate::world::extensions::QUIET_MS;
-use crate::world::{Letter, World};
+use crate::world::{Packet, World};
 
 struct Random(u64);
 
@@ -20,27 +20,27 @@ impl Random {
         self.below(100) < percent
     }
 
-    fn place(&mut self) -> usize {
+    fn index(&mut self) -> usize {
         self.below(3) as usize
     }
 }
 
 /// Injects or repairs one fault, or advances time.
-fn act(world: &mut World, random: &mut Random) {
-    let (node, voter, other) = (random.place(), random.place(), random.place());
+fn random_step(world: &mut World, random: &mut Random) {
+    let (node, voter, other) = (random.index(), random.index(), random.index());
     match random.below(26) {
-        0 => world.hears[node][voter] ^= true,
-        1 => world.tells[node][voter] ^= true,
-        2 => world.cut(node),
+        0 => world.uplinks[node][voter] ^= true,
+        1 => world.downlinks[node][voter] ^= true,
+        2 => world.partition(node),
         3 | 4 => world.heal(node),
         5 => world.isolate(voter),
         6 | 7 => world.peers = [[true; VOTERS]; VOTERS],
         8 if voter != other && random.chance(50) => world.elect(voter, other),
-        9 => world.voters[voter].asleep = random.chance(30),
+        9 => world.voters[voter].paused = random.chance(30),
         10 => world.voters[voter].applies = random.chance(60),
         11 => world.nodes[node].follows = random.chance(60),
         12 if random.chance(30) => world.kill_daemon(node),
-        13 if world.nodes[node].asker.is_none() => world.start_daemon(node),
+        13 if world.nodes[node].client.is_none() => world.start_daemon(node),
         14 if random.chance(10) => world.reboot(node),
         15 if random.chance(20) => world.exit(node),
         16 => world.store_open = random.chance(70),
@@ -49,12 +49,12 @@ fn act(world: &mut World, random: &mut Random) {
             for _ in 0..random.below(8) {
                 let count = world.held.len() as u64;
                 if count > 0 {
-                    let place = random.below(count) as usize;
-                    world.release_one(place, random.chance(30));
+                    let index = random.below(count) as usize;
+                    world.release_one(index, random.chance(30));
                 }
             }
         }
-        20 => world.held.retain(|letter| !matches!(letter, Letter::Question { .. })),
+        20 => world.held.retain(|packet| !matches!(packet, Packet::Request { .. })),
         _ => {
             let ms = [50, 100, 500, 1_000, 2_000, 5_000][random.below(6) as usize];
             world.advance(ms);
@@ -75,25 +75,25 @@ fn act(world: &mut World, random: &mut Random) {
 
 /// Changes the lease timing, or starts or ends a quiet period.
 fn extend(world: &mut World, random: &mut Random) {
-    let node = random.place();
+    let node = random.index();
     match random.below(40) {
         0 | 1 => world.wan ^= true,
-        2..6 => world.take_quiet(node),
+        2..6 => world.start_quiet(node),
         6..26 => world.end_quiet(node),
         _ => {}
     }
 }
 
 /// Seeds from [`WALKS`] on also lengthen and shorten node leases.
-fn walk(rules: Rules, model: ModelRules, seed: u64, acts: usize) -> World {
+fn walk(rules: Rules, model: ModelRules, seed: u64, steps: usize) -> World {
     let mut random = Random(seed);
     let mut rates = [1_000; VOTERS + NODES];
     rates
         .iter_mut()
-        .for_each(|rate| *rate = [900, 1_000, 1_100][random.place()]);
+        .for_each(|rate| *rate = [900, 1_000, 1_100][random.index()]);
     let mut world = World::new(rules, model, random.chance(50), rates);
-    for _ in 0..acts {
-        act(&mut world, &mut random);
+    for _ in 0..steps {
+        random_step(&mut world, &mut random);
         if seed >= WALKS {
             extend(&mut world, &mut random);
         }
@@ -110,14 +110,14 @@ fn settle(world: &mut World, dead: Option<usize>) {
     world
         .voters
         .iter_mut()
-        .for_each(|voter| (voter.asleep, voter.applies) = (false, true));
+        .for_each(|voter| (voter.paused, voter.applies) = (false, true));
     world.store_open = true;
     for node in 0..NODES {
         world.heal(node);
         (world.nodes[node].follows, world.nodes[node].acts) = (true, true);
         if Some(node) == dead {
             world.reboot(node);
-        } else if world.nodes[node].asker.is_none() {
+        } else if world.nodes[node].client.is_none() {
             world.start_daemon(node);
         }
     }
@@ -147,10 +147,10 @@ fn random_walks_keep_invariants_and_recover() {
         settle(&mut world, dead);
         assert_eq!(world.violations, Vec::<String>::new(), "seed {seed}");
         assert!(
-            world.whole(),
+            world.all_ranks_running(),
             "seed {seed}: the lease does not run: {:?} {:?}",
-            world.truth(),
-            world.nodes.iter().map(|n| n.work).collect::<Vec<_>>()
+            world.committed(),
+            world.nodes.iter().map(|n| n.workload).collect::<Vec<_>>()
         );
         world
             .counts

@@ -17,8 +17,8 @@ pub(crate) mod extensions;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_consensus::nodelease::client::{Applied, Asker, AskerSetup, Standing};
-use holdfast_consensus::nodelease::server::{Answerer, Now, Verdict};
+use holdfast_consensus::nodelease::client::{LeaseClient, LeaseClientConfig, LocalView, NodeRegistration};
+use holdfast_consensus::nodelease::server::{LeaseServer, Now, Verdict};
 use holdfast_consensus::nodelease::wire::{Renew, Reply};
 use holdfast_consensus::nodelease::{Rules, Timing, client, server};
 use holdfast_proto::id::{Generation, Incarnation, NodeId, Nonce};
@@ -26,7 +26,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
 
-use crate::machine::{Command, Machine, ModelRules, NODES, VOTERS, node_id, voter_id};
+use crate::machine::{Command, ModelRules, NODES, StateMachine, VOTERS, node_id, voter_id};
 use crate::mix;
 
 pub(crate) const STEP_MS: u64 = 50;
@@ -43,8 +43,8 @@ pub(crate) const TIMING: Timing = Timing {
 };
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Letter {
-    Question {
+pub(crate) enum Packet {
+    Request {
         node: usize,
         voter: usize,
         renew: Renew,
@@ -57,9 +57,9 @@ pub(crate) enum Letter {
     Proposal {
         node: usize,
         command: Command,
-        shows: Option<(Generation, Nonce)>,
+        proof: Option<(Generation, Nonce)>,
     },
-    Effect {
+    Upload {
         epoch: u32,
         attempt: u32,
     },
@@ -71,38 +71,38 @@ pub(crate) struct Voter {
     pub(crate) log: Vec<(u64, Command)>,
     pub(crate) commit: usize,
     pub(crate) applied: usize,
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     pub(crate) rate: u64,
-    pub(crate) answerer: Answerer,
+    pub(crate) server: LeaseServer,
     /// Length of the log up to the first entry of its own term.
-    own: usize,
+    term_start: usize,
     rounds: Vec<(u64, u64)>,
-    given_up: Vec<(usize, u64)>,
+    unreachable: Vec<(usize, u64)>,
     /// The renewal thread is paused, so requests queue up.
-    pub(crate) asleep: bool,
+    pub(crate) paused: bool,
     /// Whether it applies committed entries.
     pub(crate) applies: bool,
-    queue: Vec<Letter>,
+    queue: Vec<Packet>,
     /// The term and timing under which it last led, and since when.
     timing_seen: ((u64, LeaseTiming), u64),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Work {
+pub(crate) struct Workload {
     pub(crate) epoch: u32,
     pub(crate) attempt: u32,
     pub(crate) runs: bool,
 }
 
 pub(crate) struct Node {
-    pub(crate) asker: Option<Asker>,
+    pub(crate) client: Option<LeaseClient>,
     pub(crate) incarnation: u64,
     pub(crate) rate: u64,
-    born_ms: u64,
+    booted_ms: u64,
     pub(crate) applied: usize,
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     pub(crate) deadline_ms: u64,
-    pub(crate) work: Option<Work>,
+    pub(crate) workload: Option<Workload>,
     /// The executor's journal: the newest attempt that was ever spawned here.
     pub(crate) journal: (u32, u32),
     outbox: Vec<Command>,
@@ -111,7 +111,7 @@ pub(crate) struct Node {
     reported_ms: u64,
     prepared_ms: u64,
     /// End time of the last requested quiet period. End times are unique.
-    asked_quiet: u64,
+    requested_quiet: u64,
     /// Whether its replica applies new entries.
     pub(crate) follows: bool,
     /// Whether its executor is running.
@@ -124,11 +124,11 @@ pub(crate) struct World {
     pub(crate) now_ms: u64,
     pub(crate) voters: Vec<Voter>,
     pub(crate) nodes: Vec<Node>,
-    pub(crate) held: VecDeque<Letter>,
+    pub(crate) held: VecDeque<Packet>,
     /// Open links from node to voter, for requests and proposals.
-    pub(crate) hears: [[bool; VOTERS]; NODES],
+    pub(crate) uplinks: [[bool; VOTERS]; NODES],
     /// Open links from voter to node, for replies.
-    pub(crate) tells: [[bool; VOTERS]; NODES],
+    pub(crate) downlinks: [[bool; VOTERS]; NODES],
     pub(crate) peers: [[bool; VOTERS]; VOTERS],
     /// Whether uploads reach the store immediately.
     pub(crate) store_open: bool,
@@ -136,9 +136,9 @@ pub(crate) struct World {
     pub(crate) schedules: bool,
     /// Whether WAN lease timing is configured.
     pub(crate) wan: bool,
-    truth: Machine,
-    truth_applied: usize,
-    store: (u32, u32),
+    committed: StateMachine,
+    committed_len: usize,
+    fencing_token: (u32, u32),
     started: (u32, u32),
     gang: bool,
     seed: u64,
@@ -147,11 +147,11 @@ pub(crate) struct World {
 }
 
 impl Voter {
-    fn new(rules: Rules, machine: &Machine, rate: u64, leads: bool) -> Self {
-        let mut answerer = Answerer::with_rules(TIMING, rules);
+    fn new(rules: Rules, machine: &StateMachine, rate: u64, leads: bool) -> Self {
+        let mut server = LeaseServer::with_rules(TIMING, rules);
         if leads {
-            answerer.lead(0, 1);
-            answerer.own_term_applied(0);
+            server.lead(0, 1);
+            server.own_term_applied(0);
         }
         Self {
             term: 1,
@@ -161,11 +161,11 @@ impl Voter {
             applied: 1,
             machine: machine.clone(),
             rate,
-            answerer,
-            own: 1,
+            server,
+            term_start: 1,
             rounds: Vec::new(),
-            given_up: Vec::new(),
-            asleep: false,
+            unreachable: Vec::new(),
+            paused: false,
             applies: true,
             queue: Vec::new(),
             timing_seen: Default::default(),
@@ -174,17 +174,17 @@ impl Voter {
 }
 
 impl Node {
-    fn new(machine: &Machine, rate: u64, place: usize) -> Self {
-        let runs = machine.members.iter().any(|member| member.node == place);
+    fn new(machine: &StateMachine, rate: u64, index: usize) -> Self {
+        let runs = machine.ranks.iter().any(|rank| rank.node == index);
         Self {
-            asker: None,
+            client: None,
             incarnation: 1,
             rate,
-            born_ms: 0,
+            booted_ms: 0,
             applied: 1,
             machine: machine.clone(),
             deadline_ms: TIMING.node_ttl_ms,
-            work: runs.then_some(Work {
+            workload: runs.then_some(Workload {
                 epoch: 1,
                 attempt: 1,
                 runs: true,
@@ -194,7 +194,7 @@ impl Node {
             reported: Vec::new(),
             reported_ms: 0,
             prepared_ms: 0,
-            asked_quiet: 0,
+            requested_quiet: 0,
             follows: true,
             acts: true,
         }
@@ -203,34 +203,34 @@ impl Node {
 
 impl World {
     pub(crate) fn new(rules: Rules, model: ModelRules, gang: bool, rates: [u64; VOTERS + NODES]) -> Self {
-        let machine = Machine::new(gang);
+        let machine = StateMachine::new(gang);
         let mut world = Self {
             rules,
             model,
             now_ms: 0,
             voters: (0..VOTERS)
-                .map(|place| Voter::new(rules, &machine, rates[place], place == 0))
+                .map(|index| Voter::new(rules, &machine, rates[index], index == 0))
                 .collect(),
             nodes: (0..NODES)
-                .map(|place| Node::new(&machine, rates[VOTERS + place], place))
+                .map(|index| Node::new(&machine, rates[VOTERS + index], index))
                 .collect(),
             held: VecDeque::new(),
-            hears: [[true; VOTERS]; NODES],
-            tells: [[true; VOTERS]; NODES],
+            uplinks: [[true; VOTERS]; NODES],
+            downlinks: [[true; VOTERS]; NODES],
             peers: [[true; VOTERS]; VOTERS],
             store_open: true,
             schedules: true,
             wan: false,
-            truth: machine,
-            truth_applied: 1,
-            store: (0, 0),
+            committed: machine,
+            committed_len: 1,
+            fencing_token: (0, 0),
             started: (1, 1),
             gang,
             seed: 1,
             violations: Vec::new(),
             counts: BTreeMap::new(),
         };
-        (0..NODES).for_each(|place| world.start_asker(place, false));
+        (0..NODES).for_each(|index| world.start_client(index, false));
         world
     }
 
@@ -240,7 +240,7 @@ impl World {
     pub(crate) fn advance(&mut self, ms: u64) {
         for _ in 0..ms / STEP_MS {
             self.pass_time();
-            self.ask();
+            self.tick_clients();
             self.tick_voters();
             self.retime();
             self.exchange();
@@ -258,14 +258,14 @@ impl World {
         panic!("condition not met within a simulated minute");
     }
 
-    pub(crate) fn cut(&mut self, node: usize) {
-        self.hears[node] = [false; VOTERS];
-        self.tells[node] = [false; VOTERS];
+    pub(crate) fn partition(&mut self, node: usize) {
+        self.uplinks[node] = [false; VOTERS];
+        self.downlinks[node] = [false; VOTERS];
     }
 
     pub(crate) fn heal(&mut self, node: usize) {
-        self.hears[node] = [true; VOTERS];
-        self.tells[node] = [true; VOTERS];
+        self.uplinks[node] = [true; VOTERS];
+        self.downlinks[node] = [true; VOTERS];
     }
 
     /// Partitions a voter from the other voters.
@@ -292,29 +292,29 @@ impl World {
         winner.term = term;
         winner.leads = true;
         winner.log.push((term, Command::Blank));
-        winner.own = winner.log.len();
+        winner.term_start = winner.log.len();
         winner.rounds.clear();
-        winner.given_up.clear();
-        winner.answerer.lead(now_ms, seed);
+        winner.unreachable.clear();
+        winner.server.lead(now_ms, seed);
         self.count("election");
     }
 
     pub(crate) fn kill_daemon(&mut self, node: usize) {
-        self.nodes[node].asker = None;
+        self.nodes[node].client = None;
     }
 
     /// Starts a new daemon whose replica has applied only the first entry.
     pub(crate) fn start_daemon(&mut self, node: usize) {
         self.seed += 1;
-        let fresh = Machine::new(self.gang);
-        let place = &mut self.nodes[node];
-        place.incarnation += 1;
-        (place.applied, place.machine) = (1, fresh);
-        let (epoch, attempt) = place.journal;
-        if attempt > 0 && place.work.is_none() && place.outbox.is_empty() {
-            place.outbox.push(Command::Exited { node, epoch, attempt });
+        let fresh = StateMachine::new(self.gang);
+        let state = &mut self.nodes[node];
+        state.incarnation += 1;
+        (state.applied, state.machine) = (1, fresh);
+        let (epoch, attempt) = state.journal;
+        if attempt > 0 && state.workload.is_none() && state.outbox.is_empty() {
+            state.outbox.push(Command::Exited { node, epoch, attempt });
         }
-        self.start_asker(node, false);
+        self.start_client(node, false);
         self.count("daemon start");
     }
 
@@ -322,63 +322,63 @@ impl World {
     pub(crate) fn reboot(&mut self, node: usize) {
         let now_ms = self.now_ms;
         let place = &mut self.nodes[node];
-        (place.asker, place.work, place.born_ms, place.deadline_ms) = (None, None, now_ms, 0);
+        (place.client, place.workload, place.booted_ms, place.deadline_ms) = (None, None, now_ms, 0);
     }
 
     /// Makes the node's workload exit.
     pub(crate) fn exit(&mut self, node: usize) {
-        if let Some(work) = self.nodes[node].work.take() {
+        if let Some(workload) = self.nodes[node].workload.take() {
             self.nodes[node].outbox.push(Command::Exited {
                 node,
-                epoch: work.epoch,
-                attempt: work.attempt,
+                epoch: workload.epoch,
+                attempt: workload.attempt,
             });
         }
     }
 
     /// Makes the node's workload, if running, write to the store.
     pub(crate) fn upload(&mut self, node: usize) {
-        if let Some(work) = self.nodes[node].work.filter(|work| work.runs) {
-            self.post(Letter::Effect {
-                epoch: work.epoch,
-                attempt: work.attempt,
+        if let Some(workload) = self.nodes[node].workload.filter(|workload| workload.runs) {
+            self.send(Packet::Upload {
+                epoch: workload.epoch,
+                attempt: workload.attempt,
             });
         }
     }
 
     /// Delivers the held packets that match `wanted`, even on closed links.
-    pub(crate) fn release(&mut self, wanted: impl Fn(&Letter) -> bool) {
+    pub(crate) fn release(&mut self, wanted: impl Fn(&Packet) -> bool) {
         let (out, kept) = std::mem::take(&mut self.held)
             .into_iter()
-            .partition(|letter| wanted(letter));
+            .partition(|packet| wanted(packet));
         self.held = kept;
-        for letter in out {
-            let _: () = self.arrive(letter);
+        for packet in out {
+            let _: () = self.deliver(packet);
         }
     }
 
     /// Delivers one held packet. With `again`, a duplicate stays held.
-    pub(crate) fn release_one(&mut self, place: usize, again: bool) {
-        if let Some(letter) = self.held.remove(place) {
+    pub(crate) fn release_one(&mut self, index: usize, again: bool) {
+        if let Some(packet) = self.held.remove(index) {
             if again {
-                self.held.push_back(letter.clone());
+                self.held.push_back(packet.clone());
             }
-            self.arrive(letter);
+            self.deliver(packet);
         }
     }
 
     // ---- Inspection ----
 
-    pub(crate) fn truth(&self) -> &Machine {
-        &self.truth
+    pub(crate) fn committed(&self) -> &StateMachine {
+        &self.committed
     }
 
     /// Whether the current attempt is running on all ranks.
-    pub(crate) fn whole(&self) -> bool {
-        let machine = self.truth();
+    pub(crate) fn all_ranks_running(&self) -> bool {
+        let machine = self.committed();
         let runs = |node: usize| {
-            self.nodes[node].work
-                == Some(Work {
+            self.nodes[node].workload
+                == Some(Workload {
                     epoch: machine.epoch,
                     attempt: machine.attempt,
                     runs: true,
@@ -386,13 +386,13 @@ impl World {
         };
         machine.attempt > 0
             && machine
-                .members
+                .ranks
                 .iter()
-                .filter(|member| member.epoch == machine.epoch)
-                .all(|member| runs(member.node))
+                .filter(|rank| rank.epoch == machine.epoch)
+                .all(|rank| runs(rank.node))
     }
 
-    pub(crate) fn ordered(&self, command: &Command) -> bool {
+    pub(crate) fn is_logged(&self, command: &Command) -> bool {
         self.voters
             .iter()
             .any(|voter| voter.log.iter().any(|entry| entry.1 == *command))
@@ -406,47 +406,51 @@ impl World {
 
     pub(crate) fn pass_time(&mut self) {
         self.now_ms += STEP_MS;
-        for place in 0..NODES {
-            let clock_ms = self.node_ms(place);
-            let rate = self.nodes[place].rate;
-            let node = &mut self.nodes[place];
-            if let Some(deadline_ms) = node.asker.as_ref().and_then(Asker::deadline_ms) {
+        for index in 0..NODES {
+            let clock_ms = self.node_ms(index);
+            let rate = self.nodes[index].rate;
+            let node = &mut self.nodes[index];
+            if let Some(deadline_ms) = node.client.as_ref().and_then(LeaseClient::deadline_ms) {
                 node.deadline_ms = node.deadline_ms.max(deadline_ms);
             }
             // Freeze as late as allowed: the next step would exceed the stop bound on the node's clock.
             let late = clock_ms + STEP_MS * rate / 1_000 > node.deadline_ms + TIMING.stop_bound_ms;
-            let enforced = self.model.supervisor || node.asker.is_some();
-            if let Some(work) = node.work.as_mut().filter(|work| work.runs && late && enforced) {
-                work.runs = false;
+            let enforced = self.model.supervisor || node.client.is_some();
+            if let Some(workload) = node
+                .workload
+                .as_mut()
+                .filter(|workload| workload.runs && late && enforced)
+            {
+                workload.runs = false;
                 self.count("freeze");
             }
         }
     }
 
-    pub(crate) fn ask(&mut self) {
-        for place in 0..NODES {
-            let now_ms = self.node_ms(place);
-            let outputs = self.nodes[place].asker.as_mut().map(|asker| asker.tick(now_ms));
-            self.asker_outputs(place, outputs.unwrap_or_default());
+    pub(crate) fn tick_clients(&mut self) {
+        for index in 0..NODES {
+            let now_ms = self.node_ms(index);
+            let outputs = self.nodes[index].client.as_mut().map(|client| client.tick(now_ms));
+            self.client_outputs(index, outputs.unwrap_or_default());
         }
     }
 
     pub(crate) fn tick_voters(&mut self) {
-        for place in 0..VOTERS {
-            if self.voters[place].asleep {
+        for index in 0..VOTERS {
+            if self.voters[index].paused {
                 continue;
             }
-            let now = self.voter_now(place);
-            let (voter, drained) = (&mut self.voters[place], self.now_ms);
+            let now = self.voter_now(index);
+            let (voter, drained) = (&mut self.voters[index], self.now_ms);
             if drained % (2 * STEP_MS) == 0 {
                 let drained = voter.queue.is_empty();
-                let outputs = voter.answerer.tick(now, drained, &voter.machine);
-                self.answerer_outputs(place, outputs);
+                let outputs = voter.server.tick(now, drained, &voter.machine);
+                self.server_outputs(index, outputs);
             }
-            let queue = std::mem::take(&mut self.voters[place].queue);
-            queue.into_iter().for_each(|letter| self.arrive(letter));
-            let polled = self.voters[place].answerer.poll(now.boot_ms);
-            self.answerer_outputs(place, polled.into_iter().collect());
+            let queue = std::mem::take(&mut self.voters[index].queue);
+            queue.into_iter().for_each(|packet| self.deliver(packet));
+            let polled = self.voters[index].server.poll(now.boot_ms);
+            self.server_outputs(index, polled.into_iter().collect());
         }
     }
 
@@ -464,7 +468,7 @@ impl World {
                 while self.nodes[node].follows && self.apply_node(node) {
                     moved = true;
                 }
-                moved |= self.nodes[node].acts && self.act(node);
+                moved |= self.nodes[node].acts && self.step_executor(node);
             }
             if self.schedules {
                 self.schedule();
@@ -487,40 +491,40 @@ impl World {
     }
 
     pub(crate) fn node_ms(&self, node: usize) -> u64 {
-        (self.now_ms - self.nodes[node].born_ms) * self.nodes[node].rate / 1_000
+        (self.now_ms - self.nodes[node].booted_ms) * self.nodes[node].rate / 1_000
     }
 
-    fn start_asker(&mut self, place: usize, rebooted: bool) {
+    fn start_client(&mut self, index: usize, rebooted: bool) {
         self.seed += 1;
-        let incarnation = Incarnation(self.nodes[place].incarnation);
-        let setup = AskerSetup {
-            node: node_id(place),
+        let incarnation = Incarnation(self.nodes[index].incarnation);
+        let setup = LeaseClientConfig {
+            node: node_id(index),
             incarnation,
             nonce_seed: mix(self.seed),
             rebooted,
         };
-        let mut asker = Asker::with_rules(TIMING, self.rules, setup, (0..VOTERS).map(voter_id).collect());
-        let outputs = asker.applied(seen(&self.nodes[place], place));
-        self.nodes[place].asker = Some(asker);
-        self.asker_outputs(place, outputs);
+        let mut client = LeaseClient::with_rules(TIMING, self.rules, setup, (0..VOTERS).map(voter_id).collect());
+        let outputs = client.applied(applied_state(&self.nodes[index], index));
+        self.nodes[index].client = Some(client);
+        self.client_outputs(index, outputs);
     }
 
-    fn asker_outputs(&mut self, place: usize, outputs: Vec<client::Output>) {
-        let incarnation = self.nodes[place].incarnation;
+    fn client_outputs(&mut self, index: usize, outputs: Vec<client::Output>) {
+        let incarnation = self.nodes[index].incarnation;
         for output in outputs {
             match output {
-                client::Output::Send { to, renew } => self.post(Letter::Question {
-                    node: place,
-                    voter: voter_place(to),
+                client::Output::Send { to, renew } => self.send(Packet::Request {
+                    node: index,
+                    voter: voter_index(to),
                     renew,
                 }),
                 client::Output::RegisterNeeded { .. } => {
                     // The local replica may lag, so use the incarnation that the leader's reply would report.
-                    let replaces = self.truth.nodes[place].incarnation;
+                    let replaces = self.committed.nodes[index].incarnation;
                     if replaces != incarnation {
-                        let node = place;
+                        let node = index;
                         self.propose(
-                            place,
+                            index,
                             Command::Register {
                                 node,
                                 incarnation,
@@ -532,54 +536,54 @@ impl World {
                 }
                 client::Output::ReturnNeeded { generation, nonce } => {
                     let command = Command::Returned {
-                        node: place,
+                        node: index,
                         generation: generation.0,
                         incarnation,
                     };
-                    self.propose(place, command, Some((generation, nonce)));
+                    self.propose(index, command, Some((generation, nonce)));
                 }
                 client::Output::Superseded => panic!("the model never runs two daemons for one node"),
             }
         }
     }
 
-    fn answerer_outputs(&mut self, place: usize, outputs: Vec<server::Output>) {
+    fn server_outputs(&mut self, index: usize, outputs: Vec<server::Output>) {
         for output in outputs {
             match output {
                 server::Output::BeginRound(number) => {
-                    let barrier = self.voters[place].commit as u64;
-                    self.voters[place].rounds.push((number, barrier));
+                    let barrier = self.voters[index].commit as u64;
+                    self.voters[index].rounds.push((number, barrier));
                 }
-                server::Output::Reply { to, reply } => self.answered(place, to, reply),
-                server::Output::Propose(verdict) => self.verdict(place, verdict),
+                server::Output::Reply { to, reply } => self.send_reply(index, to, reply),
+                server::Output::Propose(verdict) => self.verdict(index, verdict),
             }
         }
     }
 
-    fn answered(&mut self, place: usize, to: NodeId, reply: Reply) {
-        let node = node_place(to);
+    fn send_reply(&mut self, index: usize, to: NodeId, reply: Reply) {
+        let node = node_index(to);
         if let Reply::Renewed(renewed) = &reply
-            && self.voters[place].given_up.contains(&(node, renewed.generation.0))
+            && self.voters[index].unreachable.contains(&(node, renewed.generation.0))
         {
             self.violate("A renewal of an unreachable generation");
         }
-        self.post(Letter::Reply {
-            voter: place,
+        self.send(Packet::Reply {
+            voter: index,
             node,
             reply,
         });
     }
 
-    fn verdict(&mut self, place: usize, verdict: Verdict) {
+    fn verdict(&mut self, index: usize, verdict: Verdict) {
         let (pairs, unreachable) = match verdict {
             Verdict::Unreachable(pairs) => (pairs, true),
             Verdict::Lost(pairs) => (pairs, false),
         };
         for (id, Generation(generation)) in pairs {
-            let node = node_place(id);
-            let voter = &mut self.voters[place];
+            let node = node_index(id);
+            let voter = &mut self.voters[index];
             if unreachable {
-                voter.given_up.push((node, generation));
+                voter.unreachable.push((node, generation));
                 voter.log.push((voter.term, Command::Unreachable { node, generation }));
                 self.count("unreachable");
             } else {
@@ -589,49 +593,49 @@ impl World {
         }
     }
 
-    fn post(&mut self, letter: Letter) {
-        let open = match letter {
-            Letter::Question { node, voter, .. } => self.hears[node][voter],
-            Letter::Reply { voter, node, .. } => self.tells[node][voter],
-            Letter::Proposal { .. } => true,
-            Letter::Effect { .. } => self.store_open,
+    fn send(&mut self, packet: Packet) {
+        let open = match packet {
+            Packet::Request { node, voter, .. } => self.uplinks[node][voter],
+            Packet::Reply { voter, node, .. } => self.downlinks[node][voter],
+            Packet::Proposal { .. } => true,
+            Packet::Upload { .. } => self.store_open,
         };
         if open {
-            self.arrive(letter);
+            self.deliver(packet);
         } else {
-            self.hold(letter);
+            self.hold(packet);
         }
     }
 
-    fn hold(&mut self, letter: Letter) {
+    fn hold(&mut self, packet: Packet) {
         if self.held.len() == HELD_MAX {
             self.held.pop_front();
         }
-        self.held.push_back(letter);
+        self.held.push_back(packet);
     }
 
-    fn arrive(&mut self, letter: Letter) {
-        match letter {
-            Letter::Question { voter, .. } if self.voters[voter].asleep => self.voters[voter].queue.push(letter),
-            Letter::Question { node, voter, renew } => {
+    fn deliver(&mut self, packet: Packet) {
+        match packet {
+            Packet::Request { voter, .. } if self.voters[voter].paused => self.voters[voter].queue.push(packet),
+            Packet::Request { node, voter, renew } => {
                 let now = self.voter_now(voter);
-                let place = &mut self.voters[voter];
-                let outputs = place.answerer.question(now, node_id(node), renew, &place.machine);
-                self.answerer_outputs(voter, outputs);
+                let state = &mut self.voters[voter];
+                let outputs = state.server.request(now, node_id(node), renew, &state.machine);
+                self.server_outputs(voter, outputs);
             }
-            Letter::Reply { voter, node, reply } => {
+            Packet::Reply { voter, node, reply } => {
                 let now_ms = self.node_ms(node);
                 let outputs = self.nodes[node]
-                    .asker
+                    .client
                     .as_mut()
-                    .map(|asker| asker.reply(now_ms, voter_id(voter), &reply));
-                self.asker_outputs(node, outputs.unwrap_or_default());
+                    .map(|client| client.reply(now_ms, voter_id(voter), &reply));
+                self.client_outputs(node, outputs.unwrap_or_default());
             }
-            Letter::Proposal { command, shows, .. } => self.append(command, shows),
-            Letter::Effect { epoch, attempt } => {
-                if (epoch, attempt) >= self.store {
-                    self.store = (epoch, attempt);
-                    if self.store < self.started {
+            Packet::Proposal { command, proof, .. } => self.append(command, proof),
+            Packet::Upload { epoch, attempt } => {
+                if (epoch, attempt) >= self.fencing_token {
+                    self.fencing_token = (epoch, attempt);
+                    if self.fencing_token < self.started {
                         self.violate("P2 stale write accepted after a newer start");
                     }
                 }
@@ -639,23 +643,23 @@ impl World {
         }
     }
 
-    fn propose(&mut self, node: usize, command: Command, shows: Option<(Generation, Nonce)>) {
-        if (0..VOTERS).any(|voter| self.voters[voter].leads && self.hears[node][voter]) {
-            self.post(Letter::Proposal { node, command, shows });
+    fn propose(&mut self, node: usize, command: Command, proof: Option<(Generation, Nonce)>) {
+        if (0..VOTERS).any(|voter| self.voters[voter].leads && self.uplinks[node][voter]) {
+            self.send(Packet::Proposal { node, command, proof });
         }
     }
 
     /// Appends a node's command on the leader with the highest term, unless it is already pending there.
-    fn append(&mut self, command: Command, shows: Option<(Generation, Nonce)>) {
-        let Some(place) = (0..VOTERS)
+    fn append(&mut self, command: Command, proof: Option<(Generation, Nonce)>) {
+        let Some(index) = (0..VOTERS)
             .filter(|&voter| self.voters[voter].leads)
             .max_by_key(|&voter| self.voters[voter].term)
         else {
             return;
         };
-        let voter = &mut self.voters[place];
-        if let (Command::Returned { node, .. }, Some((generation, nonce))) = (&command, shows)
-            && !voter.answerer.admits_return(node_id(*node), generation, nonce)
+        let voter = &mut self.voters[index];
+        if let (Command::Returned { node, .. }, Some((generation, nonce))) = (&command, proof)
+            && !voter.server.admits_return(node_id(*node), generation, nonce)
         {
             return;
         }
@@ -664,11 +668,11 @@ impl World {
         }
     }
 
-    fn step_down(&mut self, place: usize, leader: Option<usize>) {
-        let voter = &mut self.voters[place];
+    fn step_down(&mut self, index: usize, leader: Option<usize>) {
+        let voter = &mut self.voters[index];
         voter.leads = false;
         voter.rounds.clear();
-        voter.answerer.follow(leader.map(voter_id));
+        voter.server.follow(leader.map(voter_id));
     }
 
     /// Replicates the leader's whole log to a peer. Returns whether anything changed.
@@ -698,181 +702,185 @@ impl World {
             voter.commit = voter.log.len();
             moved = true;
         }
-        self.learn_truth(leader);
+        self.update_committed(leader);
         let now = self.voter_now(leader);
         for (number, barrier) in std::mem::take(&mut self.voters[leader].rounds) {
             let voter = &mut self.voters[leader];
-            let outputs = voter.answerer.round_finished(now, number, barrier, &voter.machine);
-            self.answerer_outputs(leader, outputs);
+            let outputs = voter.server.round_finished(now, number, barrier, &voter.machine);
+            self.server_outputs(leader, outputs);
             moved = true;
         }
         moved
     }
 
-    fn learn_truth(&mut self, place: usize) {
-        let voter = &self.voters[place];
-        for entry in voter.log.get(self.truth_applied..voter.commit).unwrap_or_default() {
-            self.truth.apply(self.model, &entry.1);
-            self.truth_applied += 1;
+    fn update_committed(&mut self, index: usize) {
+        let voter = &self.voters[index];
+        for entry in voter.log.get(self.committed_len..voter.commit).unwrap_or_default() {
+            self.committed.apply(self.model, &entry.1);
+            self.committed_len += 1;
         }
         self.check_executing();
     }
 
-    pub(crate) fn apply_voter(&mut self, place: usize) -> bool {
-        let now_ms = self.voter_ms(place);
-        let voter = &mut self.voters[place];
+    pub(crate) fn apply_voter(&mut self, index: usize) -> bool {
+        let now_ms = self.voter_ms(index);
+        let voter = &mut self.voters[index];
         let before = voter.applied;
         while voter.applied < voter.commit {
             let command = voter.log[voter.applied].1.clone();
             voter.machine.apply(self.model, &command);
             voter.applied += 1;
-            voter.answerer.applied(now_ms, &voter.machine);
-            if voter.leads && voter.applied == voter.own {
-                voter.answerer.own_term_applied(now_ms);
+            voter.server.applied(now_ms, &voter.machine);
+            if voter.leads && voter.applied == voter.term_start {
+                voter.server.own_term_applied(now_ms);
             }
         }
         voter.applied > before
     }
 
     /// Applies the next committed entry to the node's replica. Returns whether it did.
-    pub(crate) fn apply_node(&mut self, place: usize) -> bool {
+    pub(crate) fn apply_node(&mut self, index: usize) -> bool {
         let source = (0..VOTERS).max_by_key(|&voter| self.voters[voter].commit).unwrap();
-        let next = self.nodes[place].applied;
-        if self.nodes[place].asker.is_none() || next >= self.voters[source].commit {
+        let next = self.nodes[index].applied;
+        if self.nodes[index].client.is_none() || next >= self.voters[source].commit {
             return false;
         }
         let command = self.voters[source].log[next].1.clone();
         let model = self.model;
-        let node = &mut self.nodes[place];
+        let node = &mut self.nodes[index];
         node.machine.apply(model, &command);
         node.applied += 1;
         let machine = &node.machine;
-        node.asker.iter_mut().for_each(|asker| asker.set_timing(machine.timing));
+        node.client
+            .iter_mut()
+            .for_each(|client| client.set_timing(machine.timing));
         node.outbox.retain(|report| match *report {
             Command::Exited { node, epoch, attempt } => {
-                let held = |m: &crate::machine::Member| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);
-                machine.members.iter().any(held) || (machine.epoch, machine.attempt) < (epoch, attempt)
+                let held = |m: &crate::machine::Rank| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);
+                machine.ranks.iter().any(held) || (machine.epoch, machine.attempt) < (epoch, attempt)
             }
             Command::Ended { node, epoch } => machine
-                .members
+                .ranks
                 .iter()
                 .any(|m| (m.node, m.epoch, m.open) == (node, epoch, true)),
             _ => false,
         });
-        let view = seen(&self.nodes[place], place);
-        let outputs = self.nodes[place].asker.as_mut().map(|asker| asker.applied(view));
-        self.asker_outputs(place, outputs.unwrap_or_default());
+        let view = applied_state(&self.nodes[index], index);
+        let outputs = self.nodes[index].client.as_mut().map(|client| client.applied(view));
+        self.client_outputs(index, outputs.unwrap_or_default());
         true
     }
 
     // ---- Executor model ----
 
     /// Takes the next executor step that the node lease permits. Returns whether it took one.
-    pub(crate) fn act(&mut self, place: usize) -> bool {
-        let now_ms = self.node_ms(place);
-        let truth = self.truth.nodes[place];
-        let reaches_leader = (0..VOTERS).any(|v| self.voters[v].leads && self.hears[place][v] && self.tells[place][v]);
-        let node = &mut self.nodes[place];
-        let Some(asker) = node.asker.as_mut() else { return false };
-        if reaches_leader && truth.incarnation == node.incarnation {
-            asker.learnt(Generation(truth.generation));
+    pub(crate) fn step_executor(&mut self, index: usize) -> bool {
+        let now_ms = self.node_ms(index);
+        let committed = self.committed.nodes[index];
+        let reaches_leader =
+            (0..VOTERS).any(|v| self.voters[v].leads && self.uplinks[index][v] && self.downlinks[index][v]);
+        let node = &mut self.nodes[index];
+        let Some(client) = node.client.as_mut() else {
+            return false;
+        };
+        if reaches_leader && committed.incarnation == node.incarnation {
+            client.observe_generation(Generation(committed.generation));
         }
-        let permitted = asker.permit(now_ms).is_some();
+        let permitted = client.permit(now_ms).is_some();
         // Resend only twice a second or on a change: a lagging replica cannot see that its reports were committed.
-        let outbox = self.nodes[place].outbox.clone();
-        if now_ms / 500 != self.nodes[place].reported_ms / 500 || outbox != self.nodes[place].reported {
+        let outbox = self.nodes[index].outbox.clone();
+        if now_ms / 500 != self.nodes[index].reported_ms / 500 || outbox != self.nodes[index].reported {
             outbox
                 .iter()
-                .for_each(|report| self.propose(place, report.clone(), None));
-            (self.nodes[place].reported_ms, self.nodes[place].reported) = (now_ms, outbox);
+                .for_each(|report| self.propose(index, report.clone(), None));
+            (self.nodes[index].reported_ms, self.nodes[index].reported) = (now_ms, outbox);
         }
         permitted
-            && (self.end_superseded(place)
-                || self.thaw(place)
-                || self.close(place)
-                || self.prepare(place)
-                || self.spawn(place))
+            && (self.end_superseded(index)
+                || self.thaw(index)
+                || self.close(index)
+                || self.prepare(index)
+                || self.spawn(index))
     }
 
-    fn end_superseded(&mut self, place: usize) -> bool {
-        let node = &mut self.nodes[place];
-        let Some(work) = node.work else { return false };
+    fn end_superseded(&mut self, index: usize) -> bool {
+        let node = &mut self.nodes[index];
+        let Some(workload) = node.workload else { return false };
         let machine = &node.machine;
-        let unknown = (work.epoch, work.attempt) > (machine.epoch, machine.attempt);
+        let unknown = (workload.epoch, workload.attempt) > (machine.epoch, machine.attempt);
         let unwanted = if self.model.revive {
-            machine.superseded(work.epoch, work.attempt) || unknown
+            machine.superseded(workload.epoch, workload.attempt) || unknown
         } else {
-            !machine.current(place, work.epoch, work.attempt)
+            !machine.current(index, workload.epoch, workload.attempt)
         };
         if !unwanted {
             return false;
         }
-        node.work = None;
+        node.workload = None;
         node.outbox.push(Command::Exited {
-            node: place,
-            epoch: work.epoch,
-            attempt: work.attempt,
+            node: index,
+            epoch: workload.epoch,
+            attempt: workload.attempt,
         });
-        if machine.epoch > work.epoch {
+        if machine.epoch > workload.epoch {
             node.outbox.push(Command::Ended {
-                node: place,
-                epoch: work.epoch,
+                node: index,
+                epoch: workload.epoch,
             });
         }
-        if self.truth.current(place, work.epoch, work.attempt) {
+        if self.committed.current(index, workload.epoch, workload.attempt) {
             self.violate("P5 current workload killed");
         }
-        let present = |m: &crate::machine::Member| m.epoch != work.epoch || m.attempt == work.attempt;
-        if (self.truth.epoch, self.truth.attempt) == (work.epoch, work.attempt)
-            && self.truth.members.iter().all(present)
+        let present = |m: &crate::machine::Rank| m.epoch != workload.epoch || m.attempt == workload.attempt;
+        if (self.committed.epoch, self.committed.attempt) == (workload.epoch, workload.attempt)
+            && self.committed.ranks.iter().all(present)
         {
             self.violate("Q5 workload killed without a replacement");
         }
         true
     }
 
-    fn thaw(&mut self, place: usize) -> bool {
-        let Some(work) = self.nodes[place].work.filter(|work| !work.runs) else {
+    fn thaw(&mut self, index: usize) -> bool {
+        let Some(workload) = self.nodes[index].workload.filter(|workload| !workload.runs) else {
             return false;
         };
-        if !self.nodes[place].machine.current(place, work.epoch, work.attempt) {
+        if !self.nodes[index]
+            .machine
+            .current(index, workload.epoch, workload.attempt)
+        {
             return false;
         }
-        if !self.truth.owns(place, work.epoch, work.attempt) {
+        if !self.committed.owns(index, workload.epoch, workload.attempt) {
             self.violate("P6 thaw contradicts the log");
         }
-        self.nodes[place].work = Some(Work { runs: true, ..work });
+        self.nodes[index].workload = Some(Workload { runs: true, ..workload });
         self.count("thaw");
         self.check_executing();
         true
     }
 
     /// Reports the end of ranks that are not running on this node and never will.
-    fn close(&mut self, place: usize) -> bool {
-        let node = &mut self.nodes[place];
-        if node.work.is_some() {
+    fn close(&mut self, index: usize) -> bool {
+        let node = &mut self.nodes[index];
+        if node.workload.is_some() {
             return false;
         }
         let (epoch, machine) = (node.machine.epoch, &node.machine);
         let mut reports = Vec::new();
-        for member in machine
-            .members
-            .iter()
-            .filter(|member| member.node == place && member.open)
-        {
-            if member.epoch < epoch {
+        for rank in machine.ranks.iter().filter(|rank| rank.node == index && rank.open) {
+            if rank.epoch < epoch {
                 reports.push(Command::Ended {
-                    node: place,
-                    epoch: member.epoch,
+                    node: index,
+                    epoch: rank.epoch,
                 });
-            } else if member.attempt > 0
-                && self.model.bound
-                && (member.incarnation != node.incarnation || machine.superseded(epoch, member.attempt))
+            } else if rank.attempt > 0
+                && self.model.same_incarnation
+                && (rank.incarnation != node.incarnation || machine.superseded(epoch, rank.attempt))
             {
                 reports.push(Command::Exited {
-                    node: place,
+                    node: index,
                     epoch,
-                    attempt: member.attempt,
+                    attempt: rank.attempt,
                 });
             }
         }
@@ -882,31 +890,31 @@ impl World {
         new
     }
 
-    fn prepare(&mut self, place: usize) -> bool {
-        let now_ms = self.node_ms(place);
-        let node = &self.nodes[place];
+    fn prepare(&mut self, index: usize) -> bool {
+        let now_ms = self.node_ms(index);
+        let node = &self.nodes[index];
         let machine = &node.machine;
         let mine = machine
-            .members
+            .ranks
             .iter()
-            .any(|m| (m.epoch, m.node, m.open, m.attempt) == (machine.epoch, place, true, 0));
-        if !mine || machine.prepared.contains(&place) || node.work.is_some() || !node.outbox.is_empty() {
+            .any(|m| (m.epoch, m.node, m.open, m.attempt) == (machine.epoch, index, true, 0));
+        if !mine || machine.prepared.contains(&index) || node.workload.is_some() || !node.outbox.is_empty() {
             return false;
         }
-        if now_ms / 500 == self.nodes[place].prepared_ms / 500 {
+        if now_ms / 500 == self.nodes[index].prepared_ms / 500 {
             return false;
         }
-        self.nodes[place].prepared_ms = now_ms;
-        let node = &self.nodes[place];
+        self.nodes[index].prepared_ms = now_ms;
+        let node = &self.nodes[index];
         let machine = &node.machine;
         let (epoch, follows, incarnation) = (machine.epoch, machine.attempt, node.incarnation);
         if self.model.fence_first {
-            self.store = self.store.max((epoch, follows + 1));
+            self.fencing_token = self.fencing_token.max((epoch, follows + 1));
         }
         self.propose(
-            place,
+            index,
             Command::Prepared {
-                node: place,
+                node: index,
                 epoch,
                 follows,
                 incarnation,
@@ -916,25 +924,25 @@ impl World {
         false // Nothing changes until the proposal is applied.
     }
 
-    fn spawn(&mut self, place: usize) -> bool {
-        let node = &mut self.nodes[place];
+    fn spawn(&mut self, index: usize) -> bool {
+        let node = &mut self.nodes[index];
         let (epoch, attempt) = (node.machine.epoch, node.machine.attempt);
         let bound = node
             .machine
-            .members
+            .ranks
             .iter()
-            .any(|m| (m.epoch, m.node, m.incarnation) == (epoch, place, node.incarnation));
-        let fresh = (epoch, attempt) > node.journal && attempt > 0 && node.work.is_none();
-        if !fresh || !node.machine.current(place, epoch, attempt) || (self.model.bound && !bound) {
+            .any(|m| (m.epoch, m.node, m.incarnation) == (epoch, index, node.incarnation));
+        let fresh = (epoch, attempt) > node.journal && attempt > 0 && node.workload.is_none();
+        if !fresh || !node.machine.current(index, epoch, attempt) || (self.model.same_incarnation && !bound) {
             return false;
         }
-        node.work = Some(Work {
+        node.workload = Some(Workload {
             epoch,
             attempt,
             runs: true,
         });
         node.journal = (epoch, attempt);
-        if !self.truth.owns(place, epoch, attempt) {
+        if !self.committed.owns(index, epoch, attempt) {
             self.violate("P6 start contradicts the log");
         }
         self.started = self.started.max((epoch, attempt));
@@ -952,19 +960,19 @@ impl World {
         for voter in self
             .voters
             .iter_mut()
-            .filter(|voter| voter.leads && voter.applied >= voter.own)
+            .filter(|voter| voter.leads && voter.applied >= voter.term_start)
         {
             let machine = &voter.machine;
             let command = if machine.needs_placement() {
-                let free = |&place: &usize| machine.nodes[place].status == NodeStatus::Ready;
-                let used = |place: &usize| {
+                let free = |&index: &usize| machine.nodes[index].status == NodeStatus::Ready;
+                let used = |index: &usize| {
                     machine
-                        .members
+                        .ranks
                         .iter()
-                        .any(|m| m.node == *place && m.epoch == machine.epoch)
+                        .any(|m| m.node == *index && m.epoch == machine.epoch)
                 };
                 let mut nodes: Vec<usize> = (0..NODES).filter(free).collect();
-                nodes.sort_by_key(|place| used(place));
+                nodes.sort_by_key(|index| used(index));
                 nodes.truncate(1 + usize::from(self.gang));
                 if nodes.len() < 1 + usize::from(self.gang) {
                     continue;
@@ -990,8 +998,8 @@ impl World {
     // ---- Invariant checks ----
 
     fn check_executing(&mut self) {
-        let running: Vec<(usize, Work)> = (0..NODES)
-            .filter_map(|place| Some((place, self.nodes[place].work.filter(|work| work.runs)?)))
+        let running: Vec<(usize, Workload)> = (0..NODES)
+            .filter_map(|index| Some((index, self.nodes[index].workload.filter(|workload| workload.runs)?)))
             .collect();
         if running
             .windows(2)
@@ -999,12 +1007,12 @@ impl World {
         {
             self.violate("P1 two attempts running");
         }
-        for (place, work) in running {
+        for (index, workload) in running {
             if !self
-                .truth
-                .members
+                .committed
+                .ranks
                 .iter()
-                .any(|m| (m.open, m.epoch, m.node) == (true, work.epoch, place))
+                .any(|m| (m.open, m.epoch, m.node) == (true, workload.epoch, index))
             {
                 self.violate("L lost or ended rank running");
             }
@@ -1020,23 +1028,23 @@ impl World {
     }
 }
 
-fn seen(node: &Node, place: usize) -> Applied {
-    let state = node.machine.nodes[place];
-    let standing = Standing {
+fn applied_state(node: &Node, index: usize) -> LocalView {
+    let state = node.machine.nodes[index];
+    let registration = NodeRegistration {
         incarnation: Some(Incarnation(state.incarnation)),
         generation: Generation(state.generation),
         status: state.status,
     };
-    Applied {
+    LocalView {
         index: node.applied as u64,
-        standing: Some(standing),
+        standing: Some(registration),
     }
 }
 
-fn voter_place(id: NodeId) -> usize {
+fn voter_index(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
-fn node_place(id: NodeId) -> usize {
+fn node_index(id: NodeId) -> usize {
     id.0 as usize - 11
 }

@@ -76,7 +76,7 @@ fn a_mistake_is_located() {
     }
 }
 
-/// Parses two copies of a row, in which `PAIR`, `USER` and `ANSWER` stand for the usual fields.
+/// Parses two copies of a row, in which `PAIR`, `USER` and `CONTROL_RESPONSE` stand for the usual fields.
 fn parse_row(fields: &str) -> Result<Dataset, LineError> {
     let row = format!("{{{fields}}}\n")
         .replace("PAIR", r#""prompt": "q", "completion": "a""#)

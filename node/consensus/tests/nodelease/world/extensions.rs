@@ -3,7 +3,7 @@
 use holdfast_consensus::nodelease::Timing;
 use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
 
-use super::{Letter, TIMING, World};
+use super::{Packet, TIMING, World};
 use crate::machine::{Command, VOTERS};
 
 /// Longer than any node lease, and short enough to expire during a random walk.
@@ -18,19 +18,19 @@ const SHORTEN_MS: u64 = Timing {
 
 impl World {
     /// Starts a quiet period, and extends the supervisor's deadline if that commits immediately.
-    pub(crate) fn take_quiet(&mut self, node: usize) {
+    pub(crate) fn start_quiet(&mut self, node: usize) {
         let (incarnation, until) = (self.nodes[node].incarnation, self.now_ms + QUIET_MS);
-        if self.nodes[node].asker.is_none() || self.nodes[node].asked_quiet == until {
+        if self.nodes[node].client.is_none() || self.nodes[node].requested_quiet == until {
             return;
         }
-        self.nodes[node].asked_quiet = until;
+        self.nodes[node].requested_quiet = until;
         self.propose(node, Command::Quiet(node, incarnation, until), None);
         self.exchange();
-        let asked_ms = self.node_ms(node);
-        if self.truth.nodes[node].quiet == Some(until) {
-            let place = &mut self.nodes[node];
-            place.asker.as_mut().unwrap().quiet(asked_ms, QUIET_MS);
-            place.deadline_ms = place.deadline_ms.max(asked_ms + QUIET_MS);
+        let requested_ms = self.node_ms(node);
+        if self.committed.nodes[node].quiet == Some(until) {
+            let state = &mut self.nodes[node];
+            state.client.as_mut().unwrap().quiet(requested_ms, QUIET_MS);
+            state.deadline_ms = state.deadline_ms.max(requested_ms + QUIET_MS);
             self.count("quiet");
         }
     }
@@ -38,18 +38,22 @@ impl World {
     /// A renewed daemon ends the quiet period that its replica shows. The network keeps a copy of the command.
     pub(crate) fn end_quiet(&mut self, node: usize) {
         let now_ms = self.node_ms(node);
-        let place = &mut self.nodes[node];
-        let renewed = place.asker.as_mut().filter(|asker| asker.permit(now_ms).is_some());
-        let Some((asker, until)) = renewed.zip(place.machine.nodes[node].quiet) else {
+        let state = &mut self.nodes[node];
+        let renewed = state.client.as_mut().filter(|client| client.permit(now_ms).is_some());
+        let Some((client, until)) = renewed.zip(state.machine.nodes[node].quiet) else {
             return;
         };
-        let deadline_ms = asker.end_quiet().unwrap();
+        let deadline_ms = client.end_quiet().unwrap();
         if self.model.shorten_first {
-            place.deadline_ms = place.deadline_ms.min(deadline_ms);
+            state.deadline_ms = state.deadline_ms.min(deadline_ms);
         }
-        let (command, shows) = (Command::EndQuiet(node, place.incarnation, until), None);
+        let (command, shows) = (Command::EndQuiet(node, state.incarnation, until), None);
         self.propose(node, command.clone(), shows);
-        self.hold(Letter::Proposal { node, command, shows });
+        self.hold(Packet::Proposal {
+            node,
+            command,
+            proof: shows,
+        });
         self.count("end of quiet");
     }
 
@@ -59,7 +63,7 @@ impl World {
             let now_ms = self.voter_ms(index);
             let voter = &mut self.voters[index];
             let timing = voter.machine.timing;
-            if !voter.leads || voter.applied < voter.own {
+            if !voter.leads || voter.applied < voter.term_start {
                 continue;
             }
             if voter.timing_seen.0 != (voter.term, timing) {

@@ -20,7 +20,7 @@ use holdfast_checkpoint::platform::Linux;
 use holdfast_checkpoint::runtime::Runtime;
 use holdfast_checkpoint::{Engine, Setup};
 use holdfast_client::wire::cluster::Disk;
-use holdfast_consensus::leadership::{Confirmed, Lead, Leadership};
+use holdfast_consensus::leadership::{ConfirmedLeadership, Lead, Leadership};
 use holdfast_consensus::{Linearize, Outcome, Propose, ReadError};
 use holdfast_gateway::Gateway;
 use holdfast_net::egress::EgressPolicy;
@@ -174,7 +174,7 @@ impl Lead for Offline {
         pending().boxed()
     }
 
-    fn confirm(&self) -> BoxFuture<'_, Result<Confirmed, ReadError>> {
+    fn confirm(&self) -> BoxFuture<'_, Result<ConfirmedLeadership, ReadError>> {
         pending().boxed()
     }
 }

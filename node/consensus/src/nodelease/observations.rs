@@ -17,99 +17,105 @@ use super::server::ClusterView;
 const MINUTE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
-struct Noted {
+struct NodeObservation {
     unreachable: Option<(Generation, u64)>,
-    quiet: Option<(Timestamp, QuietNote)>,
+    quiet: Option<(Timestamp, QuietDeadlines)>,
     lost: Option<Generation>,
 }
 
 /// The deadlines of a quiet time (the grace period for a planned restart), on the local boot clock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct QuietNote {
+pub(super) struct QuietDeadlines {
     /// Missed renewals are ignored until this time.
     pub(super) over_ms: u64,
     /// The node is not marked lost before this time.
     pub(super) stopped_ms: u64,
 }
 
-impl QuietNote {
-    fn end_early((until, note): (Timestamp, Self)) -> (Timestamp, Self) {
-        (until, Self { over_ms: 0, ..note })
+impl QuietDeadlines {
+    fn end_early((until, deadlines): (Timestamp, Self)) -> (Timestamp, Self) {
+        (
+            until,
+            Self {
+                over_ms: 0,
+                ..deadlines
+            },
+        )
     }
 }
 
 /// Boot-clock times of the status changes that this replica has applied.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
-    nodes: BTreeMap<NodeId, Noted>,
+pub(super) struct Observations {
+    nodes: BTreeMap<NodeId, NodeObservation>,
     /// Generations marked lost by any leader in the last minute, and when this replica observed each.
     losses: BTreeMap<(NodeId, Generation), u64>,
 }
 
-impl Notes {
+impl Observations {
     /// Records the changes in the applied state since the last call.
-    pub(super) fn take(&mut self, now_ms: u64, timing: &Timing, view: &impl ClusterView) {
+    pub(super) fn update(&mut self, now_ms: u64, timing: &Timing, view: &impl ClusterView) {
         let mut present = BTreeSet::new();
         let (nodes, losses) = (&mut self.nodes, &mut self.losses);
         view.for_each_node(&mut |node| {
             present.insert(node.node);
-            let note = nodes.entry(node.node).or_default();
+            let observed = nodes.entry(node.node).or_default();
             let unreachable = matches!(node.status, NodeStatus::Unreachable | NodeStatus::Lost);
             if unreachable
-                && note
+                && observed
                     .unreachable
                     .is_none_or(|(generation, _)| generation != node.generation)
             {
-                note.unreachable = Some((node.generation, now_ms));
+                observed.unreachable = Some((node.generation, now_ms));
             }
-            if node.status == NodeStatus::Lost && note.lost != Some(node.generation) {
-                note.lost = Some(node.generation);
+            if node.status == NodeStatus::Lost && observed.lost != Some(node.generation) {
+                observed.lost = Some(node.generation);
                 losses.insert((node.node, node.generation), now_ms);
             }
             match node.quiet {
-                None if note.quiet.is_some() && view.has_ended_quiet(node.node) => note.quiet = None,
+                None if observed.quiet.is_some() && view.has_ended_quiet(node.node) => observed.quiet = None,
                 // It ended early, so missed renewals count again. The supervisors may still run until its original end,
                 // so keep `stopped_ms`.
                 None => {
-                    note.quiet = note
+                    observed.quiet = observed
                         .quiet
                         .take()
-                        .map(QuietNote::end_early)
+                        .map(QuietDeadlines::end_early)
                         .filter(|quiet| now_ms < quiet.1.stopped_ms)
                 }
-                Some(quiet) if note.quiet.is_none_or(|(until, _)| until != quiet.until) => {
+                Some(quiet) if observed.quiet.is_none_or(|(until, _)| until != quiet.until) => {
                     let over_ms = now_ms + timing.outlast_ms(quiet.left_ms);
-                    let before = note.quiet.map_or(0, |(_, quiet)| quiet.stopped_ms);
+                    let before = observed.quiet.map_or(0, |(_, quiet)| quiet.stopped_ms);
                     let stopped_ms = before.max(now_ms + timing.outlast_ms(quiet.left_ms + timing.stop_bound_ms));
-                    note.quiet = Some((quiet.until, QuietNote { over_ms, stopped_ms }));
+                    observed.quiet = Some((quiet.until, QuietDeadlines { over_ms, stopped_ms }));
                 }
                 Some(_) => {}
             }
-            if note.quiet.is_some() && view.is_back(node.node) {
-                note.quiet = note.quiet.map(QuietNote::end_early);
+            if observed.quiet.is_some() && view.is_back(node.node) {
+                observed.quiet = observed.quiet.map(QuietDeadlines::end_early);
             }
         });
         self.nodes.retain(|node, _| present.contains(node));
     }
 
     /// Whether the node was in the applied state at the last update.
-    pub(super) fn knows(&self, node: NodeId) -> bool {
+    pub(super) fn contains(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
     /// Returns when this replica first saw that generation marked unreachable or lost.
     pub(super) fn unreachable_ms(&self, node: NodeId, generation: Generation) -> Option<u64> {
-        let (noted, at) = self.nodes.get(&node)?.unreachable?;
-        (noted == generation).then_some(at)
+        let (observed, at) = self.nodes.get(&node)?.unreachable?;
+        (observed == generation).then_some(at)
     }
 
     /// Returns the deadlines of the node's quiet time, if any.
-    pub(super) fn quiet(&self, node: NodeId) -> Option<QuietNote> {
-        self.nodes.get(&node)?.quiet.map(|(_, note)| note)
+    pub(super) fn quiet(&self, node: NodeId) -> Option<QuietDeadlines> {
+        self.nodes.get(&node)?.quiet.map(|(_, deadlines)| deadlines)
     }
 
     /// Drops the losses that have left the rate limit's window.
-    pub(super) fn forget_losses(&mut self, now_ms: u64) {
+    pub(super) fn prune_losses(&mut self, now_ms: u64) {
         self.losses.retain(|_, at| now_ms < *at + MINUTE_MS);
     }
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_consensus::nodelease::server::{Answerer, ClusterView, NodeView, Now, Output, Quiet, Verdict};
+use holdfast_consensus::nodelease::server::{ClusterView, LeaseServer, NodeView, Now, Output, Quiet, Verdict};
 use holdfast_consensus::nodelease::wire::{Refusal, Renew, Reply};
 use holdfast_consensus::nodelease::{Rules, Timing};
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
 
-use super::asker_alone::{question_of, standing_asker};
+use super::lease_client::{registered_client, request_of};
 
 const T: Timing = Timing::METRO;
 
@@ -53,24 +53,24 @@ impl ClusterView for View {
 
 /// A leader that has applied an entry of its term, and whose quorum rounds finish within a tick.
 struct Leader {
-    answerer: Answerer,
+    server: LeaseServer,
     now_ms: u64,
-    open: Vec<u64>,
-    said: Vec<(NodeId, Reply)>,
+    open_rounds: Vec<u64>,
+    replies: Vec<(NodeId, Reply)>,
     verdicts: Vec<Verdict>,
 }
 
 impl Leader {
     fn new(rules: Rules, view: &View) -> Self {
-        let mut answerer = Answerer::with_rules(T, rules);
-        answerer.applied(0, view);
-        answerer.lead(0, 9);
-        answerer.own_term_applied(0);
+        let mut server = LeaseServer::with_rules(T, rules);
+        server.applied(0, view);
+        server.lead(0, 9);
+        server.own_term_applied(0);
         Self {
-            answerer,
+            server,
             now_ms: 0,
-            open: Vec::new(),
-            said: Vec::new(),
+            open_rounds: Vec::new(),
+            replies: Vec::new(),
             verdicts: Vec::new(),
         }
     }
@@ -82,40 +82,40 @@ impl Leader {
         }
     }
 
-    fn take(&mut self, outputs: Vec<Output>) {
+    fn handle(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
-                Output::BeginRound(number) => self.open.push(number),
-                Output::Reply { to, reply } => self.said.push((to, reply)),
+                Output::BeginRound(number) => self.open_rounds.push(number),
+                Output::Reply { to, reply } => self.replies.push((to, reply)),
                 Output::Propose(verdict) => self.verdicts.push(verdict),
             }
         }
     }
 
     fn finish(&mut self, view: &View) {
-        for number in std::mem::take(&mut self.open) {
-            let outputs = self.answerer.round_finished(self.now(), number, 7, view);
-            self.take(outputs);
+        for number in std::mem::take(&mut self.open_rounds) {
+            let outputs = self.server.round_finished(self.now(), number, 7, view);
+            self.handle(outputs);
         }
     }
 
     /// Starts the round for pending requests at the earliest allowed time.
-    fn take_round(&mut self) {
-        if let Some(at_ms) = self.answerer.wake_ms() {
+    fn start_round(&mut self) {
+        if let Some(at_ms) = self.server.wake_ms() {
             self.now_ms = self.now_ms.max(at_ms);
-            let begun = self.answerer.poll(self.now_ms);
-            self.take(begun.into_iter().collect());
+            let begun = self.server.poll(self.now_ms);
+            self.handle(begun.into_iter().collect());
         }
     }
 
     fn tick(&mut self, view: &View) {
         self.now_ms += T.tick_ms;
-        let outputs = self.answerer.tick(self.now(), true, view);
-        self.take(outputs);
+        let outputs = self.server.tick(self.now(), true, view);
+        self.handle(outputs);
     }
 
     /// Advances time in punctual ticks, finishing each one's quorum round.
-    fn pass(&mut self, ms: u64, view: &View) {
+    fn advance(&mut self, ms: u64, view: &View) {
         self.ticks(ms / T.tick_ms, view);
     }
 
@@ -126,7 +126,7 @@ impl Leader {
         }
     }
 
-    fn ask(&mut self, id: u64, nonce: u64, in_force: bool, view: &View) {
+    fn request(&mut self, id: u64, nonce: u64, in_force: bool, view: &View) {
         let renew = Renew {
             node: NodeId(id),
             incarnation: Incarnation(1),
@@ -134,11 +134,11 @@ impl Leader {
             nonce: Nonce(nonce),
             in_force,
         };
-        let outputs = self.answerer.question(self.now(), NodeId(id), renew, view);
-        self.take(outputs);
+        let outputs = self.server.request(self.now(), NodeId(id), renew, view);
+        self.handle(outputs);
     }
 
-    fn given_up(&self) -> usize {
+    fn unreachable(&self) -> usize {
         let count = |verdict: &Verdict| {
             if let Verdict::Unreachable(pairs) = verdict {
                 pairs.len()
@@ -185,26 +185,29 @@ fn loss_wait_covers_worst_case_clock_drift() {
 
 #[test]
 fn request_is_validated_when_the_response_is_sent() {
-    let answered_after_giving_up = |rules: Rules| {
+    let renewed_after_unreachable = |rules: Rules| {
         let view = View::of(1);
         let mut leader = Leader::new(rules, &view);
         // A node that gets no responses retries on every tick. Each request waits for the round after the one in
         // flight.
-        while leader.given_up() == 0 {
-            leader.ask(1, 6, false, &view);
-            let out = std::mem::take(&mut leader.open);
-            leader.said.clear();
+        while leader.unreachable() == 0 {
+            leader.request(1, 6, false, &view);
+            let out = std::mem::take(&mut leader.open_rounds);
+            leader.replies.clear();
             leader.tick(&view);
             for number in out {
-                let outputs = leader.answerer.round_finished(leader.now(), number, 7, &view);
-                leader.take(outputs);
+                let outputs = leader.server.round_finished(leader.now(), number, 7, &view);
+                leader.handle(outputs);
             }
         }
         // The node was marked unreachable between its last request and the end of that round.
-        leader.said.iter().any(|(_, reply)| matches!(reply, Reply::Renewed(_)))
+        leader
+            .replies
+            .iter()
+            .any(|(_, reply)| matches!(reply, Reply::Renewed(_)))
     };
-    assert!(!answered_after_giving_up(Rules::ALL));
-    assert!(answered_after_giving_up(Rules {
+    assert!(!renewed_after_unreachable(Rules::ALL));
+    assert!(renewed_after_unreachable(Rules {
         judged_at_sending: false,
         ..Rules::ALL
     }));
@@ -215,13 +218,13 @@ fn losses_are_capped_per_minute() {
     let play = |rules: Rules| {
         let mut view = View::of(100);
         let mut leader = Leader::new(rules, &view);
-        leader.pass(2_000, &view);
-        assert_eq!(leader.given_up(), 100);
+        leader.advance(2_000, &view);
+        assert_eq!(leader.unreachable(), 100);
         view.nodes
             .values_mut()
             .for_each(|node| node.status = NodeStatus::Unreachable);
-        leader.answerer.applied(leader.now_ms, &view);
-        leader.pass(10_000, &view);
+        leader.server.applied(leader.now_ms, &view);
+        leader.advance(10_000, &view);
         let mut lost: Vec<NodeId> = Vec::new();
         for verdict in &leader.verdicts {
             if let Verdict::Lost(pairs) = verdict {
@@ -255,10 +258,10 @@ fn the_cap_on_losses_outlives_a_leader_change() {
             NodeStatus::Unreachable
         }
     });
-    leader.answerer.applied(leader.now_ms, &view);
-    leader.answerer.lead(leader.now_ms, 3);
-    leader.answerer.own_term_applied(leader.now_ms);
-    leader.pass(10_000, &view);
+    leader.server.applied(leader.now_ms, &view);
+    leader.server.lead(leader.now_ms, 3);
+    leader.server.own_term_applied(leader.now_ms);
+    leader.advance(10_000, &view);
     assert_eq!(
         leader.lost(),
         0,
@@ -275,11 +278,11 @@ fn node_is_not_marked_unreachable_during_a_quiet_period() {
             until: Timestamp(1_120_000),
             left_ms: 60_000,
         });
-        leader.answerer.applied(0, &view);
-        leader.pass(60_000, &view);
-        let during = leader.given_up();
-        leader.pass(4_000, &view);
-        (during, leader.given_up())
+        leader.server.applied(0, &view);
+        leader.advance(60_000, &view);
+        let during = leader.unreachable();
+        leader.advance(4_000, &view);
+        (during, leader.unreachable())
     };
     let (during, after) = play(Rules::ALL);
     assert!(during == 0 && after > 0);
@@ -300,21 +303,21 @@ fn cleared_quiet_period_allows_unreachable_but_still_delays_loss() {
         until: Timestamp(1_120_000),
         left_ms: 30_000,
     });
-    leader.answerer.applied(0, &view);
-    leader.pass(5_000, &view);
+    leader.server.applied(0, &view);
+    leader.advance(5_000, &view);
     view.edit(1).quiet = None;
-    leader.answerer.applied(leader.now_ms, &view);
-    leader.pass(2_000, &view);
-    assert_eq!(leader.given_up(), 1);
+    leader.server.applied(leader.now_ms, &view);
+    leader.advance(2_000, &view);
+    assert_eq!(leader.unreachable(), 1);
     view.edit(1).status = NodeStatus::Unreachable;
-    leader.answerer.applied(leader.now_ms, &view);
-    leader.pass(23_000, &view);
+    leader.server.applied(leader.now_ms, &view);
+    leader.advance(23_000, &view);
     assert_eq!(
         (leader.now_ms, leader.lost()),
         (30_000, 0),
         "the supervisors' extended deadline has not passed"
     );
-    leader.pass(1_500, &view);
+    leader.advance(1_500, &view);
     assert_eq!(leader.lost(), 1);
 }
 
@@ -324,7 +327,7 @@ fn unapplied_verdict_is_proposed_again() {
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.ticks(19, &view);
     assert_eq!(
-        leader.given_up(),
+        leader.unreachable(),
         4,
         "expected a proposal after six ticks, then every four"
     );
@@ -336,9 +339,9 @@ fn ticks_without_a_quorum_round_do_not_count() {
     let mut leader = Leader::new(Rules::ALL, &view);
     for _ in 0..100 {
         leader.tick(&view);
-        leader.open.clear();
+        leader.open_rounds.clear();
     }
-    assert_eq!(leader.given_up(), 0);
+    assert_eq!(leader.unreachable(), 0);
 }
 
 #[test]
@@ -349,8 +352,8 @@ fn an_unreachable_node_has_time_to_return_once_the_quorum_is_back() {
     view.edit(1).status = NodeStatus::Unreachable;
     (0..120).for_each(|_| leader.tick(&view));
     leader.finish(&view);
-    leader.pass(T.node_ttl_ms, &view);
-    assert_eq!((leader.given_up(), leader.lost()), (1, 0));
+    leader.advance(T.node_ttl_ms, &view);
+    assert_eq!((leader.unreachable(), leader.lost()), (1, 0));
     leader.ticks(3, &view);
     assert_eq!(leader.lost(), 1);
 }
@@ -360,10 +363,10 @@ fn an_unreachable_node_has_time_to_find_a_new_leader() {
     let mut view = View::of(1);
     view.edit(1).status = NodeStatus::Unreachable;
     let mut leader = Leader::new(Rules::ALL, &view);
-    leader.answerer.follow(None);
+    leader.server.follow(None);
     leader.now_ms += 30_000;
-    leader.answerer.lead(leader.now_ms, 9);
-    leader.answerer.own_term_applied(leader.now_ms);
+    leader.server.lead(leader.now_ms, 9);
+    leader.server.own_term_applied(leader.now_ms);
     leader.ticks(u64::from(T.silence_ticks) - 1, &view);
     assert_eq!(leader.lost(), 0);
     leader.ticks(1, &view);
@@ -375,16 +378,16 @@ fn requests_of_a_failed_round_move_to_the_next() {
     let view = View::of(2);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.now_ms = 50;
-    leader.ask(1, 5, true, &view);
-    let failed = leader.open.pop().unwrap();
-    leader.answerer.round_failed(failed);
-    assert!(leader.said.is_empty());
+    leader.request(1, 5, true, &view);
+    let failed = leader.open_rounds.pop().unwrap();
+    leader.server.round_failed(failed);
+    assert!(leader.replies.is_empty());
     leader.now_ms += T.round_gap_ms;
-    assert!(leader.answerer.wake_ms().unwrap() <= leader.now_ms);
-    let begun = leader.answerer.poll(leader.now_ms);
-    leader.take(begun.into_iter().collect());
+    assert!(leader.server.wake_ms().unwrap() <= leader.now_ms);
+    let begun = leader.server.poll(leader.now_ms);
+    leader.handle(begun.into_iter().collect());
     leader.finish(&view);
-    assert!(matches!(leader.said[..], [(NodeId(1), Reply::Renewed(_))]));
+    assert!(matches!(leader.replies[..], [(NodeId(1), Reply::Renewed(_))]));
 }
 
 #[test]
@@ -392,15 +395,15 @@ fn concurrent_requests_share_a_round() {
     let view = View::of(1_000);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.now_ms = 50;
-    (1..=1_000).for_each(|id| leader.ask(id, id, true, &view));
-    assert_eq!(leader.open.len(), 1);
+    (1..=1_000).for_each(|id| leader.request(id, id, true, &view));
+    assert_eq!(leader.open_rounds.len(), 1);
     leader.finish(&view);
-    assert_eq!(leader.said.len(), 1, "the first round covers only the first request");
+    assert_eq!(leader.replies.len(), 1, "the first round covers only the first request");
     leader.now_ms += T.round_gap_ms;
-    let begun = leader.answerer.poll(leader.now_ms);
-    leader.take(begun.into_iter().collect());
+    let begun = leader.server.poll(leader.now_ms);
+    leader.handle(begun.into_iter().collect());
     leader.finish(&view);
-    assert_eq!(leader.said.len(), 1_000);
+    assert_eq!(leader.replies.len(), 1_000);
 }
 
 #[test]
@@ -414,14 +417,11 @@ fn request_for_another_node_is_ignored() {
         nonce: Nonce(1),
         in_force: true,
     };
+    assert_eq!(leader.server.request(leader.now(), NodeId(2), renew, &view), Vec::new());
+    leader.advance(2_000, &view);
+    assert!(leader.replies.is_empty());
     assert_eq!(
-        leader.answerer.question(leader.now(), NodeId(2), renew, &view),
-        Vec::new()
-    );
-    leader.pass(2_000, &view);
-    assert!(leader.said.is_empty());
-    assert_eq!(
-        leader.given_up(),
+        leader.unreachable(),
         2,
         "the request must not count as contact from either node"
     );
@@ -432,11 +432,11 @@ fn stale_incarnation_is_rejected() {
     let mut view = View::of(1);
     view.edit(1).incarnation = Some(Incarnation(2));
     let mut leader = Leader::new(Rules::ALL, &view);
-    leader.ask(1, 5, true, &view);
+    leader.request(1, 5, true, &view);
     leader.finish(&view);
     leader.ticks(1, &view);
     assert!(matches!(
-        leader.said[..],
+        leader.replies[..],
         [(
             _,
             Reply::Refused {
@@ -455,51 +455,54 @@ fn a_node_with_many_leases_gets_every_limit() {
         .map(|index| (LeaseId::from_index(index), Timestamp(1_005_000)))
         .collect();
     let mut leader = Leader::new(Rules::ALL, &view);
-    let mut asker = standing_asker(Rules::ALL, false);
-    let question = question_of(&asker.tick(100));
-    let outputs = leader.answerer.question(leader.now(), NodeId(1), question, &view);
-    leader.take(outputs);
+    let mut client = registered_client(Rules::ALL, false);
+    let request = request_of(&client.tick(100));
+    let outputs = leader.server.request(leader.now(), NodeId(1), request, &view);
+    leader.handle(outputs);
     leader.finish(&view);
-    assert_eq!(leader.said.len(), 1);
-    for (_, reply) in std::mem::take(&mut leader.said) {
-        asker.reply(110, NodeId(9), &reply);
+    assert_eq!(leader.replies.len(), 1);
+    for (_, reply) in std::mem::take(&mut leader.replies) {
+        client.reply(110, NodeId(9), &reply);
     }
-    assert_eq!(asker.run_until().count() as u64, count);
-    assert!(asker.run_until().all(|(_, until_ms)| until_ms == 100 + 5_000));
-    asker.keep_leases(|lease| lease.index < 3);
-    assert_eq!(asker.run_until().count(), 3);
+    assert_eq!(client.run_until().count() as u64, count);
+    assert!(client.run_until().all(|(_, until_ms)| until_ms == 100 + 5_000));
+    client.keep_leases(|lease| lease.index < 3);
+    assert_eq!(client.run_until().count(), 3);
 }
 
 /// Renews each node and returns its next renewal time, on the leader's clock.
-fn told_to_ask_at(leader: &mut Leader, ids: &[u64], view: &View) -> Vec<u64> {
+fn next_renewal_times(leader: &mut Leader, ids: &[u64], view: &View) -> Vec<u64> {
     ids.iter()
-        .for_each(|id| leader.ask(*id, leader.now_ms + *id, true, view));
+        .for_each(|id| leader.request(*id, leader.now_ms + *id, true, view));
     leader.finish(view);
-    leader.take_round();
+    leader.start_round();
     leader.finish(view);
     let again = |(_, reply): (NodeId, Reply)| match reply {
         Reply::Renewed(renewed) => Some(leader.now_ms + renewed.again_ms),
         Reply::Refused { .. } => None,
     };
-    std::mem::take(&mut leader.said).into_iter().filter_map(again).collect()
+    std::mem::take(&mut leader.replies)
+        .into_iter()
+        .filter_map(again)
+        .collect()
 }
 
 #[test]
 fn small_cluster_renewals_align_just_before_a_tick() {
     let view = View::of(3);
     let mut leader = Leader::new(Rules::ALL, &view);
-    let mut told = Vec::new();
+    let mut times = Vec::new();
     for id in 1..=3 {
         // Send requests at different offsets, in both halves of the renewal interval.
         leader.ticks(id, &view);
         leader.now_ms += 60 * id;
-        told.extend(told_to_ask_at(&mut leader, &[id], &view));
+        times.extend(next_renewal_times(&mut leader, &[id], &view));
         leader.now_ms -= 60 * id;
     }
-    assert_eq!(told.len(), 3);
-    let moment = told[0] % T.renew_every_ms;
-    assert!(told.iter().all(|at| at % T.renew_every_ms == moment), "{told:?}");
-    let before_tick = T.tick_ms - told[0] % T.tick_ms;
+    assert_eq!(times.len(), 3);
+    let moment = times[0] % T.renew_every_ms;
+    assert!(times.iter().all(|at| at % T.renew_every_ms == moment), "{times:?}");
+    let before_tick = T.tick_ms - times[0] % T.tick_ms;
     assert!(
         before_tick < T.tick_ms / 2,
         "{before_tick} ms before a tick is too early to share its quorum round"
@@ -512,10 +515,10 @@ fn large_cluster_renewals_spread_over_the_interval() {
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.ticks(4, &view);
     let ids: Vec<_> = (1..=1_000).collect();
-    told_to_ask_at(&mut leader, &ids, &view);
+    next_renewal_times(&mut leader, &ids, &view);
     leader.ticks(2, &view);
     let mut at_once = BTreeMap::<u64, usize>::new();
-    for at in told_to_ask_at(&mut leader, &ids, &view) {
+    for at in next_renewal_times(&mut leader, &ids, &view) {
         *at_once.entry(at % T.renew_every_ms).or_default() += 1;
     }
     assert_eq!(at_once.values().sum::<usize>(), 1_000);

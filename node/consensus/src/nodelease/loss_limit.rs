@@ -9,11 +9,16 @@ use holdfast_proto::id::{Generation, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
 
 use super::Timing;
-use super::notes::Notes;
+use super::observations::Observations;
 use super::server::ClusterView;
 
 /// Removes from `lost` the nodes that exceed the rate limit.
-pub(super) fn apply(timing: &Timing, notes: &Notes, view: &impl ClusterView, lost: &mut Vec<(NodeId, Generation)>) {
+pub(super) fn apply(
+    timing: &Timing,
+    observations: &Observations,
+    view: &impl ClusterView,
+    lost: &mut Vec<(NodeId, Generation)>,
+) {
     if lost.is_empty() {
         return;
     }
@@ -30,10 +35,10 @@ pub(super) fn apply(timing: &Timing, notes: &Notes, view: &impl ClusterView, los
     let is_capped = |node: NodeId| down.is_none() || view.zone(node) != down;
     let mut room = timing
         .losses_per_minute(nodes)
-        .saturating_sub(notes.losses().filter(|node| is_capped(*node)).count());
+        .saturating_sub(observations.losses().filter(|node| is_capped(*node)).count());
     lost.retain(|loss| {
         // A loss that was already proposed has already been counted.
-        let is_free = notes.has_lost(*loss) || !is_capped(loss.0);
+        let is_free = observations.has_lost(*loss) || !is_capped(loss.0);
         let fits = is_free || room > 0;
         room -= usize::from(fits && !is_free);
         fits

@@ -7,12 +7,12 @@ use holdfast_storage::types::{LogId, Types, Vote};
 use openraft::AsyncRuntime;
 use openraft::raft::AppendEntriesRequest;
 
-use super::last_of;
+use super::last_log_id_of;
 use crate::wire;
 
 /// Identifies a request without its entries, since a log ID determines its entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Span {
+struct CacheKey {
     vote: Vote,
     prev: Option<LogId>,
     last: Option<LogId>,
@@ -21,23 +21,23 @@ struct Span {
 
 /// A single-entry cache shared by all replication streams.
 #[derive(Debug, Default)]
-pub(super) struct Encoded(Mutex<Option<(Span, Bytes)>>);
+pub(super) struct AppendCache(Mutex<Option<(CacheKey, Bytes)>>);
 
-impl Encoded {
+impl AppendCache {
     /// Encodes the request, or returns the cached bytes.
-    pub(super) fn append<RT: AsyncRuntime>(&self, request: &AppendEntriesRequest<Types<RT>>) -> Bytes {
-        let span = Span {
+    pub(super) fn encode<RT: AsyncRuntime>(&self, request: &AppendEntriesRequest<Types<RT>>) -> Bytes {
+        let key = CacheKey {
             vote: request.vote,
             prev: request.prev_log_id,
-            last: last_of::<RT>(request),
+            last: last_log_id_of::<RT>(request),
             commit: request.leader_commit,
         };
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, bytes)) = known.as_ref().filter(|(known, _)| *known == span) {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, bytes)) = cached.as_ref().filter(|(cached, _)| *cached == key) {
             return bytes.clone();
         }
         let bytes = wire::append(request);
-        *known = Some((span, bytes.clone()));
+        *cached = Some((key, bytes.clone()));
         bytes
     }
 }
@@ -68,7 +68,7 @@ mod tests {
                 })
                 .collect(),
         };
-        let encoded = Encoded::default();
+        let cache = AppendCache::default();
         for request in [
             request(3..5, 2),
             request(3..5, 2),
@@ -76,7 +76,7 @@ mod tests {
             request(4..6, 2),
             request(4..6, 3),
         ] {
-            assert_eq!(encoded.append::<Rt>(&request), wire::append(&request));
+            assert_eq!(cache.encode::<Rt>(&request), wire::append(&request));
         }
     }
 }
