@@ -89,7 +89,7 @@ fn due(
 ) -> Vec<Command> {
     let now_ms = shared.now_ms();
     let mut telemetry = shared.lock();
-    telemetry.note_silence(now_ms);
+    telemetry.check_sample_timeout(now_ms);
     let edges = telemetry.due_edges(now_ms, |device| applied(device));
     let health = (!edges.is_empty()).then_some(Command::ReportHealth { node, edges });
     let rollup = untold.or_else(|| {

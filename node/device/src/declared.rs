@@ -30,21 +30,21 @@ fn one() -> u16 {
 }
 
 /// Wraps a probe and adds the declared devices to its inventory.
-pub struct Declared<P> {
-    found: P,
+pub struct DeclaredProbe<P> {
+    inner: P,
     devices: Vec<Device>,
 }
 
-impl<P> Declared<P> {
+impl<P> DeclaredProbe<P> {
     /// Wraps a probe. The declared devices' UUIDs are stable across restarts.
-    pub fn beside(found: P, node: NodeId, declarations: &[Declaration]) -> Self {
-        let of = |declared: &Declaration| {
+    pub fn new(inner: P, node: NodeId, declarations: &[Declaration]) -> Self {
+        let expand = |declared: &Declaration| {
             let declared = declared.clone();
             (0..declared.count).map(move |number| device(node, &declared, number))
         };
         Self {
-            found,
-            devices: declarations.iter().flat_map(of).collect(),
+            inner,
+            devices: declarations.iter().flat_map(expand).collect(),
         }
     }
 }
@@ -73,22 +73,24 @@ fn device(node: NodeId, declared: &Declaration, number: u16) -> Device {
     }
 }
 
-impl<P: DeviceProbe> DeviceProbe for Declared<P> {
+impl<P: DeviceProbe> DeviceProbe for DeclaredProbe<P> {
     fn inventory(&mut self, now_ms: u64) -> Vec<Device> {
-        let mut devices = self.found.inventory(now_ms);
+        let mut devices = self.inner.inventory(now_ms);
         devices.extend(self.devices.iter().cloned());
         devices.sort_by_key(|device| device.id);
         devices
     }
 
     fn sample(&mut self, now_ms: u64) -> Vec<DeviceSample> {
-        self.found.sample(now_ms)
+        self.inner.sample(now_ms)
     }
 
     fn events(&mut self, now_ms: u64) -> Vec<DeviceEvent> {
-        self.found.events(now_ms)
+        self.inner.events(now_ms)
     }
 }
+
+released_names!(declared);
 
 #[cfg(test)]
 mod tests {
@@ -110,8 +112,8 @@ mod tests {
             })
             .to_vec();
         let inventory = || {
-            let cards = SimDevices::new(NodeId(7), &"2xa100".parse().unwrap(), Script::default());
-            Declared::beside(cards, NodeId(7), &declared).inventory(0)
+            let gpus = SimDevices::new(NodeId(7), &"2xa100".parse().unwrap(), Script::default());
+            DeclaredProbe::new(gpus, NodeId(7), &declared).inventory(0)
         };
         let devices = inventory();
         assert_eq!((devices.len(), devices.clone()), (6, inventory()));

@@ -6,6 +6,9 @@
 //! Every field of every GPU succeeds or fails separately, so one fault hides no other reading. GPUs are identified by UUID,
 //! because indices change when one falls off the bus.
 
+#[macro_use]
+mod compat;
+
 pub mod catalog;
 #[doc(hidden)]
 pub mod condition;
@@ -32,11 +35,11 @@ use holdfast_proto::id::DeviceId;
 use serde::{Deserialize, Serialize};
 
 /// The result of reading one field.
-pub type Reading<T> = Result<T, Unread>;
+pub type Reading<T> = Result<T, ReadingError>;
 
 /// Why a field could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Unread {
+pub enum ReadingError {
     /// The GPU does not support this field. This is permanent and not a fault.
     #[error("not supported by this GPU")]
     NotSupported,
@@ -137,3 +140,5 @@ pub trait DeviceProbe: Send + 'static {
     /// Returns the Xid errors since the last call, oldest first.
     fn events(&mut self, now_ms: u64) -> Vec<DeviceEvent>;
 }
+
+released_names!(crate);

@@ -275,7 +275,7 @@ impl Monitor {
                         device: unit.id,
                         xid: *xid,
                     };
-                    self.wiring.telemetry.lock().announce(event, *recovery);
+                    self.wiring.telemetry.lock().record_xid(event, *recovery);
                 }
             }
             Message::Opened { .. } | Message::Found(_) => {}

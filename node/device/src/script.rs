@@ -55,7 +55,7 @@ impl Action {
 
 /// One line of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cue {
+pub struct ScriptStep {
     /// Milliseconds after the simulator's start.
     pub at_ms: u64,
     /// The GPU's zero-based index in the specification.
@@ -68,7 +68,7 @@ pub struct Cue {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Script {
     /// The steps. Those with equal times keep their order in the file.
-    pub cues: Vec<Cue>,
+    pub cues: Vec<ScriptStep>,
 }
 
 /// An invalid script line.
@@ -101,9 +101,9 @@ impl Script {
     }
 
     fn parse(text: &str, gpus: Option<u32>) -> Result<Self, ScriptError> {
-        let exists = |cue: Cue| match gpus.filter(|count| cue.slot >= *count) {
-            Some(count) => Err(format!("gpu{} does not exist; the last is gpu{}", cue.slot, count - 1)),
-            None => Ok(cue),
+        let exists = |step: ScriptStep| match gpus.filter(|count| step.slot >= *count) {
+            Some(count) => Err(format!("gpu{} does not exist; the last is gpu{}", step.slot, count - 1)),
+            None => Ok(step),
         };
         let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
         let mut cues = Vec::new();
@@ -112,28 +112,28 @@ impl Script {
             if line.is_empty() {
                 continue;
             }
-            let cue = parse_cue(line).and_then(exists).map_err(|problem| ScriptError {
+            let step = parse_step(line).and_then(exists).map_err(|problem| ScriptError {
                 line: index + 1,
                 problem,
             })?;
-            cues.push(cue);
+            cues.push(step);
         }
-        cues.sort_by_key(|cue| cue.at_ms);
+        cues.sort_by_key(|step| step.at_ms);
         Ok(Self { cues })
     }
 }
 
-fn parse_cue(line: &str) -> Result<Cue, String> {
+fn parse_step(line: &str) -> Result<ScriptStep, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let (time, card, action, value) = match words[..] {
-        [time, card, action] => (time, card, action, None),
-        [time, card, action, value] => (time, card, action, Some(value)),
+    let (time, gpu, action, value) = match words[..] {
+        [time, gpu, action] => (time, gpu, action, None),
+        [time, gpu, action, value] => (time, gpu, action, Some(value)),
         _ => return Err("expected a time, a GPU, an action and at most one value".to_owned()),
     };
     let at_ms = parse_time(time).ok_or_else(|| format!("{time:?} is not a time such as 250ms, 10s or 2m"))?;
-    let slot = card.strip_prefix("gpu").and_then(|digits| digits.parse().ok());
-    let slot = slot.ok_or_else(|| format!("{card:?} is not a GPU such as gpu0"))?;
-    Ok(Cue {
+    let slot = gpu.strip_prefix("gpu").and_then(|digits| digits.parse().ok());
+    let slot = slot.ok_or_else(|| format!("{gpu:?} is not a GPU such as gpu0"))?;
+    Ok(ScriptStep {
         at_ms,
         slot,
         action: parse_action(action, value)?,
@@ -186,6 +186,8 @@ fn number<T: FromStr>(action: &str, value: Option<&str>) -> Result<T, String> {
         .ok_or_else(|| format!("{action} needs a number"))
 }
 
+released_names!(script);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -198,17 +200,17 @@ mod tests {
             .parse()
             .unwrap();
         let expected = [
-            Cue {
+            ScriptStep {
                 at_ms: 10_000,
                 slot: 3,
                 action: Action::Xid(79),
             },
-            Cue {
+            ScriptStep {
                 at_ms: 10_000,
                 slot: 0,
                 action: Action::EccDouble(1),
             },
-            Cue {
+            ScriptStep {
                 at_ms: 120_000,
                 slot: 1,
                 action: Action::Lose,
@@ -219,7 +221,7 @@ mod tests {
 
     #[test]
     fn ordinary_spellings_and_encodings_are_accepted() {
-        let expected = [Cue {
+        let expected = [ScriptStep {
             at_ms: 90_000,
             slot: 1,
             action: Action::Throttle(64),

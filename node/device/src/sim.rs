@@ -13,7 +13,7 @@ use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::{DeviceId, Name, NodeId};
 use holdfast_proto::limits::NODE_DEVICES_MAX;
 
-use self::gpu::Card;
+use self::gpu::SimGpu;
 use crate::catalog::{Fabric, GpuModel, UnknownModel};
 use crate::script::{Action, Script};
 use crate::{DeviceEvent, DeviceProbe, DeviceSample, catalog};
@@ -46,7 +46,7 @@ impl FromStr for SimSpec {
         let mut groups = Vec::new();
         let mut total = 0_u64;
         for part in text.split(',').map(str::trim) {
-            let (count, name) = split_count(part).ok_or_else(|| SimSpecError::Count(shown(part)))?;
+            let (count, name) = split_count(part).ok_or_else(|| SimSpecError::Count(sanitize(part)))?;
             let usual = gpus::model(name).map(|typed| catalog::resolve(&typed, &[]));
             let model = catalog::find(usual.as_ref().map_or(name, Name::as_str))?;
             total += u64::from(count);
@@ -67,7 +67,7 @@ fn split_count(part: &str) -> Option<(u32, &str)> {
     }
 }
 
-fn shown(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     text.chars()
         .take(64)
         .map(|c| if c.is_control() { '\u{fffd}' } else { c })
@@ -84,7 +84,7 @@ pub struct SimDevices {
 type Load = Box<dyn Fn(DeviceId) -> bool + Send>;
 
 struct SimState {
-    cards: Vec<Card>,
+    gpus: Vec<SimGpu>,
     /// Polled at each sample, if set.
     load: Option<Load>,
     /// The script's time origin, set by the first call that passes a time.
@@ -92,7 +92,7 @@ struct SimState {
     script: Script,
     /// Number of script steps already applied.
     done: usize,
-    announced: Vec<DeviceEvent>,
+    events: Vec<DeviceEvent>,
 }
 
 impl SimDevices {
@@ -103,17 +103,17 @@ impl SimDevices {
             .iter()
             .flat_map(|(count, model)| (0..*count).map(move |_| *model));
         let models: Vec<&'static GpuModel> = models.collect();
-        let cards = models.iter().enumerate().map(|(slot, model)| {
+        let gpus = models.iter().enumerate().map(|(slot, model)| {
             let identity = describe(node, slot, model, models.len(), first_of(&models, slot));
-            Card::new(identity, model)
+            SimGpu::new(identity, model)
         });
         let state = SimState {
-            cards: cards.collect(),
+            gpus: gpus.collect(),
             load: None,
             started_ms: None,
             script,
             done: 0,
-            announced: Vec::new(),
+            events: Vec::new(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -128,8 +128,8 @@ impl SimDevices {
     /// Marks a GPU as busy or idle, which drives its memory use, utilization, temperature and power.
     pub fn set_busy(&self, now_ms: u64, device: DeviceId, busy: bool) {
         let mut state = self.at(now_ms);
-        if let Some(card) = state.cards.iter_mut().find(|card| card.identity.id == device) {
-            card.set_busy(now_ms, busy);
+        if let Some(gpu) = state.gpus.iter_mut().find(|gpu| gpu.identity.id == device) {
+            gpu.set_busy(now_ms, busy);
         }
     }
 
@@ -142,9 +142,9 @@ impl SimDevices {
     #[doc(hidden)]
     pub fn leaks(&self) -> Vec<(DeviceId, u32)> {
         self.locked()
-            .cards
+            .gpus
             .iter()
-            .map(|card| (card.identity.id, card.leaked_mib()))
+            .map(|gpu| (gpu.identity.id, gpu.leaked_mib()))
             .collect()
     }
 
@@ -164,53 +164,53 @@ impl SimDevices {
 impl SimState {
     fn run_script(&mut self, now_ms: u64) {
         let started_ms = *self.started_ms.get_or_insert(now_ms);
-        while let Some(cue) = self.script.cues.get(self.done).copied() {
-            let due_ms = started_ms.saturating_add(cue.at_ms);
+        while let Some(step) = self.script.cues.get(self.done).copied() {
+            let due_ms = started_ms.saturating_add(step.at_ms);
             if due_ms > now_ms {
                 break;
             }
             self.done += 1;
-            self.act(due_ms, cue.slot, cue.action);
+            self.act(due_ms, step.slot, step.action);
         }
     }
 
     fn act(&mut self, now_ms: u64, slot: u32, action: Action) {
-        let Some(card) = self.cards.get_mut(slot as usize) else {
+        let Some(gpu) = self.gpus.get_mut(slot as usize) else {
             return;
         };
-        let xid = card.act(now_ms, action);
-        let device = card.identity.id;
-        self.announced.extend(xid.map(|xid| DeviceEvent { device, xid }));
+        let xid = gpu.act(now_ms, action);
+        let device = gpu.identity.id;
+        self.events.extend(xid.map(|xid| DeviceEvent { device, xid }));
     }
 }
 
 impl DeviceProbe for SimDevices {
     fn inventory(&mut self, now_ms: u64) -> Vec<Device> {
         let state = self.at(now_ms);
-        let here = state.cards.iter().filter(|card| !card.is_lost());
-        let mut devices: Vec<Device> = here.map(|card| card.identity.clone()).collect();
+        let present = state.gpus.iter().filter(|gpu| !gpu.is_lost());
+        let mut devices: Vec<Device> = present.map(|gpu| gpu.identity.clone()).collect();
         devices.sort_by_key(|device| device.id);
         devices
     }
 
     fn sample(&mut self, now_ms: u64) -> Vec<DeviceSample> {
         let mut guard = self.at(now_ms);
-        let SimState { cards, load, .. } = &mut *guard;
-        let sample = |card: &mut Card| {
-            let device = card.identity.id;
+        let SimState { gpus, load, .. } = &mut *guard;
+        let sample = |gpu: &mut SimGpu| {
+            let device = gpu.identity.id;
             if let Some(load) = load {
-                card.set_busy(now_ms, load(device));
+                gpu.set_busy(now_ms, load(device));
             }
             DeviceSample {
                 device,
-                sample: card.sample(now_ms),
+                sample: gpu.sample(now_ms),
             }
         };
-        cards.iter_mut().map(sample).collect()
+        gpus.iter_mut().map(sample).collect()
     }
 
     fn events(&mut self, now_ms: u64) -> Vec<DeviceEvent> {
-        std::mem::take(&mut self.at(now_ms).announced)
+        std::mem::take(&mut self.at(now_ms).events)
     }
 }
 

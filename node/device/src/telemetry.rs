@@ -20,11 +20,11 @@ use holdfast_proto::id::DeviceId;
 use holdfast_proto::telemetry::{HealthEdge, Rollup};
 use holdfast_storage::machine::state::Slot;
 
-use self::health::Watch;
+use self::health::HealthTracker;
 use self::ring::Ring;
-use self::rollup::Digest;
+use self::rollup::RollupBuilder;
 use crate::condition::Condition;
-use crate::nvml::view::Discovered;
+use crate::nvml::view::DiscoveredGpu;
 use crate::sensors::Ambient;
 use crate::{DeviceEvent, DeviceFault, DeviceSample, Sample};
 
@@ -33,7 +33,7 @@ pub const SAMPLE_PERIOD_MS: u64 = crate::nvml::protocol::REQUEST_PERIOD_MS;
 /// Time that one rollup covers.
 pub const ROLLUP_PERIOD_MS: u64 = 60_000;
 /// A sampling round this late counts as missed. The slack avoids mistaking a busy host for a fault.
-const SILENCE_MS: u64 = 3 * SAMPLE_PERIOD_MS;
+const SAMPLE_TIMEOUT_MS: u64 = 3 * SAMPLE_PERIOD_MS;
 /// Delay before an unapplied health transition is proposed again.
 const EDGE_RETRY_MS: u64 = 5000;
 /// Burst size and refill interval of the rate limit on health transitions. A flapping GPU, or a node that loses all its
@@ -42,13 +42,13 @@ const EDGE_BURST: u64 = 50;
 const EDGE_EVERY_MS: u64 = 100;
 
 #[derive(Debug)]
-struct Track {
+struct GpuTelemetry {
     identity: Device,
     /// Details from NVML; `None` for a simulated or declared device.
-    discovered: Option<Discovered>,
+    discovered: Option<DiscoveredGpu>,
     ring: Ring,
-    digest: Digest,
-    watch: Watch,
+    rollup: RollupBuilder,
+    health: HealthTracker,
     /// Error counts by Xid. Unknown codes share the key `None`.
     xids: BTreeMap<Option<u32>, u64>,
     last_xid: u32,
@@ -58,7 +58,7 @@ struct Track {
 /// A node's telemetry.
 #[derive(Debug, Default)]
 pub struct Telemetry {
-    tracks: BTreeMap<DeviceId, Track>,
+    gpus: BTreeMap<DeviceId, GpuTelemetry>,
     rolled_ms: Option<u64>,
     /// When the last sampling round arrived or was counted as missed.
     observed_ms: Option<u64>,
@@ -73,47 +73,47 @@ impl Telemetry {
     /// Adds or updates devices. Those that have disappeared are kept, so that their health is still reported.
     pub fn set_inventory(&mut self, devices: &[Device]) {
         for device in devices {
-            let track = self
-                .tracks
+            let gpu = self
+                .gpus
                 .entry(device.id)
-                .or_insert_with(|| Track::new(device.clone()));
-            track.identity = device.clone();
+                .or_insert_with(|| GpuTelemetry::new(device.clone()));
+            gpu.identity = device.clone();
         }
     }
 
     /// Records a GPU that NVML found. The driver's temperature limit replaces the catalog's.
-    pub(crate) fn describe(&mut self, found: &Discovered) {
-        let track = self
-            .tracks
+    pub(crate) fn describe(&mut self, found: &DiscoveredGpu) {
+        let gpu = self
+            .gpus
             .entry(found.device.id)
-            .or_insert_with(|| Track::new(found.device.clone()));
-        track.watch.slowdown_c = found.gpu.slowdown_c.unwrap_or(track.watch.slowdown_c);
-        track.discovered = Some(found.clone());
+            .or_insert_with(|| GpuTelemetry::new(found.device.clone()));
+        gpu.health.slowdown_c = found.gpu.slowdown_c.unwrap_or(gpu.health.slowdown_c);
+        gpu.discovered = Some(found.clone());
     }
 
     /// Sets or clears a GPU's condition. `stored` is the GPU in the applied state.
     #[doc(hidden)]
     pub fn set_condition(&mut self, device: DeviceId, condition: Option<&Condition>, stored: Option<&Slot>) {
-        let Some(track) = self.tracks.get_mut(&device) else {
+        let Some(gpu) = self.gpus.get_mut(&device) else {
             return;
         };
-        track.watch.set_condition(condition);
+        gpu.health.set_condition(condition);
         if let Some(slot) = stored {
-            track.watch.inherit(slot);
+            gpu.health.inherit(slot);
         }
     }
 
     /// Records an Xid. The driver's recovery action, if given, overrides the Xid table.
-    pub(crate) fn announce(&mut self, event: DeviceEvent, recovery: Option<u32>) {
-        let Some(track) = self.tracks.get_mut(&event.device) else {
+    pub(crate) fn record_xid(&mut self, event: DeviceEvent, recovery: Option<u32>) {
+        let Some(gpu) = self.gpus.get_mut(&event.device) else {
             return;
         };
         let known = xid::is_known(event.xid).then_some(event.xid);
-        *track.xids.entry(known).or_default() += 1;
-        track.last_xid = event.xid;
+        *gpu.xids.entry(known).or_default() += 1;
+        gpu.last_xid = event.xid;
         match recovery {
-            Some(action) => track.watch.announce_recovery(event.xid, action),
-            None => track.watch.announce(event.xid),
+            Some(action) => gpu.health.record_recovery(event.xid, action),
+            None => gpu.health.record_xid(event.xid),
         }
     }
 
@@ -122,13 +122,13 @@ impl Telemetry {
         self.rolled_ms.get_or_insert(now_ms);
         self.observed_ms = Some(now_ms);
         for event in events {
-            self.announce(*event, None);
+            self.record_xid(*event, None);
         }
         for DeviceSample { device, sample } in samples {
-            let Some(track) = self.tracks.get_mut(&device) else {
+            let Some(gpu) = self.gpus.get_mut(&device) else {
                 continue;
             };
-            track.watch.observe(now_ms, &sample);
+            gpu.health.observe(now_ms, &sample);
             if let Ok(mut sample) = sample {
                 let Ambient {
                     coolant_c, optical_dbm, ..
@@ -137,23 +137,23 @@ impl Telemetry {
                     coolant_c.map_or(sample.coolant_decic, |celsius| Ok((celsius * 10.0).round() as i32));
                 sample.optical_rx_centidbm =
                     optical_dbm.map_or(sample.optical_rx_centidbm, |dbm| Ok((dbm * 100.0).round() as i32));
-                track.digest.add(&sample);
-                track.ring.push(now_ms, sample);
+                gpu.rollup.add(&sample);
+                gpu.ring.push(now_ms, sample);
             }
         }
     }
 
     /// Records a timeout for every GPU if a sampling round is overdue, which means that the probe is stuck in the
     /// driver.
-    pub fn note_silence(&mut self, now_ms: u64) {
+    pub fn check_sample_timeout(&mut self, now_ms: u64) {
         let newest_ms = self.observed_ms.get_or_insert(now_ms);
-        if now_ms.saturating_sub(*newest_ms) < SILENCE_MS {
+        if now_ms.saturating_sub(*newest_ms) < SAMPLE_TIMEOUT_MS {
             return;
         }
         // After the first timeout, count another one every sample period.
-        *newest_ms = now_ms - SILENCE_MS + SAMPLE_PERIOD_MS;
-        for track in self.tracks.values_mut() {
-            track.watch.observe(now_ms, &Err(DeviceFault::TimedOut));
+        *newest_ms = now_ms - SAMPLE_TIMEOUT_MS + SAMPLE_PERIOD_MS;
+        for gpu in self.gpus.values_mut() {
+            gpu.health.observe(now_ms, &Err(DeviceFault::TimedOut));
         }
     }
 
@@ -161,14 +161,14 @@ impl Telemetry {
     pub fn due_rollups(&mut self, now_ms: u64) -> Option<Vec<Rollup>> {
         let began_ms = self.rolled_ms?;
         let elapsed_ms = now_ms.saturating_sub(began_ms);
-        if elapsed_ms < ROLLUP_PERIOD_MS || self.tracks.is_empty() {
+        if elapsed_ms < ROLLUP_PERIOD_MS || self.gpus.is_empty() {
             return None;
         }
         self.rolled_ms = Some(now_ms);
         Some(
-            self.tracks
+            self.gpus
                 .iter_mut()
-                .map(|(id, track)| track.digest.close(*id, elapsed_ms))
+                .map(|(id, gpu)| gpu.rollup.close(*id, elapsed_ms))
                 .collect(),
         )
     }
@@ -177,17 +177,17 @@ impl Telemetry {
     /// not registered yet are skipped.
     pub fn due_edges(&mut self, now_ms: u64, applied: impl Fn(DeviceId) -> Option<Grade>) -> Vec<HealthEdge> {
         let mut edges = Vec::new();
-        for (id, track) in &mut self.tracks {
+        for (id, gpu) in &mut self.gpus {
             let Some(applied) = applied(*id) else { continue };
-            let Some(edge) = track.watch.wanted_edge(now_ms, *id, applied) else {
-                track.proposed = None;
+            let Some(edge) = gpu.health.wanted_edge(now_ms, *id, applied) else {
+                gpu.proposed = None;
                 continue;
             };
-            let waits = |(grade, at_ms)| grade == edge.grade && now_ms < at_ms + EDGE_RETRY_MS;
-            if track.proposed.is_some_and(waits) || !allow(&mut self.edges_full_ms, now_ms) {
+            let in_flight = |(grade, at_ms)| grade == edge.grade && now_ms < at_ms + EDGE_RETRY_MS;
+            if gpu.proposed.is_some_and(in_flight) || !allow(&mut self.edges_full_ms, now_ms) {
                 continue;
             }
-            track.proposed = Some((edge.grade, now_ms));
+            gpu.proposed = Some((edge.grade, now_ms));
             edges.push(edge);
         }
         edges
@@ -195,29 +195,29 @@ impl Telemetry {
 
     /// Returns a GPU's buffered samples with their boot-clock times, oldest first.
     pub fn recent(&self, device: DeviceId) -> impl Iterator<Item = (u64, &Sample)> {
-        self.tracks.get(&device).into_iter().flat_map(|track| track.ring.iter())
+        self.gpus.get(&device).into_iter().flat_map(|gpu| gpu.ring.iter())
     }
 
     /// Returns a GPU's newest sample, if any.
     pub fn newest(&self, device: DeviceId) -> Option<(u64, &Sample)> {
-        self.tracks.get(&device)?.ring.newest()
+        self.gpus.get(&device)?.ring.newest()
     }
 
     /// Returns a GPU's locally computed grade and the reason. The log may not reflect it yet.
     pub fn grade(&self, device: DeviceId) -> Option<(Grade, String)> {
-        self.tracks.get(&device).map(|track| track.watch.verdict())
+        self.gpus.get(&device).map(|gpu| gpu.health.verdict())
     }
 }
 
-impl Track {
+impl GpuTelemetry {
     fn new(identity: Device) -> Self {
-        let watch = Watch::new(&identity);
+        let health = HealthTracker::new(&identity);
         Self {
             identity,
             discovered: None,
             ring: Ring::default(),
-            digest: Digest::default(),
-            watch,
+            rollup: RollupBuilder::default(),
+            health,
             xids: BTreeMap::new(),
             last_xid: 0,
             proposed: None,
@@ -234,6 +234,8 @@ fn allow(full_ms: &mut u64, now_ms: u64) -> bool {
     *full_ms = from_ms + EDGE_EVERY_MS;
     true
 }
+
+released_names!(telemetry);
 
 #[cfg(test)]
 mod tests;

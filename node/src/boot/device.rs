@@ -10,7 +10,7 @@ pub use holdfast_control::inventory::InventoryTask;
 use holdfast_control::telemetry::{report_in_slots, report_leaks, slots};
 use holdfast_control::{health, maintenance, sensors, stall};
 use holdfast_device::DeviceProbe;
-use holdfast_device::declared::Declared;
+use holdfast_device::declared::DeclaredProbe;
 use holdfast_device::monitor::{Gpus, Wiring};
 use holdfast_device::sim::{SimDevices, SimSpec};
 use holdfast_device::telemetry::task::{Sampler, SharedTelemetry};
@@ -78,7 +78,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
     let (config, simulate) = (&beginning.config, beginning.simulate.as_ref());
     let none = SimSpec { groups: Vec::new() };
     let cards = SimDevices::new(shared.me, simulate.unwrap_or(&none), beginning.script.clone());
-    let mut probe = Declared::beside(cards.clone(), shared.me, &config.devices.declared);
+    let mut probe = DeclaredProbe::new(cards.clone(), shared.me, &config.devices.declared);
     // Declared GPUs may be the very ones that NVML would find, and must not be offered twice.
     let declares_gpus = config.devices.declared.iter().any(|one| one.kind == DeviceKind::Gpu);
     let (inventory, gpus, sampler) = if simulate.is_some() || declares_gpus || beginning.role == NodeRole::Witness {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use holdfast_device::nvml::NOT_INSTALLED;
 use holdfast_device::nvml::protocol::Fabric;
-use holdfast_device::nvml::view::{Discovered, View};
+use holdfast_device::nvml::view::{DiscoveredGpu, View};
 use holdfast_device::sysfs::{attribute, entries};
 
 use super::Check;
@@ -55,10 +55,10 @@ pub(crate) fn checks(view: &View, has_pci_gpu: bool) -> Vec<Check> {
 }
 
 /// Physical GPUs by index.
-pub(super) type Gpus<'a> = BTreeMap<u32, &'a Discovered>;
+pub(super) type Gpus<'a> = BTreeMap<u32, &'a DiscoveredGpu>;
 
 /// Groups GPUs with the same text, as in `GPU 0, 1: 18 up; GPU 2: 17 up`.
-pub(super) fn describe(gpus: &Gpus<'_>, text_of: impl Fn(&Discovered) -> Option<String>) -> Option<String> {
+pub(super) fn describe(gpus: &Gpus<'_>, text_of: impl Fn(&DiscoveredGpu) -> Option<String>) -> Option<String> {
     let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (index, text) in gpus.iter().filter_map(|(index, found)| Some((index, text_of(found)?))) {
         groups.entry(text).or_default().push(index.to_string());
@@ -96,7 +96,7 @@ fn nvlink(gpus: &Gpus<'_>) -> Option<Check> {
     if let Some(problems) = describe(gpus, |found| found.link_problem.clone()) {
         return Some(Check::warning("nvlink", problems, fix));
     }
-    let detail = describe(gpus, |Discovered { links, .. }| {
+    let detail = describe(gpus, |DiscoveredGpu { links, .. }| {
         (links.active + links.down > 0).then(|| format!("{} active", links.active))
     })?;
     let counts = BTreeSet::from_iter(

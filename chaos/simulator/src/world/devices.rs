@@ -12,7 +12,7 @@ use holdfast_control::telemetry::report;
 use holdfast_device::DeviceProbe as _;
 use holdfast_device::sim::SimDevices;
 use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
-use holdfast_device::telemetry::task::{SharedTelemetry, look};
+use holdfast_device::telemetry::task::{SharedTelemetry, sample_once};
 use holdfast_proto::check::{CheckOutcome, CheckResult, KERNEL};
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
@@ -71,7 +71,7 @@ pub(super) fn start(
 /// Stands in for the production sampling thread.
 async fn sample(mut cards: SimDevices, telemetry: SharedTelemetry, found: watch::Sender<Vec<Device>>) {
     for round in 1.. {
-        look(&mut cards, &telemetry, &found, round);
+        sample_once(&mut cards, &telemetry, &found, round);
         runtime::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
     }
 }

@@ -11,7 +11,7 @@ use nvml_wrapper::struct_wrappers::device::PciInfo;
 use nvml_wrapper_sys::bindings::{self as sys, field_id};
 
 use super::protocol::{Client, Fabric, Gpu, Links, Status, Unit, Usage};
-use crate::{Reading, Sample, Unread};
+use crate::{Reading, ReadingError, Sample};
 
 /// Returns the GPU itself, or its instances in MIG mode, each with its handle.
 pub(super) fn units<'a>(gpu: &Device<'a>) -> Result<Vec<(Unit, Device<'a>)>, NvmlError> {
@@ -264,14 +264,17 @@ fn sample(gpu: &Device<'_>) -> Result<Sample, NvmlError> {
     Ok(Sample {
         temperature_c: temperature.map(u32::cast_signed),
         // A GPU without the sensor may report 0.
-        memory_temperature_c: memory_c
-            .and_then(|celsius| (celsius != 0).then_some(celsius as i32).ok_or(Unread::NotSupported)),
+        memory_temperature_c: memory_c.and_then(|celsius| {
+            (celsius != 0)
+                .then_some(celsius as i32)
+                .ok_or(ReadingError::NotSupported)
+        }),
         power_mw: reading(gpu.power_usage()),
         energy_mj: reading(gpu.total_energy_consumption()),
         utilisation_percent: utilization.clone().map(|rates| rates.gpu),
         memory_utilisation_percent: utilization.map(|rates| rates.memory),
-        memory_used_mib: Err(Unread::NotSupported),
-        memory_free_mib: Err(Unread::NotSupported),
+        memory_used_mib: Err(ReadingError::NotSupported),
+        memory_free_mib: Err(ReadingError::NotSupported),
         sm_clock_mhz: reading(gpu.clock_info(Clock::SM)),
         memory_clock_mhz: reading(gpu.clock_info(Clock::Memory)),
         throttle_reasons: reading(gpu.current_throttle_reasons()).map(|reasons| reasons.bits()),
@@ -283,8 +286,8 @@ fn sample(gpu: &Device<'_>) -> Result<Sample, NvmlError> {
         remap_failed: failed.map(|flag| flag != 0),
         pcie_replays: reading(gpu.pcie_replay_counter()).map(u64::from),
         nvlink_crc_errors: crc,
-        coolant_decic: Err(Unread::NotSupported),
-        optical_rx_centidbm: Err(Unread::NotSupported),
+        coolant_decic: Err(ReadingError::NotSupported),
+        optical_rx_centidbm: Err(ReadingError::NotSupported),
     })
 }
 
@@ -345,6 +348,6 @@ fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
 }
 
 fn reading<T>(result: Result<T, NvmlError>) -> Reading<T> {
-    let value = optional(result).map_err(|error| Unread::Failed(error.to_string()))?;
-    value.ok_or(Unread::NotSupported)
+    let value = optional(result).map_err(|error| ReadingError::Failed(error.to_string()))?;
+    value.ok_or(ReadingError::NotSupported)
 }

@@ -45,7 +45,7 @@ fn opened(count: u32) -> Tracker {
     tracker
 }
 
-fn answer(tracker: &mut Tracker, now_ms: u64, index: u32, foreign: Option<&str>) {
+fn respond(tracker: &mut Tracker, now_ms: u64, index: u32, foreign: Option<&str>) {
     let status = Ok(Status {
         usage: vec![(id(index), Usage::default())],
         ..Status::default()
@@ -64,7 +64,7 @@ fn answer(tracker: &mut Tracker, now_ms: u64, index: u32, foreign: Option<&str>)
 #[test]
 fn discovery_waits_for_a_hung_gpu_only_until_the_deadline() {
     let mut tracker = opened(2);
-    answer(&mut tracker, 2000, 0, None);
+    respond(&mut tracker, 2000, 0, None);
     assert!(tracker.view(2999).is_none());
     let view = tracker.view(3000).unwrap();
     assert_eq!(view.problem.as_deref(), Some("GPU 1: not responding"));
@@ -74,7 +74,7 @@ fn discovery_waits_for_a_hung_gpu_only_until_the_deadline() {
 #[test]
 fn indexes_after_a_lost_gpu_fall_back_to_uuids() {
     let mut tracker = opened(3);
-    (0..3).for_each(|index| answer(&mut tracker, 1, index, None));
+    (0..3).for_each(|index| respond(&mut tracker, 1, index, None));
     assert_eq!(tracker.view(1).unwrap().visible_devices(&[id(2), id(0)]), "0,2");
     tracker.receive(
         2,
@@ -100,7 +100,7 @@ fn foreign_use_blocks_a_launch_at_once_and_changes_the_grade_if_it_lasts() {
         (4000, used, used),
         (5000, None, None),
     ] {
-        answer(&mut tracker, now_ms, 0, foreign);
+        respond(&mut tracker, now_ms, 0, foreign);
         let view = tracker.view(now_ms).unwrap();
         assert_eq!(view.obstacle(id(0)).is_some(), foreign.is_some());
         assert_eq!(

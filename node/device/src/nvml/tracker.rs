@@ -8,7 +8,7 @@ use holdfast_proto::id::{DeviceId, Name};
 
 use super::protocol::{Driver, Fabric, Gpu, Links, Message, Status, Unit, Usage};
 use super::topology;
-use super::view::{Discovered, View};
+use super::view::{DiscoveredGpu, View};
 use crate::condition::Condition;
 use crate::{DeviceFault, catalog};
 
@@ -18,7 +18,7 @@ const FOREIGN_DEBOUNCE_MS: u64 = 1500;
 pub(crate) struct Tracker {
     /// A GPU that does not respond for this long is hung.
     deadline_ms: u64,
-    heard_ms: u64,
+    last_message_ms: u64,
     driver: Option<Result<Driver, String>>,
     /// By NVML index.
     entries: Vec<Entry>,
@@ -29,9 +29,9 @@ struct Entry {
     gpu: Option<Arc<Gpu>>,
     /// The model of each unit.
     models: Vec<Name>,
-    heard_ms: u64,
+    last_message_ms: u64,
     /// The time of the last request that it completed.
-    answered_ms: Option<u64>,
+    completed_ms: Option<u64>,
     fault: Option<DeviceFault>,
     power_limit_mw: Option<u32>,
     recovery: u32,
@@ -50,7 +50,7 @@ impl Tracker {
     pub(crate) fn new(now_ms: u64, deadline_ms: u64) -> Self {
         Self {
             deadline_ms,
-            heard_ms: now_ms,
+            last_message_ms: now_ms,
             driver: None,
             entries: Vec::new(),
         }
@@ -66,7 +66,7 @@ impl Tracker {
             Message::Opened { driver, count } => {
                 self.driver = Some(Ok(driver));
                 let entry = Entry {
-                    heard_ms: now_ms,
+                    last_message_ms: now_ms,
                     ..Entry::default()
                 };
                 self.entries = vec![entry; count as usize];
@@ -87,7 +87,7 @@ impl Tracker {
             } => {
                 let entry = &mut self.entries[index as usize];
                 entry.fault = status.map(|status| entry.update(now_ms, &status, foreign_use)).err();
-                (entry.heard_ms, entry.answered_ms) = (now_ms, Some(requested_ms));
+                (entry.last_message_ms, entry.completed_ms) = (now_ms, Some(requested_ms));
             }
             Message::Xid { index, recovery, .. } => {
                 let entry = &mut self.entries[index as usize];
@@ -96,7 +96,7 @@ impl Tracker {
             Message::Failed(problem) => self.driver = Some(Err(problem)),
             Message::Changed => {}
         }
-        self.heard_ms = now_ms;
+        self.last_message_ms = now_ms;
     }
 
     /// Returns the units of the GPU with this NVML index.
@@ -105,7 +105,7 @@ impl Tracker {
     }
 
     pub(crate) fn silence_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.heard_ms)
+        now_ms.saturating_sub(self.last_message_ms)
     }
 
     /// Returns `None` until every GPU has responded or missed the deadline, so that no partial inventory is reported.
@@ -135,7 +135,7 @@ impl Tracker {
         Some(View {
             driver,
             as_of_ms: responsive
-                .map(|entry| entry.answered_ms)
+                .map(|entry| entry.completed_ms)
                 .min()
                 .unwrap_or(Some(now_ms))?,
             problem: problems.reduce(|all, next| format!("{all}; {next}")),
@@ -145,7 +145,7 @@ impl Tracker {
     }
 
     fn is_hung(&self, entry: &Entry, now_ms: u64) -> bool {
-        now_ms.saturating_sub(entry.heard_ms) >= self.deadline_ms
+        now_ms.saturating_sub(entry.last_message_ms) >= self.deadline_ms
     }
 
     fn fault(&self, entry: &Entry, now_ms: u64) -> Option<String> {
@@ -171,7 +171,7 @@ impl Tracker {
         (active < expected).then(|| format!("only {active} of {expected} NVLinks are up"))
     }
 
-    pub(crate) fn devices(&self, now_ms: u64) -> BTreeMap<DeviceId, Discovered> {
+    pub(crate) fn devices(&self, now_ms: u64) -> BTreeMap<DeviceId, DiscoveredGpu> {
         let works = |entry: &Entry| {
             self.fault(entry, now_ms).is_none() && entry.recovery == 0 && entry.fabric.problem().is_none()
         };
@@ -201,7 +201,7 @@ impl Tracker {
                 let link_problem = self.link_problem(entry);
                 let fault = self.fault(entry, now_ms).or_else(|| entry.cuda_problem());
                 let fault = fault.or_else(|| link_problem.clone()).map(Condition::Driver);
-                let found = Discovered {
+                let found = DiscoveredGpu {
                     device,
                     unit: unit.clone(),
                     gpu: gpu.clone(),
@@ -236,7 +236,7 @@ impl Entry {
         let idle = status.usage.iter().filter(|(_, usage)| usage.idle);
         self.idle = idle.map(|(id, _)| *id).collect();
         // Use that is already there at discovery counts immediately.
-        let counts_from_ms = now_ms + self.answered_ms.map_or(0, |_| FOREIGN_DEBOUNCE_MS);
+        let counts_from_ms = now_ms + self.completed_ms.map_or(0, |_| FOREIGN_DEBOUNCE_MS);
         let foreign = status.usage.iter().filter_map(|(id, usage)| {
             let from_ms = self.foreign.get(id).map_or(counts_from_ms, |(_, from_ms)| *from_ms);
             Some((*id, (foreign_use(*id, usage)?, from_ms)))
@@ -252,7 +252,7 @@ impl Entry {
 
     fn in_use(&self, unit: DeviceId) -> Option<Condition> {
         let (what, from_ms) = self.foreign.get(&unit)?;
-        (self.heard_ms >= *from_ms).then(|| Condition::InUse(what.clone()))
+        (self.last_message_ms >= *from_ms).then(|| Condition::InUse(what.clone()))
     }
 
     fn is_lost(&self) -> bool {

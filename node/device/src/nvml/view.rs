@@ -17,7 +17,7 @@ pub struct View {
     /// What is wrong with the driver or with individual GPUs.
     pub problem: Option<String>,
     /// Whole GPUs and MIG instances, without lost ones.
-    pub devices: BTreeMap<DeviceId, Discovered>,
+    pub devices: BTreeMap<DeviceId, DiscoveredGpu>,
     /// Every GPU is accounted for, so a device that is not listed is gone.
     pub complete: bool,
     /// Every responsive GPU has completed the request made at this time.
@@ -25,7 +25,7 @@ pub struct View {
 }
 
 #[derive(Debug, Clone)]
-pub struct Discovered {
+pub struct DiscoveredGpu {
     pub device: Device,
     pub unit: Unit,
     /// The physical GPU.
@@ -48,7 +48,7 @@ pub struct Discovered {
     pub(crate) idle: bool,
 }
 
-impl Discovered {
+impl DiscoveredGpu {
     fn details(&self) -> GpuDetails {
         let mut details = GpuDetails::default();
         details.id = self.unit.id;
@@ -81,7 +81,7 @@ impl View {
                 && (!self.complete || gpu.mig_parent.is_none())
         });
         report.gpus.iter_mut().for_each(|gpu| gpu.minor = None);
-        report.gpus.extend(self.devices.values().map(Discovered::details));
+        report.gpus.extend(self.devices.values().map(DiscoveredGpu::details));
         report.gpus.sort_by_key(|gpu| gpu.id);
         *report != before
     }

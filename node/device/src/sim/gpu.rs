@@ -6,7 +6,7 @@ use holdfast_proto::device::Device;
 
 use crate::catalog::{Fabric, GpuModel};
 use crate::script::Action;
-use crate::{DeviceFault, Reading, Sample, Unread};
+use crate::{DeviceFault, Reading, ReadingError, Sample};
 
 /// Inlet air, °C.
 const AMBIENT_C: i64 = 27;
@@ -23,8 +23,8 @@ const THROTTLE_THERMAL: u64 = 0x40;
 const XID_LOST: u32 = 79;
 
 #[derive(Debug, Default)]
-struct Trouble {
-    held_c: Option<i32>,
+struct InjectedFaults {
+    forced_c: Option<i32>,
     throttle: u64,
     leak_mib: u32,
     lost: bool,
@@ -36,7 +36,7 @@ struct Trouble {
 }
 
 #[derive(Debug)]
-pub(super) struct Card {
+pub(super) struct SimGpu {
     pub(super) identity: Device,
     model: &'static GpuModel,
     busy: bool,
@@ -49,10 +49,10 @@ pub(super) struct Card {
     ecc_double: u64,
     pcie_replays: u64,
     nvlink_errors: u64,
-    trouble: Trouble,
+    faults: InjectedFaults,
 }
 
-impl Card {
+impl SimGpu {
     pub(super) fn new(identity: Device, model: &'static GpuModel) -> Self {
         Self {
             identity,
@@ -65,12 +65,12 @@ impl Card {
             ecc_double: 0,
             pcie_replays: 0,
             nvlink_errors: 0,
-            trouble: Trouble::default(),
+            faults: InjectedFaults::default(),
         }
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        self.trouble.lost
+        self.faults.lost
     }
 
     pub(super) fn set_busy(&mut self, now_ms: u64, busy: bool) {
@@ -82,44 +82,44 @@ impl Card {
     pub(super) fn act(&mut self, now_ms: u64, action: Action) -> Option<u32> {
         self.advance(now_ms);
         match action {
-            Action::Temperature(celsius) => self.trouble.held_c = Some(celsius),
-            Action::Cool => self.trouble.held_c = None,
+            Action::Temperature(celsius) => self.faults.forced_c = Some(celsius),
+            Action::Cool => self.faults.forced_c = None,
             Action::EccSingle(count) => self.ecc_single += u64::from(count),
             Action::EccDouble(count) => self.ecc_double += u64::from(count),
             Action::Xid(code) => return Some(code),
-            Action::RemapPending => self.trouble.remap_pending = true,
-            Action::RemapFailed => self.trouble.remap_failed = true,
+            Action::RemapPending => self.faults.remap_pending = true,
+            Action::RemapFailed => self.faults.remap_failed = true,
             Action::PcieReplays(count) => self.pcie_replays += u64::from(count),
             Action::NvlinkErrors(count) => self.nvlink_errors += u64::from(count),
-            Action::STALL => self.trouble.stalled = true,
-            Action::Throttle(mask) => self.trouble.throttle = mask,
-            Action::Leak(mib) => self.trouble.leak_mib = mib,
+            Action::STALL => self.faults.stalled = true,
+            Action::Throttle(mask) => self.faults.throttle = mask,
+            Action::Leak(mib) => self.faults.leak_mib = mib,
             Action::Lose => {
-                self.trouble.lost = true;
+                self.faults.lost = true;
                 return Some(XID_LOST);
             }
-            Action::Idle => self.trouble.idle = true,
-            Action::Hang => self.trouble.hung = true,
-            Action::Mend => self.trouble = Trouble::default(),
+            Action::Idle => self.faults.idle = true,
+            Action::Hang => self.faults.hung = true,
+            Action::Mend => self.faults = InjectedFaults::default(),
         }
         None
     }
 
     pub(super) fn sample(&mut self, now_ms: u64) -> Result<Sample, DeviceFault> {
         self.advance(now_ms);
-        if self.trouble.lost {
+        if self.faults.lost {
             return Err(DeviceFault::Lost);
         }
-        if self.trouble.hung {
+        if self.faults.hung {
             return Err(DeviceFault::TimedOut);
         }
         let temperature = self.temperature_c();
-        let throttle = self.trouble.throttle | if self.is_too_hot() { THROTTLE_THERMAL } else { 0 };
+        let throttle = self.faults.throttle | if self.is_too_hot() { THROTTLE_THERMAL } else { 0 };
         let used_mib = self.memory_used_mib();
-        let (kernel_percent, memory_percent) = match (self.is_busy(), self.trouble.stalled) {
+        let (kernel_percent, memory_percent) = match (self.is_busy(), self.faults.stalled) {
             (false, _) => (0, 0),
             (true, true) => (100, 0),
-            (true, false) => (94 + self.wobble(now_ms, 6), 48 + self.wobble(now_ms, 20)),
+            (true, false) => (94 + self.jitter(now_ms, 6), 48 + self.jitter(now_ms, 20)),
         };
         Ok(Sample {
             temperature_c: Ok(temperature),
@@ -135,14 +135,14 @@ impl Card {
             throttle_reasons: Ok(throttle),
             ecc_single_bit: has(self.model.ecc, self.ecc_single),
             ecc_double_bit: has(self.model.ecc, self.ecc_double),
-            remapped_correctable: has(self.remaps_rows(), u32::from(self.trouble.remap_pending)),
-            remapped_uncorrectable: has(self.remaps_rows(), u32::from(self.trouble.remap_failed)),
-            remap_pending: has(self.remaps_rows(), self.trouble.remap_pending),
-            remap_failed: has(self.remaps_rows(), self.trouble.remap_failed),
+            remapped_correctable: has(self.remaps_rows(), u32::from(self.faults.remap_pending)),
+            remapped_uncorrectable: has(self.remaps_rows(), u32::from(self.faults.remap_failed)),
+            remap_pending: has(self.remaps_rows(), self.faults.remap_pending),
+            remap_failed: has(self.remaps_rows(), self.faults.remap_failed),
             pcie_replays: Ok(self.pcie_replays),
             nvlink_crc_errors: has(self.model.fabric == Fabric::NvLink, self.nvlink_errors),
-            coolant_decic: Err(Unread::NotSupported),
-            optical_rx_centidbm: Err(Unread::NotSupported),
+            coolant_decic: Err(ReadingError::NotSupported),
+            optical_rx_centidbm: Err(ReadingError::NotSupported),
         })
     }
 
@@ -161,7 +161,7 @@ impl Card {
 
     fn temperature_c(&self) -> i32 {
         let modelled = i32::try_from(self.millidegrees / 1000).unwrap_or(i32::MAX);
-        self.trouble.held_c.unwrap_or(modelled)
+        self.faults.forced_c.unwrap_or(modelled)
     }
 
     fn is_too_hot(&self) -> bool {
@@ -169,25 +169,25 @@ impl Card {
     }
 
     fn power_mw(&self) -> u32 {
-        if self.trouble.lost {
+        if self.faults.lost {
             return 0;
         }
         let span = self.model.power_limit_mw - self.model.power_idle_mw;
-        let percent = if self.trouble.stalled { 12 } else { 88 };
+        let percent = if self.faults.stalled { 12 } else { 88 };
         self.model.power_idle_mw + if self.is_busy() { span / 100 * percent } else { 0 }
     }
 
     pub(super) fn leaked_mib(&self) -> u32 {
-        self.trouble.leak_mib
+        self.faults.leak_mib
     }
 
     fn memory_used_mib(&self) -> u32 {
-        let work = if self.is_busy() {
+        let workload = if self.is_busy() {
             self.model.memory_mib / 100 * WORK_MEMORY_PERCENT
         } else {
             0
         };
-        work.saturating_add(self.trouble.leak_mib).min(self.model.memory_mib)
+        workload.saturating_add(self.faults.leak_mib).min(self.model.memory_mib)
     }
 
     fn sm_clock_mhz(&self, throttle: u64) -> u32 {
@@ -204,11 +204,11 @@ impl Card {
     }
 
     fn is_busy(&self) -> bool {
-        self.busy && !self.trouble.idle
+        self.busy && !self.faults.idle
     }
 
     /// Returns deterministic noise below `bound` that varies by second and by GPU.
-    fn wobble(&self, now_ms: u64, bound: u32) -> u32 {
+    fn jitter(&self, now_ms: u64, bound: u32) -> u32 {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.identity.id.0);
         hasher.update(&(now_ms / 1000).to_be_bytes());
@@ -220,6 +220,6 @@ fn has<T>(supported: bool, value: T) -> Reading<T> {
     if supported {
         Ok(value)
     } else {
-        Err(Unread::NotSupported)
+        Err(ReadingError::NotSupported)
     }
 }

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::{DeviceFault, Sample, Unread};
+use crate::{DeviceFault, ReadingError, Sample};
 
 fn devices(spec: &str, script: &str) -> SimDevices {
     SimDevices::new(NodeId(7), &spec.parse().unwrap(), script.parse().unwrap())
@@ -93,10 +93,10 @@ fn readings_follow_the_workload() {
 fn a_consumer_gpu_reports_missing_fields_as_unsupported() {
     let mut devices = devices("1xrtx4090", "");
     let sample = sample_of(&mut devices, 0, 0).unwrap();
-    assert_eq!(sample.ecc_double_bit, Err(Unread::NotSupported));
-    assert_eq!(sample.remap_failed, Err(Unread::NotSupported));
-    assert_eq!(sample.nvlink_crc_errors, Err(Unread::NotSupported));
-    assert_eq!(sample.memory_temperature_c, Err(Unread::NotSupported));
+    assert_eq!(sample.ecc_double_bit, Err(ReadingError::NotSupported));
+    assert_eq!(sample.remap_failed, Err(ReadingError::NotSupported));
+    assert_eq!(sample.nvlink_crc_errors, Err(ReadingError::NotSupported));
+    assert_eq!(sample.memory_temperature_c, Err(ReadingError::NotSupported));
     assert!(sample.temperature_c.is_ok());
 }
 

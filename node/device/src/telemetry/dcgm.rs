@@ -6,8 +6,8 @@
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_proto::device::Grade;
 
-use super::{SAMPLE_PERIOD_MS, Telemetry, Track};
-use crate::nvml::view::Discovered;
+use super::{GpuTelemetry, SAMPLE_PERIOD_MS, Telemetry};
+use crate::nvml::view::DiscoveredGpu;
 use crate::{Reading, Sample, catalog};
 
 /// Older samples are omitted, so that a hung GPU does not look alive on a dashboard.
@@ -157,16 +157,16 @@ struct Labels {
 impl Telemetry {
     /// Writes the metrics of all the node's GPUs and sensors.
     pub fn write_metrics(&self, now_ms: u64, hostname: &str, out: &mut Exposition) {
-        let cards: Vec<(Labels, &Track)> = self
-            .tracks
+        let gpus: Vec<(Labels, &GpuTelemetry)> = self
+            .gpus
             .values()
             .enumerate()
-            .map(|(index, track)| (labels_of(index, track), track))
+            .map(|(index, telemetry)| (labels_of(index, telemetry), telemetry))
             .collect();
         for Series(name, kind, help, read) in SERIES {
             out.family(name, *kind, help);
-            for (labels, track) in &cards {
-                let fresh = track
+            for (labels, telemetry) in &gpus {
+                let fresh = telemetry
                     .ring
                     .newest()
                     .filter(|(at_ms, _)| now_ms.saturating_sub(*at_ms) <= STALE_MS);
@@ -175,8 +175,8 @@ impl Telemetry {
                 }
             }
         }
-        write_faults(&cards, hostname, out);
-        write_grades(&cards, hostname, out);
+        write_faults(&gpus, hostname, out);
+        write_grades(&gpus, hostname, out);
         out.family(
             "holdfast_sensor_reading",
             Kind::Gauge,
@@ -197,25 +197,25 @@ impl Telemetry {
     }
 }
 
-fn write_faults(cards: &[(Labels, &Track)], hostname: &str, out: &mut Exposition) {
+fn write_faults(gpus: &[(Labels, &GpuTelemetry)], hostname: &str, out: &mut Exposition) {
     out.family(
         "DCGM_FI_DEV_XID_ERRORS",
         Kind::Gauge,
         "Value of the last XID error encountered.",
     );
-    for (labels, track) in cards {
-        out.sample(&labels.with(hostname), track.last_xid);
+    for (labels, telemetry) in gpus {
+        out.sample(&labels.with(hostname), telemetry.last_xid);
     }
     out.family("holdfast_device_xids_total", Kind::Counter, "GPU errors by Xid code.");
-    for (labels, track) in cards {
-        for (xid, count) in &track.xids {
+    for (labels, telemetry) in gpus {
+        for (xid, count) in &telemetry.xids {
             let code = xid.map_or_else(|| "other".to_owned(), |xid| xid.to_string());
             out.sample(&[("UUID", &labels.uuid), ("xid", &code)], count);
         }
     }
 }
 
-fn write_grades(cards: &[(Labels, &Track)], hostname: &str, out: &mut Exposition) {
+fn write_grades(gpus: &[(Labels, &GpuTelemetry)], hostname: &str, out: &mut Exposition) {
     out.family(
         "holdfast_device_grade",
         Kind::Gauge,
@@ -228,11 +228,11 @@ fn write_grades(cards: &[(Labels, &Track)], hostname: &str, out: &mut Exposition
         (Grade::Quarantined, "quarantined"),
         (Grade::Missing, "missing"),
     ];
-    for (labels, track) in cards {
-        let (given, _) = track.watch.verdict();
+    for (labels, telemetry) in gpus {
+        let (current, _) = telemetry.health.verdict();
         for (grade, name) in grades {
             let labels = [("UUID", labels.uuid.as_str()), ("Hostname", hostname), ("grade", name)];
-            out.sample(&labels, u8::from(given == grade));
+            out.sample(&labels, u8::from(current == grade));
         }
     }
 }
@@ -254,8 +254,8 @@ impl Labels {
     }
 }
 
-fn labels_of(index: usize, track: &Track) -> Labels {
-    if let Some(Discovered { gpu, unit, .. }) = &track.discovered {
+fn labels_of(index: usize, telemetry: &GpuTelemetry) -> Labels {
+    if let Some(DiscoveredGpu { gpu, unit, .. }) = &telemetry.discovered {
         let pci = gpu.pci.clone().map(|pci| ("pci_bus_id", pci));
         let device = gpu.minor.map(|minor| ("device", format!("nvidia{minor}")));
         let profile = unit
@@ -269,11 +269,11 @@ fn labels_of(index: usize, track: &Track) -> Labels {
             hardware: Some([pci, device, profile].into_iter().flatten().collect()),
         };
     }
-    let model = track.identity.model.as_str();
+    let model = telemetry.identity.model.as_str();
     let model_name = catalog::find(model).map_or(model, |model| model.driver_name);
     Labels {
         gpu: index.to_string(),
-        uuid: track.identity.id.to_string(),
+        uuid: telemetry.identity.id.to_string(),
         model_name: model_name.to_owned(),
         hardware: None,
     }

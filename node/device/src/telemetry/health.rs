@@ -3,7 +3,7 @@
 //! Transient faults (overheating, timeouts, a pending remap) clear after a period of good readings. Latched faults
 //! remain until an operator clears the GPU.
 //!
-//! Reporting is level-triggered: [`Watch`] requests a transition for as long as the applied grade differs from its own.
+//! Reporting is level-triggered: [`HealthTracker`] requests a transition for as long as the applied grade differs from its own.
 //! It never clears a grade set by an operator or by the check after a lease.
 
 use holdfast_proto::device::{Device, Grade};
@@ -16,7 +16,7 @@ use crate::condition::Condition;
 use crate::{DeviceFault, Sample, catalog};
 
 /// Consecutive failed samples after which a GPU is suspect and gets no new leases.
-const SILENT_SAMPLES: u32 = 3;
+const MISSED_SAMPLES: u32 = 3;
 /// Samples at the slowdown temperature, without cooling down in between, after which a GPU is suspect.
 const HOT_SAMPLES: u32 = 10;
 /// A transient fault clears after this long with good readings.
@@ -32,7 +32,7 @@ const SLOWDOWN_C_DEFAULT: i32 = 90;
 
 /// A detected fault and the grade that it implies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Trouble {
+struct Finding {
     grade: Grade,
     xid: Option<u32>,
     reason: String,
@@ -42,7 +42,7 @@ struct Trouble {
 #[derive(Debug, Default)]
 struct Containment {
     /// The error, and the samples left until containment is decided.
-    pending: Option<(Trouble, u32)>,
+    pending: Option<(Finding, u32)>,
     /// Samples for which the last Xid 94 still counts.
     reported: u32,
     /// The last error was contained, so its quarantine may end.
@@ -53,17 +53,17 @@ struct Containment {
 
 /// Tracks one GPU's health.
 #[derive(Debug)]
-pub struct Watch {
+pub struct HealthTracker {
     pub(super) slowdown_c: i32,
     /// The current [`Condition`].
-    condition: Option<Trouble>,
+    condition: Option<Finding>,
     /// The most severe fault that only an operator can clear.
-    grave: Option<Trouble>,
+    latched: Option<Finding>,
     /// A fault in recent readings, which clears by itself.
-    passing: Option<Trouble>,
+    transient: Option<Finding>,
     /// The time of the last transient fault, or else of the first sample.
-    troubled_ms: Option<u64>,
-    silent: u32,
+    last_fault_ms: Option<u64>,
+    missed: u32,
     hot: u32,
     ecc_double: Option<u64>,
     containment: Containment,
@@ -75,17 +75,17 @@ pub struct Watch {
     proposed: Option<Grade>,
 }
 
-impl Watch {
+impl HealthTracker {
     /// Creates a tracker for a GPU that is assumed healthy.
     pub fn new(device: &Device) -> Self {
         let known = catalog::find(device.model.as_str());
         Self {
             slowdown_c: known.map_or(SLOWDOWN_C_DEFAULT, |model| model.slowdown_c),
             condition: None,
-            grave: None,
-            passing: None,
-            troubled_ms: None,
-            silent: 0,
+            latched: None,
+            transient: None,
+            last_fault_ms: None,
+            missed: 0,
             hot: 0,
             ecc_double: None,
             containment: Containment::default(),
@@ -96,7 +96,7 @@ impl Watch {
     }
 
     /// Records an Xid, with the severity from the Xid table.
-    pub fn announce(&mut self, xid: u32) {
+    pub fn record_xid(&mut self, xid: u32) {
         if xid == XID_CONTAINED {
             self.containment.reported = CONTAINMENT_SAMPLES;
         }
@@ -107,7 +107,7 @@ impl Watch {
             XidClass::Reset => (Grade::Quarantined, "GPU reset required"),
             XidClass::Lost => (Grade::Missing, "GPU has fallen off the bus"),
         };
-        self.worsen(Trouble {
+        self.escalate(Finding {
             grade,
             xid: Some(xid),
             reason: format!("xid {xid}: {what}"),
@@ -115,9 +115,9 @@ impl Watch {
     }
 
     /// Records an Xid, with the severity from the driver's recovery action.
-    pub(super) fn announce_recovery(&mut self, xid: u32, action: u32) {
+    pub(super) fn record_recovery(&mut self, xid: u32, action: u32) {
         if let Some(reset @ Condition::Reset(_)) = Condition::of_recovery(action) {
-            self.worsen(Trouble {
+            self.escalate(Finding {
                 grade: reset.grade(),
                 xid: Some(xid),
                 reason: format!("xid {xid}: {}", reset.reason()),
@@ -126,9 +126,9 @@ impl Watch {
     }
 
     pub(super) fn set_condition(&mut self, condition: Option<&Condition>) {
-        self.condition = condition.map(|condition| plain(condition.grade(), condition.reason()));
-        if let Some(reset) = self.condition.take_if(|trouble| trouble.grade == Grade::Quarantined) {
-            self.worsen(reset);
+        self.condition = condition.map(|condition| without_xid(condition.grade(), condition.reason()));
+        if let Some(reset) = self.condition.take_if(|finding| finding.grade == Grade::Quarantined) {
+            self.escalate(reset);
         }
     }
 
@@ -140,7 +140,7 @@ impl Watch {
         }
         let by_xid = slot.grade == Grade::Suspect && slot.xid.is_some();
         if by_xid {
-            self.worsen(Trouble {
+            self.escalate(Finding {
                 grade: slot.grade,
                 xid: slot.xid,
                 reason: slot.reason.clone(),
@@ -153,42 +153,42 @@ impl Watch {
 
     /// Records a sample or a failure to take one.
     pub fn observe(&mut self, now_ms: u64, sample: &Result<Sample, DeviceFault>) {
-        let trouble = match sample {
+        let finding = match sample {
             Ok(sample) => {
-                self.silent = 0;
-                self.settle_missing();
-                self.judge(sample)
+                self.missed = 0;
+                self.quarantine_if_missing();
+                self.check_sample(sample)
             }
             Err(DeviceFault::Lost) => {
-                self.worsen(plain(Grade::Missing, "GPU has fallen off the bus".to_owned()));
+                self.escalate(without_xid(Grade::Missing, "GPU has fallen off the bus".to_owned()));
                 None
             }
             Err(fault) => {
-                self.silent += 1;
-                let reason = || format!("no sample for {} periods: {fault}", self.silent);
-                (self.silent >= SILENT_SAMPLES).then(|| plain(Grade::Suspect, reason()))
+                self.missed += 1;
+                let reason = || format!("no sample for {} periods: {fault}", self.missed);
+                (self.missed >= MISSED_SAMPLES).then(|| without_xid(Grade::Suspect, reason()))
             }
         };
-        if trouble.is_some() || self.troubled_ms.is_none() {
-            self.troubled_ms = Some(now_ms);
+        if finding.is_some() || self.last_fault_ms.is_none() {
+            self.last_fault_ms = Some(now_ms);
         }
-        match (trouble, &self.passing) {
+        match (finding, &self.transient) {
             // Keep the first reason, so that the reported text does not change with every sample.
-            (Some(trouble), Some(before)) if before.grade == trouble.grade => {}
-            (Some(trouble), _) => self.passing = Some(trouble),
-            (None, _) if self.is_steady(now_ms) => self.passing = None,
+            (Some(finding), Some(before)) if before.grade == finding.grade => {}
+            (Some(finding), _) => self.transient = Some(finding),
+            (None, _) if self.is_steady(now_ms) => self.transient = None,
             (None, _) => {}
         }
     }
 
     /// Latches any permanent faults in a sample, and returns the transient one.
-    fn judge(&mut self, sample: &Sample) -> Option<Trouble> {
+    fn check_sample(&mut self, sample: &Sample) -> Option<Finding> {
         if let Ok(total) = sample.ecc_double_bit {
             // The first reading is the baseline, so a restarted daemon does not count old errors again.
             let before = *self.ecc_double.get_or_insert(total);
             self.ecc_double = Some(total);
             if total > before {
-                self.worsen(Trouble {
+                self.escalate(Finding {
                     grade: Grade::Quarantined,
                     xid: Some(XID_UNCORRECTABLE),
                     reason: format!("{} uncorrected memory errors", total - before),
@@ -196,22 +196,22 @@ impl Watch {
             }
         }
         if sample.remap_failed == Ok(true) {
-            self.worsen(plain(
+            self.escalate(without_xid(
                 Grade::Quarantined,
                 "memory row remapping failed; replace the GPU".to_owned(),
             ));
         }
-        self.judge_containment();
+        self.check_containment();
         if sample.remap_pending == Ok(true) {
-            return Some(plain(
+            return Some(without_xid(
                 Grade::Suspect,
                 "memory row remapping is pending; reset the GPU".to_owned(),
             ));
         }
-        self.judge_heat(sample)
+        self.check_temperature(sample)
     }
 
-    fn judge_containment(&mut self) {
+    fn check_containment(&mut self) {
         let Containment {
             pending,
             reported,
@@ -225,15 +225,15 @@ impl Watch {
             *reported = reported.saturating_sub(1);
         }
         if let Some((error, _)) = pending.take_if(|(_, left)| *left == 0) {
-            *confirmed = std::mem::take(reported) > 0 && self.grave.is_none() && *probation == 0;
+            *confirmed = std::mem::take(reported) > 0 && self.latched.is_none() && *probation == 0;
             *probation = PROBATION_SAMPLES;
             if !*confirmed {
-                self.keep(error);
+                self.latch(error);
             }
         }
     }
 
-    fn judge_heat(&mut self, sample: &Sample) -> Option<Trouble> {
+    fn check_temperature(&mut self, sample: &Sample) -> Option<Finding> {
         let celsius = *sample.temperature_c.as_ref().ok()?;
         if celsius >= self.slowdown_c {
             self.hot += 1;
@@ -241,51 +241,55 @@ impl Watch {
             self.hot = 0;
         }
         let reason = || format!("{celsius} °C; thermal slowdown starts at {} °C", self.slowdown_c);
-        (self.hot >= HOT_SAMPLES).then(|| plain(Grade::Suspect, reason()))
+        (self.hot >= HOT_SAMPLES).then(|| without_xid(Grade::Suspect, reason()))
     }
 
-    fn worsen(&mut self, trouble: Trouble) {
+    fn escalate(&mut self, finding: Finding) {
         // A contained error must not end a quarantine that began before it.
         let may_end = self.containment.pending.is_some() || !self.applied.ends_work();
-        if trouble.xid == Some(XID_UNCORRECTABLE) && may_end {
-            self.containment.pending.get_or_insert((trouble, CONTAINMENT_SAMPLES));
+        if finding.xid == Some(XID_UNCORRECTABLE) && may_end {
+            self.containment.pending.get_or_insert((finding, CONTAINMENT_SAMPLES));
         } else {
-            self.keep(trouble);
+            self.latch(finding);
         }
     }
 
-    fn keep(&mut self, trouble: Trouble) {
-        if self.grave.as_ref().is_none_or(|grave| grave.grade < trouble.grade) {
-            self.grave = Some(trouble);
+    fn latch(&mut self, finding: Finding) {
+        if self
+            .latched
+            .as_ref()
+            .is_none_or(|latched| latched.grade < finding.grade)
+        {
+            self.latched = Some(finding);
         }
     }
 
     /// Quarantines a missing GPU that responds again, because its state is unknown.
-    fn settle_missing(&mut self) {
-        if let Some(grave) = self.grave.as_mut().filter(|grave| grave.grade == Grade::Missing) {
-            grave.grade = Grade::Quarantined;
-            grave.reason = format!("responding again after: {}", grave.reason);
+    fn quarantine_if_missing(&mut self) {
+        if let Some(latched) = self.latched.as_mut().filter(|latched| latched.grade == Grade::Missing) {
+            latched.grade = Grade::Quarantined;
+            latched.reason = format!("responding again after: {}", latched.reason);
         }
     }
 
     fn is_steady(&self, now_ms: u64) -> bool {
-        self.troubled_ms
+        self.last_fault_ms
             .is_some_and(|at_ms| now_ms.saturating_sub(at_ms) >= RECOVERY_MS)
     }
 
-    fn worst(&self) -> Option<&Trouble> {
+    fn worst(&self) -> Option<&Finding> {
         self.condition
             .iter()
             .chain(self.containment.pending.iter().map(|(error, _)| error))
-            .chain(&self.grave)
-            .chain(&self.passing)
-            .max_by_key(|trouble| trouble.grade)
+            .chain(&self.latched)
+            .chain(&self.transient)
+            .max_by_key(|finding| finding.grade)
     }
 
     /// Returns the locally computed grade and the reason.
     pub fn verdict(&self) -> (Grade, String) {
         match self.worst() {
-            Some(trouble) => (trouble.grade, trouble.reason.clone()),
+            Some(finding) => (finding.grade, finding.reason.clone()),
             None => (Grade::Healthy, "all readings are good".to_owned()),
         }
     }
@@ -302,7 +306,7 @@ impl Watch {
         if applied < wanted && self.agreed == Some(wanted) {
             // The log had our grade and now has a better one, so an operator cleared the GPU. Forget past faults; the
             // next sample detects any that persist.
-            self.forgive();
+            self.clear();
         }
         let (wanted, reason) = self.verdict();
         if applied == wanted {
@@ -317,7 +321,7 @@ impl Watch {
                 (Some(XID_CONTAINED), "the driver contained the memory error".to_owned())
             }
             true => (Some(XID_CONTAINED), reason),
-            false => (self.worst().and_then(|trouble| trouble.xid), reason),
+            false => (self.worst().and_then(|finding| finding.xid), reason),
         };
         let edge = (is_worse || is_ours).then_some(HealthEdge {
             device,
@@ -329,23 +333,25 @@ impl Watch {
         Some(edge)
     }
 
-    fn forgive(&mut self) {
-        self.grave = None;
+    fn clear(&mut self) {
+        self.latched = None;
         self.containment = Containment::default();
-        self.passing = None;
-        self.silent = 0;
+        self.transient = None;
+        self.missed = 0;
         self.hot = 0;
         self.agreed = None;
     }
 }
 
-fn plain(grade: Grade, reason: String) -> Trouble {
-    Trouble {
+fn without_xid(grade: Grade, reason: String) -> Finding {
+    Finding {
         grade,
         xid: None,
         reason,
     }
 }
+
+released_names!(telemetry::health);
 
 #[cfg(test)]
 mod tests;

@@ -20,16 +20,16 @@ struct Gauge {
 
 impl Gauge {
     fn add(gauge: &mut Option<Self>, value: i32) {
-        let seen = gauge.get_or_insert(Self {
+        let stats = gauge.get_or_insert(Self {
             min: value,
             max: value,
             sum: 0,
             count: 0,
         });
-        seen.min = seen.min.min(value);
-        seen.max = seen.max.max(value);
-        seen.sum += i64::from(value);
-        seen.count += 1;
+        stats.min = stats.min.min(value);
+        stats.max = stats.max.max(value);
+        stats.sum += i64::from(value);
+        stats.count += 1;
     }
 
     fn mean(&self) -> i32 {
@@ -50,35 +50,35 @@ impl Gauge {
 struct Counter {
     last: Option<u64>,
     /// `None` until this period has a reading with an earlier one to compare to.
-    rise: Option<u64>,
+    delta: Option<u64>,
 }
 
 impl Counter {
     fn add(&mut self, reading: &Reading<u64>) {
         let Ok(value) = *reading else { return };
         if let Some(last) = self.last.replace(value) {
-            let rise = value.checked_sub(last).unwrap_or(value);
-            self.rise = Some(self.rise.unwrap_or(0).saturating_add(rise));
+            let delta = value.checked_sub(last).unwrap_or(value);
+            self.delta = Some(self.delta.unwrap_or(0).saturating_add(delta));
         }
     }
 
     fn take(&mut self) -> Option<u64> {
-        self.rise.take()
+        self.delta.take()
     }
 
     fn take_narrow(&mut self) -> Option<u32> {
-        self.take().map(|rise| u32::try_from(rise).unwrap_or(u32::MAX))
+        self.take().map(|delta| u32::try_from(delta).unwrap_or(u32::MAX))
     }
 }
 
 /// Accumulates the current period's rollup.
 #[derive(Debug, Default)]
-pub(super) struct Digest {
+pub(super) struct RollupBuilder {
     samples: u32,
     temperature: Option<Gauge>,
     memory_temperature: Option<Gauge>,
     power: Option<Gauge>,
-    utilisation: Option<Gauge>,
+    utilization: Option<Gauge>,
     throttle_reasons: Option<u64>,
     energy: Counter,
     ecc_single: Counter,
@@ -94,13 +94,13 @@ pub(super) struct Digest {
     optical_rx_centidbm: Option<i32>,
 }
 
-impl Digest {
+impl RollupBuilder {
     pub(super) fn add(&mut self, sample: &Sample) {
         self.samples += 1;
         add_gauge(&mut self.temperature, &sample.temperature_c);
         add_gauge(&mut self.memory_temperature, &sample.memory_temperature_c);
         add_gauge(&mut self.power, &sample.power_mw);
-        add_gauge(&mut self.utilisation, &sample.utilisation_percent);
+        add_gauge(&mut self.utilization, &sample.utilisation_percent);
         if let Ok(reasons) = sample.throttle_reasons {
             *self.throttle_reasons.get_or_insert(0) |= reasons;
         }
@@ -112,7 +112,7 @@ impl Digest {
         self.memory_used_mib = newest(self.memory_used_mib, &sample.memory_used_mib);
         let rows = match (&sample.remapped_correctable, &sample.remapped_uncorrectable) {
             (Ok(correctable), Ok(uncorrectable)) => Ok(correctable.saturating_add(*uncorrectable)),
-            (Err(unread), _) | (_, Err(unread)) => Err(unread.clone()),
+            (Err(error), _) | (_, Err(error)) => Err(error.clone()),
         };
         self.remapped_rows = newest(self.remapped_rows, &rows);
         self.remap_pending = newest(self.remap_pending, &sample.remap_pending);
@@ -131,7 +131,7 @@ impl Digest {
             memory_temperature_c: self.memory_temperature.map(Gauge::range),
             power_mw: self.power.map(Gauge::range),
             energy_mj: self.energy.take(),
-            utilisation_permille: self.utilisation.map(permille),
+            utilisation_permille: self.utilization.map(permille),
             memory_used_mib: self.memory_used_mib,
             ecc_single_bit: self.ecc_single.take_narrow(),
             ecc_double_bit: self.ecc_double.take_narrow(),

@@ -80,11 +80,11 @@ impl Sampler {
     pub fn start(mut probe: Box<dyn DeviceProbe>, shared: SharedTelemetry) -> io::Result<Self> {
         let first = probe.inventory(shared.clock.boot_ms());
         shared.lock().set_inventory(&first);
-        let (found, inventory) = watch::channel(first);
+        let (updates, inventory) = watch::channel(first);
         let (stop, stopped) = mpsc::channel();
         std::thread::Builder::new()
             .name("devices".to_owned())
-            .spawn(move || sample_until(&stopped, probe.as_mut(), &shared, &found))?;
+            .spawn(move || sample_until(&stopped, probe.as_mut(), &shared, &updates))?;
         Ok(Self { inventory, _stop: stop })
     }
 }
@@ -93,12 +93,12 @@ fn sample_until(
     stopped: &mpsc::Receiver<()>,
     probe: &mut dyn DeviceProbe,
     shared: &SharedTelemetry,
-    found: &watch::Sender<Vec<Device>>,
+    updates: &watch::Sender<Vec<Device>>,
 ) {
     let mut round = 0_u32;
     loop {
         round = round.wrapping_add(1);
-        look(probe, shared, found, round);
+        sample_once(probe, shared, updates, round);
         match stopped.recv_timeout(Duration::from_millis(SAMPLE_PERIOD_MS)) {
             Err(RecvTimeoutError::Timeout) => {}
             Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
@@ -107,19 +107,26 @@ fn sample_until(
 }
 
 /// Runs one sampling round and publishes any change to the inventory.
-pub fn look(probe: &mut dyn DeviceProbe, shared: &SharedTelemetry, found: &watch::Sender<Vec<Device>>, round: u32) {
+pub fn sample_once(
+    probe: &mut dyn DeviceProbe,
+    shared: &SharedTelemetry,
+    updates: &watch::Sender<Vec<Device>>,
+    round: u32,
+) {
     let now_ms = shared.clock.boot_ms();
     let samples = probe.sample(now_ms);
     let events = probe.events(now_ms);
     // An Xid may mean that a GPU is gone, so refresh the inventory immediately.
     if round.is_multiple_of(INVENTORY_EVERY) || !events.is_empty() {
-        let here = probe.inventory(now_ms);
-        shared.lock().set_inventory(&here);
-        found.send_if_modified(|before| {
-            let is_other = *before != here;
-            *before = here;
-            is_other
+        let present = probe.inventory(now_ms);
+        shared.lock().set_inventory(&present);
+        updates.send_if_modified(|before| {
+            let changed = *before != present;
+            *before = present;
+            changed
         });
     }
     shared.lock().observe(now_ms, samples, &events);
 }
+
+released_names!(telemetry::task);

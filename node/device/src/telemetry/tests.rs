@@ -159,7 +159,7 @@ fn metrics_use_dcgm_names() {
     let uuid = |slot: usize| node.ids[slot].to_string();
     let has = |line: &str| assert!(text.lines().any(|l| l.starts_with(line)), "no {line} in:\n{text}");
     assert!(text.contains("# TYPE DCGM_FI_DEV_GPU_TEMP gauge\n"));
-    let gpu = node.telemetry.tracks.keys().position(|id| *id == node.ids[0]).unwrap();
+    let gpu = node.telemetry.gpus.keys().position(|id| *id == node.ids[0]).unwrap();
     has(&format!(
         "DCGM_FI_DEV_GPU_TEMP{{gpu=\"{gpu}\",UUID=\"{}\",modelName=\"NVIDIA A100-SXM4-80GB\",Hostname=\"box-1\"}} 33",
         uuid(0)
@@ -204,11 +204,11 @@ fn a_hung_probe_makes_all_gpus_suspect() {
     let mut node = Node::new("2xa100");
     for second in 0..10 {
         node.tick(second * 1000);
-        node.telemetry.note_silence(second * 1000 + 500);
+        node.telemetry.check_sample_timeout(second * 1000 + 500);
     }
     let mut suspected = None;
     for second in 10..30 {
-        node.telemetry.note_silence(second * 1000);
+        node.telemetry.check_sample_timeout(second * 1000);
         let edges = node.telemetry.due_edges(second * 1000, |_| Some(Grade::Healthy));
         if !edges.is_empty() && suspected.is_none() {
             assert_eq!(edges.len(), 2);

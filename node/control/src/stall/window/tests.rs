@@ -1,4 +1,4 @@
-use holdfast_device::Unread;
+use holdfast_device::ReadingError;
 
 use super::*;
 
@@ -14,24 +14,24 @@ fn sample(kernel_percent: u32, memory_percent: u32, watts: u32) -> Sample {
         utilisation_percent: Ok(kernel_percent),
         memory_utilisation_percent: Ok(memory_percent),
         power_mw: Ok(watts * 1_000),
-        temperature_c: Err(Unread::NotSupported),
-        memory_temperature_c: Err(Unread::NotSupported),
-        energy_mj: Err(Unread::NotSupported),
-        memory_used_mib: Err(Unread::NotSupported),
-        memory_free_mib: Err(Unread::NotSupported),
-        sm_clock_mhz: Err(Unread::NotSupported),
-        memory_clock_mhz: Err(Unread::NotSupported),
-        throttle_reasons: Err(Unread::NotSupported),
-        ecc_single_bit: Err(Unread::NotSupported),
-        ecc_double_bit: Err(Unread::NotSupported),
-        remapped_correctable: Err(Unread::NotSupported),
-        remapped_uncorrectable: Err(Unread::NotSupported),
-        remap_pending: Err(Unread::NotSupported),
-        remap_failed: Err(Unread::NotSupported),
-        pcie_replays: Err(Unread::NotSupported),
-        nvlink_crc_errors: Err(Unread::NotSupported),
-        coolant_decic: Err(Unread::NotSupported),
-        optical_rx_centidbm: Err(Unread::NotSupported),
+        temperature_c: Err(ReadingError::NotSupported),
+        memory_temperature_c: Err(ReadingError::NotSupported),
+        energy_mj: Err(ReadingError::NotSupported),
+        memory_used_mib: Err(ReadingError::NotSupported),
+        memory_free_mib: Err(ReadingError::NotSupported),
+        sm_clock_mhz: Err(ReadingError::NotSupported),
+        memory_clock_mhz: Err(ReadingError::NotSupported),
+        throttle_reasons: Err(ReadingError::NotSupported),
+        ecc_single_bit: Err(ReadingError::NotSupported),
+        ecc_double_bit: Err(ReadingError::NotSupported),
+        remapped_correctable: Err(ReadingError::NotSupported),
+        remapped_uncorrectable: Err(ReadingError::NotSupported),
+        remap_pending: Err(ReadingError::NotSupported),
+        remap_failed: Err(ReadingError::NotSupported),
+        pcie_replays: Err(ReadingError::NotSupported),
+        nvlink_crc_errors: Err(ReadingError::NotSupported),
+        coolant_decic: Err(ReadingError::NotSupported),
+        optical_rx_centidbm: Err(ReadingError::NotSupported),
     }
 }
 
@@ -84,7 +84,7 @@ fn missing_readings_restart_the_window() {
     );
     assert_eq!(
         reported_at(H100, |_| Some(Sample {
-            power_mw: Err(Unread::NotSupported),
+            power_mw: Err(ReadingError::NotSupported),
             ..stuck()
         })),
         None
