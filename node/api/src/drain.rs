@@ -12,7 +12,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::rejection::status_name;
 use holdfast_proto::time::Span;
 use holdfast_proto::version::RESILIENCE;
-use holdfast_scheduler::drain::{Leaving, leaving};
+use holdfast_scheduler::drain::{EvictionTiming, eviction_timing};
 use holdfast_storage::machine::state::Lease;
 
 use crate::Api;
@@ -93,10 +93,10 @@ fn row(lease: &Lease) -> DrainLease {
         lease: lease.id(),
         tenant: lease.requested.tenant.clone(),
         status: status_name(lease.status).to_owned(),
-        leaves: match leaving(lease) {
-            Leaving::Stops => "stops",
-            Leaving::WhenPlaced => "when-placed",
-            Leaving::AtDeadline => "at-deadline",
+        leaves: match eviction_timing(lease) {
+            EvictionTiming::Stops => "stops",
+            EvictionTiming::WhenPlaced => "when-placed",
+            EvictionTiming::AtDeadline => "at-deadline",
         }
         .to_owned(),
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),

@@ -78,7 +78,8 @@ pub(crate) async fn preview_with_options(
     {
         (fields.nodes, fields.whole_nodes) = (nodes.or(fields.nodes), Some(nodes.is_some()));
     }
-    let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
+    let explanation =
+        explain::new_lease_with_fields(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
     let mut preview = told(&reading.state, explanation);
     if let Some(lease) = after
         .state()
@@ -135,7 +136,7 @@ fn of_gated(state: &Machine, lease: &Lease) -> Preview {
     let (id, requested) = (lease.id(), &lease.requested);
     let (plan, priority) = (requested.terms.plan, requested.terms.priority);
     let request = (&requested.request, state.conditions_of(id), state.lease_fields(id));
-    let explanation = explain::extended_order(
+    let explanation = explain::new_lease_with_fields(
         state,
         &requested.tenant,
         request,

@@ -29,7 +29,7 @@ use holdfast_proto::tariff::{affordable, amount_micros};
 use holdfast_proto::time::Span;
 use holdfast_proto::version::WORKSPACES;
 use holdfast_scheduler::power;
-use holdfast_scheduler::request::any;
+use holdfast_scheduler::request::default_models;
 use holdfast_storage::machine::state::State as Machine;
 
 use self::cost::{TimeCost, fees, unit_prices};
@@ -118,7 +118,7 @@ pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Res
 /// Rejects a request for which there are enough GPUs but not enough rack power.
 pub fn powered(state: &Machine, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Failure> {
     let asked = request.devices_min;
-    match power::most_ever(state, request, conditions) {
+    match power::max_devices(state, request, conditions) {
         Some(most) if most < asked && state.most_that_fits(request, conditions) >= asked => {
             let failure = Failure::refused(Rejection::CannotFit { asked, most }, None);
             Err(failure.saying("; more GPUs would exceed the rack power limits"))
@@ -387,7 +387,7 @@ fn offered(state: &Machine, tenant: &TenantId, order: &LeaseOrder) -> Result<Vec
     }
     let mut models = order.models.clone();
     if models.is_empty() {
-        models = any(state, &conditions);
+        models = default_models(state, &conditions);
         let plan = billed_plan(state, order.plan);
         let priced = |model: &Name| state.price(state.cluster.tariff, model, plan).is_some();
         if models.iter().any(priced) {

@@ -23,7 +23,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWith, Window};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
-use holdfast_scheduler::calendar::{Instead, book};
+use holdfast_scheduler::calendar::{Alternatives, book};
 use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{RequestName, State as Machine};
 
@@ -189,7 +189,7 @@ fn planned(reading: &Reading, order: &ReservationOrder, window: Window) -> Resul
     found.map_err(|instead| refused(not_free(order, window, instead)))
 }
 
-fn not_free(order: &ReservationOrder, window: Window, instead: Instead) -> Rejection {
+fn not_free(order: &ReservationOrder, window: Window, instead: Alternatives) -> Rejection {
     let models: Vec<&str> = order.models.iter().map(ModelName::as_str).collect();
     let models = match models.is_empty() {
         true => "GPUs".to_owned(),

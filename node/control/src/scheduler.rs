@@ -114,7 +114,7 @@ impl LeaderDuty {
                 (term, inherited) = (Some(leadership.term), self.source.state().applied.index);
             }
             while let Ok(lease) = unplaced.try_recv() {
-                scheduler.settled(lease);
+                scheduler.proposal_failed(lease);
             }
             let now = self.source.state();
             // A gap in the log counts as an outage for every reservation that it overlaps, so heartbeats start before a

@@ -16,8 +16,8 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use crate::board::{Board, Try};
-use crate::{BETWEEN_TRIES_MAX, PLANNED_MAX, Scheduler};
+use crate::pass::{Outcome, Pass};
+use crate::{GAP_TRIES_MAX, PLANNED_MAX, Scheduler};
 
 /// Minimum time between the starts of two scans for every 1,000 waiting leases: bounds their share of the CPU.
 const PAUSE_MS_PER_THOUSAND: u64 = 50;
@@ -38,7 +38,7 @@ pub(crate) struct Backlog {
 #[derive(Debug)]
 struct Scan {
     state: State,
-    board: Board,
+    board: Pass,
     /// Holds the placements that are in flight on the snapshot.
     planner: Box<Scheduler>,
     queue: VecDeque<LeaseId>,
@@ -53,50 +53,50 @@ impl Scheduler {
         now_ms: u64,
         stamp: Timestamp,
         state: &State,
-        board: &mut Board,
+        pass: &mut Pass,
     ) -> Vec<Command> {
         let mut commands = Vec::new();
         let Some(mut scan) = self
             .backlog
             .scan
             .take()
-            .or_else(|| self.start_scan(now_ms, stamp, state, board))
+            .or_else(|| self.start_scan(now_ms, stamp, state, pass))
         else {
             return commands;
         };
         let found = self.candidates(&mut scan, now_ms, stamp);
-        board.between_tries = 0;
+        pass.gap_tries = 0;
         for lease in found.iter().filter_map(|id| state.leases.get(id)) {
             if lease.queue_key().is_some()
                 && state.failover_wait(lease, stamp).is_none()
-                && self.is_undecided(board, lease.id())
-                && let Try::Placed(allocations) = self.plan(board, state, lease, stamp)
+                && self.is_undecided(pass, lease.id())
+                && let Outcome::Placed(allocations) = self.plan(pass, state, lease, stamp)
             {
-                commands.push(self.commit(now_ms, board, state, lease, allocations));
+                commands.push(self.commit(now_ms, pass, state, lease, allocations));
             }
         }
         let idle = scan.queue.is_empty() && scan.state.applied.index == state.applied.index;
-        self.look_again(if idle { now_ms + IDLE_PAUSE_MS } else { now_ms });
+        self.replan_at(if idle { now_ms + IDLE_PAUSE_MS } else { now_ms });
         self.backlog.scan = (!scan.queue.is_empty()).then_some(scan);
         commands
     }
 
     /// Whether a lease has neither a placement in flight nor a backfill hold, whose busy GPUs would look free to it.
-    fn is_undecided(&self, board: &Board, lease: LeaseId) -> bool {
-        !self.placing.contains_key(&lease) && board.kept.as_ref().is_none_or(|kept| kept.place.lease != lease)
+    fn is_undecided(&self, pass: &Pass, lease: LeaseId) -> bool {
+        !self.placing.contains_key(&lease) && pass.held.as_ref().is_none_or(|kept| kept.hold.lease != lease)
     }
 
-    fn start_scan(&mut self, now_ms: u64, stamp: Timestamp, state: &State, board: &Board) -> Option<Scan> {
+    fn start_scan(&mut self, now_ms: u64, stamp: Timestamp, state: &State, pass: &Pass) -> Option<Scan> {
         if now_ms < self.backlog.next_ms {
-            self.look_again(self.backlog.next_ms);
+            self.replan_at(self.backlog.next_ms);
             return None;
         }
         let waiting = state.queue(stamp, usize::MAX).into_iter().map(|lease| lease.id());
-        let queue: VecDeque<LeaseId> = waiting.filter(|id| self.is_undecided(board, *id)).collect();
+        let queue: VecDeque<LeaseId> = waiting.filter(|id| self.is_undecided(pass, *id)).collect();
         self.backlog.next_ms = now_ms + queue.len() as u64 / 1_000 * PAUSE_MS_PER_THOUSAND;
         Some(Scan {
             state: state.clone(),
-            board: board.clone(),
+            board: pass.clone(),
             planner: Box::new(Self {
                 placing: self.placing.clone(),
                 ..Self::default()
@@ -111,10 +111,10 @@ impl Scheduler {
         let (mut found, mut plans) = (Vec::new(), 0);
         let mut compared = Vec::new();
         let left = scan.queue.len().saturating_sub(VISITS_MAX);
-        scan.board.between_tries = 0;
+        scan.board.gap_tries = 0;
         while plans < PLANNED_MAX
             && scan.queue.len() > left
-            && scan.board.between_tries < BETWEEN_TRIES_MAX
+            && scan.board.gap_tries < GAP_TRIES_MAX
             && let Some(id) = scan.queue.pop_front()
         {
             let Some(lease) = scan.state.leases.get(&id) else {
@@ -135,7 +135,7 @@ impl Scheduler {
                 }
                 continue;
             }
-            if self.held_back(now_ms, id) || scan.state.failover_wait(lease, stamp).is_some() {
+            if self.in_backoff(now_ms, id) || scan.state.failover_wait(lease, stamp).is_some() {
                 continue;
             }
             plans += 1;
@@ -144,7 +144,7 @@ impl Scheduler {
                 (Plan::Spot, None) => scan.board.place(&scan.state, lease, stamp),
                 _ => scan.planner.plan(&mut scan.board, &scan.state, lease, stamp),
             };
-            if let Try::Placed(allocations) = tried {
+            if let Outcome::Placed(allocations) = tried {
                 scan.planner
                     .commit(now_ms, &mut scan.board, &scan.state, lease, allocations);
                 found.push(id);

@@ -62,8 +62,8 @@ pub(crate) fn is_billed(state: &State, lease: LeaseId) -> bool {
 
 fn announcements(state: &State) -> impl Iterator<Item = Action> {
     let mut models: BTreeMap<&ModelName, (u64, u64)> = BTreeMap::new();
-    let heard = state.present_nodes().filter(|node| node.is_schedulable());
-    for slot in heard
+    let schedulable = state.present_nodes().filter(|node| node.is_schedulable());
+    for slot in schedulable
         .flat_map(|node| state.devices_of(node.spec.node))
         .filter(|slot| !slot.grade.ends_work())
     {

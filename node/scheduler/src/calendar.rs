@@ -16,64 +16,68 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{Lease, Node};
 
-use crate::cluster_view::{Hold, Machine, Picture, SOMEBODY};
+use crate::cluster_view::{ClusterView, Hold, RESERVATION_HOLDER, Resources};
 use crate::demand::Demand;
 use crate::plan::find;
-use crate::reason::most_fitting;
+use crate::reason::max_fit_now;
 use crate::request;
 
 /// Later start times sampled for a request that does not fit.
-const BEGINS_TRIED_MAX: usize = 32;
+const START_TIMES_MAX: usize = 32;
 
 /// Returns the view without any current or future reservation's capacity. A lease placed on it may run indefinitely.
-pub(crate) fn beside(state: &State, now: Timestamp) -> Picture {
-    beside_on(state, state.nodes.values(), now)
+pub(crate) fn unreserved(state: &State, now: Timestamp) -> ClusterView {
+    unreserved_on(state, state.nodes.values(), now)
 }
 
-/// As [`beside`], for the given nodes only.
-pub(crate) fn beside_on<'a>(state: &State, nodes: impl IntoIterator<Item = &'a Arc<Node>>, now: Timestamp) -> Picture {
+/// As [`unreserved`], for the given nodes only.
+pub(crate) fn unreserved_on<'a>(
+    state: &State,
+    nodes: impl IntoIterator<Item = &'a Arc<Node>>,
+    now: Timestamp,
+) -> ClusterView {
     let ahead = Window {
         from: now,
         until: Timestamp(u64::MAX),
     };
-    let mut picture = Picture::of_nodes(state, nodes);
-    enter(&mut picture, state, ahead, now);
-    picture
+    let mut view = ClusterView::of_nodes(state, nodes);
+    mark_reserved(&mut view, state, ahead, now);
+    view
 }
 
 /// Marks everything that is reserved at any time in the window as allocated.
-pub(crate) fn enter(picture: &mut Picture, state: &State, within: Window, now: Timestamp) {
-    let parts = state.reservations.values().flat_map(|one| &one.made.allocations);
+pub(crate) fn mark_reserved(view: &mut ClusterView, state: &State, within: Window, now: Timestamp) {
+    let parts = state.reservations.values().flat_map(|record| &record.made.allocations);
     let nodes: BTreeSet<NodeId> = parts.map(|part| part.node).collect();
     for id in nodes {
-        let (Some(node), Some(known)) = (picture.nodes.get_mut(&id), state.nodes.get(&id)) else {
+        let (Some(node), Some(known)) = (view.nodes.get_mut(&id), state.nodes.get(&id)) else {
             continue;
         };
-        let mut meets = false;
-        for part in state.reserved_on(id, within).filter_map(|one| one.on(id)) {
-            meets = true;
+        let mut overlaps = false;
+        for part in state.reserved_on(id, within).filter_map(|record| record.on(id)) {
+            overlaps = true;
             let reserved = node
                 .devices
                 .iter_mut()
                 .filter(|device| part.devices.contains(&device.id));
-            reserved.for_each(|device| device.hold = Hold::By(SOMEBODY));
+            reserved.for_each(|device| device.hold = Hold::By(RESERVATION_HOLDER));
         }
-        if meets {
+        if overlaps {
             let (rest, left) = (node.rest(), state.left_within(known, None, within, now));
-            let machine = Machine {
+            let resources = Resources {
                 cpu_milli: rest.cpu_milli.saturating_sub(left.cpu_milli),
                 memory_mib: rest.memory_mib.saturating_sub(left.memory_mib),
             };
-            node.grants.insert(SOMEBODY, machine);
+            node.grants.insert(RESERVATION_HOLDER, resources);
         }
     }
 }
 
 /// Restricts the view to a reservation's resources and the leases that claim it.
-pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &ReservationRecord) {
+pub(crate) fn restrict_to(view: &mut ClusterView, state: &State, reserved: &ReservationRecord) {
     let claimed = Some(reserved.made.reservation);
-    picture.nodes.retain(|node, _| reserved.on(*node).is_some());
-    for (id, node) in &mut picture.nodes {
+    view.nodes.retain(|node, _| reserved.on(*node).is_some());
+    for (id, node) in &mut view.nodes {
         let Some(part) = reserved.on(*id) else { continue };
         node.devices.retain(|device| part.devices.contains(&device.id));
         (node.cpu_milli, node.memory_mib) = (part.cpu_milli, part.memory_mib);
@@ -86,26 +90,26 @@ pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Returns when a lease frees its devices, given the current time. This depends on what needs them: a reservation, for
 /// example, evicts spot leases.
-pub(crate) type End<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
+pub(crate) type EndTime<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
 
 /// Returns the view during a window: leases that end before it are removed, and reservations are marked.
-fn during(state: &State, window: Window, now: Timestamp, end: End<'_>) -> Picture {
-    let mut picture = Picture::of(state);
+fn during(state: &State, window: Window, now: Timestamp, end: EndTime<'_>) -> ClusterView {
+    let mut view = ClusterView::of(state);
     let over = |lease: &LeaseId| {
         let lease = state.leases.get(lease);
         lease.is_none_or(|lease| end(lease, now) <= window.from)
     };
-    for node in picture.nodes.values_mut() {
+    for node in view.nodes.values_mut() {
         let gone: Vec<LeaseId> = node.grants.keys().filter(|lease| over(lease)).copied().collect();
         gone.into_iter().for_each(|lease| node.end(lease));
     }
-    enter(&mut picture, state, window, now);
-    picture
+    mark_reserved(&mut view, state, window, now);
+    view
 }
 
 /// Alternatives to a reservation that does not fit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Instead {
+pub struct Alternatives {
     /// The largest device count that fits in the requested window.
     pub devices: u32,
     /// A later start time at which the whole request fits.
@@ -118,36 +122,38 @@ pub struct Instead {
 /// Returns alternatives if the request does not fit.
 pub fn book(
     state: &State,
-    asked: (&ResourceRequest, &[Condition]),
+    request: (&ResourceRequest, &[Condition]),
     window: Window,
     now: Timestamp,
-) -> Result<Vec<Allocation>, Instead> {
-    let ask = request::of_order(state, asked, Plan::OnDemand);
-    let picture = during(state, window, now, &Lease::lasts_until);
-    find(&picture, None, &ask).ok_or_else(|| Instead {
-        devices: most_fitting(&picture, &ask),
-        from: later(state, &ask, window, now, &Lease::lasts_until),
+) -> Result<Vec<Allocation>, Alternatives> {
+    let demand = request::of_new(state, request, Plan::OnDemand);
+    let view = during(state, window, now, &Lease::lasts_until);
+    find(&view, None, &demand).ok_or_else(|| Alternatives {
+        devices: max_fit_now(&view, &demand),
+        from: later_start(state, &demand, window, now, &Lease::lasts_until),
     })
 }
 
 /// Finds a later start time at which the request fits, by sampling the ends of leases and reservations.
-pub(crate) fn later(
+pub(crate) fn later_start(
     state: &State,
-    ask: &Demand<'_>,
+    demand: &Demand<'_>,
     window: Window,
     now: Timestamp,
-    end: End<'_>,
+    end: EndTime<'_>,
 ) -> Option<Timestamp> {
     let leases = state.live_leases().filter(|lease| lease.placement.is_some());
     let ends = leases.map(|lease| end(lease, now)).filter(|at| *at < NEVER);
-    let reserved = state.reservations.values().map(|one| one.made.window.until);
-    let begins: BTreeSet<Timestamp> = ends.chain(reserved).filter(|at| *at > window.from).collect();
-    let each = begins.len().div_ceil(BEGINS_TRIED_MAX).max(1);
+    let reserved = state.reservations.values().map(|record| record.made.window.until);
+    let starts: BTreeSet<Timestamp> = ends.chain(reserved).filter(|at| *at > window.from).collect();
+    let stride = starts.len().div_ceil(START_TIMES_MAX).max(1);
     let fits = |from: &Timestamp| {
         let from = *from;
         let until = from.plus(window.length());
-        find(&during(state, Window { from, until }, now, end), None, ask).is_some()
+        find(&during(state, Window { from, until }, now, end), None, demand).is_some()
     };
-    let mut tried = begins.iter().step_by(each).chain(begins.last()).copied();
+    let mut tried = starts.iter().step_by(stride).chain(starts.last()).copied();
     tried.find(fits)
 }
+
+released_names!(calendar);

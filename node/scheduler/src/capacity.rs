@@ -12,48 +12,48 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::map::Map;
 
-use crate::cluster_view::{NodePicture, Picture, SharedNode, racks};
+use crate::cluster_view::{ClusterView, NodeView, SharedNode, racks};
 use crate::pack::mix::Mix;
 use crate::packing::Packing;
-use crate::{Flight, calendar, grant_flights};
+use crate::{Proposal, add_in_flight, calendar};
 
 /// The largest cluster in which debug builds verify every update.
-const CHECKED_MAX: usize = 64;
+const VERIFIED_NODES_MAX: usize = 64;
 
 /// A cluster view with its packer and free device counts.
 #[derive(Debug, Clone)]
-pub(crate) struct Side {
-    pub(crate) picture: Picture,
+pub(crate) struct FreeCapacity {
+    pub(crate) view: ClusterView,
     pub(crate) packing: Packing,
     /// Free devices by model.
     pub(crate) free: BTreeMap<ModelName, u32>,
 }
 
-impl Side {
-    pub(crate) fn of(picture: Picture, mix: &Mix) -> Self {
+impl FreeCapacity {
+    pub(crate) fn of(view: ClusterView, mix: &Mix) -> Self {
         Self {
-            packing: Packing::of(&picture, mix),
-            free: picture.free_by_model(),
-            picture,
+            packing: Packing::of(&view, mix),
+            free: view.free_by_model(),
+            view,
         }
     }
 
     /// Records a placement.
     pub(crate) fn grant(&mut self, lease: LeaseId, milli: u16, allocations: &[Allocation]) {
         // Update the counts incrementally: a recount for each of hundreds of placements would dominate the step.
-        for (model, taken) in self.picture.grant(lease, milli, allocations) {
+        for (model, taken) in self.view.grant(lease, milli, allocations) {
             if let Some(free) = self.free.get_mut(&model) {
                 *free = free.saturating_sub(taken);
             }
         }
-        self.packing.granted(&self.picture, allocations);
+        self.packing.granted(&self.view, allocations);
     }
 
     /// Replaces or removes a node. Returns false if the packer must be rebuilt, because its numbering of devices,
     /// models and zones is fixed.
     fn put(&mut self, id: NodeId, node: Option<SharedNode>) -> bool {
-        let before = self.picture.put(id, node);
-        let now = self.picture.nodes.get(&id);
+        let before = self.view.put(id, node);
+        let now = self.view.nodes.get(&id);
         for device in before.iter().flat_map(|node| node.free()) {
             if let Some(free) = self.free.get_mut(&device.model) {
                 *free = free.saturating_sub(1);
@@ -66,7 +66,7 @@ impl Side {
             }
         }
         match (before, now) {
-            (Some(before), Some(now)) if is_alike(&before, now) => {
+            (Some(before), Some(now)) if same_topology(&before, now) => {
                 self.packing.refresh(id, now);
                 true
             }
@@ -76,30 +76,26 @@ impl Side {
 
     /// Asserts that the cache equals a freshly built view. Skips large clusters, where that would cancel the cache's
     /// benefit.
-    fn check(&self, state: &State, placing: &BTreeMap<LeaseId, Flight>, now: Timestamp) {
-        if self.picture.nodes.len() > CHECKED_MAX {
+    fn check(&self, state: &State, placing: &BTreeMap<LeaseId, Proposal>, now: Timestamp) {
+        if self.view.nodes.len() > VERIFIED_NODES_MAX {
             return;
         }
-        let mut picture = calendar::beside(state, now);
-        grant_flights(&mut picture, state, placing);
-        for (kept, new) in self.picture.nodes.iter().zip(&picture.nodes) {
-            assert_eq!(kept, new, "cached node is stale");
+        let mut view = calendar::unreserved(state, now);
+        add_in_flight(&mut view, state, placing);
+        for (cached, new) in self.view.nodes.iter().zip(&view.nodes) {
+            assert_eq!(cached, new, "cached node is stale");
         }
-        assert_eq!(
-            self.picture.nodes.len(),
-            picture.nodes.len(),
-            "cached node count is stale"
-        );
+        assert_eq!(self.view.nodes.len(), view.nodes.len(), "cached node count is stale");
         let free = self.free.iter().filter(|(_, free)| **free > 0);
-        assert!(free.eq(&picture.free_by_model()), "stale free counts: {:?}", self.free);
+        assert!(free.eq(&view.free_by_model()), "stale free counts: {:?}", self.free);
     }
 }
 
 /// Whether two views of a node have the same zone, devices and islands.
-fn is_alike(one: &NodePicture, other: &NodePicture) -> bool {
-    let same = one.devices.iter().zip(&other.devices);
-    one.zone == other.zone
-        && one.devices.len() == other.devices.len()
+fn same_topology(record: &NodeView, other: &NodeView) -> bool {
+    let same = record.devices.iter().zip(&other.devices);
+    record.zone == other.zone
+        && record.devices.len() == other.devices.len()
         && same
             .into_iter()
             .all(|(a, b)| (a.id, &a.model, a.island) == (b.id, &b.model, b.island))
@@ -107,51 +103,55 @@ fn is_alike(one: &NodePicture, other: &NodePicture) -> bool {
 
 /// The capacity outside all reservations and in-flight placements, and the state that it reflects.
 #[derive(Debug, Clone)]
-pub(crate) struct Current {
-    pub(crate) side: Side,
-    seen: State,
+pub(crate) struct CapacityCache {
+    pub(crate) capacity: FreeCapacity,
+    snapshot: State,
 }
 
-impl Current {
+impl CapacityCache {
     /// Updates the cache, or builds it if there is none. `stale` lists the nodes of proposals that are no longer in
     /// flight.
     pub(crate) fn of(
         before: Option<Self>,
         state: &State,
         mix: &Mix,
-        (placing, mut stale): (&BTreeMap<LeaseId, Flight>, BTreeSet<NodeId>),
+        (placing, mut stale): (&BTreeMap<LeaseId, Proposal>, BTreeSet<NodeId>),
         now: Timestamp,
     ) -> Self {
         // Do not keep alive the large maps that the next update does not compare.
-        let seen = State {
+        let snapshot = State {
             leases: Map::new(),
             requests: Map::new(),
             ..state.clone()
         };
-        let Some(Self { mut side, seen: old }) = before else {
-            let mut picture = calendar::beside(state, now);
-            grant_flights(&mut picture, state, placing);
-            let side = Side::of(picture, mix);
-            return Self { side, seen };
+        let Some(Self {
+            mut capacity,
+            snapshot: old,
+        }) = before
+        else {
+            let mut view = calendar::unreserved(state, now);
+            add_in_flight(&mut view, state, placing);
+            let capacity = FreeCapacity::of(view, mix);
+            return Self { capacity, snapshot };
         };
         stale.extend(changed(state, &old));
-        let mates = [state, &old].map(|known| racks::mates(known, &stale));
-        stale.extend(mates.into_iter().flatten());
+        let peers = [state, &old].map(|known| racks::peers(known, &stale));
+        stale.extend(peers.into_iter().flatten());
         let known = stale.iter().filter_map(|node| state.nodes.get(node));
-        let mut picture = calendar::beside_on(state, known, now);
-        grant_flights(&mut picture, state, placing);
-        let mut goes_on = true;
+        let mut view = calendar::unreserved_on(state, known, now);
+        add_in_flight(&mut view, state, placing);
+        let mut packer_valid = true;
         for id in stale {
-            goes_on &= side.put(id, picture.nodes.remove(&id));
+            packer_valid &= capacity.put(id, view.nodes.remove(&id));
         }
-        match goes_on {
-            true => side.packing.learn(mix),
-            false => side = Side::of(side.picture, mix),
+        match packer_valid {
+            true => capacity.packing.learn(mix),
+            false => capacity = FreeCapacity::of(capacity.view, mix),
         }
         if cfg!(debug_assertions) {
-            side.check(state, placing, now);
+            capacity.check(state, placing, now);
         }
-        Self { side, seen }
+        Self { capacity, snapshot }
     }
 }
 
@@ -171,6 +171,10 @@ fn changed(state: &State, before: &State) -> BTreeSet<NodeId> {
         nodes.extend(state.cluster.voters.iter().chain(&before.cluster.voters));
     }
     let reserved = state.reservations.values().chain(before.reservations.values());
-    nodes.extend(reserved.flat_map(|one| &one.made.allocations).map(|part| part.node));
+    nodes.extend(
+        reserved
+            .flat_map(|record| &record.made.allocations)
+            .map(|part| part.node),
+    );
     nodes
 }

@@ -24,7 +24,7 @@ use crate::pack::WHOLE;
 
 /// The part of the cluster's state that affects placement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Picture {
+pub struct ClusterView {
     /// Nodes that have reported devices.
     pub nodes: BTreeMap<NodeId, SharedNode>,
     /// Index of the nodes on which each lease holds resources. May contain stale entries.
@@ -33,25 +33,25 @@ pub struct Picture {
 
 /// A copy-on-write node, shared between views.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SharedNode(Arc<NodePicture>);
+pub struct SharedNode(Arc<NodeView>);
 
 impl Deref for SharedNode {
-    type Target = NodePicture;
+    type Target = NodeView;
 
-    fn deref(&self) -> &NodePicture {
+    fn deref(&self) -> &NodeView {
         &self.0
     }
 }
 
 impl DerefMut for SharedNode {
-    fn deref_mut(&mut self) -> &mut NodePicture {
+    fn deref_mut(&mut self) -> &mut NodeView {
         Arc::make_mut(&mut self.0)
     }
 }
 
 /// A node's capacity and allocations.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodePicture {
+pub struct NodeView {
     /// Display name.
     pub label: Name,
     /// Failure domain.
@@ -61,20 +61,20 @@ pub struct NodePicture {
     /// Whether it is a Raft voter. Voters get workloads last.
     pub votes: bool,
     /// Whether it is schedulable.
-    pub takes: Takes,
+    pub takes: Availability,
     /// Allocatable CPU, in millicores.
     pub cpu_milli: u32,
     /// Allocatable memory, in MiB.
     pub memory_mib: u32,
     /// Devices, ordered by id.
-    pub devices: Vec<DevicePicture>,
+    pub devices: Vec<DeviceView>,
     /// CPU and memory allocated to each GPU lease.
-    pub grants: BTreeMap<LeaseId, Machine>,
+    pub grants: BTreeMap<LeaseId, Resources>,
 }
 
 /// Whether a node is schedulable, or why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Takes {
+pub enum Availability {
     /// Schedulable: accepts new workloads.
     Work,
     /// Unreachable or lost.
@@ -87,7 +87,7 @@ pub enum Takes {
 
 /// A device and its allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DevicePicture {
+pub struct DeviceView {
     /// UUID.
     pub id: DeviceId,
     /// Model.
@@ -117,14 +117,14 @@ pub enum Hold {
 
 /// CPU and memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Machine {
+pub struct Resources {
     /// CPU, in millicores.
     pub cpu_milli: u32,
     /// Memory, in MiB.
     pub memory_mib: u32,
 }
 
-impl Picture {
+impl ClusterView {
     /// Builds a view of the whole cluster.
     #[must_use]
     pub fn of(state: &State) -> Self {
@@ -136,20 +136,20 @@ impl Picture {
     #[must_use]
     pub(crate) fn of_nodes<'a>(state: &State, nodes: impl IntoIterator<Item = &'a Arc<Node>>) -> Self {
         let present = |node: &&Arc<Node>| node.status != NodeStatus::Removed && !node.devices.is_empty();
-        let told = nodes.into_iter().filter(present);
-        let mut picture = Self::over(told.map(|node| (node.spec.node, NodePicture::of(state, node))));
-        racks::darken(&mut picture, state);
-        picture
+        let with_devices = nodes.into_iter().filter(present);
+        let mut view = Self::over(with_devices.map(|node| (node.spec.node, NodeView::of(state, node))));
+        racks::limit_power(&mut view, state);
+        view
     }
 
     /// Builds a view from node views.
     #[must_use]
-    pub fn over(nodes: impl IntoIterator<Item = (NodeId, NodePicture)>) -> Self {
-        let mut picture = Self::default();
+    pub fn over(nodes: impl IntoIterator<Item = (NodeId, NodeView)>) -> Self {
+        let mut view = Self::default();
         for (id, node) in nodes {
-            picture.put(id, Some(SharedNode(Arc::new(node))));
+            view.put(id, Some(SharedNode(Arc::new(node))));
         }
-        picture
+        view
     }
 
     /// Replaces a node, or removes it given `None`. Returns the previous one.
@@ -186,7 +186,7 @@ impl Picture {
     }
 
     /// Iterates over the nodes in id order.
-    pub fn each(&self) -> impl Iterator<Item = (&NodeId, &NodePicture)> {
+    pub fn each(&self) -> impl Iterator<Item = (&NodeId, &NodeView)> {
         self.nodes.iter().map(|(id, node)| (id, &**node))
     }
 
@@ -204,14 +204,14 @@ impl Picture {
     }
 
     /// Records a placement that takes `milli` thousandths of each device. Returns the decrease in
-    /// [`Picture::free_by_model`].
+    /// [`ClusterView::free_by_model`].
     pub fn grant(&mut self, lease: LeaseId, milli: u16, allocations: &[Allocation]) -> BTreeMap<ModelName, u32> {
         let mut taken: BTreeMap<ModelName, u32> = BTreeMap::new();
         for allocation in allocations {
             let Some(node) = self.nodes.get_mut(&allocation.node) else {
                 continue;
             };
-            let open = node.takes == Takes::Work;
+            let open = node.takes == Availability::Work;
             for device in node
                 .devices
                 .iter_mut()
@@ -220,7 +220,7 @@ impl Picture {
                 if open && device.hold == Hold::Free {
                     *taken.entry(device.model.clone()).or_default() += 1;
                 }
-                device.give(lease, milli);
+                device.allocate(lease, milli);
             }
             // Two epochs of one lease never run at once, so the larger one counts.
             let grant = node.grants.entry(lease).or_default();
@@ -263,10 +263,10 @@ impl Picture {
     }
 }
 
-impl NodePicture {
+impl NodeView {
     fn of(state: &State, node: &Node) -> Self {
         let id = node.spec.node;
-        let device = |slot: &std::sync::Arc<holdfast_storage::machine::state::Slot>| DevicePicture {
+        let device = |slot: &std::sync::Arc<holdfast_storage::machine::state::Slot>| DeviceView {
             id: slot.device.id,
             model: slot.device.model.clone(),
             traits: slot.device.traits(),
@@ -280,7 +280,7 @@ impl NodePicture {
                 }
             },
         };
-        let mut grants: BTreeMap<LeaseId, Machine> = BTreeMap::new();
+        let mut grants: BTreeMap<LeaseId, Resources> = BTreeMap::new();
         for lease in state.leases_on(id) {
             let placements = state
                 .leases
@@ -301,7 +301,7 @@ impl NodePicture {
             zone: node.spec.zone.clone(),
             labels: state.labels.get(&id).cloned().unwrap_or_default(),
             votes: state.cluster.voters.contains(&id),
-            takes: takes(node),
+            takes: availability(node),
             cpu_milli: node.inventory.as_ref().map_or(0, |inventory| inventory.cpu_milli),
             memory_mib: node.inventory.as_ref().map_or(0, |inventory| inventory.memory_mib),
             devices: state.devices_of(id).map(device).collect(),
@@ -310,8 +310,8 @@ impl NodePicture {
     }
 
     /// Returns the free devices, or none if the node is unschedulable.
-    pub(crate) fn free(&self) -> impl Iterator<Item = &DevicePicture> {
-        let open = self.takes == Takes::Work;
+    pub(crate) fn free(&self) -> impl Iterator<Item = &DeviceView> {
+        let open = self.takes == Availability::Work;
         self.devices
             .iter()
             .filter(move |device| open && device.hold == Hold::Free)
@@ -320,25 +320,25 @@ impl NodePicture {
     /// Frees a lease's resources on this node.
     pub fn end(&mut self, lease: LeaseId) {
         if self.grants.remove(&lease).is_some() {
-            self.devices.iter_mut().for_each(|device| device.take_back(lease));
+            self.devices.iter_mut().for_each(|device| device.release(lease));
         }
     }
 
     /// Returns the unallocated CPU and memory.
     #[must_use]
-    pub fn rest(&self) -> Machine {
-        self.less(self.grants.values())
+    pub fn rest(&self) -> Resources {
+        self.remaining_after(self.grants.values())
     }
 
     /// Returns the CPU and memory available to `lease`, including its own allocation.
     #[must_use]
-    pub fn left(&self, lease: LeaseId) -> Machine {
+    pub fn left(&self, lease: LeaseId) -> Resources {
         let others = self.grants.iter().filter(|(holder, _)| **holder != lease);
-        self.less(others.map(|(_, grant)| grant))
+        self.remaining_after(others.map(|(_, grant)| grant))
     }
 
-    fn less<'a>(&self, grants: impl Iterator<Item = &'a Machine>) -> Machine {
-        let mut left = Machine {
+    fn remaining_after<'a>(&self, grants: impl Iterator<Item = &'a Resources>) -> Resources {
+        let mut left = Resources {
             cpu_milli: self.cpu_milli,
             memory_mib: self.memory_mib,
         };
@@ -356,7 +356,7 @@ impl NodePicture {
         lease: LeaseId,
         milli: u16,
         models: &'a [ModelName],
-    ) -> impl Iterator<Item = &'a DevicePicture> {
+    ) -> impl Iterator<Item = &'a DeviceView> {
         self.devices
             .iter()
             .filter(move |device| device.left(lease) >= milli)
@@ -364,7 +364,7 @@ impl NodePicture {
     }
 }
 
-impl DevicePicture {
+impl DeviceView {
     /// Returns the thousandths available to `lease`, including its own share.
     #[must_use]
     pub fn left(&self, lease: LeaseId) -> u16 {
@@ -380,7 +380,7 @@ impl DevicePicture {
         }
     }
 
-    fn give(&mut self, lease: LeaseId, milli: u16) {
+    fn allocate(&mut self, lease: LeaseId, milli: u16) {
         if milli >= WHOLE {
             self.hold = Hold::By(lease);
             return;
@@ -394,7 +394,7 @@ impl DevicePicture {
         }
     }
 
-    fn take_back(&mut self, lease: LeaseId) {
+    fn release(&mut self, lease: LeaseId) {
         if let Hold::Parts(parts) = &mut self.hold {
             parts.remove(&lease);
         }
@@ -404,10 +404,10 @@ impl DevicePicture {
     }
 }
 
-impl Machine {
+impl Resources {
     /// Returns how many of the request's devices this much CPU and memory can support.
     #[must_use]
-    pub fn carries(&self, request: &ResourceRequest) -> u32 {
+    pub fn supported_devices(&self, request: &ResourceRequest) -> u32 {
         let cpu = self
             .cpu_milli
             .checked_div(request.cpu_milli_per_device)
@@ -420,23 +420,25 @@ impl Machine {
     }
 }
 
-fn takes(node: &Node) -> Takes {
+fn availability(node: &Node) -> Availability {
     if node.status != NodeStatus::Ready {
-        Takes::Unheard
+        Availability::Unheard
     } else if node.cordoned.is_some() {
-        Takes::Cordoned
+        Availability::Cordoned
     } else if !node.inventory_known() {
-        Takes::Untold
+        Availability::Untold
     } else {
-        Takes::Work
+        Availability::Work
     }
 }
 
 /// Sentinel lease id that marks reserved resources in a view.
-pub(crate) const SOMEBODY: LeaseId = LeaseId {
+pub(crate) const RESERVATION_HOLDER: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX - 1,
 };
+
+released_names!(cluster_view);
 
 #[cfg(test)]
 mod tests {
@@ -447,18 +449,18 @@ mod tests {
 
     #[test]
     fn clones_are_independent() {
-        let node = NodePicture {
+        let node = NodeView {
             label: "n".parse().unwrap(),
             zone: "a".parse().unwrap(),
             labels: Arc::default(),
             votes: false,
-            takes: Takes::Work,
+            takes: Availability::Work,
             cpu_milli: 8_000,
             memory_mib: 8_000,
             devices: Vec::new(),
             grants: BTreeMap::new(),
         };
-        let before = Picture::over([(NodeId(1), node)]);
+        let before = ClusterView::over([(NodeId(1), node)]);
         let mut after = before.clone();
         let grant = Allocation {
             node: NodeId(1),
@@ -468,9 +470,9 @@ mod tests {
             memory_mib: 1_000,
         };
         after.grant(LeaseId::from_index(1), WHOLE, &[grant]);
-        let left = |picture: &Picture| picture.nodes[&NodeId(1)].rest().cpu_milli;
+        let left = |view: &ClusterView| view.nodes[&NodeId(1)].rest().cpu_milli;
         assert_eq!((left(&before), left(&after)), (8_000, 7_000));
-        let holds = |picture: &Picture| picture.holds(LeaseId::from_index(1));
+        let holds = |view: &ClusterView| view.holds(LeaseId::from_index(1));
         assert_eq!((holds(&before), holds(&after)), (false, true));
         after.end(LeaseId::from_index(1));
         assert_eq!((left(&after), holds(&after)), (8_000, false));
@@ -479,8 +481,8 @@ mod tests {
     /// Otherwise a third lease would be planned on an allocated GPU.
     #[test]
     fn fractional_hold_does_not_replace_the_current_holder() {
-        let (holder, waits, comes) = (LeaseId::from_index(1), LeaseId::from_index(2), LeaseId::from_index(3));
-        let mut device = DevicePicture {
+        let (holder, waiting, third) = (LeaseId::from_index(1), LeaseId::from_index(2), LeaseId::from_index(3));
+        let mut device = DeviceView {
             id: DeviceId([1; 16]),
             model: "a100".parse().unwrap(),
             traits: Traits {
@@ -491,19 +493,19 @@ mod tests {
             island: 0,
             hold: Hold::By(holder),
         };
-        device.give(waits, 300);
-        assert_eq!((device.left(comes), device.left(holder)), (0, WHOLE));
+        device.allocate(waiting, 300);
+        assert_eq!((device.left(third), device.left(holder)), (0, WHOLE));
         device.hold = Hold::Out;
-        device.give(waits, 300);
-        assert_eq!(device.left(comes), 0);
+        device.allocate(waiting, 300);
+        assert_eq!(device.left(third), 0);
         device.hold = Hold::Free;
-        device.give(waits, 300);
-        assert_eq!(device.left(comes), 700);
+        device.allocate(waiting, 300);
+        assert_eq!(device.left(third), 700);
     }
 
     #[test]
     fn grant_returns_the_decrease_in_free_devices() {
-        let device = |number: u8| DevicePicture {
+        let device = |number: u8| DeviceView {
             id: DeviceId([number; 16]),
             model: ["a100", "h100"][usize::from(number % 2)].parse().unwrap(),
             traits: Traits {
@@ -514,7 +516,7 @@ mod tests {
             island: 0,
             hold: if number == 3 { Hold::Out } else { Hold::Free },
         };
-        let node = |takes| NodePicture {
+        let node = |takes| NodeView {
             label: "n".parse().unwrap(),
             zone: "a".parse().unwrap(),
             labels: Arc::default(),
@@ -525,9 +527,12 @@ mod tests {
             devices: (0..6).map(device).collect(),
             grants: BTreeMap::new(),
         };
-        let nodes = [(NodeId(1), node(Takes::Work)), (NodeId(2), node(Takes::Cordoned))];
-        let mut picture = Picture::over(nodes);
-        let mut free = picture.free_by_model();
+        let nodes = [
+            (NodeId(1), node(Availability::Work)),
+            (NodeId(2), node(Availability::Cordoned)),
+        ];
+        let mut view = ClusterView::over(nodes);
+        let mut free = view.free_by_model();
         for (lease, on, milli, devices) in [
             (1, 1, WHOLE, vec![0, 1]),
             (2, 1, WHOLE, vec![2]),
@@ -543,20 +548,20 @@ mod tests {
                 cpu_milli: 1_000,
                 memory_mib: 1_000,
             };
-            for (model, taken) in picture.grant(LeaseId::from_index(lease), milli, &[grant]) {
+            for (model, taken) in view.grant(LeaseId::from_index(lease), milli, &[grant]) {
                 *free.get_mut(&model).unwrap() -= taken;
             }
             free.retain(|_, count| *count > 0);
-            assert_eq!(free, picture.free_by_model());
+            assert_eq!(free, view.free_by_model());
         }
-        picture.end(LeaseId::from_index(2));
-        assert_eq!(picture.free_by_model().values().sum::<u32>(), 2);
-        let shared = &picture.nodes[&NodeId(1)].devices[5];
+        view.end(LeaseId::from_index(2));
+        assert_eq!(view.free_by_model().values().sum::<u32>(), 2);
+        let shared = &view.nodes[&NodeId(1)].devices[5];
         let left = |lease| shared.left(LeaseId::from_index(lease));
         assert_eq!((left(9), left(4), left(5)), (0, 400, 600));
-        picture.end(LeaseId::from_index(4));
-        assert_eq!(picture.nodes[&NodeId(1)].devices[5].left(LeaseId::from_index(9)), 400);
-        picture.end(LeaseId::from_index(5));
-        assert_eq!(picture.free_by_model().values().sum::<u32>(), 3);
+        view.end(LeaseId::from_index(4));
+        assert_eq!(view.nodes[&NodeId(1)].devices[5].left(LeaseId::from_index(9)), 400);
+        view.end(LeaseId::from_index(5));
+        assert_eq!(view.free_by_model().values().sum::<u32>(), 3);
     }
 }

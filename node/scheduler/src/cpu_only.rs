@@ -27,24 +27,24 @@ pub(crate) struct Search {
 pub(crate) fn place(
     state: &State,
     lease: &Lease,
-    ask: &Demand<'_>,
+    demand: &Demand<'_>,
     planned: &[&Allocation],
     now: Timestamp,
 ) -> Result<Allocation, Reason> {
     let (from, until) = (now, lease.lasts_until(now));
-    search(state, &lease.requested.tenant, ask, planned, Window { from, until }).found
+    search(state, &lease.requested.tenant, demand, planned, Window { from, until }).found
 }
 
 pub(crate) fn search(
     state: &State,
     tenant: &TenantId,
-    ask: &Demand<'_>,
+    demand: &Demand<'_>,
     planned: &[&Allocation],
     window: Window,
 ) -> Search {
-    let request = ask.request;
+    let request = demand.request;
     let left = |node: &Node| {
-        let mut left = state.cpu_left(node, tenant, ask.lease, window);
+        let mut left = state.cpu_left(node, tenant, demand.lease, window);
         for part in planned.iter().filter(|part| part.node == node.spec.node) {
             left.cpu_milli = left.cpu_milli.saturating_sub(part.cpu_milli);
             left.memory_mib = left.memory_mib.saturating_sub(part.memory_mib);
@@ -57,14 +57,14 @@ pub(crate) fn search(
             request.zones.is_empty() || request.zones.contains(&node.spec.zone)
         }),
         ("lack a required label", &|node| {
-            has_all(state.labels_of(node.spec.node), ask.labels)
+            has_all(state.labels_of(node.spec.node), demand.labels)
         }),
         ("are unreachable, cordoned or starting", &Node::is_schedulable),
         ("have too little CPU or memory to spare", &|node| {
             left(node).holds(request)
         }),
         ("cannot run its sandbox, image or volumes", &|node| {
-            !ask.unfit.contains_key(&node.spec.node)
+            !demand.unfit.contains_key(&node.spec.node)
         }),
     ];
     let mut nodes: Vec<&Node> = state.present_nodes().map(AsRef::as_ref).collect();
@@ -73,12 +73,12 @@ pub(crate) fn search(
         (nodes, rejected) = nodes.into_iter().partition(|node| keeps(node));
         removed.extend((!rejected.is_empty()).then(|| (what, crate::fit::count(rejected.iter()))));
     }
-    let closeness = closeness(ask);
+    let closeness = closeness(demand);
     let best = nodes.into_iter().min_by_key(|node| {
         let id = node.spec.node;
         (
-            ask.failed_on.contains(&id) || state.fails_launches(id) || state.is_disk_full(id),
-            Reverse(ask.prefer.map(|prefer| prefer.of_zone(&node.spec.zone))),
+            demand.failed_on.contains(&id) || state.fails_launches(id) || state.is_disk_full(id),
+            Reverse(demand.prefer.map(|prefer| prefer.of_zone(&node.spec.zone))),
             Reverse(closeness(id)),
             state.cluster.voters.contains(&id),
             !node.devices.is_empty(),
@@ -92,15 +92,18 @@ pub(crate) fn search(
         cpu_milli: request.cpu_milli_per_device,
         memory_mib: request.memory_mib_per_device,
     });
-    let found = found.ok_or_else(|| why(ask, &rejected));
+    let found = found.ok_or_else(|| why(demand, &rejected));
     Search { found, removed }
 }
 
 /// Explains why no node was found. `unfit` are the nodes that have room but cannot run the lease.
-fn why(ask: &Demand<'_>, unfit: &[&Node]) -> Reason {
-    let (cpu_milli, memory_mib) = (ask.request.cpu_milli_per_device, ask.request.memory_mib_per_device);
+fn why(demand: &Demand<'_>, unfit: &[&Node]) -> Reason {
+    let (cpu_milli, memory_mib) = (
+        demand.request.cpu_milli_per_device,
+        demand.request.memory_mib_per_device,
+    );
     let busy = || format!("no available node can spare {cpu_milli}m CPU and {memory_mib} MiB for a lease without GPUs");
-    let first = unfit.first().and_then(|node| ask.unfit.get(&node.spec.node));
+    let first = unfit.first().and_then(|node| demand.unfit.get(&node.spec.node));
     Reason::Unfit {
         first: first.cloned().unwrap_or_else(busy),
         more: unfit.len().saturating_sub(1),

@@ -18,10 +18,10 @@ use holdfast_storage::machine::{HostNeeds, State};
 /// Length to which a node's error is cut, so that the whole reason fits the log's text limit.
 const CAUSE_BYTES_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX / 2;
 
-/// An [`Ask`] and the lease's optional fields.
+/// An [`BaseDemand`] and the lease's optional fields.
 #[derive(Debug, Clone)]
 pub(crate) struct Demand<'a> {
-    pub(crate) ask: Ask<'a>,
+    pub(crate) base: BaseDemand<'a>,
     pub(crate) fields: &'a Fields,
     /// With RDMA, the nodes of each fabric. All ranks must be on one fabric.
     pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
@@ -30,42 +30,42 @@ pub(crate) struct Demand<'a> {
     /// Whether all devices must be on one node.
     pub(crate) single_node: bool,
     /// Used to look up GPUs to avoid and data locality. `None` if the request is not a lease yet.
-    pub(crate) avoiding: Option<Avoiding<'a>>,
+    pub(crate) context: Option<LeaseContext<'a>>,
 }
 
 /// A lease and the state, queried GPU by GPU: listing all GPUs at risk would scan every node for every lease.
 #[derive(Clone, Copy)]
-pub(crate) struct Avoiding<'a>(pub(crate) &'a State, pub(crate) &'a Lease);
+pub(crate) struct LeaseContext<'a>(pub(crate) &'a State, pub(crate) &'a Lease);
 
-impl std::fmt::Debug for Avoiding<'_> {
+impl std::fmt::Debug for LeaseContext<'_> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.1.id().fmt(out)
     }
 }
 
 impl<'a> Demand<'a> {
-    pub(crate) fn new(state: &State, ask: Ask<'a>, tenant: &TenantId, fields: &'a Fields) -> Self {
+    pub(crate) fn new(state: &State, base: BaseDemand<'a>, tenant: &TenantId, fields: &'a Fields) -> Self {
         let fabrics = (fields.rdma == Some(true)).then(|| state.fabrics());
         let needs = HostNeeds {
             tenant,
-            request: ask.request,
+            request: base.request,
             job: fields.job.as_deref(),
             fields,
         };
         let describe = |(node, why)| Some((node, format!("{} {why}", state.nodes.get(&node)?.spec.label)));
         let unfit = state.unfit_nodes(needs).into_iter().filter_map(describe).collect();
         Self {
-            single_node: ask.request.single_node || state.keeps_to_one_node(needs),
-            ask,
+            single_node: base.request.single_node || state.keeps_to_one_node(needs),
+            base,
             fields,
             fabrics,
             unfit,
-            avoiding: None,
+            context: None,
         }
     }
 
     pub(crate) fn avoids(&self, device: DeviceId) -> bool {
-        self.avoiding.is_some_and(|Avoiding(state, lease)| {
+        self.context.is_some_and(|LeaseContext(state, lease)| {
             state.avoids(lease, device)
                 || state
                     .devices
@@ -112,37 +112,37 @@ impl<'a> Demand<'a> {
     }
 }
 
-impl<'a> From<Ask<'a>> for Demand<'a> {
-    fn from(ask: Ask<'a>) -> Self {
+impl<'a> From<BaseDemand<'a>> for Demand<'a> {
+    fn from(base: BaseDemand<'a>) -> Self {
         let fields = Fields::NONE;
         Self {
-            single_node: ask.request.single_node,
-            ask,
+            single_node: base.request.single_node,
+            base,
             fields,
             fabrics: None,
             unfit: BTreeMap::new(),
-            avoiding: None,
+            context: None,
         }
     }
 }
 
 impl<'a> Deref for Demand<'a> {
-    type Target = Ask<'a>;
+    type Target = BaseDemand<'a>;
 
-    fn deref(&self) -> &Ask<'a> {
-        &self.ask
+    fn deref(&self) -> &BaseDemand<'a> {
+        &self.base
     }
 }
 
 impl<'a> DerefMut for Demand<'a> {
-    fn deref_mut(&mut self) -> &mut Ask<'a> {
-        &mut self.ask
+    fn deref_mut(&mut self) -> &mut BaseDemand<'a> {
+        &mut self.base
     }
 }
 
 /// The placement requirements of a waiting lease, without its optional fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ask<'a> {
+pub struct BaseDemand<'a> {
     /// The lease. Resources held by its earlier epoch count as free.
     pub lease: LeaseId,
     /// The requested resources.

@@ -14,13 +14,13 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use crate::cluster_view::Picture;
+use crate::cluster_view::ClusterView;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::{FLIGHT_MS, calendar, cpu_only, request};
+use crate::{REPROPOSE_MS, calendar, cpu_only, request};
 
 /// Minimum interval between searches for new placements, each of which builds a full cluster view.
-const LOOK_MS: u64 = 1_000;
+const CHECK_INTERVAL_MS: u64 = 1_000;
 /// Maximum evictions per step.
 const EVICTED_MAX: usize = 64;
 
@@ -28,8 +28,8 @@ const EVICTED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Drains {
     /// When each in-flight command was proposed, by node and, for evictions, by lease.
-    flying: BTreeMap<(NodeId, Option<LeaseId>), u64>,
-    looked_ms: Option<u64>,
+    in_flight: BTreeMap<(NodeId, Option<LeaseId>), u64>,
+    checked_ms: Option<u64>,
     /// When each node was last found to hold needed replicas. The check reads every shard, so it is not made at each step.
     copying: BTreeMap<NodeId, u64>,
     /// Nodes whose `FinishDrain` was withheld.
@@ -38,7 +38,7 @@ pub(crate) struct Drains {
 
 /// When a lease leaves a draining node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leaving {
+pub enum EvictionTiming {
     /// It is already ending or migrating; the drain waits for it to stop.
     Stops,
     /// It moves once it fits elsewhere, or at the deadline.
@@ -49,15 +49,15 @@ pub enum Leaving {
 
 /// Classifies a lease by its state, regardless of whether the deadline has passed.
 #[must_use]
-pub fn leaving(lease: &Lease) -> Leaving {
-    let given_up = lease.placement.as_ref().is_none_or(|placement| placement.given_up);
+pub fn eviction_timing(lease: &Lease) -> EvictionTiming {
+    let abandoned = lease.placement.as_ref().is_none_or(|placement| placement.given_up);
     match lease.status {
-        _ if given_up => Leaving::Stops,
-        LeaseStatus::Placed | LeaseStatus::Starting => Leaving::WhenPlaced,
-        LeaseStatus::Active | LeaseStatus::Frozen if !lease.checkpoints.is_empty() => Leaving::WhenPlaced,
-        LeaseStatus::Active | LeaseStatus::Frozen => Leaving::AtDeadline,
+        _ if abandoned => EvictionTiming::Stops,
+        LeaseStatus::Placed | LeaseStatus::Starting => EvictionTiming::WhenPlaced,
+        LeaseStatus::Active | LeaseStatus::Frozen if !lease.checkpoints.is_empty() => EvictionTiming::WhenPlaced,
+        LeaseStatus::Active | LeaseStatus::Frozen => EvictionTiming::AtDeadline,
         LeaseStatus::Pending | LeaseStatus::Migrating | LeaseStatus::Ending(_) | LeaseStatus::Ended(_) => {
-            Leaving::Stops
+            EvictionTiming::Stops
         }
     }
 }
@@ -65,44 +65,44 @@ pub fn leaving(lease: &Lease) -> Leaving {
 impl Drains {
     /// Returns the evictions and drain completions that are due.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
-        self.flying.retain(|_, at| now_ms < *at + FLIGHT_MS);
-        self.copying.retain(|_, at| now_ms < *at + LOOK_MS);
+        self.in_flight.retain(|_, at| now_ms < *at + REPROPOSE_MS);
+        self.copying.retain(|_, at| now_ms < *at + CHECK_INTERVAL_MS);
         let mut commands = Vec::new();
         if state.drains.is_empty() {
             return commands;
         }
-        let looks = self.looked_ms.is_none_or(|at| now_ms >= at + LOOK_MS);
+        let check_due = self.checked_ms.is_none_or(|at| now_ms >= at + CHECK_INTERVAL_MS);
         let (mut elsewhere, mut without_gpus) = (None, Vec::new());
         for (node, drain) in state.drains.iter().filter(|(_, drain)| drain.drained.is_none()) {
             let leases = state.leases_on(*node);
             if leases.is_empty() && !self.copying.contains_key(node) {
                 if awaits_replicas(state, *node, stamp >= drain.until) {
                     self.copying.insert(*node, now_ms);
-                } else if self.fly(*node, None, now_ms) {
+                } else if self.mark_in_flight(*node, None, now_ms) {
                     commands.push(Command::FinishDrain { node: *node });
                 }
             }
             for lease in leases.iter().filter_map(|lease| state.leases.get(lease)) {
-                let goes = match leaving(lease) {
-                    Leaving::Stops => false,
+                let evict = match eviction_timing(lease) {
+                    EvictionTiming::Stops => false,
                     _ if stamp >= drain.until => true,
-                    Leaving::WhenPlaced if looks && lease.requested.request.is_cpu_only() => {
-                        self.looked_ms = Some(now_ms);
-                        let (ask, planned) = (request::of(state, lease), Vec::from_iter(&without_gpus));
-                        let found = cpu_only::place(state, lease, &ask, &planned, stamp);
+                    EvictionTiming::WhenPlaced if check_due && lease.requested.request.is_cpu_only() => {
+                        self.checked_ms = Some(now_ms);
+                        let (demand, planned) = (request::of(state, lease), Vec::from_iter(&without_gpus));
+                        let found = cpu_only::place(state, lease, &demand, &planned, stamp);
                         found.map(|found| without_gpus.push(found)).is_ok()
                     }
-                    Leaving::WhenPlaced if looks => {
-                        self.looked_ms = Some(now_ms);
-                        place(
+                    EvictionTiming::WhenPlaced if check_due => {
+                        self.checked_ms = Some(now_ms);
+                        hold_replacement(
                             state,
-                            elsewhere.get_or_insert_with(|| calendar::beside(state, stamp)),
+                            elsewhere.get_or_insert_with(|| calendar::unreserved(state, stamp)),
                             lease,
                         )
                     }
-                    Leaving::WhenPlaced | Leaving::AtDeadline => false,
+                    EvictionTiming::WhenPlaced | EvictionTiming::AtDeadline => false,
                 };
-                if goes && commands.len() < EVICTED_MAX && self.fly(*node, Some(lease.id()), now_ms) {
+                if evict && commands.len() < EVICTED_MAX && self.mark_in_flight(*node, Some(lease.id()), now_ms) {
                     commands.push(Command::EvictLease {
                         lease: lease.id(),
                         epoch: lease.epoch,
@@ -129,16 +129,16 @@ impl Drains {
                 self.held.insert(*node);
             } else {
                 // Nothing was proposed, so the next step need not wait for it.
-                self.flying.remove(&(*node, None));
+                self.in_flight.remove(&(*node, None));
             }
         }
         !earlier.is_empty() || !self.held.is_empty()
     }
 
-    fn fly(&mut self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) -> bool {
-        match self.flying.contains_key(&(node, lease)) {
+    fn mark_in_flight(&mut self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) -> bool {
+        match self.in_flight.contains_key(&(node, lease)) {
             true => false,
-            false => self.flying.insert((node, lease), now_ms).is_none(),
+            false => self.in_flight.insert((node, lease), now_ms).is_none(),
         }
     }
 }
@@ -154,18 +154,20 @@ fn awaits_replicas(state: &State, node: NodeId, is_overdue: bool) -> bool {
 }
 
 /// Whether a lease fits elsewhere. If so, records the placement in the view so that no other lease counts on it.
-fn place(state: &State, picture: &mut Picture, lease: &Lease) -> bool {
+fn hold_replacement(state: &State, view: &mut ClusterView, lease: &Lease) -> bool {
     if state.claim_of(lease.id()).is_some() {
         // Its reservation is relocated only after the lease has stopped.
         return false;
     }
-    let mut ask = request::of(state, lease);
-    if Limits::default().narrow(state, lease, &mut ask).is_err() {
+    let mut demand = request::of(state, lease);
+    if Limits::default().narrow(state, lease, &mut demand).is_err() {
         return false;
     }
-    let found = find(picture, None, &ask);
+    let found = find(view, None, &demand);
     if let Some(allocations) = &found {
-        picture.grant(ask.lease, ask.milli, allocations);
+        view.grant(demand.lease, demand.milli, allocations);
     }
     found.is_some()
 }
+
+released_names!(drain);

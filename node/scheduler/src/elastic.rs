@@ -13,48 +13,49 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Placement};
 
-use crate::cluster_view::Picture;
+use crate::cluster_view::ClusterView;
 use crate::fit::count;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::preempt::RESUMED_MS;
+use crate::preempt::RESUME_COST_MS;
 use crate::{calendar, request};
 
 /// Interval between checks, each of which builds a full cluster view.
-const LOOK_MS: u64 = 2_000;
+const CHECK_INTERVAL_MS: u64 = 2_000;
 /// Maximum leases planned per check.
 const PLANNED_MAX: usize = 64;
 /// Required ratio of device time gained to device time lost.
-const WORTH: u64 = 4;
+const GAIN_RATIO_MIN: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Elastic {
-    looked_ms: Option<u64>,
+    checked_ms: Option<u64>,
 }
 
 impl Elastic {
     /// Proposes at most one resize, so that two never count on the same devices.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Option<Command> {
-        if state.cluster.level < LEVEL || self.looked_ms.is_some_and(|at| now_ms < at + LOOK_MS) {
+        if state.cluster.level < LEVEL || self.checked_ms.is_some_and(|at| now_ms < at + CHECK_INTERVAL_MS) {
             return None;
         }
-        self.looked_ms = Some(now_ms);
-        let quiet = state.waiting().all(|lease| lease.requested.request.is_cpu_only());
+        self.checked_ms = Some(now_ms);
+        let none_waiting = state.waiting().all(|lease| lease.requested.request.is_cpu_only());
         let candidates = state.live_leases().filter_map(|lease| {
             let placement = lease
                 .placement
                 .as_ref()
                 .filter(|_| lease.status == LeaseStatus::Active)?;
-            let asked = is_asked(state, lease, placement);
-            (asked || (quiet && may_grow(state, lease, placement, stamp))).then_some((lease, placement, asked))
+            let requested = resize_requested(state, lease, placement);
+            (requested || (none_waiting && may_grow(state, lease, placement, stamp)))
+                .then_some((lease, placement, requested))
         });
-        let mut picture = None;
-        for (lease, placement, asked) in candidates.take(PLANNED_MAX) {
-            let picture = picture.get_or_insert_with(|| calendar::beside(state, stamp));
-            let (has, devices) = (placement.devices(), size(state, picture, lease));
-            let wanted = match state.most_devices(lease) < has {
-                true => devices < has,
-                false => devices > has && (asked || is_worth_it(lease, has, devices, stamp)),
+        let mut view = None;
+        for (lease, placement, requested) in candidates.take(PLANNED_MAX) {
+            let view = view.get_or_insert_with(|| calendar::unreserved(state, stamp));
+            let (current, devices) = (placement.devices(), size(state, view, lease));
+            let wanted = match state.most_devices(lease) < current {
+                true => devices < current,
+                false => devices > current && (requested || is_worth_it(lease, current, devices, stamp)),
             };
             if wanted && devices > 0 {
                 return Some(Command::DisplaceLease {
@@ -69,7 +70,7 @@ impl Elastic {
 }
 
 /// Whether the tenant has requested a different size since the lease was placed.
-fn is_asked(state: &State, lease: &Lease, placement: &Placement) -> bool {
+fn resize_requested(state: &State, lease: &Lease, placement: &Placement) -> bool {
     let size = state.sizes.get(&lease.id());
     size.is_some_and(|size| size.asked >= placement.granted && size.devices != placement.devices())
 }
@@ -80,18 +81,18 @@ fn may_grow(state: &State, lease: &Lease, placement: &Placement, now: Timestamp)
 }
 
 /// Returns how many devices the lease would get now, or 0 if it would not fit.
-fn size(state: &State, picture: &Picture, lease: &Lease) -> u32 {
-    let mut ask = request::of(state, lease);
-    if Limits::default().narrow(state, lease, &mut ask).is_err() {
+fn size(state: &State, view: &ClusterView, lease: &Lease) -> u32 {
+    let mut demand = request::of(state, lease);
+    if Limits::default().narrow(state, lease, &mut demand).is_err() {
         return 0;
     }
-    let found = find(picture, None, &ask).unwrap_or_default();
+    let found = find(view, None, &demand).unwrap_or_default();
     count(found.iter().flat_map(|part| &part.devices))
 }
 
-fn is_worth_it(lease: &Lease, has: u32, devices: u32, now: Timestamp) -> bool {
+fn is_worth_it(lease: &Lease, current: u32, devices: u32, now: Timestamp) -> bool {
     let left_ms = lease.expires.map_or(0, |expires| expires.since(now).0);
-    let gained = left_ms.saturating_mul(devices.saturating_sub(has).into());
-    let lost = RESUMED_MS.saturating_mul(has.into());
-    gained > lost.saturating_mul(WORTH)
+    let gained = left_ms.saturating_mul(devices.saturating_sub(current).into());
+    let lost = RESUME_COST_MS.saturating_mul(current.into());
+    gained > lost.saturating_mul(GAIN_RATIO_MIN)
 }

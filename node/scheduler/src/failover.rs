@@ -15,7 +15,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
 use crate::Scheduler;
-use crate::board::{Board, Try};
+use crate::pass::{Outcome, Pass};
 use crate::reason::Reason;
 
 /// Moves leases with standby nodes to the head of the queue, so that no other lease takes them between two plans.
@@ -42,25 +42,25 @@ impl Scheduler {
         now_ms: u64,
         stamp: Timestamp,
         state: &State,
-        board: &mut Board,
+        pass: &mut Pass,
         lease: &Lease,
     ) -> bool {
         let Some((until, _)) = state.failover_wait(lease, stamp) else {
             return false;
         };
         let left = until.since(stamp);
-        self.look_again(now_ms + left.0);
+        self.replan_at(now_ms + left.0);
         // A hold cannot be preempted, so it would give a spot lease more protection than running does.
         if lease.precedence().plan == Plan::Spot {
             return true;
         }
         if left > STANDBY {
-            self.look_again(now_ms + left.0 - STANDBY.0);
-        } else if let Try::Placed(allocations) = self.plan(board, state, lease, stamp) {
-            self.commit(now_ms, board, state, lease, allocations);
+            self.replan_at(now_ms + left.0 - STANDBY.0);
+        } else if let Outcome::Placed(allocations) = self.plan(pass, state, lease, stamp) {
+            self.commit(now_ms, pass, state, lease, allocations);
             self.placing
                 .entry(lease.id())
-                .and_modify(|flight| flight.is_standby = true);
+                .and_modify(|proposal| proposal.is_standby = true);
         }
         true
     }
@@ -74,7 +74,7 @@ impl Scheduler {
                 commands.push(Command::DeferPlacement { lease: id, reason });
             }
             let nodes = match self.placing.get(&id) {
-                Some(flight) if flight.is_standby => flight.nodes().collect(),
+                Some(proposal) if proposal.is_standby => proposal.nodes().collect(),
                 Some(_) => continue,
                 None => Vec::new(),
             };

@@ -6,7 +6,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use crate::cluster_view::Picture;
+use crate::cluster_view::ClusterView;
 use crate::limits::Limits;
 use crate::plan::find;
 use crate::{calendar, request};
@@ -26,7 +26,7 @@ impl Fleet {
         }
         self.next_ms = now_ms + CHECK_INTERVAL_MS;
         let mut actions = Vec::from_iter(state.maintenance_due(stamp).map(|_| FleetAction::Advance));
-        let (policy, mut picture) = (state.health_policy(), None);
+        let (policy, mut view) = (state.health_policy(), None);
         let has_findings = |node: &&_| {
             state
                 .health_of(**node)
@@ -44,7 +44,7 @@ impl Fleet {
             } else if state.evacuates(lease).is_some()
                 && hold_safe_place(
                     state,
-                    picture.get_or_insert_with(|| calendar::beside(state, stamp)),
+                    view.get_or_insert_with(|| calendar::unreserved(state, stamp)),
                     lease,
                 )
             {
@@ -57,12 +57,14 @@ impl Fleet {
 
 /// Whether a lease fits without any GPU at risk. If so, records the placement in the view so that no other lease counts
 /// on it.
-fn hold_safe_place(state: &State, picture: &mut Picture, lease: &Lease) -> bool {
-    let mut ask = request::of(state, lease);
+fn hold_safe_place(state: &State, view: &mut ClusterView, lease: &Lease) -> bool {
+    let mut demand = request::of(state, lease);
     // A reservation's lease has no other GPUs to go to.
-    if state.claim_of(lease.id()).is_some() || Limits::default().narrow(state, lease, &mut ask).is_err() {
+    if state.claim_of(lease.id()).is_some() || Limits::default().narrow(state, lease, &mut demand).is_err() {
         return false;
     }
-    let found = find(picture, None, &ask).filter(|plan| !ask.is_risky(plan));
-    found.map(|plan| picture.grant(ask.lease, ask.milli, &plan)).is_some()
+    let found = find(view, None, &demand).filter(|plan| !demand.is_risky(plan));
+    found
+        .map(|plan| view.grant(demand.lease, demand.milli, &plan))
+        .is_some()
 }

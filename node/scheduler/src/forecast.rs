@@ -14,10 +14,10 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
 use crate::calendar::NEVER;
-use crate::cluster_view::Picture;
+use crate::cluster_view::ClusterView;
 use crate::demand::Demand;
 use crate::limits::Limits;
-use crate::reserve::{after, end_for, ends, fewest};
+use crate::reserve::{after, end_for, ends, fewest_ends};
 use crate::{calendar, request};
 
 /// Maximum leases simulated. Each costs about a dozen scans of all nodes.
@@ -33,14 +33,14 @@ pub fn starts(state: &State, now: Timestamp) -> BTreeMap<LeaseId, Timestamp> {
 #[must_use]
 pub fn start(state: &State, now: Timestamp, lease: LeaseId) -> Option<Timestamp> {
     let queue = state.queue(now, FORECAST_MAX);
-    let place = queue.iter().position(|waiting| waiting.id() == lease)?;
-    simulate(state, now, &queue[..=place]).starts.remove(&lease)
+    let position = queue.iter().position(|waiting| waiting.id() == lease)?;
+    simulate(state, now, &queue[..=position]).starts.remove(&lease)
 }
 
 /// Returns the latest expected start time of a request queued behind `ahead`, unless those are too many to simulate.
-pub(crate) fn behind(state: &State, now: Timestamp, ahead: &[&Arc<Lease>], ask: &Demand<'_>) -> Option<Timestamp> {
+pub(crate) fn behind(state: &State, now: Timestamp, ahead: &[&Arc<Lease>], demand: &Demand<'_>) -> Option<Timestamp> {
     let after = (ahead.len() < FORECAST_MAX).then(|| simulate(state, now, ahead))?;
-    let (ended, _) = fewest(&after.picture, &after.ends, ask)?;
+    let (ended, _) = fewest_ends(&after.view, &after.ends, demand)?;
     Some(
         ended
             .checked_sub(1)
@@ -52,46 +52,46 @@ pub(crate) fn behind(state: &State, now: Timestamp, ahead: &[&Arc<Lease>], ask: 
 struct Forecast {
     starts: BTreeMap<LeaseId, Timestamp>,
     from: Timestamp,
-    picture: Picture,
+    view: ClusterView,
     ends: Vec<(Timestamp, LeaseId)>,
 }
 
 fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
-    let end = &end_for(state, request::NOBODY);
-    let (mut picture, mut ends) = (calendar::beside(state, now), ends(state, now, end));
+    let end = &end_for(state, request::NO_LEASE);
+    let (mut view, mut ends) = (calendar::unreserved(state, now), ends(state, now, end));
     let (mut limits, mut from, mut starts) = (Limits::default(), now, BTreeMap::new());
     let mut claims = BTreeMap::new();
-    for (place, lease) in queue.iter().enumerate() {
+    for (position, lease) in queue.iter().enumerate() {
         if state.account_hold(lease).is_some() {
             continue;
         }
         // A reservation's start time is known, so its leases need no simulation.
         if let Some(claimed) = state.claim_of(lease.id()) {
             let reserved = state.reservations.get(&claimed);
-            let left = claims.entry(claimed).or_insert_with(|| left_of(state, claimed));
+            let left = claims.entry(claimed).or_insert_with(|| unallocated(state, claimed));
             let devices = lease.requested.request.devices_min;
-            if let Some((one, rest)) = reserved.zip(left.checked_sub(devices)) {
+            if let Some((record, rest)) = reserved.zip(left.checked_sub(devices)) {
                 *left = rest;
-                starts.insert(lease.id(), one.made.window.from.max(now));
+                starts.insert(lease.id(), record.made.window.from.max(now));
             }
             continue;
         }
-        let mut ask = request::of(state, lease);
+        let mut demand = request::of(state, lease);
         // There is no way to predict when a tenant's limits will allow more.
-        if limits.narrow(state, lease, &mut ask).is_err() || ask.devices_max < ask.request.devices_min {
+        if limits.narrow(state, lease, &mut demand).is_err() || demand.devices_max < demand.request.devices_min {
             continue;
         }
-        let Some((ended, allocations)) = fewest(&picture, &ends, &ask) else {
+        let Some((ended, allocations)) = fewest_ends(&view, &ends, &demand) else {
             let until = now.plus(lease.duration);
             let window = Window { from: now, until };
-            let later = (place == 0).then(|| calendar::later(state, &ask, window, now, end));
+            let later = (position == 0).then(|| calendar::later_start(state, &demand, window, now, end));
             starts.extend(later.flatten().map(|from| (lease.id(), from)));
             continue;
         };
         from = ended.checked_sub(1).map_or(from, |last| from.max(ends[last].0));
-        picture = after(&picture, &ends[..ended]);
+        view = after(&view, &ends[..ended]);
         ends.drain(..ended);
-        picture.grant(ask.lease, ask.milli, &allocations);
+        view.grant(demand.lease, demand.milli, &allocations);
         limits.granted(state, lease, &allocations);
         let over = (from.plus(lease.duration), lease.id());
         if end(lease, now) < NEVER {
@@ -107,15 +107,15 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
     Forecast {
         starts,
         from,
-        picture,
+        view,
         ends,
     }
 }
 
 /// Counts a reservation's unallocated devices.
-fn left_of(state: &State, reservation: ReservationId) -> u32 {
+fn unallocated(state: &State, reservation: ReservationId) -> u32 {
     let reserved = state.reservations.get(&reservation);
-    let devices = reserved.map_or(0, |one| one.made.request.devices_min);
+    let devices = reserved.map_or(0, |record| record.made.request.devices_min);
     let placed = state
         .claimants(reservation)
         .filter_map(|lease| lease.placement.as_ref());

@@ -22,7 +22,7 @@ pub struct Offer<'a> {
 
 /// A gang's size and topology.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Want {
+pub struct GangSpec {
     /// Minimum device count.
     pub least: u32,
     /// Maximum device count.
@@ -35,43 +35,47 @@ pub struct Want {
 
 /// Returns each rank's node and device count, or `None` if the whole gang does not fit.
 #[must_use]
-pub fn lay(offers: &[Offer<'_>], want: Want) -> Option<Vec<(NodeId, u32)>> {
-    assert!(want.least > 0 && want.least <= want.most); // The state machine rejects other requests.
+pub fn distribute(offers: &[Offer<'_>], spec: GangSpec) -> Option<Vec<(NodeId, u32)>> {
+    assert!(spec.least > 0 && spec.least <= spec.most); // The state machine rejects other requests.
     let offers: Vec<&Offer<'_>> = offers.iter().filter(|offer| offer.fits > 0).collect();
-    if want.single_node {
-        let count = offers.iter().map(|offer| offer.fits).max()?.min(want.most);
-        return (count >= want.least).then(|| tightest(&offers, count).map(|offer| vec![(offer.node, count)]))?;
+    if spec.single_node {
+        let count = offers.iter().map(|offer| offer.fits).max()?.min(spec.most);
+        return (count >= spec.least).then(|| tightest(&offers, count).map(|offer| vec![(offer.node, count)]))?;
     }
     let total = offers.iter().fold(0_u32, |sum, offer| sum.saturating_add(offer.fits));
-    let count = total.min(want.most);
-    if count < want.least {
+    let count = total.min(spec.most);
+    if count < spec.least {
         return None;
     }
-    Some(match want.spread {
+    Some(match spec.spread {
         Spread::Pack => pack(&offers, count),
         Spread::Zones => over_zones(&offers, count),
     })
 }
 
-/// As [`lay`], but with exactly `per_node` devices on each node when that is given.
-pub(crate) fn lay_evenly(mut offers: Vec<Offer<'_>>, want: Want, per_node: Option<u32>) -> Option<Vec<(NodeId, u32)>> {
+/// As [`distribute`], but with exactly `per_node` devices on each node when that is given.
+pub(crate) fn distribute_evenly(
+    mut offers: Vec<Offer<'_>>,
+    spec: GangSpec,
+    per_node: Option<u32>,
+) -> Option<Vec<(NodeId, u32)>> {
     let Some(per_node) = per_node else {
-        return lay(&offers, want);
+        return distribute(&offers, spec);
     };
     // Count in nodes instead of devices.
     for offer in &mut offers {
         offer.fits = u32::from(offer.fits >= per_node);
     }
-    let nodes = want.least / per_node;
-    let laid = lay(
+    let nodes = spec.least / per_node;
+    let layout = distribute(
         &offers,
-        Want {
+        GangSpec {
             least: nodes,
             most: nodes,
-            ..want
+            ..spec
         },
     )?;
-    Some(laid.into_iter().map(|(node, _)| (node, per_node)).collect())
+    Some(layout.into_iter().map(|(node, _)| (node, per_node)).collect())
 }
 
 /// Best fit: the node with the fewest free devices that can provide `count`.
@@ -103,7 +107,7 @@ fn pack(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     let whole = zones
         .values()
         .filter(|zone| sum(zone) >= count)
-        .map(|zone| (few(zone, count), sum(zone)));
+        .map(|zone| (on_fewest_nodes(zone, count), sum(zone)));
     if let Some((shares, _)) = whole.min_by_key(|(shares, total)| (shares.len(), *total)) {
         return shares;
     }
@@ -112,14 +116,14 @@ fn pack(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     let (mut shares, mut left) = (Vec::new(), count);
     for zone in zones {
         let here = left.min(sum(&zone));
-        shares.extend(few(&zone, here));
+        shares.extend(on_fewest_nodes(&zone, here));
         left -= here;
     }
     shares
 }
 
 /// Takes the largest nodes first, and the best fit for the remainder.
-fn few(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
+fn on_fewest_nodes(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     let mut open: Vec<&Offer<'_>> = offers.to_vec();
     open.sort_by_key(|offer| (std::cmp::Reverse(offer.fits), offer.free, offer.node));
     let (mut shares, mut left) = (Vec::new(), count);
@@ -149,16 +153,18 @@ fn over_zones(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     given
         .into_iter()
         .filter(|(_, here)| *here > 0)
-        .flat_map(|(zone, here)| few(&zones[zone], here))
+        .flat_map(|(zone, here)| on_fewest_nodes(&zones[zone], here))
         .collect()
 }
+
+released_names!(gang);
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn check(nodes: &[(u64, &str, u32)], want: Want, expected: Option<&[(u64, u32)]>) {
+    fn check(nodes: &[(u64, &str, u32)], want: GangSpec, expected: Option<&[(u64, u32)]>) {
         let zones: Vec<ZoneId> = nodes.iter().map(|(_, zone, _)| zone.parse().unwrap()).collect();
         let offer = |((id, _, fits), zone): (&(u64, &str, u32), _)| Offer {
             node: NodeId(*id),
@@ -167,12 +173,13 @@ mod tests {
             free: *fits,
         };
         let offers: Vec<_> = nodes.iter().zip(&zones).map(offer).collect();
-        let laid = lay(&offers, want).map(|shares| shares.iter().map(|(node, here)| (node.0, *here)).collect());
-        assert_eq!(laid, expected.map(<[_]>::to_vec), "{nodes:?} {want:?}");
+        let layout =
+            distribute(&offers, want).map(|shares| shares.iter().map(|(node, here)| (node.0, *here)).collect());
+        assert_eq!(layout, expected.map(<[_]>::to_vec), "{nodes:?} {want:?}");
     }
 
-    fn want(least: u32, most: u32, single_node: bool, spread: Spread) -> Want {
-        Want {
+    fn want(least: u32, most: u32, single_node: bool, spread: Spread) -> GangSpec {
+        GangSpec {
             least,
             most,
             single_node,

@@ -10,7 +10,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::gate::{Gate, Room, Step, Wait};
 use holdfast_storage::machine::state::Lease;
 
-use crate::FLIGHT_MS;
+use crate::REPROPOSE_MS;
 
 /// Most proposals for one tenant at a time, so that its backlog does not crowd the log.
 const BATCH_MAX: usize = 64;
@@ -21,26 +21,26 @@ type Key = (LeaseId, u32);
 #[derive(Debug, Default)]
 pub(crate) struct Gates {
     /// In-flight commands, and when each was proposed.
-    flights: BTreeMap<Key, (Command, u64)>,
+    in_flight: BTreeMap<Key, (Command, u64)>,
     /// The applied index at the last step.
-    seen: u64,
+    last_index: u64,
 }
 
 impl Gates {
     pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Vec<Command> {
-        let is_same = std::mem::replace(&mut self.seen, state.applied.index) == state.applied.index;
-        if is_same && self.flights.values().all(|(_, at)| now_ms < at + FLIGHT_MS) {
+        let is_same = std::mem::replace(&mut self.last_index, state.applied.index) == state.applied.index;
+        if is_same && self.in_flight.values().all(|(_, at)| now_ms < at + REPROPOSE_MS) {
             return Vec::new();
         }
-        let (before, mut commands) = (std::mem::take(&mut self.flights), Vec::new());
+        let (before, mut commands) = (std::mem::take(&mut self.in_flight), Vec::new());
         let mut gates = Vec::from_iter(state.gates());
         for own in gates.chunk_by_mut(|(one, _), (next, _)| one.requested.tenant == next.requested.tenant) {
             own.sort_by_key(|(_, gate)| gate.turn);
             for (key, command) in plan(state, own) {
                 let flying = before
                     .get(&key)
-                    .filter(|(sent, at)| *sent == command && now_ms < at + FLIGHT_MS);
-                self.flights
+                    .filter(|(sent, at)| *sent == command && now_ms < at + REPROPOSE_MS);
+                self.in_flight
                     .insert(key, (command.clone(), flying.map_or(now_ms, |(_, at)| *at)));
                 commands.extend(flying.is_none().then_some(command));
             }

@@ -13,7 +13,7 @@ use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
-use crate::FLIGHT_MS;
+use crate::REPROPOSE_MS;
 
 /// The size of the bucket: twice the longest preparation of one lease.
 const UNBILLED_MS_MAX: u64 = 2 * 3_600_000;
@@ -67,7 +67,7 @@ pub(crate) struct Holds {
 impl Holds {
     pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Vec<Command> {
         let elapsed_ms = self.looked_ms.map(|then_ms| now_ms.saturating_sub(then_ms));
-        if state.cluster.level < version::TENANCY || elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms < FLIGHT_MS) {
+        if state.cluster.level < version::TENANCY || elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms < REPROPOSE_MS) {
             return Vec::new();
         }
         self.looked_ms = Some(now_ms);

@@ -6,14 +6,16 @@
 //! Leases are planned in queue order. Capacity is held for the first one that does not fit, and for reservations; later leases
 //! backfill it only if they end in time. [`pack`] chooses GPUs, [`gang`] spans nodes, and [`explain`] says why a lease waits.
 
+#[macro_use]
+mod compat;
+
 mod backlog;
 mod billing;
-mod board;
-mod booking;
 pub mod calendar;
 mod capacity;
 pub mod cluster_view;
 mod cpu_only;
+mod defrag;
 mod demand;
 pub mod drain;
 mod elastic;
@@ -30,6 +32,7 @@ mod lease_timing;
 mod limits;
 pub mod pack;
 pub mod packing;
+mod pass;
 pub mod plan;
 pub mod power;
 mod preempt;
@@ -38,9 +41,9 @@ pub mod reason;
 mod rebalance;
 pub mod replicas;
 pub mod request;
+mod reservations;
 pub mod reserve;
 mod retention;
-mod room;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,51 +63,51 @@ use holdfast_storage::machine::{LEVEL_MAX, State};
 
 use self::backlog::Backlog;
 use self::billing::Billing;
-use self::board::{Board, Kept, Try};
-use self::booking::Bookings;
-use self::capacity::{Current, Side};
-use self::cluster_view::Picture;
+use self::capacity::{CapacityCache, FreeCapacity};
+use self::cluster_view::ClusterView;
 use self::demand::Demand;
 use self::drain::Drains;
 use self::elastic::Elastic;
 use self::pack::WHOLE;
 use self::pack::knobs::LEASES;
 use self::pack::mix::Mix;
-use self::packing::counted;
+use self::packing::mix_request;
+use self::pass::{HeldCapacity, Outcome, Pass};
 use self::plan::find;
-use self::preempt::{Whom, outranked, take, victims};
+use self::preempt::{Scope, evict, priority_victims, victims};
 use self::reason::{Reason, why};
-use self::reserve::{Reserved, earliest_for};
+use self::reservations::Reservations;
+use self::reserve::{BackfillHold, earliest_for};
 use self::retention::Retention;
 use self::services::Services;
 
 /// Leases that one step plans from the head of the queue, to bound its cost. `backlog` scans the rest.
 const PLANNED_MAX: usize = 256;
 /// A proposal that has not been applied after this long is repeated.
-const FLIGHT_MS: u64 = 2_000;
+const REPROPOSE_MS: u64 = 2_000;
 /// Minimum interval between updates of a lease's reason for waiting.
 const REASON_MS: u64 = 5_000;
 /// Node visits per step for computing reasons. The remaining leases get theirs after [`REASONS_NEXT_MS`].
 const REASON_NODES_MAX: usize = 200_000;
 const REASONS_NEXT_MS: u64 = 1_000;
 /// Backoff after a lease's second consecutive rejection, doubling with each further one. Prevents a busy loop.
-const REFUSED_MS: u64 = 200;
+const BACKOFF_MS: u64 = 200;
 /// Minimum interval between preemptions, and between updates of a backfill hold, which moves as leases end or renew.
 const RESERVE_MS: u64 = 1_000;
 /// Leases per step that are tried in the gaps between reservations. Each needs its own cluster view.
-const BETWEEN_TRIES_MAX: usize = 16;
+const GAP_TRIES_MAX: usize = 16;
 /// Interval at which time-dependent plans are redone while the state is unchanged.
-const TIMED_MS: u64 = 1_000;
+const REPLAN_MS: u64 = 1_000;
 /// Leases per step that are tried for the backfill hold. One that cannot fit even after others end gets none.
-const RESERVE_TRIES_MAX: usize = 4;
+const HOLD_TRIES_MAX: usize = 4;
 /// Leases per step for which preemption is tried. Each needs many scans of the nodes.
-const GIVE_WAY_TRIES_MAX: usize = 4;
+const PREEMPT_TRIES_MAX: usize = 4;
 /// Maximum backoff after rejections.
-const REFUSED_MS_MAX: u64 = 10_000;
+const BACKOFF_MS_MAX: u64 = 10_000;
 
 /// A placement that is in flight: proposed, but not yet applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Flight {
+struct Proposal {
     epoch: Epoch,
     allocations: Vec<Allocation>,
     proposed_ms: u64,
@@ -112,7 +115,7 @@ struct Flight {
     is_standby: bool,
 }
 
-impl Flight {
+impl Proposal {
     fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.allocations.iter().map(|part| part.node)
     }
@@ -121,27 +124,27 @@ impl Flight {
 /// The scheduler's in-memory state, empty at the start of each Raft term.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    placing: BTreeMap<LeaseId, Flight>,
+    placing: BTreeMap<LeaseId, Proposal>,
     /// Free capacity after the last pass. `stale` lists the nodes of proposals that were dropped since.
-    current: Option<Current>,
+    cache: Option<CapacityCache>,
     stale: BTreeSet<NodeId>,
     /// In-flight `EndLease` commands: the renewal that each names, and when it was proposed.
     ending: BTreeMap<LeaseId, (u64, u64)>,
     /// When each lease's reason was last computed.
-    looked: BTreeMap<LeaseId, u64>,
+    explained: BTreeMap<LeaseId, u64>,
     /// How many more reasons this step may compute.
     reasons_left: usize,
     /// Each lease's consecutive rejections and the end of its backoff, which the next step sets.
-    refused: BTreeMap<LeaseId, (u32, Option<u64>)>,
+    backoffs: BTreeMap<LeaseId, (u32, Option<u64>)>,
     /// When each lease's backfill hold was last computed, and the result.
-    reserved: BTreeMap<LeaseId, (u64, Option<Reserved>)>,
+    backfill: BTreeMap<LeaseId, (u64, Option<BackfillHold>)>,
     /// The observed request mix. `models` is its model numbering, and `counted` the last lease in it.
     mix: Mix,
     models: Vec<ModelName>,
     counted: Option<LeaseId>,
     backlog: Backlog,
     drains: Drains,
-    bookings: Bookings,
+    reservations: Reservations,
     elastic: Elastic,
     retention: Retention,
     gates: gates::Gates,
@@ -156,7 +159,7 @@ pub struct Scheduler {
     /// The cluster version that was last proposed, and when.
     raised: Option<(u32, u64)>,
     /// When to plan again even if the state is unchanged.
-    again_ms: Option<u64>,
+    replan_ms: Option<u64>,
     /// The applied index at the last pass. An unchanged state would give the same plans.
     planned: Option<u64>,
 }
@@ -172,19 +175,19 @@ impl Scheduler {
     pub fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         // Billing goes first, so that a lease ending after a month boundary is billed to the new month.
         let mut commands = self.billing.step(now_ms, stamp, state);
-        commands.extend(self.ends(now_ms, stamp, state));
-        self.forget(now_ms, stamp, state);
-        commands.extend(self.raise(now_ms, state));
+        commands.extend(self.end_due_leases(now_ms, stamp, state));
+        self.prune(now_ms, stamp, state);
+        commands.extend(self.raise_version(now_ms, state));
         commands.extend(self.lease_timer.step(now_ms, state));
         commands.extend(self.drains.step(now_ms, stamp, state));
-        commands.extend(self.bookings.step(now_ms, stamp, state));
+        commands.extend(self.reservations.step(now_ms, stamp, state));
         commands.extend(self.elastic.step(now_ms, stamp, state));
         commands.extend(self.retention.step(now_ms, stamp, state));
         commands.extend(self.holds.step(now_ms, state));
         commands.extend(self.services.step(now_ms, stamp, state));
         commands.extend(self.gates.step(now_ms, state));
-        let kept = self.reserved.values().filter_map(|(_, place)| place.as_ref());
-        commands.extend(self.rebalancer.step(now_ms, stamp, state, kept));
+        let holds = self.backfill.values().filter_map(|(_, hold)| hold.as_ref());
+        commands.extend(self.rebalancer.step(now_ms, stamp, state, holds));
         commands.extend(self.fleet.step(now_ms, stamp, state));
         if self.planned != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
@@ -200,24 +203,24 @@ impl Scheduler {
     }
 
     /// Records that a proposal for this lease was rejected or has an unknown outcome. It is retried, with backoff.
-    pub fn settled(&mut self, lease: LeaseId) {
+    pub fn proposal_failed(&mut self, lease: LeaseId) {
         self.ending.remove(&lease);
-        if let Some(flight) = self.placing.remove(&lease) {
-            self.stale.extend(flight.nodes());
-            let (refusals, until_ms) = self.refused.entry(lease).or_default();
-            (*refusals, *until_ms) = (refusals.saturating_add(1), None);
+        if let Some(proposal) = self.placing.remove(&lease) {
+            self.stale.extend(proposal.nodes());
+            let (rejections, until_ms) = self.backoffs.entry(lease).or_default();
+            (*rejections, *until_ms) = (rejections.saturating_add(1), None);
         }
         self.planned = None;
     }
 
     /// Raises the cluster version once every node supports the next one.
-    fn raise(&mut self, now_ms: u64, state: &State) -> Option<Command> {
+    fn raise_version(&mut self, now_ms: u64, state: &State) -> Option<Command> {
         let level = state.cluster.level.saturating_add(1);
-        let flying = self
+        let in_flight = self
             .raised
-            .is_some_and(|(proposed, at)| proposed == level && now_ms < at + FLIGHT_MS);
+            .is_some_and(|(proposed, at)| proposed == level && now_ms < at + REPROPOSE_MS);
         // Check the nodes' versions last, because that visits every node.
-        if level > LEVEL_MAX || flying || level > state.supported_version() {
+        if level > LEVEL_MAX || in_flight || level > state.supported_version() {
             return None;
         }
         self.raised = Some((level, now_ms));
@@ -225,13 +228,13 @@ impl Scheduler {
     }
 
     /// Ends leases that have run out of time or money. Each command names a renewal, so a later renewal voids it.
-    fn ends(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+    fn end_due_leases(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         let due = state.due(stamp);
         self.ending.retain(|lease, _| due.iter().any(|due| due.lease == *lease));
         for due in due {
-            let flying = self.ending.get(&due.lease);
-            if flying.is_some_and(|(renewal, at)| *renewal == due.renewal && now_ms < *at + FLIGHT_MS) {
+            let in_flight = self.ending.get(&due.lease);
+            if in_flight.is_some_and(|(renewal, at)| *renewal == due.renewal && now_ms < *at + REPROPOSE_MS) {
                 continue;
             }
             self.ending.insert(due.lease, (due.renewal, now_ms));
@@ -244,35 +247,35 @@ impl Scheduler {
         commands
     }
 
-    fn forget(&mut self, now_ms: u64, stamp: Timestamp, state: &State) {
+    fn prune(&mut self, now_ms: u64, stamp: Timestamp, state: &State) {
         let before = self.placing.len();
-        self.placing.retain(|lease, flight| {
+        self.placing.retain(|lease, proposal| {
             let waits = state
                 .leases
                 .get(lease)
-                .filter(|lease| !flight.is_standby || state.failover_wait(lease, stamp).is_some())
-                .is_some_and(|lease| lease.is_placeable() && lease.epoch < flight.epoch);
-            let flies = waits && now_ms < flight.proposed_ms + FLIGHT_MS;
-            if !flies {
-                self.stale.extend(flight.nodes());
+                .filter(|lease| !proposal.is_standby || state.failover_wait(lease, stamp).is_some())
+                .is_some_and(|lease| lease.is_placeable() && lease.epoch < proposal.epoch);
+            let is_pending = waits && now_ms < proposal.proposed_ms + REPROPOSE_MS;
+            if !is_pending {
+                self.stale.extend(proposal.nodes());
             }
-            flies
+            is_pending
         });
         if self.placing.len() < before {
             self.planned = None;
         }
         let waits = |lease: &LeaseId| state.leases.get(lease).is_some_and(|lease| lease.queue_key().is_some());
-        self.looked.retain(|lease, _| waits(lease));
-        self.refused.retain(|lease, _| waits(lease));
-        self.reserved.retain(|lease, _| waits(lease));
-        for (refusals, until_ms) in self.refused.values_mut() {
-            let held = match *refusals {
+        self.explained.retain(|lease, _| waits(lease));
+        self.backoffs.retain(|lease, _| waits(lease));
+        self.backfill.retain(|lease, _| waits(lease));
+        for (rejections, until_ms) in self.backoffs.values_mut() {
+            let backoff_ms = match *rejections {
                 0 | 1 => 0,
-                more => REFUSED_MS.saturating_mul(1 << (more - 2).min(16)).min(REFUSED_MS_MAX),
+                more => BACKOFF_MS.saturating_mul(1 << (more - 2).min(16)).min(BACKOFF_MS_MAX),
             };
-            until_ms.get_or_insert(now_ms + held);
+            until_ms.get_or_insert(now_ms + backoff_ms);
         }
-        if self.again_ms.take_if(|at| now_ms >= *at).is_some() {
+        if self.replan_ms.take_if(|at| now_ms >= *at).is_some() {
             self.planned = None;
         }
     }
@@ -287,63 +290,65 @@ impl Scheduler {
             return Vec::new();
         }
         if !(state.reservations.is_empty() && state.displaced.is_empty()) {
-            self.look_again(now_ms + TIMED_MS);
+            self.replan_at(now_ms + REPLAN_MS);
         }
-        let flights = (&self.placing, std::mem::take(&mut self.stale));
-        let current = Current::of(self.current.take(), state, &self.mix, flights, stamp);
-        let mut board = Board::new(current);
-        let (mut commands, mut tries, mut asks_left) = (Vec::new(), 0, GIVE_WAY_TRIES_MAX);
+        let pending = (&self.placing, std::mem::take(&mut self.stale));
+        let cache = CapacityCache::of(self.cache.take(), state, &self.mix, pending, stamp);
+        let mut pass = Pass::new(cache);
+        let (mut commands, mut tries, mut preempts) = (Vec::new(), 0, PREEMPT_TRIES_MAX);
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
         let services = state.services.values();
         let mut vacancies = Vec::from_iter(services.flat_map(|service| state.vacancies(service, stamp)));
         for &lease in &waiting {
             for vacancy in vacancies.extract_if(.., |vacancy| services::goes_before(state, vacancy, lease)) {
-                board.hold(state, vacancy);
+                pass.hold(state, vacancy);
                 self.stale.extend(vacancy.nodes());
-                self.look_again(now_ms + TIMED_MS);
+                self.replan_at(now_ms + REPLAN_MS);
             }
             let id = lease.id();
-            let is_skipped = self.placing.contains_key(&id) || self.held_back(now_ms, id);
-            if is_skipped || self.stand_by(now_ms, stamp, state, &mut board, lease) {
+            let is_skipped = self.placing.contains_key(&id) || self.in_backoff(now_ms, id);
+            if is_skipped || self.stand_by(now_ms, stamp, state, &mut pass, lease) {
                 continue;
             }
             if let Some(until) = state.launch_backoff(lease).filter(|until| stamp < *until) {
-                self.look_again(now_ms + until.since(stamp).0);
+                self.replan_at(now_ms + until.since(stamp).0);
             }
-            match self.plan(&mut board, state, lease, stamp) {
-                Try::Placed(allocations) => commands.push(self.commit(now_ms, &mut board, state, lease, allocations)),
-                Try::Waits(reason) => commands.extend(self.defer(now_ms, state, lease, || reason)),
-                Try::NoRoom(ask) => {
-                    if board.kept.is_none() && tries < RESERVE_TRIES_MAX {
+            match self.plan(&mut pass, state, lease, stamp) {
+                Outcome::Placed(allocations) => {
+                    commands.push(self.commit(now_ms, &mut pass, state, lease, allocations))
+                }
+                Outcome::Waits(reason) => commands.extend(self.defer(now_ms, state, lease, || reason)),
+                Outcome::NoRoom(demand) => {
+                    if pass.held.is_none() && tries < HOLD_TRIES_MAX {
                         tries += 1;
-                        board.kept = self.reserve(now_ms, stamp, state, &board.current.side, &ask);
+                        pass.held = self.hold_for(now_ms, stamp, state, &pass.cache.capacity, &demand);
                     }
                     // Try beyond the first lease, which may need devices that no preemption would free.
-                    if asks_left > 0 && request::may_preempt(state, lease) {
-                        let first = asks_left == GIVE_WAY_TRIES_MAX;
-                        asks_left -= 1;
-                        let place = board.beside(id);
-                        if place.1.is_none_or(|from| from > stamp) {
-                            let give_way = self.preempt(now_ms, stamp, state, place, &ask, first);
-                            asks_left = if give_way.is_empty() { asks_left } else { 0 };
-                            commands.extend(give_way);
+                    if preempts > 0 && request::may_preempt(state, lease) {
+                        let first = preempts == PREEMPT_TRIES_MAX;
+                        preempts -= 1;
+                        let free = pass.capacity_for(id);
+                        if free.1.is_none_or(|from| from > stamp) {
+                            let evictions = self.preempt(now_ms, stamp, state, free, &demand, first);
+                            preempts = if evictions.is_empty() { preempts } else { 0 };
+                            commands.extend(evictions);
                         }
                     }
                     commands.extend(self.defer(now_ms, state, lease, || {
-                        request::waits(state, &board.current.side.picture, &ask)
+                        request::wait_reason(state, &pass.cache.capacity.view, &demand)
                     }));
                 }
-                Try::Kept(reserved) => commands.extend(self.defer(now_ms, state, lease, || reserved)),
+                Outcome::Held(reserved) => commands.extend(self.defer(now_ms, state, lease, || reserved)),
             }
         }
         commands.extend(self.report_waits(stamp, state, &waiting));
         let blocked = waiting.iter().any(|lease| !self.placing.contains_key(&lease.id()));
-        if blocked && (truncated || board.between_tries == BETWEEN_TRIES_MAX) {
-            commands.extend(self.scan_backlog(now_ms, stamp, state, &mut board));
+        if blocked && (truncated || pass.gap_tries == GAP_TRIES_MAX) {
+            commands.extend(self.scan_backlog(now_ms, stamp, state, &mut pass));
         } else {
             self.backlog = Backlog::default();
         }
-        self.current = Some(board.current);
+        self.cache = Some(pass.cache);
         commands
     }
 
@@ -351,20 +356,20 @@ impl Scheduler {
     fn commit(
         &mut self,
         now_ms: u64,
-        board: &mut Board,
+        pass: &mut Pass,
         state: &State,
         lease: &Lease,
         allocations: Vec<Allocation>,
     ) -> Command {
-        board.grant(state, lease, &allocations);
+        pass.grant(state, lease, &allocations);
         let (lease, epoch) = (lease.id(), lease.epoch.next());
-        let flight = Flight {
+        let proposal = Proposal {
             epoch,
             allocations: allocations.clone(),
             proposed_ms: now_ms,
             is_standby: false,
         };
-        self.placing.insert(lease, flight);
+        self.placing.insert(lease, proposal);
         Command::CommitPlacement {
             lease,
             epoch,
@@ -373,83 +378,79 @@ impl Scheduler {
     }
 
     /// Plans a lease on its reservation, or else on unreserved capacity, or else in a gap before a reservation.
-    fn plan<'a>(&self, board: &mut Board, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
+    fn plan<'a>(&self, pass: &mut Pass, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Outcome<'a> {
         if let Some(lease) = request::yields_to(state, lease, stamp) {
-            return Try::Waits(Reason::GivesWay { lease });
+            return Outcome::Waits(Reason::GivesWay { lease });
         }
         if lease.requested.request.is_cpu_only() {
-            let flying = self.placing.values().flat_map(|flight| &flight.allocations);
-            let planned: Vec<_> = flying.filter(|part| part.devices.is_empty()).collect();
-            return request::ready(state, &mut board.limits, lease, stamp)
-                .and_then(|ask| cpu_only::place(state, lease, &ask, &planned, stamp))
-                .map_or_else(Try::Waits, |found| Try::Placed(vec![found]));
+            let in_flight = self.placing.values().flat_map(|proposal| &proposal.allocations);
+            let planned: Vec<_> = in_flight.filter(|part| part.devices.is_empty()).collect();
+            return request::ready(state, &mut pass.limits, lease, stamp)
+                .and_then(|demand| cpu_only::place(state, lease, &demand, &planned, stamp))
+                .map_or_else(Outcome::Waits, |found| Outcome::Placed(vec![found]));
         }
         if let Some(claimed) = state.claim_of(lease.id()) {
             return match state.reservations.get(&claimed) {
-                Some(reserved) => self.claim(board, state, reserved, lease, stamp),
+                Some(reserved) => self.claim(pass, state, reserved, lease, stamp),
                 // It ends with its reservation.
-                None => Try::Waits(Reason::Reserved {
+                None => Outcome::Waits(Reason::Reserved {
                     reservation: claimed,
                     from: stamp,
                 }),
             };
         }
-        let ask = match board.place(state, lease, stamp) {
-            Try::NoRoom(ask) if !state.reservations.is_empty() && board.between_tries < BETWEEN_TRIES_MAX => ask,
+        let demand = match pass.place(state, lease, stamp) {
+            Outcome::NoRoom(demand) if !state.reservations.is_empty() && pass.gap_tries < GAP_TRIES_MAX => demand,
             tried => return tried,
         };
-        board.between_tries += 1;
-        let mut picture = Picture::of(state);
+        pass.gap_tries += 1;
+        let mut view = ClusterView::of(state);
         let window = Window {
             from: stamp,
             until: lease.lasts_until(stamp),
         };
-        calendar::enter(&mut picture, state, window, stamp);
-        grant_flights(&mut picture, state, &self.placing);
-        if let Some(kept) = board
-            .kept
-            .as_ref()
-            .filter(|kept| !kept.place.admits(state, lease, stamp))
-        {
-            picture.grant(kept.place.lease, WHOLE, &kept.place.allocations);
+        calendar::mark_reserved(&mut view, state, window, stamp);
+        add_in_flight(&mut view, state, &self.placing);
+        if let Some(held) = pass.held.as_ref().filter(|held| !held.hold.admits(state, lease, stamp)) {
+            view.grant(held.hold.lease, WHOLE, &held.hold.allocations);
         }
-        match find(&picture, None, &ask) {
-            Some(allocations) => Try::Placed(allocations),
-            None => Try::NoRoom(ask),
+        match find(&view, None, &demand) {
+            Some(allocations) => Outcome::Placed(allocations),
+            None => Outcome::NoRoom(demand),
         }
     }
 
     /// Plans a lease on the devices that its tenant has reserved.
     fn claim<'a>(
         &self,
-        board: &mut Board,
+        pass: &mut Pass,
         state: &'a State,
         reserved: &Booked,
         lease: &'a Lease,
         stamp: Timestamp,
-    ) -> Try<'a> {
+    ) -> Outcome<'a> {
         let from = reserved.made.window.from;
         if stamp < from {
-            return Try::Waits(Reason::Reserved {
+            return Outcome::Waits(Reason::Reserved {
                 reservation: reserved.made.reservation,
                 from,
             });
         }
-        let ask = match request::ready(state, &mut board.limits, lease, stamp) {
-            Ok(ask) => ask,
-            Err(reason) => return Try::Waits(reason),
+        let demand = match request::ready(state, &mut pass.limits, lease, stamp) {
+            Ok(demand) => demand,
+            Err(reason) => return Outcome::Waits(reason),
         };
-        let mut picture = Picture::of(state);
-        grant_flights(&mut picture, state, &self.placing);
-        calendar::only(&mut picture, state, reserved);
+        let mut view = ClusterView::of(state);
+        add_in_flight(&mut view, state, &self.placing);
+        calendar::restrict_to(&mut view, state, reserved);
         // Unreserved capacity cannot help it, so it gets no backfill hold.
-        find(&picture, None, &ask).map_or_else(|| Try::Waits(why(&picture, &ask)), Try::Placed)
+        find(&view, None, &demand).map_or_else(|| Outcome::Waits(why(&view, &demand)), Outcome::Placed)
     }
 
     /// Adds new leases to the request mix.
     fn learn(&mut self, state: &State) {
         let first = LeaseId { cell: 0, index: 0 };
-        let models = self.current.as_ref().map(|current| current.side.packing.models());
+        let models = self.cache.as_ref().map(|cache| cache.capacity.packing.models());
         if let Some(models) = models.filter(|models| **models != self.models) {
             // The model numbering has changed, so start over.
             (self.models, self.mix, self.counted) = (models.to_vec(), Mix::new(), None);
@@ -457,7 +458,7 @@ impl Scheduler {
         for (id, lease) in state.leases.iter_from(&self.counted.unwrap_or(first)) {
             if self.counted.is_none_or(|counted| *id > counted) {
                 if !lease.requested.request.is_cpu_only() {
-                    let request = counted(&self.models, &lease.requested.request, state.milli_of(*id));
+                    let request = mix_request(&self.models, &lease.requested.request, state.milli_of(*id));
                     self.mix.learn(&request, LEASES.remembered_max);
                 }
                 self.counted = Some(*id);
@@ -466,25 +467,32 @@ impl Scheduler {
     }
 
     /// Computes the backfill hold for a lease that does not fit now.
-    fn reserve(&mut self, now_ms: u64, stamp: Timestamp, state: &State, now: &Side, ask: &Demand<'_>) -> Option<Kept> {
-        let known = self
-            .reserved
-            .get(&ask.lease)
+    fn hold_for(
+        &mut self,
+        now_ms: u64,
+        stamp: Timestamp,
+        state: &State,
+        free: &FreeCapacity,
+        demand: &Demand<'_>,
+    ) -> Option<HeldCapacity> {
+        let cached = self
+            .backfill
+            .get(&demand.lease)
             .filter(|(at, _)| now_ms < *at + RESERVE_MS);
-        let found = match known {
+        let found = match cached {
             Some((_, found)) => found.clone(),
             // It waits for quota, not for devices.
-            None if ask.devices_max < ask.request.devices_min => None,
+            None if demand.devices_max < demand.request.devices_min => None,
             None => {
-                let found = earliest_for(state, &now.picture, ask, stamp);
-                self.reserved.insert(ask.lease, (now_ms, found.clone()));
+                let found = earliest_for(state, &free.view, demand, stamp);
+                self.backfill.insert(demand.lease, (now_ms, found.clone()));
                 found
             }
         };
-        let place = found?;
-        let mut beside = now.clone();
-        beside.grant(place.lease, ask.milli, &place.allocations);
-        Some(Kept { place, beside })
+        let hold = found?;
+        let mut outside = free.clone();
+        outside.grant(hold.lease, demand.milli, &hold.allocations);
+        Some(HeldCapacity { hold, outside })
     }
 
     /// Frees devices for a waiting lease. Tries preempting spot leases, then migrating or shrinking leases, then
@@ -495,11 +503,11 @@ impl Scheduler {
         now_ms: u64,
         stamp: Timestamp,
         state: &State,
-        (now, starts): (&Side, Option<Timestamp>),
-        ask: &Demand<'_>,
+        (free, starts): (&FreeCapacity, Option<Timestamp>),
+        demand: &Demand<'_>,
         first: bool,
     ) -> Vec<Command> {
-        let Some(right) = state.leases.get(&ask.lease).map(|lease| lease.precedence()) else {
+        let Some(right) = state.leases.get(&demand.lease).map(|lease| lease.precedence()) else {
             return Vec::new();
         };
         let moves = first && state.cluster.level >= reservation::LEVEL;
@@ -507,62 +515,62 @@ impl Scheduler {
             let yields = state.yields_after(lease, right).is_some() && (first || lease.precedence().plan == Plan::Spot);
             lease.keeps_placement() && (yields || (moves && !lease.checkpoints.is_empty()))
         };
-        let helps = ask.devices_max >= ask.request.devices_min && state.live_leases().any(may);
+        let helps = demand.devices_max >= demand.request.devices_min && state.live_leases().any(may);
         if state.cluster.level < LEVEL || !helps {
             return Vec::new();
         }
         let next_ms = self.preempted_ms.map_or(0, |at| at + RESERVE_MS);
         if now_ms < next_ms && self.preempted_ms != Some(now_ms) {
-            self.look_again(next_ms);
+            self.replan_at(next_ms);
             return Vec::new();
         }
         self.preempted_ms = Some(now_ms);
         // Leases become preemptible after their minimum runtime, without any change of state.
-        self.look_again(now_ms + RESERVE_MS);
-        let spot = victims(state, &now.picture, ask, (right, Whom::Spot), stamp);
-        let mut give_way = take(state, &spot, ask.lease);
-        if give_way.is_empty() && moves {
-            give_way = room::make(state, &now.picture, ask, starts, stamp);
+        self.replan_at(now_ms + RESERVE_MS);
+        let spot = victims(state, &free.view, demand, (right, Scope::Spot), stamp);
+        let mut evictions = evict(state, &spot, demand.lease);
+        if evictions.is_empty() && moves {
+            evictions = defrag::make_room(state, &free.view, demand, starts, stamp);
         }
-        if give_way.is_empty() && first && state.preemption.is_some() {
-            let lower = outranked(state, &now.picture, ask, right, stamp);
-            give_way = take(state, &lower, ask.lease);
+        if evictions.is_empty() && first && state.preemption.is_some() {
+            let lower = priority_victims(state, &free.view, demand, right, stamp);
+            evictions = evict(state, &lower, demand.lease);
         }
-        if !give_way.is_empty() {
-            self.reserved.remove(&ask.lease);
+        if !evictions.is_empty() {
+            self.backfill.remove(&demand.lease);
         }
-        give_way
+        evictions
     }
 
-    fn held_back(&mut self, now_ms: u64, lease: LeaseId) -> bool {
+    fn in_backoff(&mut self, now_ms: u64, lease: LeaseId) -> bool {
         let until = self
-            .refused
+            .backoffs
             .get(&lease)
             .and_then(|(_, until)| *until)
             .filter(|until| now_ms < *until);
         if let Some(until) = until {
-            self.look_again(until);
+            self.replan_at(until);
         }
         until.is_some()
     }
 
-    fn look_again(&mut self, at_ms: u64) {
-        self.again_ms = Some(self.again_ms.map_or(at_ms, |before| before.min(at_ms)));
+    fn replan_at(&mut self, at_ms: u64) {
+        self.replan_ms = Some(self.replan_ms.map_or(at_ms, |before| before.min(at_ms)));
     }
 
     /// Reports why a lease waits, if the reason has changed. Computing reasons is rate-limited.
     fn defer(&mut self, now_ms: u64, state: &State, lease: &Lease, reason: impl FnOnce() -> Reason) -> Option<Command> {
-        let next = self.looked.get(&lease.id()).map(|looked| looked + REASON_MS);
+        let next = self.explained.get(&lease.id()).map(|last_ms| last_ms + REASON_MS);
         if let Some(next_ms) = next.filter(|next| now_ms < *next) {
-            self.look_again(next_ms);
+            self.replan_at(next_ms);
             return None;
         }
         let Some(left) = self.reasons_left.checked_sub(1) else {
-            self.look_again(now_ms + REASONS_NEXT_MS);
+            self.replan_at(now_ms + REASONS_NEXT_MS);
             return None;
         };
         self.reasons_left = left;
-        self.looked.insert(lease.id(), now_ms);
+        self.explained.insert(lease.id(), now_ms);
         let reason = reason().describe(state);
         let lease_id = lease.id();
         (lease.reason.as_ref() != Some(&reason)).then_some(Command::DeferPlacement {
@@ -573,9 +581,11 @@ impl Scheduler {
 }
 
 /// Records the in-flight placements in a view.
-fn grant_flights(picture: &mut Picture, state: &State, placing: &BTreeMap<LeaseId, Flight>) {
-    let has_gpus = |flight: &Flight| flight.allocations.iter().any(|part| !part.devices.is_empty());
-    for (lease, flight) in placing.iter().filter(|(_, flight)| has_gpus(flight)) {
-        picture.grant(*lease, state.milli_of(*lease), &flight.allocations);
+fn add_in_flight(view: &mut ClusterView, state: &State, placing: &BTreeMap<LeaseId, Proposal>) {
+    let has_gpus = |proposal: &Proposal| proposal.allocations.iter().any(|part| !part.devices.is_empty());
+    for (lease, proposal) in placing.iter().filter(|(_, proposal)| has_gpus(proposal)) {
+        view.grant(*lease, state.milli_of(*lease), &proposal.allocations);
     }
 }
+
+released_names!(crate);

@@ -14,7 +14,7 @@ use holdfast_storage::machine::billing::funds::Funds;
 use holdfast_storage::machine::quota::{Headroom, LimitUsage};
 use holdfast_storage::machine::state::Lease;
 
-use crate::demand::Ask;
+use crate::demand::BaseDemand;
 use crate::reason::Reason;
 
 /// Tenants' usage and funds during a scheduling pass.
@@ -25,8 +25,8 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Restricts `ask` to the tenant's remaining funds and limits.
-    pub(crate) fn narrow(&mut self, state: &State, lease: &Lease, ask: &mut Ask<'_>) -> Result<(), Reason> {
+    /// Restricts `demand` to the tenant's remaining funds and limits.
+    pub(crate) fn narrow(&mut self, state: &State, lease: &Lease, demand: &mut BaseDemand<'_>) -> Result<(), Reason> {
         let requested = &lease.requested;
         let tenant = &requested.tenant;
         let terms = || (requested.terms.plan, requested.tariff, state.billed_milli_max(lease));
@@ -41,14 +41,14 @@ impl Limits {
                 models: BTreeMap::new(),
                 micros_per_hour: Some(rate),
             };
-            narrow(state, tenant, &left, terms(), ask).map_err(|_| Reason::Billing(cause))?;
+            narrow(state, tenant, &left, terms(), demand).map_err(|_| Reason::Billing(cause))?;
         }
         if state.limits_of(tenant).is_empty() {
             return Ok(());
         }
         let used = self.used.entry(tenant.clone()).or_insert_with(|| state.used_by(tenant));
         let left = state.left(tenant, used, Some(lease));
-        narrow(state, tenant, &left, terms(), ask)
+        narrow(state, tenant, &left, terms(), demand)
     }
 
     /// Adds a placement to its tenant's usage.
@@ -61,18 +61,18 @@ impl Limits {
 }
 
 /// Restricts a request that is not yet a lease to its tenant's remaining limits.
-pub(crate) fn order(
+pub(crate) fn narrow_request(
     state: &State,
     tenant: &TenantId,
     plan: Plan,
     billed_milli: u32,
-    ask: &mut Ask<'_>,
+    demand: &mut BaseDemand<'_>,
 ) -> Result<(), Reason> {
     if state.limits_of(tenant).is_empty() {
         return Ok(());
     }
     let left = state.left(tenant, &state.used_by(tenant), None);
-    narrow(state, tenant, &left, (plan, state.cluster.tariff, billed_milli), ask)
+    narrow(state, tenant, &left, (plan, state.cluster.tariff, billed_milli), demand)
 }
 
 fn narrow(
@@ -80,11 +80,11 @@ fn narrow(
     tenant: &TenantId,
     left: &Headroom,
     (plan, tariff, billed_milli): (Plan, u32, u32),
-    ask: &mut Ask<'_>,
+    demand: &mut BaseDemand<'_>,
 ) -> Result<(), Reason> {
-    let least = ask.request.devices_min;
-    if ask.request.is_cpu_only() {
-        let price = state.cpu_price(tariff, ask.request).unwrap_or(0);
+    let least = demand.request.devices_min;
+    if demand.request.is_cpu_only() {
+        let price = state.cpu_price(tariff, demand.request).unwrap_or(0);
         return match left.pays(state.billed_rate(tariff, tenant, price, billed_milli)) {
             true => Ok(()),
             false => Err(Reason::Limited {
@@ -99,10 +99,15 @@ fn narrow(
         let price = state.price(tariff, model, plan).unwrap_or(0);
         state.billed_rate(tariff, tenant, price.saturating_mul(devices.into()), billed_milli)
     };
-    let may = |model: &ModelName, devices: u32| devices <= left.of(model) && left.pays(rate(model, devices));
-    let models: Vec<ModelName> = ask.models.iter().filter(|model| may(model, least)).cloned().collect();
-    if models.is_empty() && !ask.models.is_empty() {
-        let bound = ask.models.iter().filter(|model| left.models.contains_key(*model));
+    let allows = |model: &ModelName, devices: u32| devices <= left.of(model) && left.pays(rate(model, devices));
+    let models: Vec<ModelName> = demand
+        .models
+        .iter()
+        .filter(|model| allows(model, least))
+        .cloned()
+        .collect();
+    if models.is_empty() && !demand.models.is_empty() {
+        let bound = demand.models.iter().filter(|model| left.models.contains_key(*model));
         return Err(Reason::Limited {
             tenant: tenant.clone(),
             asked: least,
@@ -111,11 +116,11 @@ fn narrow(
         });
     }
     // Exceed the minimum only as far as every remaining model allows.
-    let mut more = (least..=ask.devices_max).rev();
-    let most = more.find(|devices| models.iter().all(|model| may(model, *devices)));
-    ask.devices_max = most.unwrap_or(ask.devices_max);
-    let first = ask.models.iter().take(ask.alike);
-    ask.alike = first.filter(|model| models.contains(model)).count().max(1);
-    ask.models = models;
+    let mut more = (least..=demand.devices_max).rev();
+    let most = more.find(|devices| models.iter().all(|model| allows(model, *devices)));
+    demand.devices_max = most.unwrap_or(demand.devices_max);
+    let first = demand.models.iter().take(demand.alike);
+    demand.alike = first.filter(|model| models.contains(model)).count().max(1);
+    demand.models = models;
     Ok(())
 }

@@ -8,24 +8,24 @@
 //! checked per node. Ties go to the fuller node, then to the lower index.
 
 mod band;
+mod bucket;
 mod family;
 pub mod knobs;
 pub mod mix;
 mod pool;
 pub mod price;
 mod quote;
-mod shelf;
-mod stock;
+mod supply;
 
 use std::collections::HashMap;
 
-use self::family::{Family, Look, Size};
+use self::family::{Family, SearchContext, Size};
 use self::knobs::{KNOBS, Knobs};
 use self::mix::Mix;
 use self::pool::Pool;
 use self::price::Prices;
 use self::quote::Quote;
-use self::stock::Stock;
+use self::supply::Supply;
 
 /// A whole device, in thousandths.
 pub const WHOLE: u16 = 1000;
@@ -123,7 +123,7 @@ pub struct Grant {
 struct Class {
     family: usize,
     /// For each node kind, a bit mask of the device groups that can serve the request.
-    able: Vec<Option<u64>>,
+    eligible: Vec<Option<u64>>,
 }
 
 /// Places requests on a pool of nodes, with costs derived from the request mix.
@@ -135,12 +135,12 @@ pub struct Packer {
     learns: bool,
     /// The request count at which prices are next recomputed.
     reprice_at: u64,
-    seen: u64,
+    request_count: u64,
     prices: Prices,
     epoch: u32,
-    numbers: HashMap<Request, usize>,
+    class_indexes: HashMap<Request, usize>,
     classes: Vec<Class>,
-    sizes: HashMap<Size, usize>,
+    family_indexes: HashMap<Size, usize>,
     families: Vec<Family>,
 }
 
@@ -157,16 +157,16 @@ impl Packer {
         let (learns, mix) = (mix.is_none(), mix.unwrap_or_default());
         Self {
             pool: Pool::default(),
-            prices: Prices::of(&mix, &Stock::default(), &knobs),
+            prices: Prices::of(&mix, &Supply::default(), &knobs),
             reprice_at: 0,
-            seen: 0,
+            request_count: 0,
             epoch: 1,
             knobs,
             mix,
             learns,
-            numbers: HashMap::new(),
+            class_indexes: HashMap::new(),
             classes: Vec::new(),
-            sizes: HashMap::new(),
+            family_indexes: HashMap::new(),
             families: Vec::new(),
         }
     }
@@ -192,17 +192,17 @@ impl Packer {
 
     /// Records a request's arrival, and recomputes prices when due.
     pub fn learn(&mut self, request: &Request) {
-        self.seen += 1;
+        self.request_count += 1;
         if self.learns {
             self.mix.learn(request, self.knobs.remembered_max);
         }
-        if self.seen >= self.reprice_at {
+        if self.request_count >= self.reprice_at {
             self.reprice();
         }
     }
 
     /// Replaces the request mix.
-    pub fn know(&mut self, mix: &Mix) {
+    pub fn set_mix(&mut self, mix: &Mix) {
         if self.mix != *mix {
             self.mix = mix.clone();
             self.reprice();
@@ -210,7 +210,7 @@ impl Packer {
     }
 
     /// Frees a grant's resources.
-    pub fn give_back(&mut self, grant: &Grant) {
+    pub fn release(&mut self, grant: &Grant) {
         self.pool.change(grant, true);
     }
 
@@ -223,8 +223,8 @@ impl Packer {
     /// Recomputes prices from the current mix.
     pub fn reprice(&mut self) {
         let more = self.mix.requests() * self.knobs.relearn_permille / 1000;
-        self.reprice_at = self.seen + more.max(self.knobs.learned_min);
-        let prices = Prices::of(&self.mix, &self.pool.stock, &self.knobs);
+        self.reprice_at = self.request_count + more.max(self.knobs.learned_min);
+        let prices = Prices::of(&self.mix, &self.pool.supply, &self.knobs);
         if prices.moved(&self.prices, self.knobs.moved_min_milli) {
             self.prices = prices;
             // Epoch 0 means never priced.
@@ -233,17 +233,17 @@ impl Packer {
     }
 
     /// Returns the cheapest node for a request among those that pass the filter.
-    pub fn find(&mut self, request: &Request, may: &dyn Fn(u32) -> bool) -> Option<u32> {
-        let number = self.number(request);
-        let class = &self.classes[number];
-        let look = Look {
+    pub fn find(&mut self, request: &Request, allowed: &dyn Fn(u32) -> bool) -> Option<u32> {
+        let index = self.class_index(request);
+        let class = &self.classes[index];
+        let context = SearchContext {
             prices: &self.prices,
             epoch: self.epoch,
-            parts: self.knobs.fullness_parts,
-            seen: self.seen,
+            fullness_parts: self.knobs.fullness_parts,
+            request_count: self.request_count,
         };
         let family = &mut self.families[class.family];
-        family.find(&mut self.pool, (request, &class.able), look, may)
+        family.find(&mut self.pool, (request, &class.eligible), context, allowed)
     }
 
     /// Allocates a request's resources on a node.
@@ -262,42 +262,42 @@ impl Packer {
     }
 
     fn quote(&mut self, node: u32, request: &Request) -> Option<Quote> {
-        let name = self.pool.state_of(node)?;
-        let number = self.number(request);
-        let able = &self.classes[number].able;
+        let state_id = self.pool.state_of(node)?;
+        let index = self.class_index(request);
+        let eligible = &self.classes[index].eligible;
         self.pool
-            .quote(name, (request, able), (&self.prices, self.epoch), i64::MAX)
+            .quote(state_id, (request, eligible), (&self.prices, self.epoch), i64::MAX)
     }
 
     /// Returns the index of a request's class, after extending the class to any new node kinds.
-    fn number(&mut self, request: &Request) -> usize {
-        let number = match self.numbers.get(request) {
-            Some(number) => *number,
-            None => self.begin_class(request),
+    fn class_index(&mut self, request: &Request) -> usize {
+        let index = match self.class_indexes.get(request) {
+            Some(index) => *index,
+            None => self.add_class(request),
         };
-        let able = &mut self.classes[number].able;
-        for kind in &self.pool.kinds[able.len()..] {
-            able.push(kind.groups_for(request));
+        let eligible = &mut self.classes[index].eligible;
+        for kind in &self.pool.kinds[eligible.len()..] {
+            eligible.push(kind.groups_for(request));
         }
-        number
+        index
     }
 
-    fn begin_class(&mut self, request: &Request) -> usize {
+    fn add_class(&mut self, request: &Request) -> usize {
         if self.classes.len() >= CLASSES_MAX {
-            self.numbers.clear();
+            self.class_indexes.clear();
             self.classes.clear();
-            self.sizes.clear();
+            self.family_indexes.clear();
             self.families.clear();
         }
         let size = (request.devices, request.milli);
-        let family = *self.sizes.entry(size).or_insert_with(|| {
+        let family = *self.family_indexes.entry(size).or_insert_with(|| {
             self.families.push(Family::new(size));
             self.families.len() - 1
         });
-        self.numbers.insert(request.clone(), self.classes.len());
+        self.class_indexes.insert(request.clone(), self.classes.len());
         self.classes.push(Class {
             family,
-            able: Vec::new(),
+            eligible: Vec::new(),
         });
         self.classes.len() - 1
     }
@@ -308,6 +308,8 @@ impl Default for Packer {
         Self::new()
     }
 }
+
+released_names!(pack);
 
 #[cfg(test)]
 mod tests;

@@ -10,14 +10,14 @@ use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ZoneId};
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::Allocation;
 
-use crate::cluster_view::{DevicePicture, NodePicture, Picture, Takes};
-use crate::demand::Ask;
+use crate::cluster_view::{Availability, ClusterView, DeviceView, NodeView};
+use crate::demand::BaseDemand;
 use crate::pack::knobs::LEASES;
 use crate::pack::mix::Mix;
 use crate::pack::{Group, Kind, Models, Packer, Request, WHOLE};
 
 /// Capacity of a bit set of models or zones.
-const NUMBERS_MAX: usize = 128;
+const INDEXES_MAX: usize = 128;
 /// Maximum device groups per node in the packer.
 const GROUPS_MAX: usize = 64;
 
@@ -30,23 +30,23 @@ pub struct Packing {
     models: Vec<ModelName>,
     zones: Vec<ZoneId>,
     /// Whether every model, zone and device group has an index.
-    numbers_all: bool,
+    fully_indexed: bool,
 }
 
 impl Packing {
     /// Builds a packer for a view and a request mix.
     #[must_use]
-    pub fn of(picture: &Picture, mix: &Mix) -> Self {
-        let zones: BTreeSet<&ZoneId> = picture.each().map(|(_, node)| &node.zone).collect();
+    pub fn of(view: &ClusterView, mix: &Mix) -> Self {
+        let zones: BTreeSet<&ZoneId> = view.each().map(|(_, node)| &node.zone).collect();
         let mut packing = Self {
             packer: Packer::with(LEASES, Some(mix.clone())),
-            nodes: picture.nodes.keys().copied().collect(),
-            models: picture.models(),
+            nodes: view.nodes.keys().copied().collect(),
+            models: view.models(),
             zones: zones.into_iter().cloned().collect(),
-            numbers_all: picture.each().all(|(_, node)| node.devices.len() <= GROUPS_MAX),
+            fully_indexed: view.each().all(|(_, node)| node.devices.len() <= GROUPS_MAX),
         };
-        packing.numbers_all &= packing.models.len().max(packing.zones.len()) <= NUMBERS_MAX;
-        for (number, node) in (0_u32..).zip(picture.nodes.values()) {
+        packing.fully_indexed &= packing.models.len().max(packing.zones.len()) <= INDEXES_MAX;
+        for (number, node) in (0_u32..).zip(view.nodes.values()) {
             packing.packer.add(packing.kind(node), node.cpu_milli, node.memory_mib);
             packing.set(number, node);
         }
@@ -55,16 +55,16 @@ impl Packing {
     }
 
     /// Refreshes the nodes of a placement that the view already includes.
-    pub fn granted(&mut self, picture: &Picture, allocations: &[Allocation]) {
+    pub fn granted(&mut self, view: &ClusterView, allocations: &[Allocation]) {
         for allocation in allocations {
-            if let Some(node) = picture.nodes.get(&allocation.node) {
+            if let Some(node) = view.nodes.get(&allocation.node) {
                 self.refresh(allocation.node, node);
             }
         }
     }
 
     /// Updates a node's free resources. Its set of devices must be unchanged.
-    pub fn refresh(&mut self, id: NodeId, node: &NodePicture) {
+    pub fn refresh(&mut self, id: NodeId, node: &NodeView) {
         if let Ok(number) = self.nodes.binary_search(&id) {
             self.set(u32::try_from(number).unwrap_or(u32::MAX), node);
         }
@@ -78,55 +78,55 @@ impl Packing {
 
     /// Replaces the request mix.
     pub fn learn(&mut self, mix: &Mix) {
-        self.packer.know(mix);
+        self.packer.set_mix(mix);
     }
 
     /// Returns the cheapest node that passes the filter and fits `devices` devices of `models`.
     pub fn node_for(
         &mut self,
-        ask: &Ask<'_>,
+        demand: &BaseDemand<'_>,
         devices: u32,
         models: &[ModelName],
-        may: &dyn Fn(NodeId) -> bool,
+        allowed: &dyn Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let request = self.request(ask, devices, models)?;
+        let request = self.request(demand, devices, models)?;
         let nodes = &self.nodes;
-        let found = self.packer.find(&request, &|number| may(nodes[number as usize]))?;
+        let found = self.packer.find(&request, &|number| allowed(nodes[number as usize]))?;
         Some(self.nodes[found as usize])
     }
 
     /// Whether one device of `models` may fit anywhere. Always true if the cluster is not fully indexed.
-    pub fn has_room(&mut self, ask: &Ask<'_>, models: &[ModelName]) -> bool {
-        if !self.numbers_all {
+    pub fn has_room(&mut self, demand: &BaseDemand<'_>, models: &[ModelName]) -> bool {
+        if !self.fully_indexed {
             return true;
         }
-        let request = self.request(ask, 1, models);
+        let request = self.request(demand, 1, models);
         request.is_some_and(|request| self.packer.find(&request, &|_| true).is_some())
     }
 
     /// Returns a node's cheapest device for a fractional request, or `None` for a request for whole devices.
-    pub fn part_of(
+    pub fn fractional_device(
         &mut self,
-        picture: &Picture,
+        view: &ClusterView,
         node: NodeId,
-        ask: &Ask<'_>,
+        demand: &BaseDemand<'_>,
         models: &[ModelName],
     ) -> Option<DeviceId> {
-        if ask.milli >= WHOLE {
+        if demand.milli >= WHOLE {
             return None;
         }
-        let request = self.request(ask, 1, models)?;
+        let request = self.request(demand, 1, models)?;
         let number = u32::try_from(self.nodes.binary_search(&node).ok()?).ok()?;
         let at = *self.packer.pick(number, &request)?.first()?;
-        let node = picture.nodes.get(&node)?;
+        let node = view.nodes.get(&node)?;
         self.in_order(node).get(usize::from(at)).map(|(_, device)| device.id)
     }
 
-    fn request(&self, ask: &Ask<'_>, devices: u32, models: &[ModelName]) -> Option<Request> {
-        let request = ask.request;
+    fn request(&self, demand: &BaseDemand<'_>, devices: u32, models: &[ModelName]) -> Option<Request> {
+        let request = demand.request;
         Some(Request {
             devices: u16::try_from(devices).ok()?,
-            milli: ask.milli,
+            milli: demand.milli,
             cpu_milli: request.cpu_milli_per_device.checked_mul(devices)?,
             memory_mib: request.memory_mib_per_device.checked_mul(devices)?,
             models: bits(&self.models, models)?,
@@ -138,10 +138,10 @@ impl Packing {
         })
     }
 
-    fn kind(&self, node: &NodePicture) -> Kind {
+    fn kind(&self, node: &NodeView) -> Kind {
         let zone = self.zones.iter().position(|zone| *zone == node.zone);
         let groups = self.in_order(node);
-        let group = |devices: &[((u8, u16), &DevicePicture)]| Group {
+        let group = |devices: &[((u8, u16), &DeviceView)]| Group {
             model: devices[0].0.0,
             devices: u16::try_from(devices.len()).unwrap_or(u16::MAX),
         };
@@ -154,9 +154,9 @@ impl Packing {
     }
 
     /// Returns a node's devices in packer order, by model and island. Omits those beyond the index limits.
-    fn in_order<'a>(&self, node: &'a NodePicture) -> Vec<((u8, u16), &'a DevicePicture)> {
-        let told = |device: &'a DevicePicture| Some(((number(&self.models, &device.model)?, device.island), device));
-        let mut devices: Vec<_> = node.devices.iter().filter_map(told).collect();
+    fn in_order<'a>(&self, node: &'a NodeView) -> Vec<((u8, u16), &'a DeviceView)> {
+        let keyed = |device: &'a DeviceView| Some(((index_of(&self.models, &device.model)?, device.island), device));
+        let mut devices: Vec<_> = node.devices.iter().filter_map(keyed).collect();
         devices.sort_by_key(|(group, _)| *group);
         let most: usize = devices
             .chunk_by(|a, b| a.0 == b.0)
@@ -167,26 +167,26 @@ impl Packing {
         devices
     }
 
-    fn set(&mut self, number_of_node: u32, node: &NodePicture) {
-        let open = node.takes == Takes::Work;
+    fn set(&mut self, index: u32, node: &NodeView) {
+        let open = node.takes == Availability::Work;
         // No lease has this id, so every allocation counts as taken.
-        let nobody = LeaseId {
+        let no_lease = LeaseId {
             cell: u32::MAX,
             index: u64::MAX,
         };
-        let left = |device: &DevicePicture| if open { device.left(nobody) } else { 0 };
+        let left = |device: &DeviceView| if open { device.left(no_lease) } else { 0 };
         let free = self
             .in_order(node)
             .into_iter()
             .map(|(_, device)| left(device))
             .collect();
         let left = node.rest();
-        self.packer.set(number_of_node, left.cpu_milli, left.memory_mib, free);
+        self.packer.set(index, left.cpu_milli, left.memory_mib, free);
     }
 }
 
-fn number<T: Ord>(all: &[T], one: &T) -> Option<u8> {
-    let at = all.binary_search(one).ok().filter(|at| *at < NUMBERS_MAX)?;
+fn index_of<T: Ord>(all: &[T], one: &T) -> Option<u8> {
+    let at = all.binary_search(one).ok().filter(|at| *at < INDEXES_MAX)?;
     u8::try_from(at).ok()
 }
 
@@ -194,24 +194,26 @@ fn number<T: Ord>(all: &[T], one: &T) -> Option<u8> {
 fn bits<T: Ord>(all: &[T], some: &[T]) -> Option<Models> {
     let set = some
         .iter()
-        .filter_map(|one| number(all, one))
+        .filter_map(|one| index_of(all, one))
         .fold(0, |set, at| set | 1_u128 << at);
     (set != 0).then_some(Models(set))
 }
 
 /// Converts a lease's request, at its minimum size, for the request mix. `models` lists all models in index order.
 #[must_use]
-pub fn counted(models: &[ModelName], request: &ResourceRequest, milli: u16) -> Request {
+pub fn mix_request(models: &[ModelName], request: &ResourceRequest, milli: u16) -> Request {
     let devices = request.devices_min;
-    let mut counted = Request::of(
+    let mut converted = Request::of(
         u16::try_from(devices).unwrap_or(u16::MAX),
         milli,
         request.cpu_milli_per_device.saturating_mul(devices),
         request.memory_mib_per_device.saturating_mul(devices),
     );
-    counted.models = bits(models, &request.models).unwrap_or(Models::ANY);
-    counted
+    converted.models = bits(models, &request.models).unwrap_or(Models::ANY);
+    converted
 }
+
+released_names!(packing);
 
 #[cfg(test)]
 mod tests {
@@ -222,10 +224,10 @@ mod tests {
     use holdfast_proto::lease::Spread;
 
     use super::*;
-    use crate::cluster_view::{Hold, Machine};
+    use crate::cluster_view::{Hold, Resources};
 
-    fn node(cpu_milli: u32, devices: u8) -> NodePicture {
-        let device = |number| DevicePicture {
+    fn node(cpu_milli: u32, devices: u8) -> NodeView {
+        let device = |number| DeviceView {
             id: DeviceId([number; 16]),
             model: "a100".parse().unwrap(),
             traits: Traits {
@@ -236,22 +238,22 @@ mod tests {
             island: 0,
             hold: Hold::Free,
         };
-        NodePicture {
+        NodeView {
             label: "n".parse().unwrap(),
             zone: "a".parse().unwrap(),
             labels: std::sync::Arc::default(),
             votes: false,
-            takes: Takes::Work,
+            takes: Availability::Work,
             cpu_milli,
             memory_mib: 1_000_000,
             devices: (0..devices).map(device).collect(),
-            grants: BTreeMap::<_, Machine>::new(),
+            grants: BTreeMap::<_, Resources>::new(),
         }
     }
 
     #[test]
     fn cpu_heavy_request_does_not_strand_devices() {
-        let picture = Picture::over([(NodeId(1), node(32_000, 4)), (NodeId(2), node(256_000, 4))]);
+        let view = ClusterView::over([(NodeId(1), node(32_000, 4)), (NodeId(2), node(256_000, 4))]);
         let request = |devices: u32, cpu_milli_per_device| ResourceRequest {
             devices_min: devices,
             devices_max: devices,
@@ -264,12 +266,12 @@ mod tests {
             spread: Spread::Pack,
         };
         let mut mix = Mix::new();
-        (0..20).for_each(|_| mix.learn(&counted(&picture.models(), &request(1, 8_000), WHOLE), 1_000));
-        let mut packing = Packing::of(&picture, &mix);
+        (0..20).for_each(|_| mix.learn(&mix_request(&view.models(), &request(1, 8_000), WHOLE), 1_000));
+        let mut packing = Packing::of(&view, &mix);
         let model = ["a100".parse().unwrap()];
         // A CPU-heavy request would strand devices on node 1, while node 2 has CPU to spare.
         let node_for = |packing: &mut Packing, request: &ResourceRequest, milli, model: &[ModelName]| {
-            let ask = Ask {
+            let demand = BaseDemand {
                 lease: LeaseId::from_index(7),
                 request,
                 models: model.to_vec(),
@@ -281,8 +283,8 @@ mod tests {
                 only: None,
                 labels: &[],
             };
-            let node = packing.node_for(&ask, request.devices_max, model, &|_| true)?;
-            Some((node, packing.part_of(&picture, node, &ask, model)))
+            let node = packing.node_for(&demand, request.devices_max, model, &|_| true)?;
+            Some((node, packing.fractional_device(&view, node, &demand, model)))
         };
         let greedy = node_for(&mut packing, &request(1, 24_000), WHOLE, &model);
         assert_eq!(greedy, Some((NodeId(2), None)));
@@ -293,7 +295,7 @@ mod tests {
         assert_eq!(node_for(&mut packing, &request(5, 0), WHOLE, &model), None);
         let wide = request(5, 300_000);
         let mut has_room = |request: &ResourceRequest, model: &str| {
-            let ask = Ask {
+            let demand = BaseDemand {
                 lease: LeaseId::from_index(7),
                 request,
                 models: vec![model.parse().unwrap()],
@@ -305,7 +307,7 @@ mod tests {
                 only: None,
                 labels: &[],
             };
-            packing.has_room(&ask, &ask.models)
+            packing.has_room(&demand, &demand.models)
         };
         assert!(has_room(&request(5, 0), "a100") && !has_room(&request(1, 0), "h100") && !has_room(&wide, "a100"));
         assert_eq!(

@@ -11,9 +11,9 @@ use holdfast_proto::id::Name;
 use holdfast_proto::lease::{Plan, ResourceRequest};
 use holdfast_storage::machine::State;
 
-use crate::cluster_view::racks::{WATTS, bounds, darken_beside};
-use crate::cluster_view::{Hold, Picture, Takes};
-use crate::reason::most_fitting;
+use crate::cluster_view::racks::{WATTS, any_power_limit, limit_power_with};
+use crate::cluster_view::{Availability, ClusterView, Hold};
+use crate::reason::max_fit_now;
 use crate::request;
 
 /// Validates a node label.
@@ -29,19 +29,21 @@ pub fn check(key: &Name, value: &Name) -> Result<(), String> {
 
 /// Returns the most devices that a request could get in an idle cluster, or `None` if no rack has a power limit.
 #[must_use]
-pub fn most_ever(state: &State, request: &ResourceRequest, conditions: &[Condition]) -> Option<u32> {
-    if !bounds(state) {
+pub fn max_devices(state: &State, request: &ResourceRequest, conditions: &[Condition]) -> Option<u32> {
+    if !any_power_limit(state) {
         return None;
     }
-    let mut picture = Picture::of(state);
-    for node in picture.nodes.values_mut() {
-        (node.takes, node.grants) = (Takes::Work, BTreeMap::new());
-        let well = node.devices.iter_mut().filter(|device| device.hold != Hold::Out);
-        well.for_each(|device| device.hold = Hold::Free);
+    let mut view = ClusterView::of(state);
+    for node in view.nodes.values_mut() {
+        (node.takes, node.grants) = (Availability::Work, BTreeMap::new());
+        let healthy = node.devices.iter_mut().filter(|device| device.hold != Hold::Out);
+        healthy.for_each(|device| device.hold = Hold::Free);
     }
-    darken_beside(&mut picture, state, &|_, _| false);
-    Some(most_fitting(
-        &picture,
-        &request::of_order(state, (request, conditions), Plan::OnDemand),
+    limit_power_with(&mut view, state, &|_, _| false);
+    Some(max_fit_now(
+        &view,
+        &request::of_new(state, (request, conditions), Plan::OnDemand),
     ))
 }
+
+released_names!(power);

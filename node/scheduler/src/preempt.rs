@@ -15,7 +15,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{Precedence, State};
 
-use crate::cluster_view::{NodePicture, Picture};
+use crate::cluster_view::{ClusterView, NodeView};
 use crate::demand::Demand;
 use crate::plan::find;
 
@@ -32,36 +32,36 @@ pub(crate) struct Candidate {
 
 /// Which leases may be preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Whom {
+pub(crate) enum Scope {
     /// Spot leases.
     Spot,
     /// Spot leases, and leases up to this priority.
     UpTo(u8),
 }
 
-/// Returns the leases to preempt for `ask`; empty if preemption would not make it fit.
+/// Returns the leases to preempt for `demand`; empty if preemption would not make it fit.
 pub(crate) fn victims(
     state: &State,
-    picture: &Picture,
-    ask: &Demand<'_>,
-    (right, whom): (Precedence, Whom),
+    view: &ClusterView,
+    demand: &Demand<'_>,
+    (precedence, scope): (Precedence, Scope),
     now: Timestamp,
 ) -> Vec<Candidate> {
-    let sets = choices(state, picture, ask, &candidates(state, right, whom, now));
+    let sets = victim_sets(state, view, demand, &candidates(state, precedence, scope, now));
     let best = sets.into_iter().min_by_key(|set| (cost(set), set.clone()));
     best.unwrap_or_default()
 }
 
 /// Returns victims from the lowest priorities that suffice. Higher ones would preempt others in turn, causing a
 /// cascade.
-pub(crate) fn outranked(
+pub(crate) fn priority_victims(
     state: &State,
-    picture: &Picture,
-    ask: &Demand<'_>,
-    right: Precedence,
+    view: &ClusterView,
+    demand: &Demand<'_>,
+    precedence: Precedence,
     now: Timestamp,
 ) -> Vec<Candidate> {
-    let yields = |lease: &&Arc<Lease>| lease.keeps_placement() && state.yields_after(lease, right).is_some();
+    let yields = |lease: &&Arc<Lease>| lease.keeps_placement() && state.yields_after(lease, precedence).is_some();
     let priorities = state
         .live_leases()
         .filter(yields)
@@ -71,7 +71,7 @@ pub(crate) fn outranked(
     let (mut low, mut high, mut found) = (0, priorities.len(), Vec::new());
     while low < high {
         let middle = low.midpoint(high);
-        match victims(state, picture, ask, (right, Whom::UpTo(priorities[middle])), now) {
+        match victims(state, view, demand, (precedence, Scope::UpTo(priorities[middle])), now) {
             none if none.is_empty() => low = middle + 1,
             some => (found, high) = (some, middle),
         }
@@ -80,7 +80,7 @@ pub(crate) fn outranked(
 }
 
 /// Returns the commands that preempt `victims` for the lease `by`.
-pub(crate) fn take(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Command> {
+pub(crate) fn evict(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Command> {
     let taken = victims.iter().filter_map(|victim| {
         let lease = state.leases.get(&victim.lease)?;
         let (id, epoch) = (lease.id(), lease.epoch);
@@ -105,11 +105,11 @@ pub(crate) fn cost(set: &[Candidate]) -> u64 {
     costs.fold(0, u64::saturating_add)
 }
 
-/// Returns minimal sets of candidates whose removal lets `ask` fit.
-pub(crate) fn choices(
+/// Returns minimal sets of candidates whose removal lets `demand` fit.
+pub(crate) fn victim_sets(
     state: &State,
-    picture: &Picture,
-    ask: &Demand<'_>,
+    view: &ClusterView,
+    demand: &Demand<'_>,
     candidates: &[Candidate],
 ) -> Vec<Vec<Candidate>> {
     if candidates.is_empty() {
@@ -119,42 +119,46 @@ pub(crate) fn choices(
     let leases = candidates
         .iter()
         .filter_map(|candidate| state.leases.get(&candidate.lease));
-    let theirs: BTreeSet<NodeId> = leases.flat_map(|lease| lease.nodes()).collect();
-    let has_room = |node: &NodePicture| node.devices.iter().any(|device| device.left(ask.lease) >= ask.milli);
-    let matter = picture
+    let candidate_nodes: BTreeSet<NodeId> = leases.flat_map(|lease| lease.nodes()).collect();
+    let has_room = |node: &NodeView| {
+        node.devices
+            .iter()
+            .any(|device| device.left(demand.lease) >= demand.milli)
+    };
+    let relevant = view
         .nodes
         .iter()
-        .filter(|(id, node)| theirs.contains(id) || has_room(node));
-    let picture = &picture.with(matter.map(|(id, node)| (*id, node.clone())).collect());
-    let everywhere = chosen(picture, ask, candidates);
-    let on_one = on_single_nodes(state, picture, ask, candidates);
+        .filter(|(id, node)| candidate_nodes.contains(id) || has_room(node));
+    let view = &view.with(relevant.map(|(id, node)| (*id, node.clone())).collect());
+    let everywhere = minimal_set(view, demand, candidates);
+    let on_one = on_single_nodes(state, view, demand, candidates);
     everywhere.into_iter().chain(on_one).collect()
 }
 
 /// Returns the leases that may be preempted now, cheapest first.
-fn candidates(state: &State, right: Precedence, whom: Whom, now: Timestamp) -> Vec<Candidate> {
-    let asked = |lease: &Lease| {
-        let has = lease.precedence();
-        has.plan == Plan::Spot || matches!(whom, Whom::UpTo(most) if has.priority <= most)
+fn candidates(state: &State, precedence: Precedence, scope: Scope, now: Timestamp) -> Vec<Candidate> {
+    let in_scope = |lease: &Lease| {
+        let own = lease.precedence();
+        own.plan == Plan::Spot || matches!(scope, Scope::UpTo(most) if own.priority <= most)
     };
     let leases = state
         .live_leases()
-        .filter(|lease| asked(lease) && lease.keeps_placement());
-    let candidates = leases.filter_map(|lease| candidate(state, lease, right, now));
+        .filter(|lease| in_scope(lease) && lease.keeps_placement());
+    let candidates = leases.filter_map(|lease| candidate(state, lease, precedence, now));
     let mut candidates: Vec<Candidate> = candidates.collect();
     candidates.sort_unstable();
     candidates.truncate(CANDIDATES_MAX);
     candidates
 }
 
-fn candidate(state: &State, lease: &Lease, right: Precedence, now: Timestamp) -> Option<Candidate> {
-    let (placement, kept) = (lease.placement.as_ref()?, state.yields_after(lease, right)?);
-    if now < placement.granted.plus(kept) || placement.devices() == 0 {
+fn candidate(state: &State, lease: &Lease, precedence: Precedence, now: Timestamp) -> Option<Candidate> {
+    let (placement, min_runtime) = (lease.placement.as_ref()?, state.yields_after(lease, precedence)?);
+    if now < placement.granted.plus(min_runtime) || placement.devices() == 0 {
         return None;
     }
     let lost = match lease.checkpoints.is_empty() {
         true => now.since(placement.granted).0,
-        false => RESUMED_MS,
+        false => RESUME_COST_MS,
     };
     Some(Candidate {
         cost: lost.saturating_mul(placement.devices().into()),
@@ -163,11 +167,11 @@ fn candidate(state: &State, lease: &Lease, right: Precedence, now: Timestamp) ->
 }
 
 /// Finds the shortest sufficient prefix of `candidates`, then drops those that are not needed.
-fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Option<Vec<Candidate>> {
+fn minimal_set(view: &ClusterView, demand: &Demand<'_>, candidates: &[Candidate]) -> Option<Vec<Candidate>> {
     let fits = |ended: &[Candidate]| {
-        let mut without = picture.clone();
+        let mut without = view.clone();
         ended.iter().for_each(|candidate| without.end(candidate.lease));
-        find(&without, None, ask).is_some()
+        find(&without, None, demand).is_some()
     };
     if !fits(candidates) {
         return None;
@@ -194,8 +198,8 @@ fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Opti
 /// Finds a minimal set on each node, because the cheapest candidates overall are often scattered over many.
 fn on_single_nodes(
     state: &State,
-    picture: &Picture,
-    ask: &Demand<'_>,
+    view: &ClusterView,
+    demand: &Demand<'_>,
     candidates: &[Candidate],
 ) -> Vec<Vec<Candidate>> {
     let mut on: BTreeMap<NodeId, Vec<Candidate>> = BTreeMap::new();
@@ -207,9 +211,9 @@ fn on_single_nodes(
     }
     let chosen = on
         .iter()
-        .filter_map(|(node, candidates)| chosen(&picture.only(*node), ask, candidates));
+        .filter_map(|(node, candidates)| minimal_set(&view.only(*node), demand, candidates));
     chosen.collect()
 }
 
 /// The progress assumed lost when a lease resumes from a checkpoint.
-pub(crate) const RESUMED_MS: u64 = 60_000;
+pub(crate) const RESUME_COST_MS: u64 = 60_000;

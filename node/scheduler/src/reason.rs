@@ -12,7 +12,7 @@ use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
-use crate::cluster_view::{Hold, Machine, NodePicture, Picture, SOMEBODY, SharedNode, Takes};
+use crate::cluster_view::{Availability, ClusterView, Hold, NodeView, RESERVATION_HOLDER, Resources, SharedNode};
 use crate::demand::Demand;
 use crate::fit::{count, is_accepted, model_sets, narrowed, offer, within};
 
@@ -226,7 +226,7 @@ impl fmt::Display for Reason {
                 away,
                 nodes,
             } => {
-                let missing = missing(*broken, *dark, *reserved, *away, nodes);
+                let missing = describe_unavailable(*broken, *dark, *reserved, *away, nodes);
                 write!(out, "busy: {free} of {total} GPUs free, {asked} requested{missing}")
             }
             Self::Kept { lease } => write!(
@@ -266,20 +266,20 @@ fn awaits(leases: &[LeaseId]) -> String {
 }
 
 /// Describes the devices that are unavailable for reasons other than a lease.
-fn missing(out: u32, dark: u32, reserved: u32, away: u32, nodes: &[u32; 3]) -> String {
-    let unschedulable = format!("on unschedulable nodes ({})", kinds(nodes));
+fn describe_unavailable(out: u32, unpowered: u32, reserved: u32, away: u32, nodes: &[u32; 3]) -> String {
+    let unschedulable = format!("on unschedulable nodes ({})", describe_unschedulable(nodes));
     let all = [
         (out, "out of service"),
-        (dark, "in racks at their power limit"),
+        (unpowered, "in racks at their power limit"),
         (reserved, "reserved during the requested duration"),
         (away, unschedulable.as_str()),
     ];
-    let there = all.iter().filter(|(count, _)| *count > 0);
-    there.map(|(count, what)| format!("; {count} {what}")).collect()
+    let nonzero = all.iter().filter(|(count, _)| *count > 0);
+    nonzero.map(|(count, what)| format!("; {count} {what}")).collect()
 }
 
 /// Describes the counts of unschedulable nodes.
-fn kinds(nodes: &[u32; 3]) -> String {
+fn describe_unschedulable(nodes: &[u32; 3]) -> String {
     let named = nodes.iter().zip(["unreachable", "cordoned", "starting"]);
     let named = named.filter(|(count, _)| **count > 0);
     let named: Vec<String> = named.map(|(count, name)| format!("{count} {name}")).collect();
@@ -295,7 +295,7 @@ fn gpus(count: u32) -> String {
 
 fn limited(
     tenant: &TenantId,
-    asked: u32,
+    requested: u32,
     models: &[(ModelName, u32)],
     micros_left: Option<u64>,
     currency: &str,
@@ -303,7 +303,10 @@ fn limited(
     let models = models.iter().map(|(model, left)| format!("{left} {model}"));
     let money = micros_left.map(|left| format!("{} per hour", display::price(left, currency)));
     let left = models.chain(money).collect::<Vec<_>>().join(", ");
-    format!("the limits of tenant {tenant} leave {left}; {} requested", gpus(asked))
+    format!(
+        "the limits of tenant {tenant} leave {left}; {} requested",
+        gpus(requested)
+    )
 }
 
 fn list(models: &[ModelName]) -> String {
@@ -314,18 +317,20 @@ fn list(models: &[ModelName]) -> String {
 }
 
 /// Diagnoses a request that does not fit.
-pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
-    let matches = |node: &SharedNode| node.devices.iter().any(|device| ask.models.contains(&device.model));
-    let mut unfit = ask
+pub(crate) fn why(view: &ClusterView, demand: &Demand<'_>) -> Reason {
+    let matches = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
+    let mut unfit = demand
         .unfit
         .iter()
-        .filter(|(node, _)| picture.nodes.get(*node).is_some_and(matches));
-    let rest = why_on_fit_nodes(picture, ask);
-    let devices = nodes(picture, ask).flat_map(|(_, node)| &node.devices);
-    let out = count(devices.filter(|device| device.hold == Hold::Out && ask.models.contains(&device.model)));
+        .filter(|(node, _)| view.nodes.get(*node).is_some_and(matches));
+    let rest = why_on_fit_nodes(view, demand);
+    let devices = nodes(view, demand).flat_map(|(_, node)| &node.devices);
+    let out = count(devices.filter(|device| device.hold == Hold::Out && demand.models.contains(&device.model)));
     match unfit.next() {
         // For a lease only: callers of the planner match `NeverFits`.
-        None if ask.avoiding.is_some() && matches!(rest, Reason::NeverFits { asked, most } if most + out >= asked) => {
+        None if demand.context.is_some()
+            && matches!(rest, Reason::NeverFits { asked, most } if most + out >= asked) =>
+        {
             Reason::Unfit {
                 first: format!("{out} more out of service, see `holdfast gpu list`"),
                 more: 0,
@@ -341,54 +346,54 @@ pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
     }
 }
 
-fn why_on_fit_nodes(picture: &Picture, ask: &Demand<'_>) -> Reason {
-    let Some(fabrics) = &ask.fabrics else {
-        return obstacle(picture, ask);
+fn why_on_fit_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {
+    let Some(fabrics) = &demand.fabrics else {
+        return obstacle(view, demand);
     };
     let largest = fabrics
         .iter()
-        .map(|nodes| within(picture, nodes))
-        .max_by_key(|fabric| most_ever(fabric, ask));
-    Reason::Fabric(largest.map(|fabric| Box::new(obstacle(&fabric, ask))))
+        .map(|nodes| within(view, nodes))
+        .max_by_key(|fabric| max_fit_ever(fabric, demand));
+    Reason::Fabric(largest.map(|fabric| Box::new(obstacle(&fabric, demand))))
 }
 
-fn obstacle(picture: &Picture, ask: &Demand<'_>) -> Reason {
-    let picture = &*narrowed(picture, ask);
-    let asked = ask.request.devices_min;
-    let accepted = |node: &SharedNode| node.devices.iter().any(|device| ask.models.contains(&device.model));
-    if !picture.nodes.values().any(accepted) {
+fn obstacle(view: &ClusterView, demand: &Demand<'_>) -> Reason {
+    let view = &*narrowed(view, demand);
+    let asked = demand.request.devices_min;
+    let accepted = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
+    if !view.nodes.values().any(accepted) {
         return Reason::NoModel {
-            asked: ask.models.clone(),
-            present: picture.models(),
+            asked: demand.models.clone(),
+            present: view.models(),
         };
     }
-    let most = most_ever(picture, ask);
+    let most = max_fit_ever(view, demand);
     if most < asked {
         return Reason::NeverFits { asked, most };
     }
-    let open: Vec<(&NodeId, &NodePicture)> = nodes(picture, ask)
-        .filter(|(_, node)| node.takes == Takes::Work)
+    let open: Vec<(&NodeId, &NodeView)> = nodes(view, demand)
+        .filter(|(_, node)| node.takes == Availability::Work)
         .collect();
-    let free_on = |node: &NodePicture| count(node.free_for(ask.lease, ask.milli, &ask.models));
+    let free_on = |node: &NodeView| count(node.free_for(demand.lease, demand.milli, &demand.models));
     let free = open
         .iter()
         .fold(0_u32, |sum, (_, node)| sum.saturating_add(free_on(node)));
     if free < asked {
-        return busy(picture, ask, free);
+        return busy(view, demand, free);
     }
     let offers: Vec<_> = open
         .iter()
-        .map(|(id, node)| offer(**id, node, ask, &ask.models))
+        .map(|(id, node)| offer(**id, node, demand, &demand.models))
         .collect();
     let carried = offers.iter().fold(0_u32, |sum, offer| sum.saturating_add(offer.fits));
-    if let Some(each) = ask.per_node().filter(|_| carried < asked) {
+    if let Some(each) = demand.per_node().filter(|_| carried < asked) {
         let (nodes, fit) = (asked / each, carried / each);
         return Reason::TooFewNodes { nodes, each, fit };
     }
     if carried < asked {
         return Reason::MachineFull { asked, free, carried };
     }
-    if ask.single_node {
+    if demand.single_node {
         let nodes = count(open.iter().filter(|(_, node)| free_on(node) > 0));
         let most = offers.iter().map(|offer| offer.fits).max().unwrap_or(0);
         return Reason::Fragmented {
@@ -401,65 +406,69 @@ fn obstacle(picture: &Picture, ask: &Demand<'_>) -> Reason {
     Reason::Mixed {
         asked,
         free,
-        most: most_fitting(picture, ask),
+        most: max_fit_now(view, demand),
     }
 }
 
-fn nodes<'a>(picture: &'a Picture, ask: &'a Demand<'_>) -> impl Iterator<Item = (&'a NodeId, &'a NodePicture)> {
-    picture.each().filter(|(_, node)| is_accepted(node, ask))
+fn nodes<'a>(view: &'a ClusterView, demand: &'a Demand<'_>) -> impl Iterator<Item = (&'a NodeId, &'a NodeView)> {
+    view.each().filter(|(_, node)| is_accepted(node, demand))
 }
 
 /// Returns the most devices that the request could get now.
-pub(crate) fn most_fitting(picture: &Picture, ask: &Demand<'_>) -> u32 {
-    most(&narrowed(picture, ask), ask, |id, node, models| match node.takes {
-        Takes::Work => offer(id, node, ask, models).fits,
+pub(crate) fn max_fit_now(view: &ClusterView, demand: &Demand<'_>) -> u32 {
+    max_fit(&narrowed(view, demand), demand, |id, node, models| match node.takes {
+        Availability::Work => offer(id, node, demand, models).fits,
         _ => 0,
     })
 }
 
 /// Returns the most devices that the request could get if every node were idle and schedulable, excluding devices out
 /// of service. Avoids cloning the view, which with 10,000 nodes would cost more than planning.
-fn most_ever(picture: &Picture, ask: &Demand<'_>) -> u32 {
-    most(picture, ask, |_, node, models| {
-        let sound = node.devices.iter().filter(|device| device.hold != Hold::Out);
-        let machine = Machine {
+fn max_fit_ever(view: &ClusterView, demand: &Demand<'_>) -> u32 {
+    max_fit(view, demand, |_, node, models| {
+        let healthy = node.devices.iter().filter(|device| device.hold != Hold::Out);
+        let total = Resources {
             cpu_milli: node.cpu_milli,
             memory_mib: node.memory_mib,
         };
-        count(sound.filter(|device| models.contains(&device.model))).min(machine.carries(ask.request))
+        count(healthy.filter(|device| models.contains(&device.model))).min(total.supported_devices(demand.request))
     })
 }
 
 /// Returns the most devices over all model sets, given each node's capacity by `fits`.
-fn most(picture: &Picture, ask: &Demand<'_>, fits: impl Fn(NodeId, &NodePicture, &[ModelName]) -> u32) -> u32 {
+fn max_fit(view: &ClusterView, demand: &Demand<'_>, fits: impl Fn(NodeId, &NodeView, &[ModelName]) -> u32) -> u32 {
     let of = |models| {
-        let fits = nodes(picture, ask).map(|(id, node)| ask.usable(fits(*id, node, models)));
-        match ask.single_node {
+        let fits = nodes(view, demand).map(|(id, node)| demand.usable(fits(*id, node, models)));
+        match demand.single_node {
             true => fits.max().unwrap_or(0),
             false => fits.fold(0, u32::saturating_add),
         }
     };
-    model_sets(ask).map(of).max().unwrap_or(0)
+    model_sets(demand).map(of).max().unwrap_or(0)
 }
 
-fn busy(picture: &Picture, ask: &Demand<'_>, free: u32) -> Reason {
+fn busy(view: &ClusterView, demand: &Demand<'_>, free: u32) -> Reason {
     let (mut total, mut out, mut dark, mut reserved, mut away) = (0_u32, 0_u32, 0_u32, 0_u32, 0_u32);
     let mut kinds = [0_u32; 3];
-    for (_, node) in nodes(picture, ask) {
-        let fitting = || node.devices.iter().filter(|device| ask.models.contains(&device.model));
+    for (_, node) in nodes(view, demand) {
+        let fitting = || {
+            node.devices
+                .iter()
+                .filter(|device| demand.models.contains(&device.model))
+        };
         let here = count(fitting());
         total = total.saturating_add(here);
         let kind = match node.takes {
-            Takes::Work => {
+            Availability::Work => {
                 let held = |hold: Hold| count(fitting().filter(|device| device.hold == hold));
                 out = out.saturating_add(held(Hold::Out));
                 dark = dark.saturating_add(held(Hold::Dark));
-                reserved = reserved.saturating_add(held(Hold::By(SOMEBODY)));
+                reserved = reserved.saturating_add(held(Hold::By(RESERVATION_HOLDER)));
                 continue;
             }
-            Takes::Unheard => 0,
-            Takes::Cordoned => 1,
-            Takes::Untold => 2,
+            Availability::Unheard => 0,
+            Availability::Cordoned => 1,
+            Availability::Untold => 2,
         };
         if here > 0 {
             away = away.saturating_add(here);
@@ -467,7 +476,7 @@ fn busy(picture: &Picture, ask: &Demand<'_>, free: u32) -> Reason {
         }
     }
     Reason::Busy {
-        asked: ask.request.devices_min,
+        asked: demand.request.devices_min,
         free,
         total,
         out,

@@ -10,11 +10,11 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::UNATTENDED;
 use holdfast_storage::machine::State;
 
-use crate::cluster_view::Picture;
+use crate::cluster_view::ClusterView;
 use crate::pack::WHOLE;
 use crate::plan::find;
 use crate::plan::spread::Peers;
-use crate::reserve::Reserved;
+use crate::reserve::BackfillHold;
 use crate::{calendar, request};
 
 /// Time between two rounds, and the services in one: each costs a plan over all nodes.
@@ -45,7 +45,7 @@ impl Rebalancer {
         now_ms: u64,
         stamp: Timestamp,
         state: &State,
-        kept: impl Iterator<Item = &'a Reserved>,
+        holds: impl Iterator<Item = &'a BackfillHold>,
     ) -> Option<Command> {
         if state.cluster.level < UNATTENDED || now_ms < self.next_ms {
             return None;
@@ -56,13 +56,13 @@ impl Rebalancer {
         let mut due = Vec::from_iter(state.services.iter());
         due.retain(|(name, service)| next_ms(*name) <= now_ms && service.desired > 1 && state.is_steady(service));
         due.sort_by_key(|(name, _)| next_ms(*name));
-        let mut picture = due.first().map(|_| calendar::beside(state, stamp))?;
-        kept.for_each(|place| drop(picture.grant(place.lease, WHOLE, &place.allocations)));
+        let mut view = due.first().map(|_| calendar::unreserved(state, stamp))?;
+        holds.for_each(|hold| drop(view.grant(hold.lease, WHOLE, &hold.allocations)));
         // One move in a round, because two could count on the same GPUs.
         due.into_iter().take(SERVICES_MAX).find_map(|(name, service)| {
             let attempts = self.services.entry(name.clone()).or_default();
             attempts.next_ms = now_ms;
-            let (lease, skew) = misplaced(state, &picture, service, stamp)?;
+            let (lease, skew) = misplaced(state, &view, service, stamp)?;
             let is_same = std::mem::replace(&mut attempts.skew, skew) == skew;
             attempts.fruitless = if is_same {
                 BACKOFF_DOUBLINGS_MAX.min(attempts.fruitless + 2)
@@ -76,7 +76,7 @@ impl Rebalancer {
 }
 
 /// Returns the newest instance of the most crowded zone if its replacement would be placed better, and the service's skew.
-fn misplaced(state: &State, picture: &Picture, service: &Service, now: Timestamp) -> Option<(LeaseId, usize)> {
+fn misplaced(state: &State, view: &ClusterView, service: &Service, now: Timestamp) -> Option<(LeaseId, usize)> {
     let mut zones = BTreeMap::<_, Vec<_>>::new();
     for member in state.instances(service) {
         zones.entry(state.zone_of(&member)).or_default().push(member);
@@ -85,15 +85,15 @@ fn misplaced(state: &State, picture: &Picture, service: &Service, now: Timestamp
     let lease = member
         .lease
         .filter(|lease| state.claim_of(lease.id()).is_none() && state.account_hold(lease).is_none())?;
-    let mut ask = request::of(state, lease);
-    ask.lease = request::NOBODY;
-    let (peers, found) = (Peers::of(picture, &ask)?, find(picture, None, &ask)?);
+    let mut demand = request::of(state, lease);
+    demand.lease = request::NO_LEASE;
+    let (peers, found) = (Peers::of(view, &demand)?, find(view, None, &demand)?);
     let (old, new) = (&lease.placement.as_ref()?.members.first()?.allocation, found.first()?);
     let price = |part: &Allocation| {
         let slot = state.devices.get(part.devices.first()?)?;
         state.price(state.cluster.tariff, &slot.device.model, lease.precedence().plan)
     };
-    let is_better = peers.crowding(picture, new.node) < peers.crowding(picture, old.node) && price(new)? <= price(old)?;
+    let is_better = peers.crowding(view, new.node) < peers.crowding(view, old.node) && price(new)? <= price(old)?;
     let skew = zones.values().map(|members| members.len().pow(2)).sum();
     (is_better && now.since(state.nodes.get(&new.node)?.since) >= NODE_SETTLE).then_some((member.id, skew))
 }

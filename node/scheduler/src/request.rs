@@ -15,8 +15,8 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Member, Placement};
 
-use crate::cluster_view::Picture;
-use crate::demand::{Ask, Demand};
+use crate::cluster_view::ClusterView;
+use crate::demand::{BaseDemand, Demand};
 use crate::limits::Limits;
 use crate::reason::{Reason, why};
 
@@ -34,7 +34,7 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
     models.retain(|model| !state.exceeds_ceiling(lease, model));
     let alike = alike.min(models.len().max(1));
     let fields = state.lease_fields(lease.id());
-    let ask = Ask {
+    let base = BaseDemand {
         lease: lease.id(),
         request,
         models,
@@ -47,26 +47,26 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
         labels: labels(conditions),
     };
     Demand {
-        avoiding: Some(crate::demand::Avoiding(state, lease)),
-        ..Demand::new(state, ask, &requested.tenant, fields)
+        context: Some(crate::demand::LeaseContext(state, lease)),
+        ..Demand::new(state, base, &requested.tenant, fields)
     }
 }
 
 /// Sentinel id for a request that is not a lease, and so owns no allocation.
-pub(crate) const NOBODY: LeaseId = LeaseId {
+pub(crate) const NO_LEASE: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX,
 };
 
 /// Builds the demand of a request that is not yet a lease.
-pub(crate) fn of_order<'a>(
+pub(crate) fn of_new<'a>(
     state: &State,
     (request, conditions): (&'a ResourceRequest, &'a [Condition]),
     plan: Plan,
 ) -> Demand<'a> {
     let (models, alike) = models(state, (request, conditions), plan, state.cluster.tariff);
-    Demand::from(Ask {
-        lease: NOBODY,
+    Demand::from(BaseDemand {
+        lease: NO_LEASE,
         request,
         models,
         alike,
@@ -92,8 +92,8 @@ pub(crate) fn ready<'a>(
     };
     // A preempted spot lease must release everything first, or it could retake the devices that it was preempted for.
     let spot = lease.requested.terms.plan == Plan::Spot;
-    let gives_way = |placement: &Placement| spot && placement.given_up;
-    let holds = |member: &Member| match lease.placement.as_ref().is_some_and(gives_way) {
+    let is_preempted = |placement: &Placement| spot && placement.given_up;
+    let holds = |member: &Member| match lease.placement.as_ref().is_some_and(is_preempted) {
         true => !member.released,
         false => member.may_run(),
     };
@@ -103,27 +103,27 @@ pub(crate) fn ready<'a>(
     let awaits_all = lease
         .placement
         .as_ref()
-        .is_some_and(|placement| gives_way(placement) || saving(placement));
+        .is_some_and(|placement| is_preempted(placement) || saving(placement));
     if !lease.is_placeable() || (awaits_all && members().any(holds)) {
         let running = members().filter(|member| holds(member));
         return Err(Reason::StillRuns {
             nodes: running.map(|member| label(member.allocation.node)).collect(),
         });
     }
-    if let Some(holders) = state_away(state, lease) {
+    if let Some(holders) = unreachable_holders(state, lease) {
         return Err(Reason::StateAway {
             holders: holders.into_iter().map(label).collect(),
         });
     }
     let mut uploads = state.uploads_of(lease.id()).1.iter();
-    let is_away = |holders: &[NodeId]| {
+    let is_unreachable = |holders: &[NodeId]| {
         let any = |wanted: fn(NodeStatus) -> bool| holders.iter().any(|node| wanted(state.status_of(*node)));
         !any(|status| status == NodeStatus::Ready) && any(|status| status != NodeStatus::Removed)
     };
-    if let Some(upload) = uploads.find(|upload| is_away(&upload.holders)) {
+    if let Some(upload) = uploads.find(|upload| is_unreachable(&upload.holders)) {
         return Err(Reason::UploadAway(upload.holders.iter().copied().map(label).collect()));
     }
-    if let Some(input) = inputs_at_risk(state, lease).find(|input| is_away(&input.holders)) {
+    if let Some(input) = inputs_at_risk(state, lease).find(|input| is_unreachable(&input.holders)) {
         let holders = Vec::from_iter(input.holders.iter().copied().map(label)).join(", ");
         return Err(Reason::everywhere(format!(
             "an input is on unreachable nodes: {holders}"
@@ -137,15 +137,15 @@ pub(crate) fn ready<'a>(
     if let Some(cause) = state.account_hold(lease) {
         return Err(Reason::Billing(cause));
     }
-    let mut ask = of(state, lease).backing_off(state, lease, now);
-    if ask.models.is_empty() && state.lease_fields(lease.id()).spot_ceiling_micros.is_some() {
+    let mut demand = of(state, lease).backing_off(state, lease, now);
+    if demand.models.is_empty() && state.lease_fields(lease.id()).spot_ceiling_micros.is_some() {
         return Err(Reason::Billing(Cause::PriceCeiling));
     }
     // A reservation was checked against the limits when it was created.
     if state.claim_of(lease.id()).is_none() {
-        limits.narrow(state, lease, &mut ask)?;
+        limits.narrow(state, lease, &mut demand)?;
     }
-    Ok(ask)
+    Ok(demand)
 }
 
 /// Returns the outputs that a lease reads, if any node is unreachable. Covers only a large array's first tasks, to
@@ -176,22 +176,22 @@ pub(crate) fn yields_to(state: &State, lease: &Lease, now: Timestamp) -> Option<
 }
 
 /// Returns why a lease does not fit: its victims are still stopping, or the view has an obstacle.
-pub(crate) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reason {
+pub(crate) fn wait_reason(state: &State, view: &ClusterView, demand: &Demand<'_>) -> Reason {
     let holds = |lease: &LeaseId| {
         let placement = state.leases.get(lease).and_then(|lease| lease.placement.as_ref());
         placement.is_some_and(|placement| placement.members.iter().any(|member| !member.released))
     };
     let displaced = state.displaced.iter();
-    let theirs = displaced.filter(|(lease, cause)| cause.by() == Some(ask.lease) && holds(lease));
-    match theirs.map(|(lease, _)| *lease).collect::<Vec<_>>() {
-        leases if leases.is_empty() => why(picture, ask),
+    let victims = displaced.filter(|(lease, cause)| cause.by() == Some(demand.lease) && holds(lease));
+    match victims.map(|(lease, _)| *lease).collect::<Vec<_>>() {
+        leases if leases.is_empty() => why(view, demand),
         leases => Reason::Awaits { leases },
     }
 }
 
 /// Returns the holders of the lease's checkpoints if all are unreachable but some may return. The lease waits for them,
 /// because starting over would lose its progress.
-fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
+fn unreachable_holders(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
     if let Some(snapshot) = state.awaited_snapshot(lease.id()) {
         return Some(snapshot.holders.clone());
     }
@@ -208,14 +208,14 @@ fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
     holders.sort_unstable();
     holders.dedup();
     holders.retain(|node| status(node) != NodeStatus::Removed);
-    let away = !holders.is_empty() && holders.iter().all(|node| status(node) != NodeStatus::Ready);
-    away.then_some(holders)
+    let all_unreachable = !holders.is_empty() && holders.iter().all(|node| status(node) != NodeStatus::Ready);
+    all_unreachable.then_some(holders)
 }
 
 /// Returns the candidate models for a request that names none: only GPUs, unless it selects a device kind or specific
 /// devices.
 #[must_use]
-pub fn any(state: &State, conditions: &[Condition]) -> Vec<ModelName> {
+pub fn default_models(state: &State, conditions: &[Condition]) -> Vec<ModelName> {
     let mut models = state.models();
     if only(conditions).is_none_or(|only| only.kind.is_none() && only.devices.is_empty()) {
         models.retain(|model| !state.is_other(model));
@@ -238,7 +238,7 @@ fn models(
         return (request.models.iter().filter(offered).cloned().collect(), 1);
     }
     // Prefer whole devices to MIG instances.
-    let mut priced: Vec<_> = any(state, conditions)
+    let mut priced: Vec<_> = default_models(state, conditions)
         .into_iter()
         .filter_map(|model| Some(((catalog::is_instance(&model), price(&model)?), model)))
         .collect();
@@ -265,3 +265,5 @@ pub(crate) fn may_preempt(state: &State, lease: &Lease) -> bool {
     let keeps_failing = state.launch_backoff(lease).is_some() && lease.failed_attempts >= LEASE_ATTEMPTS_MAX;
     lease.requested.terms.plan != Plan::Spot && crate::billing::is_billed(state, lease.id()) && !keeps_failing
 }
+
+released_names!(request);

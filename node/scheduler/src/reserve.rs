@@ -13,14 +13,14 @@ use holdfast_storage::machine::service::Phase;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{Precedence, State};
 
-use crate::calendar::{End, NEVER};
-use crate::cluster_view::Picture;
+use crate::calendar::{EndTime, NEVER};
+use crate::cluster_view::ClusterView;
 use crate::demand::Demand;
-use crate::plan::{Ask, find};
+use crate::plan::{BaseDemand, find};
 
 /// Devices held for a waiting lease from a future time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reserved {
+pub struct BackfillHold {
     /// The waiting lease.
     pub lease: LeaseId,
     /// When all the devices are expected to be free.
@@ -29,21 +29,21 @@ pub struct Reserved {
     pub allocations: Vec<Allocation>,
 }
 
-impl Reserved {
+impl BackfillHold {
     /// Whether a lease that starts now ends before the hold starts.
     #[must_use]
-    pub fn lets_pass(&self, lease: &Lease, now: Timestamp) -> bool {
+    pub fn can_backfill(&self, lease: &Lease, now: Timestamp) -> bool {
         now.plus(lease.duration) <= self.from
     }
 
-    /// As [`Self::lets_pass`], but a non-spot service instance is renewed, so it lasts as long as its service.
+    /// As [`Self::can_backfill`], but a non-spot service instance is renewed, so it lasts as long as its service.
     pub(crate) fn admits(&self, state: &State, lease: &Lease, now: Timestamp) -> bool {
         match state
             .as_instance(lease)
             .filter(|_| lease.precedence().plan != Plan::Spot)
         {
             Some((service, _)) => service.settings.until_ms.is_some_and(|until| until <= self.from.0),
-            None => self.lets_pass(lease, now),
+            None => self.can_backfill(lease, now),
         }
     }
 }
@@ -51,17 +51,22 @@ impl Reserved {
 /// Returns when and where a lease first fits as running leases end. Returns `None` if it does not fit even then, for
 /// example because nodes are unreachable.
 #[must_use]
-pub fn earliest(state: &State, picture: &Picture, ask: &Ask<'_>, now: Timestamp) -> Option<Reserved> {
-    earliest_for(state, picture, &ask.clone().into(), now)
+pub fn earliest(state: &State, view: &ClusterView, demand: &BaseDemand<'_>, now: Timestamp) -> Option<BackfillHold> {
+    earliest_for(state, view, &demand.clone().into(), now)
 }
 
 /// As [`earliest`], honouring optional fields.
-pub(crate) fn earliest_for(state: &State, picture: &Picture, ask: &Demand<'_>, now: Timestamp) -> Option<Reserved> {
-    let ends = ends(state, now, &end_for(state, ask.lease));
-    let (ended, allocations) = fewest(picture, &ends, ask)?;
+pub(crate) fn earliest_for(
+    state: &State,
+    view: &ClusterView,
+    demand: &Demand<'_>,
+    now: Timestamp,
+) -> Option<BackfillHold> {
+    let ends = ends(state, now, &end_for(state, demand.lease));
+    let (ended, allocations) = fewest_ends(view, &ends, demand)?;
     let from = ended.checked_sub(1).map_or(now, |last| ends[last].0);
-    Some(Reserved {
-        lease: ask.lease,
+    Some(BackfillHold {
+        lease: demand.lease,
         from,
         allocations,
     })
@@ -69,18 +74,18 @@ pub(crate) fn earliest_for(state: &State, picture: &Picture, ask: &Demand<'_>, n
 
 /// Returns the length of the shortest prefix of `ends` after which a lease fits, and its placement then. Returns `None`
 /// if it does not fit after all of them.
-pub(crate) fn fewest(
-    picture: &Picture,
+pub(crate) fn fewest_ends(
+    view: &ClusterView,
     ends: &[(Timestamp, LeaseId)],
-    ask: &Demand<'_>,
+    demand: &Demand<'_>,
 ) -> Option<(usize, Vec<Allocation>)> {
-    let mut allocations = find(&after(picture, ends), None, ask)?;
+    let mut allocations = find(&after(view, ends), None, demand)?;
     // Free capacity only grows as leases end, so use binary search. Each view builds on the last one that was too full.
-    let (mut full, mut ended, mut enough) = (picture.clone(), 0, ends.len());
+    let (mut full, mut ended, mut enough) = (view.clone(), 0, ends.len());
     while ended < enough {
         let middle = ended.midpoint(enough);
         let later = after(&full, &ends[ended..middle]);
-        match find(&later, None, ask) {
+        match find(&later, None, demand) {
             Some(found) => (allocations, enough) = (found, middle),
             None => (full, ended) = (after(&later, &ends[middle..=middle]), middle + 1),
         }
@@ -89,14 +94,14 @@ pub(crate) fn fewest(
 }
 
 /// Returns the view after the given leases have ended.
-pub(crate) fn after(picture: &Picture, ended: &[(Timestamp, LeaseId)]) -> Picture {
-    let mut later = picture.clone();
+pub(crate) fn after(view: &ClusterView, ended: &[(Timestamp, LeaseId)]) -> ClusterView {
+    let mut later = view.clone();
     ended.iter().for_each(|(_, lease)| later.end(*lease));
     later
 }
 
 /// Returns the leases that hold devices, sorted by expected end time. Omits those that never end.
-pub(crate) fn ends(state: &State, now: Timestamp, end: End<'_>) -> Vec<(Timestamp, LeaseId)> {
+pub(crate) fn ends(state: &State, now: Timestamp, end: EndTime<'_>) -> Vec<(Timestamp, LeaseId)> {
     let holding = state.live_leases().filter(|lease| {
         lease
             .placements()
@@ -114,16 +119,16 @@ pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timest
         plan: Plan::OnDemand,
         priority: 0,
     };
-    let right = state.leases.get(&waiting).map_or(ordinary, |lease| lease.precedence());
+    let precedence = state.leases.get(&waiting).map_or(ordinary, |lease| lease.precedence());
     let mut instances = BTreeMap::new();
     for service in state.services.values() {
         for member in state.instances(service) {
             let Some(lease) = member.lease else { continue };
-            let yields = state.yields_after(lease, right).is_some();
+            let yields = state.yields_after(lease, precedence).is_some();
             let until = match member.phase() {
                 // Treat it as ending now, so that no other lease is preempted meanwhile. Forecasts use the drain
                 // deadline.
-                Phase::Draining if member.instance.eviction.is_some() && waiting != crate::request::NOBODY => {
+                Phase::Draining if member.instance.eviction.is_some() && waiting != crate::request::NO_LEASE => {
                     Some(Timestamp(0))
                 }
                 Phase::Draining => member.drain_deadline(service),
@@ -150,3 +155,5 @@ fn end(lease: &Lease, now: Timestamp) -> Timestamp {
         false => lease.run_until().unwrap_or_else(|| now.plus(lease.duration)).max(now),
     }
 }
+
+released_names!(reserve);

@@ -6,7 +6,7 @@ use holdfast_proto::gate::GateAction;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
-use crate::FLIGHT_MS;
+use crate::REPROPOSE_MS;
 
 /// Leases handled in one step, so that a backlog does not crowd the log.
 const EXPIRED_MAX: usize = 256;
@@ -21,7 +21,7 @@ impl Retention {
         if now_ms < self.next_ms {
             return Vec::new();
         }
-        self.next_ms = now_ms + FLIGHT_MS;
+        self.next_ms = now_ms + REPROPOSE_MS;
         let due = state
             .checkpoint_sets()
             .filter(|(lease, set)| state.has_expired(*lease, set, stamp));

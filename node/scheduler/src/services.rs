@@ -9,7 +9,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::Step;
 use holdfast_storage::machine::state::{Lease, queue_class};
 
-use crate::FLIGHT_MS;
+use crate::REPROPOSE_MS;
 
 /// Whether the replacement of an ended instance will be ahead of a waiting lease.
 pub(crate) fn goes_before(state: &State, ended: &Lease, waiting: &Lease) -> bool {
@@ -36,7 +36,7 @@ impl Services {
             };
             let in_flight = before
                 .get(name)
-                .filter(|(proposed, at)| *proposed == step && now_ms < at + FLIGHT_MS);
+                .filter(|(proposed, at)| *proposed == step && now_ms < at + REPROPOSE_MS);
             self.0
                 .insert(name.clone(), in_flight.copied().unwrap_or((step, now_ms)));
             if in_flight.is_none() {

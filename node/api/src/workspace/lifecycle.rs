@@ -129,7 +129,7 @@ impl Launch {
         };
         let fits = |length: &u64| {
             let asked = (&wanted, &limits[..], &self.fields);
-            explain::extended_order(state, &self.tenant, asked, right, Span(*length))
+            explain::new_lease_with_fields(state, &self.tenant, asked, right, Span(*length))
                 .reason
                 .is_none()
         };

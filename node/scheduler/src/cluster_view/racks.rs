@@ -10,7 +10,7 @@ use holdfast_proto::reservation::Window;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
-use crate::cluster_view::{DevicePicture, Hold, Picture};
+use crate::cluster_view::{ClusterView, DeviceView, Hold};
 
 /// Key of the label that names a node's rack.
 const RACK: &str = "rack";
@@ -24,61 +24,65 @@ fn value<'a>(labels: &'a [Label], key: &str) -> Option<&'a Name> {
 }
 
 /// Returns a node's rack and its power limit in milliwatts, if the labels give both.
-fn bound(labels: &[Label]) -> Option<(&Name, u64)> {
+fn power_limit(labels: &[Label]) -> Option<(&Name, u64)> {
     let watts: u64 = value(labels, WATTS)?.as_str().parse().ok()?;
     Some((value(labels, RACK)?, watts.saturating_mul(1_000)))
 }
 
 /// Whether any rack has a power limit.
-pub(crate) fn bounds(state: &State) -> bool {
-    state.index.shapes.keys().any(|shape| bound(&shape.labels).is_some())
+pub(crate) fn any_power_limit(state: &State) -> bool {
+    state
+        .index
+        .shapes
+        .keys()
+        .any(|shape| power_limit(&shape.labels).is_some())
 }
 
 /// Returns all nodes in the racks of `nodes`, since they share a power limit. Empty if no rack has a limit.
-pub(crate) fn mates(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    if !bounds(state) {
+pub(crate) fn peers(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    if !any_power_limit(state) {
         return Vec::new();
     }
     let rack = |node: &NodeId| value(state.labels_of(*node), RACK);
     let racks: BTreeSet<&Name> = nodes.iter().filter_map(rack).collect();
-    let of_them = |labels: &[Label]| value(labels, RACK).is_some_and(|rack| racks.contains(rack));
-    let all = state.labels.iter().filter(|(_, labels)| of_them(labels));
+    let in_racks = |labels: &[Label]| value(labels, RACK).is_some_and(|rack| racks.contains(rack));
+    let all = state.labels.iter().filter(|(_, labels)| in_racks(labels));
     all.map(|(node, _)| *node).collect()
 }
 
 /// Withholds the free GPUs that their racks cannot power. The view must consist of whole racks.
-pub(crate) fn darken(picture: &mut Picture, state: &State) {
+pub(crate) fn limit_power(view: &mut ClusterView, state: &State) {
     let ahead = Window {
         from: state.applied.stamp,
         until: Timestamp(u64::MAX),
     };
-    darken_beside(picture, state, &|node, device| match device.hold {
+    limit_power_with(view, state, &|node, device| match device.hold {
         Hold::Free => state
             .reserved_on(node, ahead)
-            .any(|one| one.has_any(node, &[device.id])),
+            .any(|record| record.has_any(node, &[device.id])),
         // A GPU that is out of service may still be running a workload.
         Hold::Out => !state.holders(device.id).is_empty(),
         _ => true,
     });
 }
 
-/// As [`darken`], where `draws` selects the GPUs that already count against the limit.
-pub(crate) fn darken_beside(picture: &mut Picture, state: &State, draws: &dyn Fn(NodeId, &DevicePicture) -> bool) {
+/// As [`limit_power`], where `draws` selects the GPUs that already count against the limit.
+pub(crate) fn limit_power_with(view: &mut ClusterView, state: &State, draws: &dyn Fn(NodeId, &DeviceView) -> bool) {
     let mut racks: BTreeMap<Name, (u64, Vec<NodeId>)> = BTreeMap::new();
-    for (rack, most_mw) in picture.each().filter_map(|(_, node)| bound(&node.labels)) {
-        let known = racks.entry(rack.clone()).or_insert((most_mw, Vec::new()));
-        known.0 = known.0.min(most_mw);
+    for (rack, limit_mw) in view.each().filter_map(|(_, node)| power_limit(&node.labels)) {
+        let known = racks.entry(rack.clone()).or_insert((limit_mw, Vec::new()));
+        known.0 = known.0.min(limit_mw);
     }
     if racks.is_empty() {
         return;
     }
-    for (id, node) in picture.each() {
+    for (id, node) in view.each() {
         if let Some(known) = value(&node.labels, RACK).and_then(|rack| racks.get_mut(rack)) {
             known.1.push(*id);
         }
     }
-    for (most_mw, nodes) in racks.into_values() {
-        darken_rack(picture, state, draws, most_mw, &nodes);
+    for (limit_mw, nodes) in racks.into_values() {
+        limit_rack(view, state, draws, limit_mw, &nodes);
     }
 }
 
@@ -90,11 +94,11 @@ fn enforced_limit(state: &State, node: NodeId, device: DeviceId) -> Option<u64> 
     Some(u64::from(gpu.power_limit_mw?) / gpu.mig_parent.map_or(1, siblings) as u64)
 }
 
-fn darken_rack(
-    picture: &mut Picture,
+fn limit_rack(
+    view: &mut ClusterView,
     state: &State,
-    draws: &dyn Fn(NodeId, &DevicePicture) -> bool,
-    most_mw: u64,
+    draws: &dyn Fn(NodeId, &DeviceView) -> bool,
+    limit_mw: u64,
     nodes: &[NodeId],
 ) {
     let mut limits: BTreeMap<ModelName, u64> = BTreeMap::new();
@@ -106,9 +110,9 @@ fn darken_rack(
             limit
         }
     };
-    let (mut left, mut free) = (most_mw, Vec::new());
+    let (mut left, mut free) = (limit_mw, Vec::new());
     for id in nodes {
-        let Some(node) = picture.nodes.get(id) else { continue };
+        let Some(node) = view.nodes.get(id) else { continue };
         for (at, device) in node.devices.iter().enumerate() {
             let limit = enforced_limit(state, *id, device.id).unwrap_or_else(|| limit_of(&device.model));
             if draws(*id, device) {
@@ -122,7 +126,7 @@ fn darken_rack(
         match left.checked_sub(limit) {
             Some(rest) => left = rest,
             None => {
-                if let Some(node) = picture.nodes.get_mut(&id) {
+                if let Some(node) = view.nodes.get_mut(&id) {
                     node.devices[at].hold = Hold::Dark;
                 }
             }

@@ -3,13 +3,13 @@
 //! Each state is in exactly one band. A larger request starts its search at a later band.
 
 use super::WHOLE;
-use super::pool::StateName;
+use super::pool::StateId;
 
 /// Bands for states with no whole device free: one per 100 milli free on the emptiest device.
-const PARTS: usize = 10;
+const FRACTIONAL_BANDS: usize = 10;
 
 /// The fractional bands, then one per power of two of whole free devices.
-pub(super) const BANDS: usize = PARTS + 5;
+pub(super) const BANDS: usize = FRACTIONAL_BANDS + 5;
 
 /// The change log is halved when it exceeds this length plus twice the number of live states.
 const LOG_MIN: usize = 4096;
@@ -18,9 +18,9 @@ const LOG_MIN: usize = 4096;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Band {
     /// States that have at least one node, unordered.
-    pub(super) living: Vec<StateName>,
+    pub(super) live: Vec<StateId>,
     /// Change log, starting at offset `log_from`: states that were created or gained a lower first node.
-    log: Vec<StateName>,
+    log: Vec<StateId>,
     log_from: u64,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Band {
 pub(super) fn of_state(largest: u16, whole: usize) -> usize {
     match largest >= WHOLE {
         false => usize::from(largest / (WHOLE / 10)),
-        true => PARTS + power(whole),
+        true => FRACTIONAL_BANDS + capped_log2(whole),
     }
 }
 
@@ -36,24 +36,24 @@ pub(super) fn of_state(largest: u16, whole: usize) -> usize {
 pub(super) fn of_request(devices: u16, milli: u16) -> usize {
     match milli >= WHOLE {
         false => usize::from(milli / (WHOLE / 10)),
-        true => PARTS + power(devices.into()),
+        true => FRACTIONAL_BANDS + capped_log2(devices.into()),
     }
 }
 
-fn power(whole: usize) -> usize {
+fn capped_log2(whole: usize) -> usize {
     let power = usize::BITS - 1 - whole.max(1).leading_zeros();
-    (power as usize).min(BANDS - PARTS - 1)
+    (power as usize).min(BANDS - FRACTIONAL_BANDS - 1)
 }
 
 impl Band {
     /// Records that a state was created or gained a lower first node.
-    pub(super) fn tell(&mut self, name: StateName) {
-        if self.log.len() > LOG_MIN + 2 * self.living.len() {
+    pub(super) fn log_change(&mut self, state_id: StateId) {
+        if self.log.len() > LOG_MIN + 2 * self.live.len() {
             let old = self.log.len() / 2;
             self.log.drain(..old);
             self.log_from += old as u64;
         }
-        self.log.push(name);
+        self.log.push(state_id);
     }
 
     /// Returns the offset of the next change.
@@ -62,7 +62,7 @@ impl Band {
     }
 
     /// Returns the changes since offset `from`, or `None` if they have been truncated.
-    pub(super) fn told_since(&self, from: u64) -> Option<&[StateName]> {
+    pub(super) fn changes_since(&self, from: u64) -> Option<&[StateId]> {
         let skip = from.checked_sub(self.log_from)?;
         Some(&self.log[usize::try_from(skip).ok()?..])
     }

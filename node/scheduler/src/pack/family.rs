@@ -9,34 +9,34 @@
 
 use super::Request;
 use super::band::{self, BANDS};
-use super::pool::{Pool, StateName};
+use super::bucket::{Bucket, Entry, Evaluation, Score};
+use super::pool::{Pool, StateId};
 use super::price::{MILLI, Prices};
-use super::quote::{LEVELS, beyond};
-use super::shelf::{Entry, Found, Rank, Shelf};
+use super::quote::{LEVELS, spare_cpu_max};
 
 /// The index is rebuilt when it exceeds this many entries plus four per live state.
 const ENTRIES_MIN: usize = 64;
 
 /// A family with a stale index uses a full scan if more than `live states / SELDOM` requests arrived since its last
 /// one.
-const SELDOM: u64 = 4;
+const SCAN_DIVISOR: u64 = 4;
 
 /// The index of states for requests of one size.
 #[derive(Debug, Clone)]
 pub(super) struct Family {
     /// The family's request with no CPU, memory or constraints.
-    least: Request,
+    smallest: Request,
     /// By node kind, then by spare CPU. A CPU-heavy request is expensive where little is spare.
-    shelves: Vec<[Shelf; LEVELS]>,
+    buckets: Vec<[Bucket; LEVELS]>,
     /// For each node kind, a bit mask of the device groups that can serve the smallest request.
-    able: Vec<Option<u64>>,
+    eligible: Vec<Option<u64>>,
     /// The offset reached in each band's change log. `epoch` identifies the prices used.
-    read: [u64; BANDS],
+    log_offsets: [u64; BANDS],
     epoch: u32,
     /// The packer's request count at this family's last search.
-    asked: u64,
+    last_search: u64,
     /// Reused buffer for changed states.
-    names: Vec<StateName>,
+    changed: Vec<StateId>,
 }
 
 /// A family's key: device count and milli per device.
@@ -44,24 +44,24 @@ pub(super) type Size = (u16, u16);
 
 /// The packer's current scoring parameters.
 #[derive(Clone, Copy)]
-pub(super) struct Look<'a> {
+pub(super) struct SearchContext<'a> {
     pub(super) prices: &'a Prices,
     pub(super) epoch: u32,
-    pub(super) parts: u16,
-    pub(super) seen: u64,
+    pub(super) fullness_parts: u16,
+    pub(super) request_count: u64,
 }
 
 impl Family {
     pub(super) fn new(size: Size) -> Self {
         let (devices, milli) = size;
         Self {
-            least: Request::of(devices, milli, 0, 0),
-            shelves: Vec::new(),
-            able: Vec::new(),
-            read: [0; BANDS],
+            smallest: Request::of(devices, milli, 0, 0),
+            buckets: Vec::new(),
+            eligible: Vec::new(),
+            log_offsets: [0; BANDS],
             epoch: 0,
-            asked: 0,
-            names: Vec::new(),
+            last_search: 0,
+            changed: Vec::new(),
         }
     }
 
@@ -69,31 +69,37 @@ impl Family {
     pub(super) fn find(
         &mut self,
         pool: &mut Pool,
-        asked: (&Request, &[Option<u64>]),
-        look: Look<'_>,
-        may: &dyn Fn(u32) -> bool,
+        query: (&Request, &[Option<u64>]),
+        context: SearchContext<'_>,
+        allowed: &dyn Fn(u32) -> bool,
     ) -> Option<u32> {
-        if !self.catch_up(pool, look) {
-            return scan(pool, asked, look, may);
+        if !self.catch_up(pool, context) {
+            return scan(pool, query, context, allowed);
         }
-        let cpu_milli = asked.0.cpu_milli;
-        let strands: [i64; LEVELS] =
-            std::array::from_fn(|level| look.prices.stranded(i64::from(cpu_milli) * MILLI, beyond(level)));
-        let mut best = Rank::LAST;
-        for (kind, shelves) in self.shelves.iter_mut().enumerate() {
-            if asked.1.get(kind).is_none_or(Option::is_none) {
+        let cpu_milli = query.0.cpu_milli;
+        let stranded: [i64; LEVELS] = std::array::from_fn(|level| {
+            context
+                .prices
+                .stranded(i64::from(cpu_milli) * MILLI, spare_cpu_max(level))
+        });
+        let mut best = Score::WORST;
+        for (kind, buckets) in self.buckets.iter_mut().enumerate() {
+            if query.1.get(kind).is_none_or(Option::is_none) {
                 continue;
             }
             // Start with the most spare CPU: nothing is stranded there, so a good result prunes the rest early.
-            for (shelf, strands) in shelves.iter_mut().zip(strands).rev() {
-                best = shelf.search(best, strands, |entry, least, best| {
-                    let cost = entry.bound.cost(look.prices, cpu_milli);
-                    if cost.is_none_or(|cost| least.at(cost) >= best) {
-                        return Found::Passed;
+            for (bucket, stranded) in buckets.iter_mut().zip(stranded).rev() {
+                best = bucket.search(best, stranded, |entry, least, best| {
+                    let cost = entry.bound.cost(context.prices, cpu_milli);
+                    if cost.is_none_or(|cost| least.with_cost(cost) >= best) {
+                        return Evaluation::Pruned;
                     }
-                    match pool.glance(entry.name).map(|glance| glance.first) {
-                        Some(first) => Found::Alive(first, rank(pool, entry.name, asked, look, (may, best))),
-                        None => Found::Dead,
+                    match pool.summary(entry.state_id).map(|summary| summary.first) {
+                        Some(first) => Evaluation::Alive(
+                            first,
+                            score_state(pool, entry.state_id, query, context, (allowed, best)),
+                        ),
+                        None => Evaluation::Dead,
                     }
                 });
             }
@@ -102,87 +108,94 @@ impl Family {
     }
 
     /// Brings the index up to date. Returns false if the family is so rare that a full scan is cheaper.
-    fn catch_up(&mut self, pool: &mut Pool, look: Look<'_>) -> bool {
-        let bands = first_band(&self.least)..BANDS;
-        let living: usize = bands.clone().map(|band| pool.band(band).living.len()).sum();
-        let told = |band: usize| {
+    fn catch_up(&mut self, pool: &mut Pool, context: SearchContext<'_>) -> bool {
+        let bands = first_band(&self.smallest)..BANDS;
+        let live: usize = bands.clone().map(|band| pool.band(band).live.len()).sum();
+        let changes = |band: usize| {
             pool.band(band)
-                .told_since(self.read[band])
-                .map(|told| told.len() as u64)
+                .changes_since(self.log_offsets[band])
+                .map(|changes| changes.len() as u64)
         };
-        let told: Option<u64> = bands.clone().map(told).sum();
-        let fresh = told.is_some_and(|told| told <= living as u64);
-        let seldom = !fresh && look.seen.saturating_sub(self.asked) > 1 + living as u64 / SELDOM;
-        self.asked = look.seen;
-        if seldom {
+        let changes: Option<u64> = bands.clone().map(changes).sum();
+        let fresh = changes.is_some_and(|changes| changes <= live as u64);
+        let is_rare = !fresh && context.request_count.saturating_sub(self.last_search) > 1 + live as u64 / SCAN_DIVISOR;
+        self.last_search = context.request_count;
+        if is_rare {
             return false;
         }
-        let goes_on = fresh && self.epoch == look.epoch && self.len() <= ENTRIES_MIN + 4 * living;
-        if !goes_on {
-            self.shelves.iter_mut().flatten().for_each(Shelf::clear);
+        let incremental = fresh && self.epoch == context.epoch && self.len() <= ENTRIES_MIN + 4 * live;
+        if !incremental {
+            self.buckets.iter_mut().flatten().for_each(Bucket::clear);
         }
-        self.shelves.resize_with(pool.kinds.len(), Default::default);
-        for kind in &pool.kinds[self.able.len()..] {
-            self.able.push(kind.groups_for(&self.least));
+        self.buckets.resize_with(pool.kinds.len(), Default::default);
+        for kind in &pool.kinds[self.eligible.len()..] {
+            self.eligible.push(kind.groups_for(&self.smallest));
         }
-        self.epoch = look.epoch;
-        let mut names = std::mem::take(&mut self.names);
+        self.epoch = context.epoch;
+        let mut changed = std::mem::take(&mut self.changed);
         for band in bands {
-            let (read, band) = (&mut self.read[band], pool.band(band));
-            names.extend_from_slice(match goes_on {
-                true => band.told_since(*read).unwrap_or_default(),
-                false => &band.living,
+            let (read, band) = (&mut self.log_offsets[band], pool.band(band));
+            changed.extend_from_slice(match incremental {
+                true => band.changes_since(*read).unwrap_or_default(),
+                false => &band.live,
             });
             *read = band.log_end();
         }
-        names.drain(..).for_each(|name| self.take_in(pool, name, look));
-        self.names = names;
+        changed
+            .drain(..)
+            .for_each(|state_id| self.insert(pool, state_id, context));
+        self.changed = changed;
         true
     }
 
-    fn take_in(&mut self, pool: &mut Pool, name: StateName, look: Look<'_>) {
-        let asked = (&self.least, &self.able[..]);
-        let Some(bound) = pool.bound(name, asked, (look.prices, look.epoch)) else {
+    fn insert(&mut self, pool: &mut Pool, state_id: StateId, context: SearchContext<'_>) {
+        let query = (&self.smallest, &self.eligible[..]);
+        let Some(bound) = pool.bound(state_id, query, (context.prices, context.epoch)) else {
             return;
         };
-        let (Some(glance), Some(cost)) = (pool.glance(name), bound.cost(look.prices, 0)) else {
+        let (Some(summary), Some(cost)) = (pool.summary(state_id), bound.cost(context.prices, 0)) else {
             return;
         };
-        let rank = Rank::new(cost, glance.fullness(look.parts), glance.first);
-        self.shelves[glance.kind as usize][bound.level()].push(rank, Entry { name, bound });
+        let score = Score::new(cost, summary.fullness(context.fullness_parts), summary.first);
+        self.buckets[summary.kind as usize][bound.level()].push(score, Entry { state_id, bound });
     }
 
     /// Counts the entries in all buckets.
     pub(super) fn len(&self) -> usize {
-        self.shelves.iter().flatten().map(Shelf::len).sum()
+        self.buckets.iter().flatten().map(Bucket::len).sum()
     }
 }
 
 /// Scores a request on a state's first acceptable node. Returns `None` if none fits or the state cannot beat `best`.
-fn rank(
+fn score_state(
     pool: &mut Pool,
-    name: StateName,
-    asked: (&Request, &[Option<u64>]),
-    look: Look<'_>,
-    (may, best): (&dyn Fn(u32) -> bool, Rank),
-) -> Option<Rank> {
-    let quote = pool.quote(name, asked, (look.prices, look.epoch), best.cost())?;
-    let glance = pool.glance(name)?;
-    let fullness = glance.fullness(look.parts);
-    if Rank::new(quote.cost, fullness, glance.first) >= best {
+    state_id: StateId,
+    query: (&Request, &[Option<u64>]),
+    context: SearchContext<'_>,
+    (allowed, best): (&dyn Fn(u32) -> bool, Score),
+) -> Option<Score> {
+    let quote = pool.quote(state_id, query, (context.prices, context.epoch), best.cost())?;
+    let summary = pool.summary(state_id)?;
+    let fullness = summary.fullness(context.fullness_parts);
+    if Score::new(quote.cost, fullness, summary.first) >= best {
         return None;
     }
-    let node = pool.first(name, asked.0.memory_mib, may)?;
-    Some(Rank::new(quote.cost, fullness, node))
+    let node = pool.first(state_id, query.0.memory_mib, allowed)?;
+    Some(Score::new(quote.cost, fullness, node))
 }
 
 /// Scans all states, for a family so rare that every search would rebuild its index.
-fn scan(pool: &mut Pool, asked: (&Request, &[Option<u64>]), look: Look<'_>, may: &dyn Fn(u32) -> bool) -> Option<u32> {
-    let mut best = Rank::LAST;
-    for band in first_band(asked.0)..BANDS {
-        for at in 0..pool.band(band).living.len() {
-            let name = pool.band(band).living[at];
-            let found = rank(pool, name, asked, look, (may, best));
+fn scan(
+    pool: &mut Pool,
+    query: (&Request, &[Option<u64>]),
+    context: SearchContext<'_>,
+    allowed: &dyn Fn(u32) -> bool,
+) -> Option<u32> {
+    let mut best = Score::WORST;
+    for band in first_band(query.0)..BANDS {
+        for at in 0..pool.band(band).live.len() {
+            let state_id = pool.band(band).live[at];
+            let found = score_state(pool, state_id, query, context, (allowed, best));
             best = found.map_or(best, |found| found.min(best));
         }
     }

@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::band::{self, BANDS, Band};
 use super::price::Prices;
-use super::quote::{Bound, Glance, Quote};
-use super::stock::Stock;
+use super::quote::{Bound, Quote, StateSummary};
+use super::supply::Supply;
 use super::{Grant, Group, Kind, Request, WHOLE};
 
 /// The properties shared by all nodes in a state.
@@ -26,7 +26,7 @@ struct State {
     nodes: BTreeSet<u32>,
     band: usize,
     /// Its index in its band's list of live states.
-    place: usize,
+    band_index: usize,
 }
 
 /// A node's free resources.
@@ -43,7 +43,7 @@ struct Node {
 
 /// A generational index, which distinguishes a state from later ones in the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct StateName {
+pub(super) struct StateId {
     pub(super) slot: u32,
     pub(super) generation: u32,
 }
@@ -55,11 +55,11 @@ pub(super) struct Pool {
     nodes: Vec<Node>,
     states: Vec<State>,
     /// Indexed by slot, like `states`.
-    glances: Vec<Glance>,
+    summaries: Vec<StateSummary>,
     unused: Vec<u32>,
     slots: HashMap<Key, u32>,
     bands: [Band; BANDS],
-    pub(super) stock: Stock,
+    pub(super) supply: Supply,
 }
 
 impl Pool {
@@ -73,7 +73,7 @@ impl Pool {
 
     pub(super) fn add(&mut self, kind: Kind, cpu_milli: u32, memory_mib: u32, free: Vec<u16>) -> u32 {
         assert_eq!(kind.devices(), free.len(), "expected one free share per device");
-        self.stock.add(&kind, cpu_milli, memory_mib);
+        self.supply.add(&kind, cpu_milli, memory_mib);
         let kind = self.kind(kind);
         let id = u32::try_from(self.nodes.len()).expect("a pool has fewer than four billion nodes");
         self.nodes.push(Node {
@@ -83,17 +83,17 @@ impl Pool {
             free,
             state: None,
         });
-        self.enter(id);
+        self.enter_state(id);
         id
     }
 
     /// Sets a node's free resources.
     pub(super) fn set(&mut self, id: u32, cpu_milli: u32, memory_mib: u32, free: Vec<u16>) {
-        self.leave(id);
+        self.leave_state(id);
         let node = &mut self.nodes[id as usize];
         assert_eq!(node.free.len(), free.len(), "a node's device count must not change");
         (node.cpu_milli, node.memory_mib, node.free) = (cpu_milli, memory_mib, free);
-        self.enter(id);
+        self.enter_state(id);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -105,69 +105,69 @@ impl Pool {
     }
 
     /// Returns a state's summary, if the state is live.
-    pub(super) fn glance(&self, name: StateName) -> Option<&Glance> {
-        let glance = &self.glances[name.slot as usize];
-        (glance.generation == name.generation && glance.alive).then_some(glance)
+    pub(super) fn summary(&self, state_id: StateId) -> Option<&StateSummary> {
+        let summary = &self.summaries[state_id.slot as usize];
+        (summary.generation == state_id.generation && summary.alive).then_some(summary)
     }
 
-    pub(super) fn state_of(&self, node: u32) -> Option<StateName> {
+    pub(super) fn state_of(&self, node: u32) -> Option<StateId> {
         let slot = self.nodes[node as usize].state?;
-        Some(self.name(slot))
+        Some(self.state_id(slot))
     }
 
     /// Returns the first node in a state that has enough memory and passes the filter.
-    pub(super) fn first(&self, name: StateName, memory_mib: u32, may: &dyn Fn(u32) -> bool) -> Option<u32> {
-        let nodes = &self.states[name.slot as usize].nodes;
+    pub(super) fn first(&self, state_id: StateId, memory_mib: u32, allowed: &dyn Fn(u32) -> bool) -> Option<u32> {
+        let nodes = &self.states[state_id.slot as usize].nodes;
         nodes
             .iter()
             .copied()
-            .find(|node| self.nodes[*node as usize].memory_mib >= memory_mib && may(*node))
+            .find(|node| self.nodes[*node as usize].memory_mib >= memory_mib && allowed(*node))
     }
 
     /// Returns a request's cheapest placement in a state, or `None` if it does not fit or its lower bound exceeds
-    /// `most`.
+    /// `cost_max`.
     pub(super) fn quote(
         &mut self,
-        name: StateName,
-        (request, able): (&Request, &[Option<u64>]),
+        state_id: StateId,
+        (request, eligible): (&Request, &[Option<u64>]),
         prices: (&Prices, u32),
-        most: i64,
+        cost_max: i64,
     ) -> Option<Quote> {
-        let (glance, far, groups, able) = self.valued(name, (request, able), prices)?;
-        glance.quote(far, (groups, able), request, prices.0, most)
+        let (summary, spilled, groups, eligible) = self.priced(state_id, (request, eligible), prices)?;
+        summary.quote(spilled, (groups, eligible), request, prices.0, cost_max)
     }
 
     /// Returns a lower bound on the cost of any request of this size in a state, or `None` if none fits.
     pub(super) fn bound(
         &mut self,
-        name: StateName,
-        asked: (&Request, &[Option<u64>]),
+        state_id: StateId,
+        query: (&Request, &[Option<u64>]),
         prices: (&Prices, u32),
     ) -> Option<Bound> {
-        let (glance, far, groups, able) = self.valued(name, asked, prices)?;
-        glance.bound(far, (groups, able), asked.0, prices.0)
+        let (summary, spilled, groups, eligible) = self.priced(state_id, query, prices)?;
+        summary.bound(spilled, (groups, eligible), query.0, prices.0)
     }
 
     /// Prices a state. Returns its summary, its free shares unless they are inline, its device groups and the mask of
     /// eligible groups. Returns `None` if a quick check shows that the request cannot fit.
-    fn valued(
+    fn priced(
         &mut self,
-        name: StateName,
-        (request, able): (&Request, &[Option<u64>]),
+        state_id: StateId,
+        (request, eligible): (&Request, &[Option<u64>]),
         (prices, epoch): (&Prices, u32),
-    ) -> Option<(&Glance, &[u16], &[Group], u64)> {
-        let glance = &mut self.glances[name.slot as usize];
-        if glance.generation != name.generation || !glance.alive || !glance.may_fit(request) {
+    ) -> Option<(&StateSummary, &[u16], &[Group], u64)> {
+        let summary = &mut self.summaries[state_id.slot as usize];
+        if summary.generation != state_id.generation || !summary.alive || !summary.may_fit(request) {
             return None;
         }
-        let able = able[glance.kind as usize]?;
+        let eligible = eligible[summary.kind as usize]?;
         // Avoid a cache miss on the state when the summary has the data.
-        let far: &[u16] = match glance.is_close() {
+        let spilled: &[u16] = match summary.is_inline() {
             true => &[],
-            false => &self.states[name.slot as usize].key.free,
+            false => &self.states[state_id.slot as usize].key.free,
         };
-        glance.value(far, prices, epoch);
-        Some((glance, far, &self.kinds[glance.kind as usize].groups, able))
+        summary.reprice(spilled, prices, epoch);
+        Some((summary, spilled, &self.kinds[summary.kind as usize].groups, eligible))
     }
 
     /// Allocates a request's resources on a node.
@@ -192,50 +192,50 @@ impl Pool {
         }
     }
 
-    /// Allocates a grant's resources, or frees them if `back` is set.
-    pub(super) fn change(&mut self, grant: &Grant, back: bool) {
-        self.leave(grant.node);
+    /// Allocates a grant's resources, or frees them if `release` is set.
+    pub(super) fn change(&mut self, grant: &Grant, release: bool) {
+        self.leave_state(grant.node);
         let node = &mut self.nodes[grant.node as usize];
-        let moved = |free: u32, by: u32| {
-            if back {
+        let adjust = |free: u32, by: u32| {
+            if release {
                 free.checked_add(by)
             } else {
                 free.checked_sub(by)
             }
         };
-        node.cpu_milli = moved(node.cpu_milli, grant.cpu_milli).expect("free CPU stays in range");
-        node.memory_mib = moved(node.memory_mib, grant.memory_mib).expect("free memory stays in range");
+        node.cpu_milli = adjust(node.cpu_milli, grant.cpu_milli).expect("free CPU stays in range");
+        node.memory_mib = adjust(node.memory_mib, grant.memory_mib).expect("free memory stays in range");
         for device in &grant.devices {
             let free = &mut node.free[*device as usize];
-            let milli = moved(u32::from(*free), u32::from(grant.milli)).and_then(|free| u16::try_from(free).ok());
+            let milli = adjust(u32::from(*free), u32::from(grant.milli)).and_then(|free| u16::try_from(free).ok());
             *free = milli
                 .filter(|milli| *milli <= WHOLE)
                 .expect("free device share stays in range");
         }
-        self.enter(grant.node);
+        self.enter_state(grant.node);
     }
 
-    fn leave(&mut self, id: u32) {
+    fn leave_state(&mut self, id: u32) {
         let Some(slot) = self.nodes[id as usize].state.take() else {
             return;
         };
         let state = &mut self.states[slot as usize];
         state.nodes.remove(&id);
-        let glance = &mut self.glances[slot as usize];
-        glance.first = state.nodes.first().copied().unwrap_or(u32::MAX);
+        let summary = &mut self.summaries[slot as usize];
+        summary.first = state.nodes.first().copied().unwrap_or(u32::MAX);
         if state.nodes.is_empty() {
             self.slots.remove(&state.key);
             self.unused.push(slot);
-            glance.alive = false;
-            let (band, place) = (state.band, state.place);
-            self.bands[band].living.swap_remove(place);
-            if let Some(moved) = self.bands[band].living.get(place) {
-                self.states[moved.slot as usize].place = place;
+            summary.alive = false;
+            let (band, index) = (state.band, state.band_index);
+            self.bands[band].live.swap_remove(index);
+            if let Some(moved) = self.bands[band].live.get(index) {
+                self.states[moved.slot as usize].band_index = index;
             }
         }
     }
 
-    fn enter(&mut self, id: u32) {
+    fn enter_state(&mut self, id: u32) {
         let node = &self.nodes[id as usize];
         let mut free: Box<[u16]> = node.free.as_slice().into();
         let mut rest = &mut free[..];
@@ -251,51 +251,51 @@ impl Pool {
         };
         let slot = match self.slots.get(&key) {
             Some(slot) => *slot,
-            None => self.bear(key),
+            None => self.create_state(key),
         };
-        if self.glances[slot as usize].first > id {
-            self.glances[slot as usize].first = id;
-            let name = self.name(slot);
-            self.bands[self.states[slot as usize].band].tell(name);
+        if self.summaries[slot as usize].first > id {
+            self.summaries[slot as usize].first = id;
+            let state_id = self.state_id(slot);
+            self.bands[self.states[slot as usize].band].log_change(state_id);
         }
         self.states[slot as usize].nodes.insert(id);
         self.nodes[id as usize].state = Some(slot);
     }
 
-    fn bear(&mut self, key: Key) -> u32 {
+    fn create_state(&mut self, key: Key) -> u32 {
         let whole = key.free.iter().filter(|free| **free == WHOLE).count();
         let band = band::of_state(key.free.iter().copied().max().unwrap_or(0), whole);
-        let mut glance = Glance::new(key.kind, key.cpu_milli, &key.free);
+        let mut summary = StateSummary::new(key.kind, key.cpu_milli, &key.free);
         let state = State {
             key: key.clone(),
             nodes: BTreeSet::new(),
             band,
-            place: self.bands[band].living.len(),
+            band_index: self.bands[band].live.len(),
         };
         let slot = match self.unused.pop() {
             Some(slot) => {
-                let before = &mut self.glances[slot as usize];
-                glance.generation = before.generation.wrapping_add(1);
-                *before = glance;
+                let before = &mut self.summaries[slot as usize];
+                summary.generation = before.generation.wrapping_add(1);
+                *before = summary;
                 self.states[slot as usize] = state;
                 slot
             }
             None => {
                 self.states.push(state);
-                self.glances.push(glance);
+                self.summaries.push(summary);
                 u32::try_from(self.states.len() - 1).expect("there are no more states than nodes")
             }
         };
         self.slots.insert(key, slot);
-        let name = self.name(slot);
-        self.bands[band].living.push(name);
+        let state_id = self.state_id(slot);
+        self.bands[band].live.push(state_id);
         slot
     }
 
-    fn name(&self, slot: u32) -> StateName {
-        StateName {
+    fn state_id(&self, slot: u32) -> StateId {
+        StateId {
             slot,
-            generation: self.glances[slot as usize].generation,
+            generation: self.summaries[slot as usize].generation,
         }
     }
 }
@@ -333,8 +333,8 @@ impl Kind {
         if !zone || (self.last && !request.last) {
             return None;
         }
-        let able = |(number, group): (u32, &Group)| u64::from(request.models.has(group.model)) << number.min(63);
-        let groups = (0_u32..).zip(&self.groups).map(able).fold(0, |all, one| all | one);
+        let eligible = |(number, group): (u32, &Group)| u64::from(request.models.has(group.model)) << number.min(63);
+        let groups = (0_u32..).zip(&self.groups).map(eligible).fold(0, |all, one| all | one);
         (groups != 0 || request.devices == 0).then_some(groups)
     }
 

@@ -9,13 +9,13 @@
 
 use super::knobs::Knobs;
 use super::mix::{Mix, SIZE_STEP};
-use super::stock::Stock;
+use super::supply::Supply;
 use super::{Models, WHOLE};
 
 /// One milli, in the units of waste and cost.
 pub const MILLI: i64 = 1 << 16;
 
-const WHOLE_AT: usize = WHOLE as usize;
+const WHOLE_INDEX: usize = WHOLE as usize;
 
 /// Assumed CPU per device while the mix is empty, in millicores.
 const CPU_PER_DEVICE: i64 = 8_000;
@@ -38,7 +38,7 @@ pub struct Prices {
 impl Prices {
     /// Computes prices from the request mix and the pool's supply.
     #[must_use]
-    pub fn of(mix: &Mix, stock: &Stock, knobs: &Knobs) -> Self {
+    pub fn of(mix: &Mix, supply: &Supply, knobs: &Knobs) -> Self {
         let cpu = mix.cpu_milli.saturating_mul(u64::from(WHOLE)).checked_div(mix.milli);
         let cpu = cpu.map_or(CPU_PER_DEVICE, |cpu| {
             i64::try_from(cpu).unwrap_or(i64::MAX).clamp(1, 1 << 24)
@@ -47,7 +47,7 @@ impl Prices {
             waste: waste(mix, knobs.horizon),
             cpu_per_device: cpu,
             milli_per_cpu: (i64::from(WHOLE) << 20) / cpu,
-            scarcity: stock.scarcity(mix, knobs),
+            scarcity: supply.scarcity(mix, knobs),
             stranded_permille: knobs.stranded_permille,
             need_permille: knobs.need_permille,
         }
@@ -124,9 +124,9 @@ fn waste(mix: &Mix, horizon: u32) -> Vec<i64> {
             *waste -= u32::try_from(gain >> 16).unwrap_or(0);
         }
     }
-    let beyond = |residual: usize| i64::try_from(residual % STEP).unwrap_or(0) * MILLI;
-    (0..=WHOLE_AT)
-        .map(|residual| i64::from(waste[residual / STEP]) + beyond(residual))
+    let remainder = |residual: usize| i64::try_from(residual % STEP).unwrap_or(0) * MILLI;
+    (0..=WHOLE_INDEX)
+        .map(|residual| i64::from(waste[residual / STEP]) + remainder(residual))
         .collect()
 }
 

@@ -1,18 +1,18 @@
 //! Computes the cost of placing a request on a node in a given state.
 //!
 //! A quote depends only on the state, the request and the prices. Most of the packer's time goes into scanning states,
-//! so each has a compact [`Glance`], stored contiguously.
+//! so each has a compact [`StateSummary`], stored contiguously.
 
 use super::price::{MILLI, Prices};
 use super::{Group, Request, WHOLE};
 
 /// Maximum devices whose free shares are stored in the summary itself.
-const CLOSE: usize = 8;
+const INLINE_DEVICES: usize = 8;
 
 /// The fields of a state that a search reads. Fits one cache line, because a full scan reads thousands.
 #[derive(Debug, Clone, Copy)]
 #[repr(align(64))]
-pub(super) struct Glance {
+pub(super) struct StateSummary {
     /// Incremented whenever the slot is reused.
     pub(super) generation: u32,
     pub(super) kind: u32,
@@ -25,14 +25,14 @@ pub(super) struct Glance {
     free_milli: u32,
     pub(super) alive: bool,
     devices: u16,
-    close: [u16; CLOSE],
+    inline: [u16; INLINE_DEVICES],
     /// The price epoch for which `usable` and `stranded` were computed.
     epoch: u32,
     usable: i64,
     stranded: i64,
 }
 
-const _: () = assert!(size_of::<Glance>() == 64);
+const _: () = assert!(size_of::<StateSummary>() == 64);
 
 /// A placement within a node, and its cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) struct Quote {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bound {
     /// The cost, excluding capacity stranded after the placement.
-    least: i64,
+    base_cost: i64,
     /// CPU needed by the remaining device capacity.
     need: i64,
     cpu_milli: u32,
@@ -57,7 +57,7 @@ pub(super) struct Bound {
 pub(super) const LEVELS: usize = 9;
 
 /// Returns the upper bound on spare CPU at a level, in millicores.
-pub(super) fn beyond(level: usize) -> u32 {
+pub(super) fn spare_cpu_max(level: usize) -> u32 {
     match level {
         0 => 0,
         level if level + 1 < LEVELS => 1_000 << (level - 1),
@@ -68,9 +68,9 @@ pub(super) fn beyond(level: usize) -> u32 {
 impl Bound {
     /// Classifies the CPU beyond the free devices' needs: negative, under one core, under two, under four, and so on.
     pub(super) fn level(&self) -> usize {
-        let beyond = i64::from(self.cpu_milli) - self.need / MILLI;
-        match usize::try_from(beyond) {
-            Ok(beyond) => (1 + (usize::BITS - (beyond / 1_000).leading_zeros()) as usize).min(LEVELS - 1),
+        let spare = i64::from(self.cpu_milli) - self.need / MILLI;
+        match usize::try_from(spare) {
+            Ok(spare) => (1 + (usize::BITS - (spare / 1_000).leading_zeros()) as usize).min(LEVELS - 1),
             Err(_) => 0,
         }
     }
@@ -78,16 +78,16 @@ impl Bound {
     /// Returns the bound for a request with this much CPU, or `None` if too little is free.
     pub(super) fn cost(&self, prices: &Prices, cpu_milli: u32) -> Option<i64> {
         let left = self.cpu_milli.checked_sub(cpu_milli)?;
-        Some(self.least + prices.stranded(self.need, left))
+        Some(self.base_cost + prices.stranded(self.need, left))
     }
 }
 
-impl Glance {
+impl StateSummary {
     /// Summarizes a state that has no nodes yet.
     pub(super) fn new(kind: u32, cpu_milli: u32, free: &[u16]) -> Self {
-        let mut close = [0; CLOSE];
-        if free.len() <= CLOSE {
-            close[..free.len()].copy_from_slice(free);
+        let mut inline = [0; INLINE_DEVICES];
+        if free.len() <= INLINE_DEVICES {
+            inline[..free.len()].copy_from_slice(free);
         }
         Self {
             generation: 0,
@@ -98,7 +98,7 @@ impl Glance {
             free_milli: free.iter().copied().map(u32::from).sum(),
             alive: true,
             devices: u16::try_from(free.len()).unwrap_or(u16::MAX),
-            close,
+            inline,
             epoch: 0,
             usable: 0,
             stranded: 0,
@@ -122,37 +122,37 @@ impl Glance {
     }
 
     /// Whether the devices' free shares are stored inline.
-    pub(super) fn is_close(&self) -> bool {
-        usize::from(self.devices) <= CLOSE
+    pub(super) fn is_inline(&self) -> bool {
+        usize::from(self.devices) <= INLINE_DEVICES
     }
 
-    /// Returns each device's free share, from `far` if they are not inline.
-    fn free<'a>(&'a self, far: &'a [u16]) -> &'a [u16] {
-        match self.is_close() {
-            true => &self.close[..usize::from(self.devices)],
-            false => far,
+    /// Returns each device's free share, from `spilled` if they are not inline.
+    fn free<'a>(&'a self, spilled: &'a [u16]) -> &'a [u16] {
+        match self.is_inline() {
+            true => &self.inline[..usize::from(self.devices)],
+            false => spilled,
         }
     }
 
     /// Recomputes the cached costs, once per price epoch.
-    pub(super) fn value(&mut self, far: &[u16], prices: &Prices, epoch: u32) {
+    pub(super) fn reprice(&mut self, spilled: &[u16], prices: &Prices, epoch: u32) {
         if self.epoch == epoch {
             return;
         }
         let worth = |residual: &u16| i64::from(*residual) * MILLI - prices.waste(*residual);
-        self.usable = self.free(far).iter().map(worth).sum();
+        self.usable = self.free(spilled).iter().map(worth).sum();
         self.stranded = prices.stranded(prices.need(self.usable), self.cpu_milli);
         self.epoch = epoch;
     }
 
-    /// Returns a request's cheapest placement, or `None` if it does not fit or its lower bound exceeds `most`.
+    /// Returns a request's cheapest placement, or `None` if it does not fit or its lower bound exceeds `cost_max`.
     pub(super) fn quote(
         &self,
-        far: &[u16],
-        (groups, able): (&[Group], u64),
+        spilled: &[u16],
+        (groups, eligible): (&[Group], u64),
         request: &Request,
         prices: &Prices,
-        most: i64,
+        cost_max: i64,
     ) -> Option<Quote> {
         let cpu = self.cpu_milli.checked_sub(request.cpu_milli)?;
         if request.devices == 0 {
@@ -164,15 +164,15 @@ impl Glance {
         }
         let milli = i64::from(request.devices) * i64::from(request.milli);
         let mut best: Option<Quote> = None;
-        self.ways(
-            far,
-            (groups, able),
+        self.for_each_option(
+            spilled,
+            (groups, eligible),
             request,
             prices,
             |group, residual, waste, scarce| {
                 // The stranding cost is never negative, so most states are pruned before computing it.
                 let least = waste - self.stranded + scarce;
-                if least > most {
+                if least > cost_max {
                     return;
                 }
                 let cost = least + prices.stranded(prices.need(self.usable - milli * MILLI - waste), cpu);
@@ -188,46 +188,46 @@ impl Glance {
     /// Returns a lower bound on the cost of requests of this size, or `None` if none fits.
     pub(super) fn bound(
         &self,
-        far: &[u16],
-        able: (&[Group], u64),
+        spilled: &[u16],
+        eligible: (&[Group], u64),
         request: &Request,
         prices: &Prices,
     ) -> Option<Bound> {
-        let (mut least, mut grows_most) = (i64::MAX, 0);
+        let (mut least, mut waste_max) = (i64::MAX, 0);
         if request.devices == 0 {
             least = 0;
         }
-        self.ways(far, able, request, prices, |_, _, waste, scarce| {
+        self.for_each_option(spilled, eligible, request, prices, |_, _, waste, scarce| {
             least = least.min(waste + scarce);
-            grows_most = grows_most.max(waste);
+            waste_max = waste_max.max(waste);
         });
         let milli = i64::from(request.devices) * i64::from(request.milli);
         (least != i64::MAX).then(|| Bound {
-            least: least - self.stranded,
+            base_cost: least - self.stranded,
             // The option with the most waste leaves the least capacity to strand, which keeps this a lower bound.
-            need: prices.need(self.usable - milli * MILLI - grows_most),
+            need: prices.need(self.usable - milli * MILLI - waste_max),
             cpu_milli: self.cpu_milli,
         })
     }
 
     /// Visits each possible placement with its group, the device's free milli, the added waste and the scarcity cost.
-    fn ways(
+    fn for_each_option(
         &self,
-        far: &[u16],
-        (groups, able): (&[Group], u64),
+        spilled: &[u16],
+        (groups, eligible): (&[Group], u64),
         request: &Request,
         prices: &Prices,
-        mut each: impl FnMut(u8, u16, i64, i64),
+        mut visit: impl FnMut(u8, u16, i64, i64),
     ) {
         let milli = i64::from(request.devices) * i64::from(request.milli);
-        let mut rest = self.free(far);
+        let mut rest = self.free(spilled);
         for (number, group) in (0_u8..).zip(groups) {
             let (free, after) = rest.split_at(group.devices.into());
             rest = after;
-            if request.devices > 0 && able >> number & 1 == 1 {
+            if request.devices > 0 && eligible >> number & 1 == 1 {
                 let scarce = prices.scarcity(group.model) * milli;
-                ways(free, request, prices, |residual, waste| {
-                    each(number, residual, waste, scarce)
+                for_each_in_group(free, request, prices, |residual, waste| {
+                    visit(number, residual, waste, scarce)
                 });
             }
         }
@@ -235,33 +235,33 @@ impl Glance {
 }
 
 /// Visits each possible placement in one group with the device's free milli and the added waste.
-fn ways(free: &[u16], request: &Request, prices: &Prices, mut each: impl FnMut(u16, i64)) {
+fn for_each_in_group(free: &[u16], request: &Request, prices: &Prices, mut visit: impl FnMut(u16, i64)) {
     let milli = request.milli;
-    let grows = |residual: u16| prices.waste(residual - milli) - prices.waste(residual);
+    let added_waste = |residual: u16| prices.waste(residual - milli) - prices.waste(residual);
     if request.devices > 1 {
-        if let Some(waste) = several(free, milli, request.devices.into(), &grows) {
-            each(0, waste);
+        if let Some(waste) = multi_device_waste(free, milli, request.devices.into(), &added_waste) {
+            visit(0, waste);
         }
         return;
     }
     let mut last = None;
     for residual in free.iter().copied().take_while(|residual| *residual >= milli) {
         if last.replace(residual) != Some(residual) {
-            each(residual, grows(residual));
+            visit(residual, added_waste(residual));
         }
     }
 }
 
 /// Returns the waste added by taking the cheapest `devices` devices.
-fn several(free: &[u16], milli: u16, devices: usize, grows: &impl Fn(u16) -> i64) -> Option<i64> {
+fn multi_device_waste(free: &[u16], milli: u16, devices: usize, added_waste: &impl Fn(u16) -> i64) -> Option<i64> {
     if *free.get(devices - 1)? < milli {
         return None;
     }
     if milli == WHOLE {
-        return Some(grows(WHOLE) * i64::try_from(devices).unwrap_or(i64::MAX));
+        return Some(added_waste(WHOLE) * i64::try_from(devices).unwrap_or(i64::MAX));
     }
     let fits = free.iter().take_while(|free| **free >= milli);
-    let mut costs: Vec<i64> = fits.map(|free| grows(*free)).collect();
+    let mut costs: Vec<i64> = fits.map(|free| added_waste(*free)).collect();
     costs.sort_unstable();
     Some(costs[..devices].iter().sum())
 }

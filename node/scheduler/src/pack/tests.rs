@@ -5,9 +5,9 @@
 use super::*;
 
 /// A seeded xorshift64 generator.
-struct Draws(u64);
+struct Rng(u64);
 
-impl Draws {
+impl Rng {
     fn below(&mut self, bound: u32) -> u32 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -28,38 +28,38 @@ fn kind(models: &[(u8, u16)], zone: u8, last: bool) -> Kind {
     }
 }
 
-fn pool(draws: &mut Draws, nodes: u32) -> Packer {
+fn pool(rng: &mut Rng, nodes: u32) -> Packer {
     let mut packer = Packer::new();
     for _ in 0..nodes {
-        let kind = match draws.below(6) {
+        let kind = match rng.below(6) {
             0 => kind(&[(0, 2)], 1, false),
-            1 => kind(&[(0, 4), (0, 4)], 1, draws.below(4) == 0),
+            1 => kind(&[(0, 4), (0, 4)], 1, rng.below(4) == 0),
             2 => kind(&[(1, 8)], 2, false),
             3 => kind(&[(0, 2), (1, 3)], 2, false),
             4 => kind(&[], 1, false),
             _ => kind(&[(2, 8)], 3, false),
         };
         let (cpu, memory) = (
-            [16_000, 64_000, 96_000][draws.below(3) as usize],
-            [32, 256][draws.below(2) as usize],
+            [16_000, 64_000, 96_000][rng.below(3) as usize],
+            [32, 256][rng.below(2) as usize],
         );
         packer.add(kind, cpu, memory * 1024);
     }
     packer
 }
 
-fn request(draws: &mut Draws) -> Request {
-    let devices = [0, 1, 1, 1, 1, 2, 4, 8, 3][draws.below(9) as usize];
+fn request(rng: &mut Rng) -> Request {
+    let devices = [0, 1, 1, 1, 1, 2, 4, 8, 3][rng.below(9) as usize];
     let milli = match devices {
         0 => 0,
-        1 => [1000, 1000, 500, 330, 100, 810, 190][draws.below(7) as usize],
-        _ => [1000, 1000, 1000, 400][draws.below(4) as usize],
+        1 => [1000, 1000, 500, 330, 100, 810, 190][rng.below(7) as usize],
+        _ => [1000, 1000, 1000, 400][rng.below(4) as usize],
     };
-    let cpu = u32::from(devices.max(1)) * [0, 1_000, 4_000, 11_000][draws.below(4) as usize];
-    let mut request = Request::of(devices, milli, cpu, [0, 1024, 65_536][draws.below(3) as usize]);
-    request.models = Models([0, 0, 1, 2, 6, 3][draws.below(6) as usize]);
-    request.zones = Models([0, 0, 0, 2, 12][draws.below(5) as usize]);
-    request.last = draws.below(3) == 0;
+    let cpu = u32::from(devices.max(1)) * [0, 1_000, 4_000, 11_000][rng.below(4) as usize];
+    let mut request = Request::of(devices, milli, cpu, [0, 1024, 65_536][rng.below(3) as usize]);
+    request.models = Models([0, 0, 1, 2, 6, 3][rng.below(6) as usize]);
+    request.zones = Models([0, 0, 0, 2, 12][rng.below(5) as usize]);
+    request.last = rng.below(3) == 0;
     request
 }
 
@@ -75,8 +75,8 @@ fn scan(packer: &mut Packer, request: &Request) -> Option<u32> {
             continue;
         }
         if let Some(quote) = packer.quote(node, request) {
-            let glance = packer.pool.glance(packer.pool.state_of(node).unwrap()).unwrap();
-            let score = (quote.cost, glance.fullness(parts), node);
+            let summary = packer.pool.summary(packer.pool.state_of(node).unwrap()).unwrap();
+            let score = (quote.cost, summary.fullness(parts), node);
             if best.is_none_or(|(least, _)| score < least) {
                 best = Some((score, node));
             }
@@ -88,13 +88,13 @@ fn scan(packer: &mut Packer, request: &Request) -> Option<u32> {
 #[test]
 fn indexed_search_matches_a_full_scan() {
     for seed in 1..=6 {
-        let mut draws = Draws(seed * 0x9e37_79b9);
-        let mut packer = pool(&mut draws, 40);
-        let classes: Vec<Request> = (0..30).map(|_| request(&mut draws)).collect();
+        let mut rng = Rng(seed * 0x9e37_79b9);
+        let mut packer = pool(&mut rng, 40);
+        let classes: Vec<Request> = (0..30).map(|_| request(&mut rng)).collect();
         let mut live = Vec::new();
         let mut placed = 0;
         for step in 0..2_000 {
-            let request = &classes[draws.below(30) as usize];
+            let request = &classes[rng.below(30) as usize];
             packer.learn(request);
             let scanned = scan(&mut packer, request);
             let found = packer.find(request, &|_| true);
@@ -105,9 +105,9 @@ fn indexed_search_matches_a_full_scan() {
                     placed += 1;
                 }
                 None if !live.is_empty() => {
-                    for _ in 0..=draws.below(8) {
-                        if let Some(at) = live.len().checked_sub(1).map(|last| draws.below(last as u32 + 1)) {
-                            packer.give_back(&live.swap_remove(at as usize));
+                    for _ in 0..=rng.below(8) {
+                        if let Some(at) = live.len().checked_sub(1).map(|last| rng.below(last as u32 + 1)) {
+                            packer.release(&live.swap_remove(at as usize));
                         }
                     }
                 }
@@ -120,19 +120,19 @@ fn indexed_search_matches_a_full_scan() {
 
 #[test]
 fn memory_is_bounded_by_the_node_count() {
-    let mut draws = Draws(77);
-    let mut packer = pool(&mut draws, 30);
+    let mut rng = Rng(77);
+    let mut packer = pool(&mut rng, 30);
     let mut live = Vec::new();
     for _ in 0..5_000 {
         let request = Request::of(
             1,
-            u16::try_from(draws.below(999) + 1).unwrap(),
-            draws.below(9_000),
-            draws.below(64),
+            u16::try_from(rng.below(999) + 1).unwrap(),
+            rng.below(9_000),
+            rng.below(64),
         );
         live.extend(packer.place(&request));
         if live.len() > 40 {
-            packer.give_back(&live.swap_remove(draws.below(40) as usize));
+            packer.release(&live.swap_remove(rng.below(40) as usize));
         }
     }
     assert!(packer.states() <= 30);
@@ -142,25 +142,25 @@ fn memory_is_bounded_by_the_node_count() {
 
 #[test]
 fn releasing_all_grants_restores_the_pool() {
-    let mut draws = Draws(5);
-    let mut packer = pool(&mut draws, 20);
+    let mut rng = Rng(5);
+    let mut packer = pool(&mut rng, 20);
     let fresh: Vec<_> = (0..20).map(|node| packer.pool.free_of(node)).collect();
     let mut live = Vec::new();
     for _ in 0..500 {
-        let request = request(&mut draws);
+        let request = request(&mut rng);
         live.extend(packer.place(&request));
     }
     assert!((0..20).any(|node| packer.pool.free_of(node) != fresh[node as usize]));
-    live.iter().for_each(|grant| packer.give_back(grant));
+    live.iter().for_each(|grant| packer.release(grant));
     assert!((0..20).all(|node| packer.pool.free_of(node) == fresh[node as usize]));
 }
 
 #[test]
 fn placement_is_deterministic() {
     let run = || {
-        let mut draws = Draws(9);
-        let mut packer = pool(&mut draws, 25);
-        (0..800).map(|_| packer.place(&request(&mut draws))).collect::<Vec<_>>()
+        let mut rng = Rng(9);
+        let mut packer = pool(&mut rng, 25);
+        (0..800).map(|_| packer.place(&request(&mut rng))).collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
 }
@@ -175,8 +175,8 @@ fn fractional_request_fills_a_partly_used_device() {
         packer.learn(&share(600));
         packer.learn(&share(400));
     }
-    let began = packer.place(&share(600)).unwrap();
-    assert_eq!((began.node, began.devices), (first, vec![0]));
+    let partial = packer.place(&share(600)).unwrap();
+    assert_eq!((partial.node, partial.devices), (first, vec![0]));
     let filled = packer.place(&share(400)).unwrap();
     assert_eq!((filled.node, filled.devices), (first, vec![0]));
     // Only the second node still has two whole devices.

@@ -13,11 +13,11 @@ use holdfast_proto::lease::Spread;
 use holdfast_proto::placement::Allocation;
 use holdfast_storage::machine::state::Member;
 
-use crate::cluster_view::Picture;
-use crate::demand::{Avoiding, Demand};
+use crate::cluster_view::ClusterView;
+use crate::demand::{Demand, LeaseContext};
 use crate::fit::{count, offer};
 use crate::gang::Offer;
-use crate::plan::{allocations, is_open};
+use crate::plan::{allocations, is_eligible};
 
 /// Where a lease's data is.
 struct Locality<'a> {
@@ -43,15 +43,15 @@ enum Affinity {
 }
 
 impl<'a> Locality<'a> {
-    fn of(ask: &Demand<'a>) -> Option<Self> {
-        let Avoiding(state, lease) = ask.avoiding?;
+    fn of(demand: &Demand<'a>) -> Option<Self> {
+        let LeaseContext(state, lease) = demand.context?;
         let checkpoint = state
-            .checkpoints_of(ask.lease)
+            .checkpoints_of(demand.lease)
             .and_then(|set| state.restorable(set).ok()?);
         let last = lease.placement.as_ref();
         let last = last.filter(|last| last.members.len() > 1 || checkpoint.is_some());
         let (mut downloads, mut working_copy) = (state.downloaded_bytes(lease), None);
-        for (mount, volume) in state.mounted_by(ask.lease) {
+        for (mount, volume) in state.mounted_by(demand.lease) {
             working_copy = working_copy.or(volume.status.clean_on.filter(|_| mount.writable));
             let Some(shard) = volume.snapshot_for(mount).and_then(|id| volume.shard(id)) else {
                 continue;
@@ -119,26 +119,26 @@ impl<'a> Locality<'a> {
     /// Returns the nodes whose zones are at least as preferred as those of `plan`, best first.
     fn offers<'p>(
         &self,
-        picture: &'p Picture,
-        ask: &Demand<'_>,
+        view: &'p ClusterView,
+        demand: &Demand<'_>,
         plan: &[Allocation],
         models: &[ModelName],
     ) -> Vec<Offer<'p>> {
         let planned: BTreeMap<_, _> = plan.iter().map(|member| (member.node, member.rank)).collect();
-        let weight = |node: &NodeId| ask.prefer.map(|prefer| prefer.of_zone(&picture.nodes[node].zone));
+        let weight = |node: &NodeId| demand.prefer.map(|prefer| prefer.of_zone(&view.nodes[node].zone));
         let least = planned.keys().filter_map(weight).min();
-        let mut offers: Vec<_> = picture
+        let mut offers: Vec<_> = view
             .each()
-            .filter(|(id, node)| is_open(node, ask) && weight(id) >= least)
-            .filter(|(id, _)| planned.contains_key(id) || !ask.failed_on.contains(id))
-            .map(|(id, node)| offer(*id, node, ask, models))
+            .filter(|(id, node)| is_eligible(node, demand) && weight(id) >= least)
+            .filter(|(id, _)| planned.contains_key(id) || !demand.failed_on.contains(id))
+            .map(|(id, node)| offer(*id, node, demand, models))
             .filter(|offer| offer.fits > 0)
             .collect();
         offers.sort_by_cached_key(|offer| {
             let rank = planned.get(&offer.node).copied().unwrap_or(u32::MAX);
             (
                 self.working_copy != Some(offer.node),
-                picture.nodes[&offer.node].votes,
+                view.nodes[&offer.node].votes,
                 Reverse(self.downloads.get(&offer.node)),
                 rank,
                 offer.free,
@@ -149,8 +149,8 @@ impl<'a> Locality<'a> {
 }
 
 /// Rates nodes by how much they have of the data of a lease with one rank; higher is better.
-pub(crate) fn closeness<'a>(ask: &Demand<'a>) -> impl Fn(NodeId) -> Option<(bool, bool, u64)> + use<'a> {
-    let locality = Locality::of(ask);
+pub(crate) fn closeness<'a>(demand: &Demand<'a>) -> impl Fn(NodeId) -> Option<(bool, bool, u64)> + use<'a> {
+    let locality = Locality::of(demand);
     move |node| {
         let locality = locality.as_ref()?;
         let bytes = locality.downloads.get(&node).copied().unwrap_or(0);
@@ -161,38 +161,38 @@ pub(crate) fn closeness<'a>(ask: &Demand<'a>) -> impl Fn(NodeId) -> Option<(bool
 }
 
 /// Counts the ranks that `plan` leaves on their nodes.
-pub(crate) fn survivors(ask: &Demand<'_>, plan: &[Allocation]) -> usize {
-    let previous = ask.avoiding.iter().flat_map(|Avoiding(_, lease)| lease.nodes());
+pub(crate) fn survivors(demand: &Demand<'_>, plan: &[Allocation]) -> usize {
+    let previous = demand.context.iter().flat_map(|LeaseContext(_, lease)| lease.nodes());
     previous.zip(plan).filter(|(node, member)| *node == member.node).count()
 }
 
 /// For each GPU of a plan, its model's position in the request, sorted.
-fn model_positions(picture: &Picture, ask: &Demand<'_>, plan: &[Allocation]) -> Vec<usize> {
+fn model_positions(view: &ClusterView, demand: &Demand<'_>, plan: &[Allocation]) -> Vec<usize> {
     let devices = plan.iter().flat_map(|member| {
-        let all = picture.nodes[&member.node].devices.iter();
+        let all = view.nodes[&member.node].devices.iter();
         all.filter(|device| member.devices.contains(&device.id))
     });
     let mut positions =
-        Vec::from_iter(devices.filter_map(|device| ask.models.iter().position(|model| *model == device.model)));
+        Vec::from_iter(devices.filter_map(|device| demand.models.iter().position(|model| *model == device.model)));
     positions.sort_unstable();
     positions
 }
 
 /// Returns a placement that is as good as `plan` and closer to the lease's data, if there is one.
-pub(crate) fn improve(picture: &Picture, ask: &Demand<'_>, plan: &[Allocation]) -> Option<Vec<Allocation>> {
-    let locality = Locality::of(ask)?;
-    let positions = model_positions(picture, ask, plan);
+pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: &[Allocation]) -> Option<Vec<Allocation>> {
+    let locality = Locality::of(demand)?;
+    let positions = model_positions(view, demand, plan);
     let distinct = positions.chunk_by(PartialEq::eq);
-    let models: Vec<_> = distinct.map(|same| ask.models[same[0]].clone()).collect();
-    let offers = locality.offers(picture, ask, plan, &models);
-    let zones: BTreeSet<_> = plan.iter().map(|member| &picture.nodes[&member.node].zone).collect();
+    let models: Vec<_> = distinct.map(|same| demand.models[same[0]].clone()).collect();
+    let offers = locality.offers(view, demand, plan, &models);
+    let zones: BTreeSet<_> = plan.iter().map(|member| &view.nodes[&member.node].zone).collect();
     let with_sizes = |sizes: Vec<u32>| {
         // The zone that has the data may be too small for the whole gang.
         [false, true].into_iter().find_map(|is_confined| {
             let offers = offers.iter().filter(|offer| !is_confined || zones.contains(offer.zone));
-            let shares = locality.assign(offers.collect(), &sizes, ask.request.spread, zones.len())?;
-            let moved = allocations(picture, ask, &models, &shares);
-            (model_positions(picture, ask, &moved) == positions).then_some(moved)
+            let shares = locality.assign(offers.collect(), &sizes, demand.request.spread, zones.len())?;
+            let moved = allocations(view, demand, &models, &shares);
+            (model_positions(view, demand, &moved) == positions).then_some(moved)
         })
     };
     let size = |member: &Allocation| count(member.devices.iter());
@@ -203,7 +203,7 @@ pub(crate) fn improve(picture: &Picture, ask: &Demand<'_>, plan: &[Allocation]) 
             .map(|member| size(&member.allocation))
             .collect(),
     )
-    .filter(|moved| survivors(ask, moved) > 0 && (moved.len() == 1 || !ask.single_node))
+    .filter(|moved| survivors(demand, moved) > 0 && (moved.len() == 1 || !demand.single_node))
     .or_else(|| with_sizes(plan.iter().map(size).collect()))?;
     // The packer's choice of GPUs stands if nothing moves.
     let share = |member: &Allocation| (member.node, size(member));

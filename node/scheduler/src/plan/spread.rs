@@ -10,8 +10,8 @@ use holdfast_proto::lease::{LeaseKind, Spread};
 use holdfast_proto::placement::Allocation;
 use holdfast_storage::machine::service::Phase;
 
-use crate::cluster_view::{NodePicture, Picture, Takes};
-use crate::demand::{Avoiding, Demand};
+use crate::cluster_view::{Availability, ClusterView, NodeView};
+use crate::demand::{Demand, LeaseContext};
 use crate::fit::within;
 use crate::plan::find_safest;
 
@@ -23,8 +23,10 @@ pub(crate) struct Peers<'a> {
 }
 
 impl<'a> Peers<'a> {
-    pub(crate) fn of(picture: &'a Picture, ask: &Demand<'_>) -> Option<Self> {
-        let Avoiding(state, lease) = ask.avoiding.filter(|own| own.1.requested.kind == LeaseKind::Service)?;
+    pub(crate) fn of(view: &'a ClusterView, demand: &Demand<'_>) -> Option<Self> {
+        let LeaseContext(state, lease) = demand
+            .context
+            .filter(|own| own.1.requested.kind == LeaseKind::Service)?;
         let (service, own) = state.as_instance(lease)?;
         let others = state
             .instances(service)
@@ -33,7 +35,7 @@ impl<'a> Peers<'a> {
             .map(|member| (member.id, state.is_current_instance(service, &member)))
             .collect();
         let (mut zones, mut nodes) = (BTreeMap::<_, (usize, usize)>::new(), BTreeSet::new());
-        for (id, node) in picture.each().filter(|(_, node)| node.takes != Takes::Unheard) {
+        for (id, node) in view.each().filter(|(_, node)| node.takes != Availability::Unheard) {
             let (current, old) = zones.entry(&node.zone).or_default();
             for stays in node.grants.keys().filter_map(|lease| others.remove(lease)) {
                 *(if stays { &mut *current } else { &mut *old }) += 1;
@@ -41,44 +43,44 @@ impl<'a> Peers<'a> {
             }
         }
         let prefer = preferred(&service.revision(own.instance.revision)?.template.conditions);
-        if ask.request.spread == Spread::Zones || prefer.is_some_and(|prefer| !prefer.zones.is_empty()) {
+        if demand.request.spread == Spread::Zones || prefer.is_some_and(|prefer| !prefer.zones.is_empty()) {
             zones.clear();
         }
         Some(Self { zones, nodes })
     }
 
-    fn in_zone(&self, node: &NodePicture) -> (usize, usize) {
+    fn in_zone(&self, node: &NodeView) -> (usize, usize) {
         self.zones.get(&node.zone).copied().unwrap_or_default()
     }
 
     /// The peers in a node's zone, and whether the node has all of them. Less is better.
-    pub(crate) fn crowding(&self, picture: &Picture, node: NodeId) -> ((usize, usize), bool) {
-        let zone = picture.nodes.get(&node).map(|node| self.in_zone(node));
+    pub(crate) fn crowding(&self, view: &ClusterView, node: NodeId) -> ((usize, usize), bool) {
+        let zone = view.nodes.get(&node).map(|node| self.in_zone(node));
         (zone.unwrap_or_default(), self.nodes.iter().eq([&node]))
     }
 }
 
 /// Returns the least crowded placement that is as large and as safe as `plan`.
-pub(crate) fn improve(picture: &Picture, ask: &Demand<'_>, plan: Vec<Allocation>) -> Vec<Allocation> {
-    let Some(peers) = Peers::of(picture, ask) else {
+pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocation>) -> Vec<Allocation> {
+    let Some(peers) = Peers::of(view, demand) else {
         return plan;
     };
     let size = |plan: &[Allocation]| plan.iter().map(|part| part.devices.len()).sum::<usize>();
-    let among = |ask: &Demand<'_>, may: &dyn Fn(NodeId, &NodePicture) -> bool| {
-        let nodes = picture
+    let among = |demand: &Demand<'_>, allowed: &dyn Fn(NodeId, &NodeView) -> bool| {
+        let nodes = view
             .each()
-            .filter(|(id, node)| may(**id, node) && !ask.failed_on.contains(id));
-        let found = find_safest(&within(picture, &Vec::from_iter(nodes.map(|(id, _)| *id))), None, ask);
-        found.filter(|found| size(found) >= size(&plan) && (ask.is_risky(&plan) || !ask.is_risky(found)))
+            .filter(|(id, node)| allowed(**id, node) && !demand.failed_on.contains(id));
+        let found = find_safest(&within(view, &Vec::from_iter(nodes.map(|(id, _)| *id))), None, demand);
+        found.filter(|found| size(found) >= size(&plan) && (demand.is_risky(&plan) || !demand.is_risky(found)))
     };
     let (first, counts) = (&plan[0], BTreeSet::from_iter(peers.zones.values().copied()));
-    let (node, (crowd, has_all)) = (&picture.nodes[&first.node], peers.crowding(picture, first.node));
+    let (node, (crowd, has_all)) = (&view.nodes[&first.node], peers.crowding(view, first.node));
     let other_zone = counts
         .range(..crowd)
-        .find_map(|count| among(ask, &|_, node| peers.in_zone(node) == *count));
+        .find_map(|count| among(demand, &|_, node| peers.in_zone(node) == *count));
     let other_node = || {
         // Only another zone is worth a more expensive model.
-        let mut same = has_all.then(|| ask.clone())?;
+        let mut same = has_all.then(|| demand.clone())?;
         let devices = || node.devices.iter().filter(|device| first.devices.contains(&device.id));
         same.models
             .retain(|model| devices().any(|device| device.model == *model));

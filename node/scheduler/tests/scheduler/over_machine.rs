@@ -19,19 +19,19 @@ use holdfast_scheduler::reason::Reason;
 use holdfast_scheduler::{Scheduler, explain};
 use holdfast_storage::machine::{LEVEL_MAX, Machine, Precedence, State};
 
-mod asked;
 mod backlog;
-mod booked;
-mod cases;
+mod constraints;
 mod cpu_only;
+mod displacement;
 mod failover;
 mod fields;
 mod forecast;
 mod gates;
+mod known_failures;
 mod launches;
 mod locality;
-mod moved;
-mod rights;
+mod precedence;
+mod reservations;
 mod services;
 
 /// The state machine and the leader's clock.
@@ -230,7 +230,7 @@ impl Cluster {
     }
 
     fn request(&mut self, devices: u32, cap_micros: Option<u64>) -> LeaseId {
-        let create = self.order(devices, cap_micros);
+        let create = self.lease_spec(devices, cap_micros);
         self.create(create)
     }
 
@@ -239,7 +239,7 @@ impl Cluster {
         LeaseId::from_index(self.index)
     }
 
-    fn order(&self, devices: u32, cap_micros: Option<u64>) -> CreateLease {
+    fn lease_spec(&self, devices: u32, cap_micros: Option<u64>) -> CreateLease {
         CreateLease {
             tenant: name("blue"),
             kind: LeaseKind::Job,
@@ -274,7 +274,7 @@ impl Cluster {
     }
 
     /// Makes every node report support for a cluster version.
-    fn know(&mut self, level: u32) {
+    fn support_version(&mut self, level: u32) {
         for node in self.nodes.clone() {
             let known = self.state().nodes.get(&node).unwrap().clone();
             let mut inventory = known.inventory.clone().unwrap();
@@ -290,7 +290,7 @@ impl Cluster {
     }
 
     /// Requests a fractional GPU.
-    fn request_part(&mut self, milli: u16) -> LeaseId {
+    fn request_fraction(&mut self, milli: u16) -> LeaseId {
         let whole = self.request(1, None);
         let requested = self.state().leases.get(&whole).unwrap().requested.clone();
         self.apply(operator(), Command::ReleaseLease { lease: whole }).unwrap();
@@ -327,7 +327,7 @@ impl Cluster {
     }
 
     /// Advances one second, starting placed leases and stopping ending ones.
-    fn second(&mut self, scheduler: &mut Scheduler) {
+    fn tick(&mut self, scheduler: &mut Scheduler) {
         self.now_ms += 1_000;
         self.settle(scheduler);
         let live: Vec<_> = self
@@ -347,16 +347,16 @@ impl Cluster {
 
     /// Steps the scheduler and applies its proposals until there are no more. Returns them all.
     fn settle(&mut self, scheduler: &mut Scheduler) -> Vec<Command> {
-        let mut said = Vec::new();
+        let mut proposals = Vec::new();
         loop {
             let commands = scheduler.step(self.now_ms, Timestamp(self.now_ms), self.state());
             if commands.is_empty() {
-                return said;
+                return proposals;
             }
             for command in &commands {
                 self.apply(Principal::Node(NodeId(1)), command.clone()).unwrap();
             }
-            said.extend(commands);
+            proposals.extend(commands);
         }
     }
 
@@ -436,8 +436,8 @@ fn leases_fill_the_cheapest_model_first() {
         cluster.request(4, None),
         cluster.request(2, None),
     );
-    let said = cluster.settle(&mut scheduler);
-    assert_eq!(said.len(), 3);
+    let proposals = cluster.settle(&mut scheduler);
+    assert_eq!(proposals.len(), 3);
     assert_eq!(cluster.nodes_of(first), [2]);
     assert_eq!(cluster.nodes_of(second), [3]);
     assert_eq!(
@@ -446,7 +446,8 @@ fn leases_fill_the_cheapest_model_first() {
         "only one a100 is left, and both GPUs must be of one model"
     );
     assert!(
-        said.iter()
+        proposals
+            .iter()
             .all(|command| matches!(command, Command::CommitPlacement { .. }))
     );
 }
@@ -513,7 +514,7 @@ fn rejected_proposal_is_retried_immediately() {
     let lease = cluster.request(3, None);
     let stamp = Timestamp(cluster.now_ms);
     assert_eq!(scheduler.step(0, stamp, cluster.state()).len(), 1);
-    scheduler.settled(lease);
+    scheduler.proposal_failed(lease);
     assert_eq!(scheduler.step(1, stamp, cluster.state()).len(), 1);
 }
 
@@ -523,22 +524,23 @@ fn reason_is_reported_only_when_it_changes() {
     let mut scheduler = Scheduler::new();
     cluster.request(6, None);
     cluster.settle(&mut scheduler);
-    let waits = cluster.request(4, None);
+    let waiting = cluster.request(4, None);
     assert_eq!(cluster.settle(&mut scheduler).len(), 1);
-    assert_eq!(cluster.reason(waits).unwrap(), "busy: 2 of 8 GPUs free, 4 requested");
+    assert_eq!(cluster.reason(waiting).unwrap(), "busy: 2 of 8 GPUs free, 4 requested");
     cluster.now_ms += 60_000;
     let note = Command::Annotate {
         subject: name("note"),
         text: "nothing changes".to_owned(),
     };
     cluster.apply(operator(), note.clone()).unwrap();
-    let reasons = |said: Vec<Command>| {
-        said.iter()
+    let reasons = |proposals: Vec<Command>| {
+        proposals
+            .iter()
             .filter(|c| matches!(c, Command::DeferPlacement { .. }))
             .count()
     };
-    let said = cluster.settle(&mut scheduler);
-    assert_eq!(reasons(said), 0);
+    let proposals = cluster.settle(&mut scheduler);
+    assert_eq!(reasons(proposals), 0);
     // Changes are reported, but rate-limited.
     cluster.now_ms += 6_000;
     let cordon = |cordoned| Command::CordonNode {
@@ -547,16 +549,16 @@ fn reason_is_reported_only_when_it_changes() {
         reason: "fan".to_owned(),
     };
     cluster.apply(operator(), cordon(true)).unwrap();
-    let said = cluster.settle(&mut scheduler);
-    assert_eq!(reasons(said), 1);
-    assert!(cluster.reason(waits).unwrap().contains("1 cordoned"));
+    let proposals = cluster.settle(&mut scheduler);
+    assert_eq!(reasons(proposals), 1);
+    assert!(cluster.reason(waiting).unwrap().contains("1 cordoned"));
     cluster.apply(operator(), cordon(false)).unwrap();
-    let said = cluster.settle(&mut scheduler);
-    assert_eq!(reasons(said), 0);
+    let proposals = cluster.settle(&mut scheduler);
+    assert_eq!(reasons(proposals), 0);
     cluster.now_ms += 6_000;
-    let said = cluster.settle(&mut scheduler);
+    let proposals = cluster.settle(&mut scheduler);
     assert_eq!(
-        reasons(said),
+        reasons(proposals),
         1,
         "the delayed reason is reported although the state is unchanged"
     );
@@ -572,7 +574,7 @@ fn repeated_rejections_back_off_exponentially() {
     for now_ms in 0..60_000 {
         if !scheduler.step(now_ms, stamp, cluster.state()).is_empty() {
             proposed.push(now_ms);
-            scheduler.settled(lease);
+            scheduler.proposal_failed(lease);
         }
     }
     assert_eq!(proposed[..5], [0, 1, 202, 603, 1_404]);
@@ -628,8 +630,8 @@ fn stalled_leader_cannot_expire_a_renewed_lease() {
     // The stalled leader still has the state from before the renewal.
     let late = stalled.step(0, Timestamp(cluster.now_ms), &old_state);
     assert_eq!(ends(&late), [(lease, EndReason::Expired)]);
-    let refused = cluster.apply(Principal::Node(NodeId(1)), late[0].clone()).unwrap_err();
-    assert!(matches!(refused, Rejection::RenewalStale { .. }), "{refused}");
+    let rejection = cluster.apply(Principal::Node(NodeId(1)), late[0].clone()).unwrap_err();
+    assert!(matches!(rejection, Rejection::RenewalStale { .. }), "{rejection}");
     assert!(ends(&cluster.settle(&mut awake)).is_empty());
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
@@ -648,8 +650,8 @@ fn lease_expires_on_time_across_leader_changes() {
         let mut leader = Scheduler::new();
         for _ in 0..200 {
             cluster.now_ms += 100;
-            let said = cluster.settle(&mut leader);
-            if ended.is_none() && !ends(&said).is_empty() {
+            let proposals = cluster.settle(&mut leader);
+            if ended.is_none() && !ends(&proposals).is_empty() {
                 ended = Some(cluster.now_ms - began);
             }
         }
@@ -692,12 +694,12 @@ fn a_stream_of_small_leases_does_not_starve_a_large_one() {
     for _ in 0..8 {
         cluster.request(1, None);
     }
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let large = cluster.request(8, None);
     let mut waited = 0;
     while cluster.status(large) == LeaseStatus::Pending {
         cluster.request(1, None);
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         waited += 1;
         assert!(waited <= 70, "all devices should be free after 60 s");
     }
@@ -710,19 +712,19 @@ fn short_lease_backfills_held_devices() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(6, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let large = cluster.request(8, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     cluster.duration = Span::seconds(30);
     let short = cluster.request(1, None);
     cluster.duration = Span::seconds(3_600);
     let long = cluster.request(1, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(short), LeaseStatus::Active);
     assert_eq!(cluster.status(long), LeaseStatus::Pending);
-    let told = cluster.reason(long).unwrap();
-    assert!(told.contains(&format!("held for {large}")), "{told}");
-    (0..70).for_each(|_| cluster.second(&mut scheduler));
+    let reason = cluster.reason(long).unwrap();
+    assert!(reason.contains(&format!("held for {large}")), "{reason}");
+    (0..70).for_each(|_| cluster.tick(&mut scheduler));
     assert!(cluster.status(running).is_ended() && cluster.status(short).is_ended());
     assert_eq!(cluster.status(large), LeaseStatus::Active);
 }
@@ -744,47 +746,47 @@ fn explanation_counts_filtered_nodes_and_plans_requests_that_fit() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100"), (4, "h100")]);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(8, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let cordon = Command::CordonNode {
         node: NodeId(3),
         cordoned: true,
         reason: "fan".to_owned(),
     };
     cluster.apply(operator(), cordon).unwrap();
-    let waits = cluster.request(10, None);
+    let waiting = cluster.request(10, None);
     cluster.settle(&mut scheduler);
-    let lease = cluster.state().leases.get(&waits).unwrap();
-    let told = explain::lease(cluster.state(), lease);
-    assert_eq!(told.nodes, 3);
+    let lease = cluster.state().leases.get(&waiting).unwrap();
+    let explained = explain::lease(cluster.state(), lease);
+    assert_eq!(explained.nodes, 3);
     assert_eq!(
-        told.removed,
+        explained.removed,
         [("are cordoned", 1), ("have no matching GPU free", 1)],
         "the running lease fills one node"
     );
-    assert_eq!((told.largest, told.allocations.len()), (8, 0));
-    assert!(told.reason.is_some());
+    assert_eq!((explained.largest, explained.allocations.len()), (8, 0));
+    assert!(explained.reason.is_some());
     let ends = cluster.state().leases.get(&running).unwrap().expires;
-    assert_eq!(told.earliest, ends);
+    assert_eq!(explained.earliest, ends);
 
     let mut request = lease.requested.request.clone();
     (request.devices_min, request.devices_max) = (8, 8);
     let tenant = name("blue");
-    let order = |seconds| {
-        let right = Precedence {
+    let dry_run = |seconds| {
+        let precedence = Precedence {
             plan: Plan::OnDemand,
             priority: 0,
         };
         let length = Span::seconds(seconds);
-        explain::order(cluster.state(), &tenant, &request, &[], right, length)
+        explain::new_lease(cluster.state(), &tenant, &request, &[], precedence, length)
     };
-    let fits = order(10);
+    let fits = dry_run(10);
     assert_eq!((fits.reason, fits.allocations.len()), (None, 1));
     assert_eq!(fits.allocations[0].node, NodeId(1));
     // The devices are held for the lease that is already waiting.
-    let longer = order(3_600);
+    let longer = dry_run(3_600);
     assert_eq!(
         (longer.reason, longer.allocations.len()),
-        (Some(Reason::Kept { lease: waits }), 0)
+        (Some(Reason::Kept { lease: waiting }), 0)
     );
 }
 
@@ -794,11 +796,11 @@ fn failover_ignores_the_backfill_hold() {
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(3_600);
     let running = cluster.request(6, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let lost = NodeId(cluster.nodes_of(running)[0]);
     // This lease fits only after the first one ends.
     let large = cluster.request(12, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(large), LeaseStatus::Pending);
     cluster.lose(lost);
     cluster.settle(&mut scheduler);
@@ -813,10 +815,10 @@ fn cluster_version_rises_once_every_node_supports_it() {
     assert_eq!(cluster.settle(&mut scheduler), []);
     let nodes = cluster.nodes.clone();
     cluster.nodes.truncate(1);
-    cluster.know(2);
+    cluster.support_version(2);
     assert_eq!(cluster.settle(&mut scheduler), []);
     cluster.nodes = nodes;
-    cluster.know(99);
+    cluster.support_version(99);
     let raised: Vec<Command> = (2..=LEVEL_MAX)
         .map(|level| Command::RaiseMachineLevel { level })
         .collect();
@@ -828,11 +830,11 @@ fn cluster_version_rises_once_every_node_supports_it() {
 fn fractional_leases_are_packed_without_overcommitting() {
     let mut cluster = Cluster::new(&[(1, "a100"), (2, "a100")]);
     let mut scheduler = Scheduler::new();
-    cluster.know(2);
+    cluster.support_version(2);
     cluster.settle(&mut scheduler);
     let parts: Vec<_> = [600, 400, 700, 300, 999, 2]
         .into_iter()
-        .map(|milli| cluster.request_part(milli))
+        .map(|milli| cluster.request_fraction(milli))
         .collect();
     cluster.settle(&mut scheduler);
     let placed: Vec<_> = parts
@@ -857,12 +859,15 @@ fn drain_finishes_once_all_leases_are_confirmed_stopped() {
     let mut cluster = Cluster::new(&[(2, "a100"), (2, "a100"), (2, "a100")]);
     cluster.duration = Span::seconds(600);
     let mut scheduler = Scheduler::new();
-    cluster.know(2);
+    cluster.support_version(2);
     cluster.settle(&mut scheduler);
-    let (waits, runs) = (cluster.request(1, None), cluster.request(1, None));
+    let (waiting, running) = (cluster.request(1, None), cluster.request(1, None));
     cluster.settle(&mut scheduler);
-    assert_eq!((cluster.nodes_of(waits), cluster.nodes_of(runs)), (vec![2], vec![2]));
-    cluster.start(runs);
+    assert_eq!(
+        (cluster.nodes_of(waiting), cluster.nodes_of(running)),
+        (vec![2], vec![2])
+    );
+    cluster.start(running);
     let node = NodeId(2);
     let drain = Command::DrainNode {
         node,
@@ -872,26 +877,29 @@ fn drain_finishes_once_all_leases_are_confirmed_stopped() {
     cluster.apply(operator(), drain).unwrap();
     // An unstarted lease moves at once. A running one without a checkpoint stays until the deadline.
     cluster.settle(&mut scheduler);
-    assert_eq!((cluster.nodes_of(waits), cluster.nodes_of(runs)), (vec![3], vec![2]));
+    assert_eq!(
+        (cluster.nodes_of(waiting), cluster.nodes_of(running)),
+        (vec![3], vec![2])
+    );
     cluster.now_ms += 59_000;
     assert_eq!(cluster.settle(&mut scheduler), []);
     cluster.now_ms += 1_000;
     let epoch = Epoch(1);
     let evict = Command::EvictLease {
-        lease: runs,
+        lease: running,
         epoch,
         node,
     };
     assert!(cluster.settle(&mut scheduler).contains(&evict));
-    assert_eq!(cluster.status(runs), LeaseStatus::Migrating);
+    assert_eq!(cluster.status(running), LeaseStatus::Migrating);
     let drained = |cluster: &Cluster| cluster.state().drains.get(&node).unwrap().drained.is_some();
     cluster.now_ms += 60_000;
     cluster.settle(&mut scheduler);
     assert!(!drained(&cluster), "the lease is not yet confirmed stopped");
-    cluster.stop(runs);
+    cluster.stop(running);
     cluster.settle(&mut scheduler);
     assert!(drained(&cluster));
-    assert_eq!(cluster.nodes_of(runs), [3]);
+    assert_eq!(cluster.nodes_of(running), [3]);
     let uncordon = Command::CordonNode {
         node,
         cordoned: false,

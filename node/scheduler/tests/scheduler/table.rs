@@ -7,8 +7,8 @@ use holdfast_proto::device::{DeviceKind, ModelName, Traits};
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::{ResourceRequest, Spread};
-use holdfast_scheduler::cluster_view::{DevicePicture, Hold, Machine, NodePicture, Picture, Takes};
-use holdfast_scheduler::plan::{Ask, plan};
+use holdfast_scheduler::cluster_view::{Availability, ClusterView, DeviceView, Hold, NodeView, Resources};
+use holdfast_scheduler::plan::{BaseDemand, plan};
 
 const ME: LeaseId = LeaseId { cell: 0, index: 1 };
 const OTHER: LeaseId = LeaseId { cell: 0, index: 2 };
@@ -17,7 +17,7 @@ const OTHER: LeaseId = LeaseId { cell: 0, index: 2 };
 /// `cordoned`, `unreachable`, `starting`, `out=N` (free devices out of service), `mine=N` (held by the lease's earlier
 /// epoch), `part=N` (thousandths allocated on the first device), `cpu=N` and `mem=N` (free; ample by default),
 /// `islands=N` (devices per island), `vram=N` (MiB per device), `label:cooling=liquid`.
-fn node(line: &str) -> (NodeId, NodePicture) {
+fn node(line: &str) -> (NodeId, NodeView) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let id = words[0][1..].parse::<u64>().unwrap();
     let named = |key: &str| {
@@ -30,16 +30,16 @@ fn node(line: &str) -> (NodeId, NodePicture) {
         let (all, model) = rest.split_once('x').unwrap();
         let (free, all): (u32, u32) = (free.parse().unwrap(), all.parse().unwrap());
         let (out, mine) = (named("out").unwrap_or(0), named("mine").unwrap_or(0));
-        for place in 0..all {
+        for index in 0..all {
             let number = devices.len() as u32;
-            let hold = match place {
-                place if place < out => Hold::Out,
+            let hold = match index {
+                index if index < out => Hold::Out,
                 0 if named("part").is_some() => Hold::Parts([(OTHER, named("part").unwrap() as u16)].into()),
-                place if place < free => Hold::Free,
-                place if place < free + mine => Hold::By(ME),
+                index if index < free => Hold::Free,
+                index if index < free + mine => Hold::By(ME),
                 _ => Hold::By(OTHER),
             };
-            devices.push(DevicePicture {
+            devices.push(DeviceView {
                 id: DeviceId((u128::from(id) << 32 | u128::from(number)).to_be_bytes()),
                 model: model.parse().unwrap(),
                 traits: Traits {
@@ -53,16 +53,16 @@ fn node(line: &str) -> (NodeId, NodePicture) {
         }
     }
     let takes = match () {
-        () if words.contains(&"unreachable") => Takes::Unheard,
-        () if words.contains(&"cordoned") => Takes::Cordoned,
-        () if words.contains(&"starting") => Takes::Untold,
-        () => Takes::Work,
+        () if words.contains(&"unreachable") => Availability::Unheard,
+        () if words.contains(&"cordoned") => Availability::Cordoned,
+        () if words.contains(&"starting") => Availability::Untold,
+        () => Availability::Work,
     };
-    let others = Machine {
+    let others = Resources {
         cpu_milli: 100_000,
         memory_mib: 100_000,
     };
-    let picture = NodePicture {
+    let view = NodeView {
         label: words[0].parse().unwrap(),
         zone: words[1].parse().unwrap(),
         labels: labels(line).into(),
@@ -73,22 +73,22 @@ fn node(line: &str) -> (NodeId, NodePicture) {
         devices,
         grants: BTreeMap::from([(OTHER, others)]),
     };
-    (NodeId(id), picture)
+    (NodeId(id), view)
 }
 
 fn labels(line: &str) -> Vec<Label> {
-    let said = line.split_whitespace().filter_map(|word| word.strip_prefix("label:"));
-    said.map(|label| label.parse().unwrap()).collect()
+    let words = line.split_whitespace().filter_map(|word| word.strip_prefix("label:"));
+    words.map(|label| label.parse().unwrap()).collect()
 }
 
-fn picture(nodes: &[&str]) -> Picture {
-    Picture::over(nodes.iter().map(|line| node(line)))
+fn parse_view(nodes: &[&str]) -> ClusterView {
+    ClusterView::over(nodes.iter().map(|line| node(line)))
 }
 
 /// Parses a request such as `4 a100|h100` or, if elastic, `2..8 any`. Options: `one-node`, `same` (model), `zones`
 /// (spread), `in=a` (zone), `cpu=N` and `mem=N` (per device), `alike` (equal prices), `failed=n2`, `prefer=a100:3,b:2`
 /// (models and zones), `vram=N` (minimum), `together` (one island), `label:cooling=liquid`.
-fn ask(line: &str, picture: &Picture) -> (ResourceRequest, Vec<ModelName>, Vec<NodeId>) {
+fn parse_request(line: &str, view: &ClusterView) -> (ResourceRequest, Vec<ModelName>, Vec<NodeId>) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (least, most) = words[0].split_once("..").unwrap_or((words[0], words[0]));
     let models: Vec<ModelName> = match words[1] {
@@ -115,13 +115,13 @@ fn ask(line: &str, picture: &Picture) -> (ResourceRequest, Vec<ModelName>, Vec<N
         .map(|node| NodeId(node[1..].parse().unwrap()))
         .into_iter()
         .collect();
-    let models = if models.is_empty() { picture.models() } else { models };
+    let models = if models.is_empty() { view.models() } else { models };
     (request, models, failed)
 }
 
 /// Returns the placement by rank, such as `n1:2 n3:4`, or the reason for waiting.
 fn outcome(nodes: &[&str], request: &str) -> String {
-    let picture = picture(nodes);
+    let view = parse_view(nodes);
     let share = request.split_whitespace().find_map(|word| word.strip_prefix("share="));
     let preferred = request.split_whitespace().find_map(|word| word.strip_prefix("prefer="));
     let words: Vec<&str> = request.split_whitespace().collect();
@@ -133,7 +133,7 @@ fn outcome(nodes: &[&str], request: &str) -> String {
     };
     let labels = labels(request);
     let only = (only != Only::default()).then_some(only);
-    let (request, models, failed_on) = ask(request, &picture);
+    let (request, models, failed_on) = parse_request(request, &view);
     let devices_max = request.devices_max;
     let milli = share.map_or(1000, |share| share.parse().unwrap());
     let alike = if words.contains(&"alike") { models.len() } else { 1 };
@@ -151,7 +151,7 @@ fn outcome(nodes: &[&str], request: &str) -> String {
             zones: words.split(',').filter(zone).map(weight).collect(),
         }
     });
-    let ask = Ask {
+    let demand = BaseDemand {
         lease: ME,
         request: &request,
         models,
@@ -163,10 +163,10 @@ fn outcome(nodes: &[&str], request: &str) -> String {
         only: only.as_ref(),
         labels: &labels,
     };
-    match plan(&picture, &ask) {
+    match plan(&view, &demand) {
         Ok(allocations) => {
             for allocation in &allocations {
-                check_whole(&picture, &request, milli, allocation);
+                check_allocation(&view, &request, milli, allocation);
             }
             let member = |one: &holdfast_proto::placement::Allocation| format!("n{}:{}", one.node.0, one.devices.len());
             allocations.iter().map(member).collect::<Vec<_>>().join(" ")
@@ -175,12 +175,17 @@ fn outcome(nodes: &[&str], request: &str) -> String {
     }
 }
 
-fn check_whole(picture: &Picture, request: &ResourceRequest, milli: u16, one: &holdfast_proto::placement::Allocation) {
+fn check_allocation(
+    view: &ClusterView,
+    request: &ResourceRequest,
+    milli: u16,
+    one: &holdfast_proto::placement::Allocation,
+) {
     assert!(
         one.devices.windows(2).all(|pair| pair[0] < pair[1]),
         "devices must be sorted and distinct"
     );
-    let node = &picture.nodes[&one.node];
+    let node = &view.nodes[&one.node];
     for device in &one.devices {
         let device = node.devices.iter().find(|here| here.id == *device).unwrap();
         assert!(device.left(ME) >= milli);
@@ -448,9 +453,9 @@ fn shared_devices_serve_only_fractional_requests() {
 
 #[test]
 fn fractional_request_prefers_a_partly_used_device() {
-    let picture = picture(&["n1 a 4/4xa100 part=400"]);
-    let (request, models, _) = ask("1 a100", &picture);
-    let ask = Ask {
+    let view = parse_view(&["n1 a 4/4xa100 part=400"]);
+    let (request, models, _) = parse_request("1 a100", &view);
+    let demand = BaseDemand {
         lease: ME,
         request: &request,
         models,
@@ -462,15 +467,15 @@ fn fractional_request_prefers_a_partly_used_device() {
         only: None,
         labels: &[],
     };
-    let begun = picture.nodes[&NodeId(1)].devices[0].id;
-    assert_eq!(plan(&picture, &ask).unwrap()[0].devices, [begun]);
+    let partly_used = view.nodes[&NodeId(1)].devices[0].id;
+    assert_eq!(plan(&view, &demand).unwrap()[0].devices, [partly_used]);
 }
 
 #[test]
 fn devices_of_one_island_stay_together() {
-    let picture = picture(&["n1 a 8/8xa100 islands=4 out=1"]);
-    let (request, models, _) = ask("4 a100", &picture);
-    let ask = Ask {
+    let view = parse_view(&["n1 a 8/8xa100 islands=4 out=1"]);
+    let (request, models, _) = parse_request("4 a100", &view);
+    let demand = BaseDemand {
         lease: ME,
         request: &request,
         models,
@@ -482,8 +487,8 @@ fn devices_of_one_island_stay_together() {
         only: None,
         labels: &[],
     };
-    let allocations = plan(&picture, &ask).unwrap();
-    let node = &picture.nodes[&NodeId(1)];
+    let allocations = plan(&view, &demand).unwrap();
+    let node = &view.nodes[&NodeId(1)];
     let island = |id: &DeviceId| node.devices.iter().find(|device| device.id == *id).unwrap().island;
     assert!(
         allocations[0].devices.iter().all(|id| island(id) == 1),
@@ -493,9 +498,9 @@ fn devices_of_one_island_stay_together() {
 
 #[test]
 fn two_gangs_of_one_batch_never_share_a_device() {
-    let mut picture = picture(&["n1 a 8/8xa100", "n2 a 8/8xa100"]);
-    let (request, models, _) = ask("12 a100", &picture);
-    let ask = |lease| Ask {
+    let mut view = parse_view(&["n1 a 8/8xa100", "n2 a 8/8xa100"]);
+    let (request, models, _) = parse_request("12 a100", &view);
+    let demand = |lease| BaseDemand {
         lease,
         request: &request,
         models: models.clone(),
@@ -507,9 +512,9 @@ fn two_gangs_of_one_batch_never_share_a_device() {
         only: None,
         labels: &[],
     };
-    let first = plan(&picture, &ask(ME)).unwrap();
-    picture.grant(ME, 1000, &first);
-    let reason = plan(&picture, &ask(LeaseId::from_index(3))).unwrap_err();
+    let first = plan(&view, &demand(ME)).unwrap();
+    view.grant(ME, 1000, &first);
+    let reason = plan(&view, &demand(LeaseId::from_index(3))).unwrap_err();
     assert_eq!(reason.to_string(), "busy: 4 of 16 GPUs free, 12 requested");
 }
 

@@ -106,7 +106,7 @@ impl Churn {
         while self.allocated > self.most {
             let ended = self.live.swap_remove(self.draws.below(self.live.len()));
             self.allocated -= milli(&ended);
-            self.packer.give_back(&ended);
+            self.packer.release(&ended);
         }
         full
     }

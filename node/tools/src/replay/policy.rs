@@ -83,7 +83,7 @@ impl Place for Packer {
     }
 
     fn give_back(&mut self, grant: &Grant) {
-        Packer::give_back(self, grant);
+        Packer::release(self, grant);
     }
 }
 

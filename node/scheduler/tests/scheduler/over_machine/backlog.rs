@@ -9,7 +9,7 @@ use super::*;
 /// A busy H100 in zone a, labelled `cooling=liquid`, and two idle A100s in zone b.
 fn busy_h100() -> (Cluster, Scheduler) {
     let (mut cluster, mut scheduler) = (
-        Cluster::at_level(&[(1, "h100"), (2, "a100")], LEVEL_MAX),
+        Cluster::at_version(&[(1, "h100"), (2, "a100")], LEVEL_MAX),
         Scheduler::new(),
     );
     let (tenant, quota) = (name("blue"), Quota { devices_max: u32::MAX });
@@ -17,7 +17,7 @@ fn busy_h100() -> (Cluster, Scheduler) {
     cluster.label(1, &["cooling=liquid"]);
     cluster.duration = Span::seconds(3_600);
     submit(&mut cluster, h100);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     (cluster, scheduler)
 }
 
@@ -26,7 +26,7 @@ fn h100(order: &mut CreateLease) {
 }
 
 fn submit(cluster: &mut Cluster, change: impl FnOnce(&mut CreateLease)) -> LeaseId {
-    let mut order = cluster.order(1, None);
+    let mut order = cluster.lease_spec(1, None);
     change(&mut order);
     cluster.create(order)
 }
@@ -38,9 +38,9 @@ fn passes(ahead: u32, blocked: impl Fn(&mut Cluster) -> LeaseId) {
     for _ in 0..ahead {
         blocked(&mut cluster);
     }
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let behind = [(); 3].map(|()| cluster.request(1, None));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let statuses = behind.map(|lease| cluster.status(lease));
     assert_eq!(
         statuses,
@@ -68,7 +68,7 @@ fn leases_for_another_zone_label_or_size_do_not_block() {
 }
 
 fn whole_cluster(cluster: &mut Cluster) -> LeaseId {
-    let mut order = cluster.order(3, None);
+    let mut order = cluster.lease_spec(3, None);
     order.request.same_model = false;
     cluster.create(order)
 }
@@ -76,7 +76,7 @@ fn whole_cluster(cluster: &mut Cluster) -> LeaseId {
 #[test]
 fn leases_that_differ_only_in_their_node_count_do_not_block() {
     let (mut cluster, mut scheduler) = busy_h100();
-    let mut order = cluster.order(2, None);
+    let mut order = cluster.lease_spec(2, None);
     (order.request.same_model, order.terms.duration) = (false, Span::seconds(60));
     for _ in 0..300 {
         let mut fields = Fields::default();
@@ -85,7 +85,7 @@ fn leases_that_differ_only_in_their_node_count_do_not_block() {
         cluster.apply(operator(), create).unwrap();
     }
     let anywhere = cluster.create(order);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(anywhere), LeaseStatus::Active);
 }
 
@@ -113,7 +113,7 @@ fn backfill_from_far_behind_does_not_delay_the_first_lease() {
         whole_cluster(&mut cluster);
     }
     let leases = [7_200, 60].map(|seconds| submit(&mut cluster, |order| order.terms.duration = Span::seconds(seconds)));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(
         leases.map(|lease| cluster.status(lease)),
         [LeaseStatus::Pending, LeaseStatus::Active]
@@ -128,7 +128,7 @@ fn gpus_that_are_reserved_for_later_are_used_from_far_behind() {
         submit(&mut cluster, h100);
     }
     let short = submit(&mut cluster, |order| order.terms.duration = Span::seconds(60));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(short), LeaseStatus::Active);
 }
 
@@ -137,7 +137,7 @@ fn gpus_freed_during_a_scan_of_distinct_leases_go_to_the_first_that_fits() {
     for steps in 0..6 {
         let (mut cluster, mut scheduler) = busy_h100();
         let running = cluster.request(2, None);
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         let mut fitting = Vec::new();
         for number in 1..=900 {
             submit(&mut cluster, |order| {
@@ -145,7 +145,7 @@ fn gpus_freed_during_a_scan_of_distinct_leases_go_to_the_first_that_fits() {
                 order.request.memory_mib_per_device = 1_000 + number;
             });
             if number % 300 == 0 {
-                let mut order = cluster.order(2, None);
+                let mut order = cluster.lease_spec(2, None);
                 order.request.memory_mib_per_device = 1_000 + number;
                 fitting.push(cluster.create(order));
             }
@@ -158,7 +158,7 @@ fn gpus_freed_during_a_scan_of_distinct_leases_go_to_the_first_that_fits() {
             .unwrap();
         cluster.stop(running);
         for _ in 0..5 {
-            cluster.second(&mut scheduler);
+            cluster.tick(&mut scheduler);
         }
         assert_eq!(cluster.status(fitting[0]), LeaseStatus::Active, "after {steps} steps");
     }

@@ -7,11 +7,11 @@ use holdfast_storage::machine::download::source_id;
 use super::*;
 
 fn started(nodes: &[(u32, &str)]) -> (Cluster, Scheduler) {
-    (Cluster::at_level(nodes, LEVEL_MAX), Scheduler::new())
+    (Cluster::at_version(nodes, LEVEL_MAX), Scheduler::new())
 }
 
 fn request(cluster: &mut Cluster, devices: u32, cores: u32) -> LeaseId {
-    let mut create = cluster.order(devices, None);
+    let mut create = cluster.lease_spec(devices, None);
     create.request.cpu_milli_per_device = cores * 1_000;
     cluster.create(create)
 }
@@ -21,7 +21,7 @@ fn cpu_leases_share_a_pool_and_never_delay_a_gpu_lease() {
     let (mut cluster, mut scheduler) = started(&[(4, "a100")]);
     let [first, waiting, small] = [100, 100, 25].map(|cores| request(&mut cluster, 0, cores));
     let whole = request(&mut cluster, 4, 250);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let placed = [first, waiting, small, whole].map(|lease| cluster.nodes_of(lease).len());
     assert_eq!(placed, [1, 0, 1, 1]);
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waiting).unwrap());
@@ -31,7 +31,7 @@ fn cpu_leases_share_a_pool_and_never_delay_a_gpu_lease() {
     for (lease, placed) in [(first, 0), (whole, 1)] {
         cluster.apply(operator(), Command::ReleaseLease { lease }).unwrap();
         cluster.stop(lease);
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         assert_eq!(cluster.nodes_of(waiting).len(), placed);
     }
 }
@@ -40,7 +40,7 @@ fn cpu_leases_share_a_pool_and_never_delay_a_gpu_lease() {
 fn cpu_lease_bypasses_the_gpu_queue() {
     let (mut cluster, mut scheduler) = started(&[(4, "a100")]);
     let leases = [4, 4, 0].map(|devices| request(&mut cluster, devices, 1));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(leases.map(|lease| cluster.nodes_of(lease).len()), [1, 0, 1]);
 }
 
@@ -48,7 +48,7 @@ fn cpu_lease_bypasses_the_gpu_queue() {
 fn a_node_without_gpus_is_filled_first_and_its_loss_moves_what_fits_elsewhere() {
     let (mut cluster, mut scheduler) = started(&[(4, "a100"), (4, "a100"), (0, "a100")]);
     let leases = [999, 1, 1].map(|cores| request(&mut cluster, 0, cores));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(leases.map(|lease| cluster.nodes_of(lease)), [[3], [3], [2]]);
     cluster.lose(NodeId(3));
     cluster.now_ms += 1_000;
@@ -68,9 +68,9 @@ fn cpu_lease_goes_to_the_node_with_its_downloads() {
     cluster
         .apply(Principal::Node(NodeId(3)), Command::Set { setting })
         .unwrap();
-    let mut create = cluster.order(0, None);
+    let mut create = cluster.lease_spec(0, None);
     create.workload.environment = vec![(MODELS_VARIABLE.to_owned(), "org/model".to_owned())];
     let lease = cluster.create(create);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.nodes_of(lease), [3]);
 }

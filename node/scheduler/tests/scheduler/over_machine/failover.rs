@@ -18,10 +18,10 @@ struct Scene {
 impl Scene {
     /// Starts a lease on three nodes with one GPU each, beside a voter without any.
     fn with(request: impl FnOnce(&mut Cluster) -> LeaseId) -> Self {
-        let mut cluster = Cluster::at_level(&[(0, "a100"), (1, "a100"), (1, "a100"), (1, "a100")], LEVEL_MAX);
+        let mut cluster = Cluster::at_version(&[(0, "a100"), (1, "a100"), (1, "a100"), (1, "a100")], LEVEL_MAX);
         cluster.duration = Span::seconds(3_600);
         let (lease, mut scheduler) = (request(&mut cluster), Scheduler::new());
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         Self {
             cluster,
             scheduler,
@@ -30,7 +30,7 @@ impl Scene {
     }
 
     fn new(gpus: u32, fields: Value) -> Self {
-        Self::with(|cluster| cluster.request_extended(cluster.order(gpus, None), fields))
+        Self::with(|cluster| cluster.request_extended(cluster.lease_spec(gpus, None), fields))
     }
 
     fn lose(&mut self) -> NodeId {
@@ -53,7 +53,7 @@ impl Scene {
     }
 
     fn urgent_rival(&mut self) -> LeaseId {
-        let mut create = self.cluster.order(1, None);
+        let mut create = self.cluster.lease_spec(1, None);
         create.terms.priority = 9;
         self.cluster.create(create)
     }
@@ -130,7 +130,7 @@ fn a_lost_standby_node_is_replaced() {
 fn nothing_is_preempted_during_the_wait() {
     let mut scene = Scene::new(2, json!({}));
     let spot = scene.cluster.request_of("green", 1, Plan::Spot);
-    scene.cluster.second(&mut scene.scheduler);
+    scene.cluster.tick(&mut scene.scheduler);
     scene.after(1_800_000);
     scene.lose();
     scene.after(LEFT_MS - 1);

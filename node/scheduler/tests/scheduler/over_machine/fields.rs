@@ -31,11 +31,11 @@ fn a_node_count_splits_gpus_evenly_even_where_one_node_has_them_all() {
         (Spread::Pack, 6, 3),
         (Spread::Zones, 4, 4),
     ] {
-        let mut cluster = Cluster::at_level(&[(8, "a100"), (3, "a100"), (2, "a100"), (1, "a100")], LEVEL_MAX);
-        let mut create = cluster.order(devices, None);
+        let mut cluster = Cluster::at_version(&[(8, "a100"), (3, "a100"), (2, "a100"), (1, "a100")], LEVEL_MAX);
+        let mut create = cluster.lease_spec(devices, None);
         create.request.spread = spread;
         let lease = cluster.request_extended(create, json!({"nodes": nodes}));
-        cluster.second(&mut Scheduler::new());
+        cluster.tick(&mut Scheduler::new());
         let sizes: Vec<usize> = cluster
             .allocations(lease)
             .iter()
@@ -47,38 +47,38 @@ fn a_node_count_splits_gpus_evenly_even_where_one_node_has_them_all() {
 
 #[test]
 fn a_lease_waits_for_its_node_count_and_says_so() {
-    let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], LEVEL_MAX);
+    let mut cluster = Cluster::at_version(&[(4, "a100"), (4, "a100")], LEVEL_MAX);
     let mut scheduler = Scheduler::new();
     let first = cluster.request(3, None);
-    cluster.second(&mut scheduler);
-    let lease = cluster.request_extended(cluster.order(4, None), json!({"nodes": 2}));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
+    let lease = cluster.request_extended(cluster.lease_spec(4, None), json!({"nodes": 2}));
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.reason(lease).unwrap(), "1 of 2 nodes have room for 2 GPUs");
     cluster
         .apply(operator(), Command::ReleaseLease { lease: first })
         .unwrap();
-    cluster.second(&mut scheduler);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.nodes_of(lease).len(), 2);
 }
 
 #[test]
 fn only_the_limit_left_open_grows_to_the_gpus_share_of_the_node() {
-    let mut cluster = Cluster::at_level(&[(8, "a100")], LEVEL_MAX);
-    let lease = cluster.request_extended(cluster.order(2, None), json!({"memory_share": true}));
-    cluster.second(&mut Scheduler::new());
+    let mut cluster = Cluster::at_version(&[(8, "a100")], LEVEL_MAX);
+    let lease = cluster.request_extended(cluster.lease_spec(2, None), json!({"memory_share": true}));
+    cluster.tick(&mut Scheduler::new());
     let reserved = &cluster.allocations(lease)[0];
     let node = cluster.state().nodes.get(&reserved.node).unwrap();
     let quarter = node.inventory.as_ref().unwrap().memory_mib / 4;
     assert!(quarter > reserved.memory_mib);
-    let (_, duty) = duties(cluster.state(), reserved.node, &[]).members.pop_first().unwrap();
-    let limits = &duty.work.allocation;
+    let (_, assignment) = duties(cluster.state(), reserved.node, &[]).members.pop_first().unwrap();
+    let limits = &assignment.work.allocation;
     assert_eq!((limits.cpu_milli, limits.memory_mib), (reserved.cpu_milli, quarter));
 }
 
 #[test]
 fn leases_with_the_same_default_port_get_different_ones_on_one_node() {
-    let mut cluster = Cluster::at_level(&[(4, "a100")], LEVEL_MAX);
+    let mut cluster = Cluster::at_version(&[(4, "a100")], LEVEL_MAX);
     let node = NodeId(1);
     let leases = [(); 3].map(|()| {
         cluster.index += 4_999;
@@ -86,30 +86,30 @@ fn leases_with_the_same_default_port_get_different_ones_on_one_node() {
     });
     let default = master_port(leases[0], node, 0);
     assert_eq!(leases.map(|lease| master_port(lease, node, 0)), [default; 3]);
-    cluster.second(&mut Scheduler::new());
+    cluster.tick(&mut Scheduler::new());
     let state = State::decode(&cluster.state().encode()).unwrap();
     assert_eq!(
         leases.map(|lease| state.master_port(lease, node)),
         [default, default + 1, default + 2]
     );
-    let (_, duty) = duties(&state, node, &[]).members.pop_last().unwrap();
+    let (_, assignment) = duties(&state, node, &[]).members.pop_last().unwrap();
     assert_eq!(
-        duty.work.requested.workload.environment,
+        assignment.work.requested.workload.environment,
         [("MASTER_PORT".to_owned(), (default + 2).to_string())]
     );
 }
 
 #[test]
 fn an_unpriced_gpu_does_not_block_leases_of_any_model() {
-    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "novel")], LEVEL_MAX);
+    let mut cluster = Cluster::at_version(&[(2, "a100"), (2, "novel")], LEVEL_MAX);
     let lease = cluster.request(1, None);
-    cluster.second(&mut Scheduler::new());
+    cluster.tick(&mut Scheduler::new());
     assert_eq!(cluster.nodes_of(lease), [1]);
 }
 
 #[test]
 fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
-    let mut cluster = Cluster::at_level(&[(8, "a100"), (3, "a100"), (2, "a100"), (2, "a100")], LEVEL_MAX);
+    let mut cluster = Cluster::at_version(&[(8, "a100"), (3, "a100"), (2, "a100"), (2, "a100")], LEVEL_MAX);
     for (id, fabric) in [(2, "west"), (3, "east"), (4, "east")] {
         let port =
             |device| json!({"device": device, "port": 1, "link_layer": "InfiniBand", "rate_mbps": 1, "gpus": []});
@@ -127,8 +127,9 @@ fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
             )
             .unwrap();
     }
-    let [first, second] = [(); 2].map(|()| cluster.request_extended(cluster.order(4, None), json!({"rdma": true})));
-    cluster.second(&mut Scheduler::new());
+    let [first, second] =
+        [(); 2].map(|()| cluster.request_extended(cluster.lease_spec(4, None), json!({"rdma": true})));
+    cluster.tick(&mut Scheduler::new());
     assert_eq!(cluster.nodes_of(first), [4, 3]);
     assert!(
         cluster
@@ -136,13 +137,14 @@ fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
             .unwrap()
             .starts_with("on the largest RDMA fabric, ")
     );
-    let duty = duties(cluster.state(), NodeId(3), &[])
+    let assignment = duties(cluster.state(), NodeId(3), &[])
         .members
         .into_values()
         .next()
         .unwrap();
     assert!(
-        duty.work
+        assignment
+            .work
             .requested
             .workload
             .environment
@@ -152,7 +154,7 @@ fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
 
 #[test]
 fn an_image_runs_only_on_nodes_that_support_it_and_the_reason_names_the_rest() {
-    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100"), (2, "a100")], LEVEL_MAX);
+    let mut cluster = Cluster::at_version(&[(2, "a100"), (2, "a100"), (2, "a100")], LEVEL_MAX);
     for (id, architecture) in [(1, "arm64"), (2, "amd64")] {
         let report = Command::ReportLabels {
             node: NodeId(id),
@@ -164,9 +166,9 @@ fn an_image_runs_only_on_nodes_that_support_it_and_the_reason_names_the_rest() {
         cluster.apply(Principal::Node(NodeId(id)), report).unwrap();
     }
     let image = json!({"job": {"image": {"name": "base", "pinned": "base@sha256:0", "architectures": ["amd64"]}}});
-    let [first, second] = [(); 2].map(|()| cluster.request_extended(cluster.order(2, None), image.clone()));
+    let [first, second] = [(); 2].map(|()| cluster.request_extended(cluster.lease_spec(2, None), image.clone()));
     let plain = cluster.request(2, None);
-    cluster.second(&mut Scheduler::new());
+    cluster.tick(&mut Scheduler::new());
     assert_eq!(cluster.nodes_of(first), [2]);
     let reason = cluster.reason(second).unwrap();
     assert!(

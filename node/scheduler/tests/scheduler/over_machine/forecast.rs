@@ -6,26 +6,26 @@ use super::*;
 
 #[test]
 fn leases_start_by_their_forecast_time() {
-    let mut cluster = Cluster::at_level(&[(8, "a100")], 2);
+    let mut cluster = Cluster::at_version(&[(8, "a100")], 2);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(8, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let waiting = [8, 4, 4, 8].map(|devices| cluster.request(devices, None));
     cluster.settle(&mut scheduler);
 
     let over = cluster.state().leases.get(&running).unwrap().expires.unwrap();
-    let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
+    let starts = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
     let duration = cluster.duration.0;
     let after = |leases: u64| Timestamp(over.0 + leases * duration);
     assert_eq!(
-        told.into_values().collect::<Vec<_>>(),
+        starts.into_values().collect::<Vec<_>>(),
         [after(0), after(1), after(1), after(2)]
     );
 
     // Confirming a stop takes one second, and starting the next lease another.
     for (leases, lease) in (0..).zip([&waiting[..1], &waiting[1..3], &waiting[3..]]) {
         while cluster.now_ms < after(leases).0 + 2_000 * (leases + 1) {
-            cluster.second(&mut scheduler);
+            cluster.tick(&mut scheduler);
         }
         assert!(
             lease.iter().all(|lease| cluster.status(*lease) == LeaseStatus::Active),
@@ -36,10 +36,10 @@ fn leases_start_by_their_forecast_time() {
 
 #[test]
 fn no_forecast_for_a_lease_that_cannot_fit_after_others_end() {
-    let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 2);
+    let mut cluster = Cluster::at_version(&[(8, "a100"), (8, "a100")], 2);
     let mut scheduler = Scheduler::new();
     cluster.request(16, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let (large, small) = (cluster.request(16, None), cluster.request(4, None));
     let cordon = Command::CordonNode {
         node: NodeId(2),
@@ -47,35 +47,38 @@ fn no_forecast_for_a_lease_that_cannot_fit_after_others_end() {
         reason: "fan".to_owned(),
     };
     cluster.apply(operator(), cordon).unwrap();
-    let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
-    assert!(!told.contains_key(&large) && told.contains_key(&small), "{told:?}");
+    let starts = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
+    assert!(
+        !starts.contains_key(&large) && starts.contains_key(&small),
+        "{starts:?}"
+    );
 }
 
 #[test]
 fn an_explanation_gives_no_start_time_that_ignores_the_queue() {
-    let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 2);
+    let mut cluster = Cluster::at_version(&[(8, "a100"), (8, "a100")], 2);
     let mut scheduler = Scheduler::new();
     let running = cluster.request(16, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let waiting: Vec<_> = (0..300).map(|_| cluster.request(16, None)).collect();
     let state = cluster.state();
     let over = state.leases.get(&running).unwrap().expires.unwrap();
-    let lease = |place: usize| state.leases.get(&waiting[place]).unwrap();
-    let explained = |place: usize| {
-        let explained = explain::lease(state, lease(place));
+    let lease = |position: usize| state.leases.get(&waiting[position]).unwrap();
+    let explained = |position: usize| {
+        let explained = explain::lease(state, lease(position));
         (explained.before, explained.earliest)
     };
     assert_eq!(explained(0), (0, Some(over)));
     assert_eq!(explained(3), (3, Some(Timestamp(over.0 + 3 * cluster.duration.0))));
     assert_eq!(explained(299), (299, None));
 
-    let (requested, right) = (&lease(0).requested, lease(0).precedence());
-    let planned = explain::order(
+    let (requested, precedence) = (&lease(0).requested, lease(0).precedence());
+    let planned = explain::new_lease(
         state,
         &requested.tenant,
         &requested.request,
         &[],
-        right,
+        precedence,
         cluster.duration,
     );
     assert_eq!((planned.before, planned.earliest), (300, None));

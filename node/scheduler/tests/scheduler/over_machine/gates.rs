@@ -8,7 +8,7 @@ use super::*;
 
 impl Cluster {
     fn with_quota(devices_max: u32) -> Self {
-        let mut cluster = Self::at_level(&[(64, "a100")], LEVEL_MAX);
+        let mut cluster = Self::at_version(&[(64, "a100")], LEVEL_MAX);
         let (tenant, quota) = (name("blue"), Quota { devices_max });
         cluster.apply(operator(), Command::SetTenant { tenant, quota }).unwrap();
         cluster
@@ -16,7 +16,7 @@ impl Cluster {
 
     fn request_array(&mut self, indexes: &str) -> LeaseId {
         self.request_extended(
-            self.order(1, None),
+            self.lease_spec(1, None),
             json!({"array": ArraySpec::parse(indexes, Vec::new()).unwrap()}),
         )
     }
@@ -45,7 +45,7 @@ impl Cluster {
             )
             .unwrap();
         }
-        (0..2).for_each(|_| self.second(scheduler));
+        (0..2).for_each(|_| self.tick(scheduler));
     }
 }
 
@@ -55,7 +55,7 @@ fn arrays_take_turns_and_do_not_starve_a_large_lease() {
     let arrays = ["0-99999", "0-99"].map(|indexes| cluster.request_array(indexes));
     cluster.succeed(&mut scheduler, 0);
     assert_eq!(arrays.map(|id| cluster.state().array(id).unwrap().live.len()), [2, 2]);
-    let large = cluster.request_extended(cluster.order(4, None), json!({"wait_for_quota": true}));
+    let large = cluster.request_extended(cluster.lease_spec(4, None), json!({"wait_for_quota": true}));
     (0..6).for_each(|_| cluster.succeed(&mut scheduler, 1));
     assert_eq!(cluster.active(), [large]);
 }
@@ -64,7 +64,7 @@ fn arrays_take_turns_and_do_not_starve_a_large_lease() {
 fn a_lease_that_cannot_fit_beside_an_ordinary_one_blocks_no_array() {
     let (mut cluster, mut scheduler) = (Cluster::with_quota(4), Scheduler::new());
     cluster.request(1, None);
-    cluster.request_extended(cluster.order(4, None), json!({"wait_for_quota": true}));
+    cluster.request_extended(cluster.lease_spec(4, None), json!({"wait_for_quota": true}));
     let array = cluster.request_array("0-9");
     cluster.succeed(&mut scheduler, 0);
     assert_eq!(cluster.state().array(array).unwrap().live.len(), 3);
@@ -95,7 +95,7 @@ fn tasks_evict_only_each_other_and_their_results_remain() {
     let (mut cluster, mut scheduler) = (Cluster::with_quota(64), Scheduler::new());
     let (first, tasks) = (cluster.request(1, None), ENDED_LEASES_MAX as u32 + 100);
     let array = cluster.request_array(&format!("1-{tasks}"));
-    let last = cluster.request_extended(cluster.order(1, None), json!({"after": [first, array]}));
+    let last = cluster.request_extended(cluster.lease_spec(1, None), json!({"after": [first, array]}));
     for _ in 0..100 {
         if cluster.active() != [last] {
             cluster.succeed(&mut scheduler, 64);
@@ -119,7 +119,7 @@ fn a_service_gets_the_next_quota_that_tasks_free() {
     cluster.succeed(&mut scheduler, 0);
     let service = cluster.create(CreateLease {
         kind: LeaseKind::Service,
-        ..cluster.order(2, None)
+        ..cluster.lease_spec(2, None)
     });
     cluster.succeed(&mut scheduler, 1);
     assert_eq!(
@@ -135,7 +135,7 @@ fn a_service_gets_the_next_quota_that_tasks_free() {
     let instances = [1, 1].map(|devices| {
         cluster.create(CreateLease {
             kind: LeaseKind::Service,
-            ..cluster.order(devices, None)
+            ..cluster.lease_spec(devices, None)
         })
     });
     cluster.succeed(&mut scheduler, 1);

@@ -20,7 +20,7 @@ fn fail_for(cluster: &mut Cluster, scheduler: &mut Scheduler, lease: LeaseId, se
 
 #[test]
 fn a_lease_backs_off_from_its_only_node_and_starts_after_the_repair() {
-    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(2, "a100")], ACCOUNTING), Scheduler::new());
+    let (mut cluster, mut scheduler) = (Cluster::at_version(&[(2, "a100")], ACCOUNTING), Scheduler::new());
     let lease = cluster.request(1, None);
     let tried = fail_for(&mut cluster, &mut scheduler, lease, 1_110);
     assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811]);
@@ -31,19 +31,19 @@ fn a_lease_backs_off_from_its_only_node_and_starts_after_the_repair() {
     );
 
     let other = cluster.request(1, None);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(
         [other, lease].map(|lease| cluster.status(lease)),
         [LeaseStatus::Active, LeaseStatus::Migrating]
     );
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
 
 #[test]
 fn new_leases_take_a_failing_node_last() {
     let (mut cluster, mut scheduler) = (
-        Cluster::at_level(&[(4, "a100"), (1, "a100")], ACCOUNTING),
+        Cluster::at_version(&[(4, "a100"), (1, "a100")], ACCOUNTING),
         Scheduler::new(),
     );
     let mut first_nodes = Vec::new();
@@ -62,7 +62,7 @@ fn new_leases_take_a_failing_node_last() {
 #[test]
 fn a_reservation_leaves_a_node_that_cannot_launch_its_lease() {
     let (mut cluster, mut scheduler) = (
-        Cluster::at_level(&[(1, "a100"), (1, "a100")], ACCOUNTING),
+        Cluster::at_version(&[(1, "a100"), (1, "a100")], ACCOUNTING),
         Scheduler::new(),
     );
     let reservation = cluster.reserve(1, 0, 3_600).unwrap();
@@ -72,14 +72,14 @@ fn a_reservation_leaves_a_node_that_cannot_launch_its_lease() {
     cluster.now_ms += 1_000;
     cluster.fail_launch(lease);
     cluster.settle(&mut scheduler);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
     assert_ne!(cluster.nodes_of(lease), broken);
 }
 
 #[test]
 fn a_repeated_slow_failure_backs_off_for_as_long_as_it_held_the_gpus() {
-    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100")], ACCOUNTING), Scheduler::new());
+    let (mut cluster, mut scheduler) = (Cluster::at_version(&[(1, "a100")], ACCOUNTING), Scheduler::new());
     let lease = cluster.request(1, None);
     cluster.settle(&mut scheduler);
     for (held_ms, backoff_ms) in [(40_000, 1_000), (40_000, 40_000), (900_000, 300_000)] {
@@ -96,13 +96,16 @@ fn a_repeated_slow_failure_backs_off_for_as_long_as_it_held_the_gpus() {
 #[test]
 fn a_lease_whose_launches_keep_failing_preempts_nobody() {
     for (failing_for, victims) in [(64, 1), (128, 0)] {
-        let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100")], ACCOUNTING), Scheduler::new());
+        let (mut cluster, mut scheduler) = (Cluster::at_version(&[(1, "a100")], ACCOUNTING), Scheduler::new());
         cluster.duration = Span::seconds(3_600);
         let lease = cluster.request(1, None);
         fail_for(&mut cluster, &mut scheduler, lease, failing_for);
         cluster.request_of("blue", 1, Plan::Spot);
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         cluster.now_ms += 300_000;
-        assert_eq!(super::rights::preempted(&cluster.settle(&mut scheduler)).len(), victims);
+        assert_eq!(
+            super::precedence::preempted(&cluster.settle(&mut scheduler)).len(),
+            victims
+        );
     }
 }

@@ -10,13 +10,13 @@ use super::*;
 /// Runs a gang of three, replicates one rank's shard to `holder`, and loses that rank. Returns the nodes before and after.
 fn fail_over(nodes: usize, spread: Spread, rank: usize, holder: impl Fn(u64) -> u64) -> (Vec<u64>, Vec<u64>) {
     let (mut cluster, mut scheduler) = (
-        Cluster::at_level(&vec![(1, "a100"); nodes], LEVEL_MAX),
+        Cluster::at_version(&vec![(1, "a100"); nodes], LEVEL_MAX),
         Scheduler::new(),
     );
-    let mut create = cluster.order(3, None);
+    let mut create = cluster.lease_spec(3, None);
     create.request.spread = spread;
     let lease = cluster.create(create);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let before = cluster.nodes_of(lease);
     let (lost, digest) = (NodeId(before[rank]), Digest([1; 32]));
     let shard = Shard {
@@ -78,7 +78,7 @@ fn a_packed_gang_leaves_a_zone_without_a_spare_node() {
 
 #[test]
 fn a_lease_prefers_the_node_with_its_downloads_but_does_not_wait_for_it() {
-    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100"); 6], LEVEL_MAX), Scheduler::new());
+    let (mut cluster, mut scheduler) = (Cluster::at_version(&[(1, "a100"); 6], LEVEL_MAX), Scheduler::new());
     for (node, tenant) in [(NodeId(4), "red"), (NodeId(5), "blue")] {
         let setting = Box::new(Setting::Downloads(
             node,
@@ -87,13 +87,13 @@ fn a_lease_prefers_the_node_with_its_downloads_but_does_not_wait_for_it() {
         cluster.apply(Principal::Node(node), Command::Set { setting }).unwrap();
     }
     for expected in [5, 2] {
-        let mut create = cluster.order(1, None);
+        let mut create = cluster.lease_spec(1, None);
         create
             .workload
             .environment
             .push((MODELS_VARIABLE.to_owned(), "org/model".to_owned()));
         let lease = cluster.create(create);
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         assert_eq!(cluster.nodes_of(lease), [expected]);
     }
 }

@@ -10,7 +10,7 @@ use holdfast_storage::machine::service::Phase;
 
 use super::*;
 
-struct Served {
+struct ServiceFixture {
     cluster: Cluster,
     scheduler: Scheduler,
     /// Draining instances have open requests.
@@ -24,12 +24,12 @@ fn chat() -> ServiceName {
     }
 }
 
-impl Served {
+impl ServiceFixture {
     fn new(nodes: &[u32]) -> Self {
         let mut cluster = Cluster::new(&Vec::from_iter(nodes.iter().map(|gpus| (*gpus, "a100"))));
         let mut scheduler = Scheduler::new();
         cluster.duration = Span::seconds(86_400);
-        cluster.know(LEVEL_MAX);
+        cluster.support_version(LEVEL_MAX);
         cluster.settle(&mut scheduler);
         Self {
             cluster,
@@ -39,7 +39,7 @@ impl Served {
     }
 
     fn template(&self, devices: u32, plan: Plan) -> Box<InstanceTemplate> {
-        let mut lease = self.cluster.order(devices, None);
+        let mut lease = self.cluster.lease_spec(devices, None);
         (lease.kind, lease.terms.plan) = (LeaseKind::Service, plan);
         Box::new(InstanceTemplate {
             lease,
@@ -124,7 +124,7 @@ impl Served {
 
     fn pass(&mut self, seconds: u32) {
         for _ in 0..seconds {
-            self.cluster.second(&mut self.scheduler);
+            self.cluster.tick(&mut self.scheduler);
             self.report(Phase::Starting, &Finding::Healthy);
             if !self.is_busy {
                 self.report(Phase::Draining, &Finding::Drained);
@@ -150,7 +150,7 @@ impl Served {
 
 #[test]
 fn a_replacement_gets_the_last_gpu_ahead_of_a_job_until_it_crashes_in_a_loop() {
-    let mut chat = Served::new(&[1]).create(1, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[1]).create(1, Plan::OnDemand);
     let job = chat.cluster.request(1, None);
     for _ in 0..4 {
         chat.crash(12);
@@ -165,7 +165,7 @@ fn a_replacement_gets_the_last_gpu_ahead_of_a_job_until_it_crashes_in_a_loop() {
 
 #[test]
 fn no_gpu_is_held_for_a_job_that_waits_for_a_service() {
-    let mut chat = Served::new(&[4]).create(1, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     let [whole, small] = [4, 1].map(|gpus| chat.cluster.request(gpus, None));
     chat.pass(2);
     assert_eq!(chat.cluster.status(small), LeaseStatus::Active);
@@ -177,7 +177,7 @@ fn no_gpu_is_held_for_a_job_that_waits_for_a_service() {
 
 #[test]
 fn update_overtakes_a_waiting_job_unless_it_requests_more_gpus() {
-    let mut chat = Served::new(&[4]).create(1, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     for gpus in [1, 3] {
         chat.cluster.request(gpus, None);
         chat.pass(2);
@@ -190,7 +190,7 @@ fn update_overtakes_a_waiting_job_unless_it_requests_more_gpus() {
 
 #[test]
 fn instances_avoid_each_other_after_a_loss_and_return_to_a_zone() {
-    let mut chat = Served::new(&[8; 3]).create(2, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[8; 3]).create(2, Plan::OnDemand);
     assert_eq!(chat.nodes(), [2, 3]);
     for (lost, nodes) in [(2, [1, 3]), (3, [1, 1])] {
         chat.cluster.lose(NodeId(lost));
@@ -212,7 +212,7 @@ fn instances_avoid_each_other_after_a_loss_and_return_to_a_zone() {
 
 #[test]
 fn one_spot_instance_drains_for_a_bounded_time_before_it_is_preempted() {
-    let mut chat = Served::new(&[2]).create(2, Plan::Spot);
+    let mut chat = ServiceFixture::new(&[2]).create(2, Plan::Spot);
     chat.pass(30);
     for finishes in [true, false] {
         let job = chat.cluster.request(1, None);
@@ -239,7 +239,7 @@ fn one_spot_instance_drains_for_a_bounded_time_before_it_is_preempted() {
 
 #[test]
 fn a_spot_instance_has_drained_when_a_reservation_begins() {
-    let mut chat = Served::new(&[1]).create(1, Plan::Spot);
+    let mut chat = ServiceFixture::new(&[1]).create(1, Plan::Spot);
     chat.cluster.reserve(1, 300, 3_600).unwrap();
     chat.is_busy = true;
     let draining = (0..300).filter(|_| {
@@ -252,7 +252,7 @@ fn a_spot_instance_has_drained_when_a_reservation_begins() {
 
 #[test]
 fn a_revision_falls_back_until_it_has_served_for_ten_minutes() {
-    let mut chat = Served::new(&[4]).create(1, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     (2..=3).for_each(|_| chat.update(1));
     chat.pass(900);
     assert_eq!(chat.revisions(), (3, Some(2)));
@@ -276,7 +276,7 @@ fn a_revision_falls_back_until_it_has_served_for_ten_minutes() {
 
 #[test]
 fn a_rollback_skips_any_number_of_revisions_that_failed() {
-    let mut chat = Served::new(&[4]).create(1, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     for _ in 0..6 {
         chat.update(1);
         (0..3).for_each(|_| chat.crash(10));
@@ -291,7 +291,7 @@ fn a_rollback_skips_any_number_of_revisions_that_failed() {
 
 #[test]
 fn an_update_of_a_full_cluster_loses_no_gpu_to_a_job() {
-    let mut chat = Served::new(&[3]).create(3, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[3]).create(3, Plan::OnDemand);
     let job = chat.cluster.request(1, None);
     chat.update(1);
     chat.pass(150);
@@ -303,11 +303,11 @@ fn an_update_of_a_full_cluster_loses_no_gpu_to_a_job() {
 
 #[test]
 fn a_service_does_not_backfill_a_hold_that_starts_after_its_lease_expires() {
-    let mut chat = Served::new(&[4]);
+    let mut chat = ServiceFixture::new(&[4]);
     chat.cluster.duration = Span::seconds(3 * 86_400);
     for gpus in [1, 4] {
         chat.cluster.request(gpus, None);
-        chat.cluster.second(&mut chat.scheduler);
+        chat.cluster.tick(&mut chat.scheduler);
     }
     chat.cluster.duration = Span::seconds(86_400);
     assert_eq!(chat.create(1, Plan::OnDemand).in_phase(Phase::Queued).len(), 1);
@@ -315,7 +315,7 @@ fn a_service_does_not_backfill_a_hold_that_starts_after_its_lease_expires() {
 
 #[test]
 fn rebalancing_avoids_more_expensive_models() {
-    let mut chat = Served::new(&[4]).create(2, Plan::OnDemand);
+    let mut chat = ServiceFixture::new(&[4]).create(2, Plan::OnDemand);
     chat.cluster.join(2, "b", 8, "h100");
     chat.pass(90);
     assert_eq!(chat.nodes(), [1, 1]);

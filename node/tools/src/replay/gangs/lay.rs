@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use holdfast_proto::device::{DeviceKind, ModelName, Traits};
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_proto::lease::{ResourceRequest, Spread};
-use holdfast_scheduler::cluster_view::{DevicePicture, Hold, NodePicture, Picture, SharedNode, Takes};
+use holdfast_scheduler::cluster_view::{Availability, ClusterView, DeviceView, Hold, NodeView, SharedNode};
 use holdfast_scheduler::pack::WHOLE;
-use holdfast_scheduler::plan::{Ask, plan};
+use holdfast_scheduler::plan::{BaseDemand, plan};
 
 use super::{Racks, SIZES, Shares};
 
@@ -117,7 +117,7 @@ impl Planner {
         let model: ModelName = "gpu".parse().expect("a fixed, valid name");
         let shared = |node: u32, free: u32| {
             let id = NodeId(node.into());
-            let view = Picture::over([(id, picture(racks, &model, node, free))]);
+            let view = ClusterView::over([(id, picture(racks, &model, node, free))]);
             view.nodes.into_values().next().expect("the view has one node")
         };
         let nodes = (0..racks.nodes).map(|node| (0..=racks.devices).map(|free| shared(node, free)).collect::<Vec<_>>());
@@ -129,8 +129,8 @@ impl Planner {
     }
 }
 
-fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodePicture {
-    let device = |number: u32| DevicePicture {
+fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView {
+    let device = |number: u32| DeviceView {
         id: DeviceId((u128::from(node) << 32 | u128::from(number)).to_be_bytes()),
         model: model.clone(),
         traits: Traits {
@@ -145,7 +145,7 @@ fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodePicture
         },
     };
     let word = |letter: char, number: u32| format!("{letter}{number}");
-    NodePicture {
+    NodeView {
         label: word('n', node).parse().expect("a letter and digits form a valid name"),
         // Model racks as zones, since the planner packs gangs by zone.
         zone: word('r', node / racks.rack)
@@ -153,7 +153,7 @@ fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodePicture
             .expect("a letter and digits form a valid name"),
         labels: std::sync::Arc::default(),
         votes: false,
-        takes: Takes::Work,
+        takes: Availability::Work,
         cpu_milli: 0,
         memory_mib: 0,
         devices: (0..racks.devices).map(device).collect(),
@@ -164,7 +164,7 @@ fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodePicture
 impl Lay for Planner {
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
         let node = |(number, free): (usize, &u32)| (NodeId(number as u64), self.nodes[number][*free as usize].clone());
-        let picture = Picture::default().with(free.iter().enumerate().map(node).collect());
+        let picture = ClusterView::default().with(free.iter().enumerate().map(node).collect());
         let request = ResourceRequest {
             devices_min: devices,
             devices_max: devices,
@@ -176,7 +176,7 @@ impl Lay for Planner {
             zones: Vec::new(),
             spread: Spread::Pack,
         };
-        let ask = Ask {
+        let ask = BaseDemand {
             lease: ASKS,
             request: &request,
             models: vec![self.model.clone()],

@@ -16,11 +16,11 @@ impl Cluster {
     pub(super) fn reserve(&mut self, devices: u32, from_s: u64, length_s: u64) -> Result<ReservationId, Rejection> {
         let (now, span) = (Timestamp(self.now_ms), Span::seconds(length_s));
         let from = now.plus(Span::seconds(from_s));
-        let mut request = self.order(devices, None).request;
+        let mut request = self.lease_spec(devices, None).request;
         request.same_model = false;
         let until = from.plus(span);
         let planned = book(self.state(), (&request, &[]), Window { from, until }, now);
-        let asked = ReserveDevices {
+        let reserve = ReserveDevices {
             tenant: name("blue"),
             label: None,
             request,
@@ -28,13 +28,13 @@ impl Cluster {
             span,
             allocations: planned.expect("there is room"),
         };
-        self.apply(operator(), Command::ReserveDevices(Box::new(asked)))?;
+        self.apply(operator(), Command::ReserveDevices(Box::new(reserve)))?;
         Ok(ReservationId(self.index))
     }
 
     pub(super) fn claim(&mut self, reservation: ReservationId, devices: u32) -> LeaseId {
         let create = CreateLeaseWith {
-            lease: self.order(devices, None),
+            lease: self.lease_spec(devices, None),
             conditions: vec![Condition::Claim(Box::new(Claim { reservation }))],
         };
         self.apply(operator(), Command::CreateLeaseWith(Box::new(create)))
@@ -52,7 +52,7 @@ impl Cluster {
 
 #[test]
 fn reservation_is_backfilled_and_starts_on_time() {
-    let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(4, "a100"), (4, "a100")], 4);
     let mut scheduler = Scheduler::new();
     let reservation = cluster.reserve(4, 1_800, 600).unwrap();
     cluster.duration = Span::seconds(3_600);
@@ -64,16 +64,16 @@ fn reservation_is_backfilled_and_starts_on_time() {
         cluster.duration = Span::seconds(lengths[step % 4]);
         let plan = if step % 7 == 0 { Plan::Spot } else { Plan::OnDemand };
         cluster.request_of("green", 1 + step as u32 % 3, plan);
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         used += u32::from(cluster.is_used(reservation));
         assert_eq!(cluster.status(claimant), LeaseStatus::Pending);
         assert_eq!(invariant::check(cluster.state()), []);
     }
     assert!(used > 40, "its devices were backfilled in only {used} of 89 samples");
-    let told = cluster.reason(claimant).unwrap();
-    assert!(told.contains(&format!("{reservation} starts at")), "{told}");
+    let reason = cluster.reason(claimant).unwrap();
+    assert!(reason.contains(&format!("{reservation} starts at")), "{reason}");
     cluster.now_ms += 19_000;
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(
         cluster.status(claimant),
         LeaseStatus::Active,
@@ -84,45 +84,48 @@ fn reservation_is_backfilled_and_starts_on_time() {
     assert_eq!(placement.unwrap().micros_per_hour, 0, "the reservation pays");
     // The lease and the reservation both end with the window.
     cluster.now_ms += 600_000;
-    (0..3).for_each(|_| cluster.second(&mut scheduler));
+    (0..3).for_each(|_| cluster.tick(&mut scheduler));
     assert_eq!(cluster.status(claimant), LeaseStatus::Ended(EndReason::Expired));
     assert!(cluster.state().reservations.is_empty());
 }
 
 #[test]
 fn forecast_uses_the_start_and_end_of_a_reservation() {
-    let mut cluster = Cluster::at_level(&[(4, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(4, "a100")], 4);
     let now = Timestamp(cluster.now_ms);
     let reservation = cluster.reserve(4, 600, 600).unwrap();
     cluster.duration = Span::seconds(3_600);
-    let waits = cluster.request(1, None);
+    let waiting = cluster.request(1, None);
     // The two claims do not fit at the same time.
     let claims = [3, 2].map(|devices| cluster.claim(reservation, devices));
-    let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
+    let starts = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
     let at = |seconds| Some(now.plus(Span::seconds(seconds)));
-    let told = [waits, claims[0], claims[1]].map(|lease| told.get(&lease).copied());
-    assert_eq!(told, [at(1_200), at(600), None]);
+    let starts = [waiting, claims[0], claims[1]].map(|lease| starts.get(&lease).copied());
+    assert_eq!(starts, [at(1_200), at(600), None]);
 }
 
 #[test]
 fn overlapping_reservation_is_rejected_with_alternatives() {
-    let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(4, "a100"), (4, "a100")], 4);
     cluster.reserve(6, 600, 600).unwrap();
     let now = Timestamp(cluster.now_ms);
     let window = |from_s, until_s| Window {
         from: now.plus(Span::seconds(from_s)),
         until: now.plus(Span::seconds(until_s)),
     };
-    let request = cluster.order(4, None).request;
-    let instead = book(cluster.state(), (&request, &[]), window(1_199, 1_300), now).unwrap_err();
-    assert_eq!((instead.devices, instead.from), (2, Some(window(1_200, 0).from)));
+    let request = cluster.lease_spec(4, None).request;
+    let alternatives = book(cluster.state(), (&request, &[]), window(1_199, 1_300), now).unwrap_err();
+    assert_eq!(
+        (alternatives.devices, alternatives.from),
+        (2, Some(window(1_200, 0).from))
+    );
     assert!(book(cluster.state(), (&request, &[]), window(1_200, 1_300), now).is_ok());
     assert!(book(cluster.state(), (&request, &[]), window(0, 600), now).is_ok());
 }
 
 #[test]
 fn failed_reserved_devices_are_replaced_and_the_gap_is_not_billed() {
-    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(2, "a100"), (2, "a100")], 4);
     let mut scheduler = Scheduler::new();
     let reservation = cluster.reserve(2, 0, 7_200).unwrap();
     let devices = |cluster: &Cluster| {
@@ -158,25 +161,25 @@ fn failed_reserved_devices_are_replaced_and_the_gap_is_not_billed() {
     grade(&mut cluster, second[0], Grade::Healthy);
     cluster.settle(&mut scheduler);
     assert_eq!(devices(&cluster).len(), 2);
-    let had = cluster
+    let billed = cluster
         .state()
         .reservations
         .get(&reservation)
         .unwrap()
         .served_time(Timestamp(cluster.now_ms));
-    assert_eq!(had, Span(1_801_000));
+    assert_eq!(billed, Span(1_801_000));
 }
 
 #[test]
 fn lease_blocked_by_a_reservation_gets_a_reason_and_start_time() {
-    let mut cluster = Cluster::at_level(&[(4, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(4, "a100")], 4);
     cluster.reserve(3, 1_800, 600).unwrap();
     let ends = Timestamp(cluster.now_ms).plus(Span::seconds(2_400));
     cluster.duration = Span::seconds(3_600);
-    let waits = cluster.request_of("green", 2, Plan::OnDemand);
-    cluster.second(&mut Scheduler::new());
-    let told = "busy: 1 of 4 GPUs free, 2 requested; 3 reserved during the requested duration";
-    assert_eq!(cluster.reason(waits).unwrap(), told);
-    let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waits).unwrap());
+    let waiting = cluster.request_of("green", 2, Plan::OnDemand);
+    cluster.tick(&mut Scheduler::new());
+    let expected = "busy: 1 of 4 GPUs free, 2 requested; 3 reserved during the requested duration";
+    assert_eq!(cluster.reason(waiting).unwrap(), expected);
+    let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waiting).unwrap());
     assert_eq!(explained.earliest, Some(ends));
 }

@@ -61,52 +61,52 @@ fn devices_are_tracked_individually() {
     let first = cluster.request_for(2, 60);
     let second = cluster.request_for(2, 120);
     let third = cluster.request_for(4, 3_600);
-    cluster.second(&mut scheduler);
-    let waits = cluster.request_for(4, 3_600);
+    cluster.tick(&mut scheduler);
+    let waiting = cluster.request_for(4, 3_600);
     let mut seconds = 0;
     while !cluster.status(second).is_ended() {
         assert_eq!(
-            (cluster.status(waits), cluster.devices_held() <= 8),
+            (cluster.status(waiting), cluster.devices_held() <= 8),
             (LeaseStatus::Pending, true)
         );
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         seconds += 1;
         assert!(seconds < 130, "the second lease should have expired");
     }
     assert!(cluster.status(first).is_ended());
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(
-        (cluster.status(waits), cluster.devices_held()),
+        (cluster.status(waiting), cluster.devices_held()),
         (LeaseStatus::Active, 8)
     );
     // An early release frees devices as expiry does.
     let last = cluster.request_for(4, 60);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(last), LeaseStatus::Pending);
     cluster
         .apply(operator(), Command::ReleaseLease { lease: third })
         .unwrap();
-    cluster.second(&mut scheduler);
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!((cluster.status(last), cluster.devices_held()), (LeaseStatus::Active, 8));
 }
 
 /// A node must not still count as full after its leases are preempted.
 #[test]
 fn lease_takes_the_devices_of_two_victims() {
-    let mut cluster = Cluster::at_level(&[(2, "a100")], 5);
+    let mut cluster = Cluster::at_version(&[(2, "a100")], 5);
     let mut scheduler = Scheduler::new();
     let low = [cluster.request_for(1, 36_000), cluster.request_for(1, 36_000)];
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     let run = Span::seconds(600);
     let preemption = Some(Preemption { run });
     cluster
         .apply(operator(), Command::SetPreemption { preemption })
         .unwrap();
-    let mut create = cluster.order(2, None);
+    let mut create = cluster.lease_spec(2, None);
     create.terms.priority = 10;
     let high = cluster.create(create);
-    cluster.pass(&mut scheduler, 620);
+    cluster.advance(&mut scheduler, 620);
     assert_eq!((cluster.status(high), cluster.devices_held()), (LeaseStatus::Active, 2));
     assert!(low.iter().all(|lease| cluster.status(*lease) == LeaseStatus::Migrating));
 }
@@ -130,12 +130,12 @@ fn node_removal_racing_with_placement_loses_no_lease() {
             cluster.apply(leader, place).unwrap_err();
         } else {
             cluster.apply(leader, place).unwrap();
-            let refused = cluster.apply(operator(), remove).unwrap_err();
-            assert!(matches!(refused, Rejection::NodeInUse { .. }), "{refused:?}");
+            let rejection = cluster.apply(operator(), remove).unwrap_err();
+            assert!(matches!(rejection, Rejection::NodeInUse { .. }), "{rejection:?}");
         }
         // Let the proposal time out.
         cluster.now_ms += 3_000;
-        cluster.second(&mut scheduler);
+        cluster.tick(&mut scheduler);
         assert_eq!(cluster.status(lease), LeaseStatus::Active);
         assert_eq!(cluster.nodes_of(lease) == [node.0], !removed_first);
     }
@@ -144,16 +144,16 @@ fn node_removal_racing_with_placement_loses_no_lease() {
 /// Idle nodes must not be removed and recreated in a loop.
 #[test]
 fn steady_cluster_produces_no_proposals() {
-    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100")], 5);
+    let mut cluster = Cluster::at_version(&[(2, "a100"), (2, "a100")], 5);
     let mut scheduler = Scheduler::new();
-    let runs = cluster.request_for(1, 3_600);
-    cluster.second(&mut scheduler);
+    let running = cluster.request_for(1, 3_600);
+    cluster.tick(&mut scheduler);
     for _ in 0..600 {
         cluster.now_ms += 1_000;
         assert_eq!(cluster.settle(&mut scheduler), []);
     }
     assert_eq!(
-        (cluster.status(runs), cluster.state().present_nodes().count()),
+        (cluster.status(running), cluster.state().present_nodes().count()),
         (LeaseStatus::Active, 2)
     );
 }
@@ -167,7 +167,7 @@ fn gang_starts_when_its_last_node_returns() {
     nodes.iter().for_each(|node| cluster.cordon(*node, true));
     let gang = cluster.request_for(6, 3_600);
     for node in nodes {
-        (0..90).for_each(|_| cluster.second(&mut scheduler));
+        (0..90).for_each(|_| cluster.tick(&mut scheduler));
         assert_eq!(
             (cluster.status(gang), cluster.devices_held()),
             (LeaseStatus::Pending, 0)
@@ -175,7 +175,7 @@ fn gang_starts_when_its_last_node_returns() {
         assert_eq!(cluster.state().present_nodes().count(), 6);
         cluster.cordon(node, false);
     }
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!((cluster.status(gang), cluster.devices_held()), (LeaseStatus::Active, 6));
 }
 
@@ -204,7 +204,7 @@ fn node_that_fails_every_launch_is_cordoned_and_its_leases_move() {
 /// A drain must not hang on leases that its caller does not own.
 #[test]
 fn drain_evicts_leases_of_every_tenant() {
-    let mut cluster = Cluster::at_level(&[(3, "a100"), (3, "a100"), (3, "a100")], 2);
+    let mut cluster = Cluster::at_version(&[(3, "a100"), (3, "a100"), (3, "a100")], 2);
     let mut scheduler = Scheduler::new();
     let quota = Quota { devices_max: 10 };
     let red = Command::SetTenant {
@@ -214,7 +214,7 @@ fn drain_evicts_leases_of_every_tenant() {
     cluster.apply(operator(), red).unwrap();
     cluster.duration = Span::seconds(3_600);
     let leases = ["blue", "green", "red"].map(|tenant| cluster.request_of(tenant, 1, Plan::OnDemand));
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.state().leases_on(NodeId(2)), leases);
     let drain = Command::DrainNode {
         node: NodeId(2),
@@ -222,7 +222,7 @@ fn drain_evicts_leases_of_every_tenant() {
         reason: "fan".to_owned(),
     };
     cluster.apply(operator(), drain).unwrap();
-    cluster.pass(&mut scheduler, 35);
+    cluster.advance(&mut scheduler, 35);
     assert!(cluster.state().drains.get(&NodeId(2)).unwrap().drained.is_some());
     assert!(leases.iter().all(|lease| cluster.nodes_of(*lease) == [3]));
 }
@@ -239,6 +239,6 @@ fn lost_nodes_do_not_count_as_failed_launches() {
         assert_eq!(cluster.status(lease), LeaseStatus::Placed);
         cluster.lose(NodeId(cluster.nodes_of(lease)[0]));
     }
-    cluster.second(&mut scheduler);
+    cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }

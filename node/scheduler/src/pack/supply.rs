@@ -13,47 +13,47 @@ use super::{Kind, Models, WHOLE};
 
 /// The pool's total capacity, by model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stock(Vec<Shelf>);
+pub struct Supply(Vec<ModelSupply>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Shelf {
+struct ModelSupply {
     /// Total capacity, in thousandths of a device.
     milli: u64,
     /// The Pareto frontier of its node sizes.
-    largest: Vec<Room>,
+    largest: Vec<NodeSize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Room {
+struct NodeSize {
     devices: u16,
     cpu_milli: u32,
     memory_mib: u32,
 }
 
-impl Room {
-    fn holds(&self, other: &Self) -> bool {
+impl NodeSize {
+    fn covers(&self, other: &Self) -> bool {
         self.devices >= other.devices && self.cpu_milli >= other.cpu_milli && self.memory_mib >= other.memory_mib
     }
 }
 
-impl Stock {
+impl Supply {
     /// Adds a node's capacity.
     pub(super) fn add(&mut self, kind: &Kind, cpu_milli: u32, memory_mib: u32) {
         for group in &kind.groups {
             let model = usize::from(group.model);
             if self.0.len() <= model {
-                self.0.resize_with(model + 1, Shelf::default);
+                self.0.resize_with(model + 1, ModelSupply::default);
             }
-            let shelf = &mut self.0[model];
-            shelf.milli += u64::from(group.devices) * u64::from(WHOLE);
-            let room = Room {
+            let supply = &mut self.0[model];
+            supply.milli += u64::from(group.devices) * u64::from(WHOLE);
+            let size = NodeSize {
                 devices: group.devices,
                 cpu_milli,
                 memory_mib,
             };
-            if !shelf.largest.iter().any(|known| known.holds(&room)) {
-                shelf.largest.retain(|known| !room.holds(known));
-                shelf.largest.push(room);
+            if !supply.largest.iter().any(|known| known.covers(&size)) {
+                supply.largest.retain(|known| !size.covers(known));
+                supply.largest.push(size);
             }
         }
     }
@@ -65,10 +65,10 @@ impl Stock {
         for (models, demand) in self.restricted(mix) {
             // The share of total demand, divided by the share of the pool that can serve it.
             let served = u128::from(mix.milli) * u128::from(self.milli_of(models));
-            let over = (u128::from(demand) * u128::from(all) * 1000).checked_div(served);
-            let over = i64::try_from(over.unwrap_or(0)).unwrap_or(i64::MAX);
+            let ratio = (u128::from(demand) * u128::from(all) * 1000).checked_div(served);
+            let ratio = i64::try_from(ratio.unwrap_or(0)).unwrap_or(i64::MAX);
             for (_, permille) in (0..).zip(&mut permille).filter(|(model, _)| models.has(*model)) {
-                *permille = permille.saturating_add(over);
+                *permille = permille.saturating_add(ratio);
             }
         }
         let cost = |permille: i64| permille.min(knobs.scarcity_max_permille) * knobs.scarcity_permille;
@@ -77,10 +77,10 @@ impl Stock {
 
     /// Returns the demand that not every model can serve, keyed by the models that can.
     fn restricted(&self, mix: &Mix) -> BTreeMap<Models, u64> {
-        let every = self.able(|shelf, _| shelf.milli > 0);
+        let every = self.models_where(|supply, _| supply.milli > 0);
         let mut restricted: BTreeMap<Models, u64> = BTreeMap::new();
         for (need, demand) in &mix.needs {
-            let models = self.able(|shelf, model| need.models.has(model) && shelf.serves(need));
+            let models = self.models_where(|supply, model| need.models.has(model) && supply.serves(need));
             // Demand that no node can serve makes no model scarce.
             if models != every && models != Models::ANY {
                 *restricted.entry(models).or_default() += demand;
@@ -90,26 +90,28 @@ impl Stock {
     }
 
     /// Returns the models that match a predicate. The empty set equals [`Models::ANY`].
-    fn able(&self, mut is: impl FnMut(&Shelf, u8) -> bool) -> Models {
-        let able = (0_u8..).zip(&self.0).filter(|(model, shelf)| is(shelf, *model));
-        Models(able.fold(0, |set, (model, _)| set | 1_u128 << model.min(127)))
+    fn models_where(&self, mut predicate: impl FnMut(&ModelSupply, u8) -> bool) -> Models {
+        let matching = (0_u8..)
+            .zip(&self.0)
+            .filter(|(model, supply)| predicate(supply, *model));
+        Models(matching.fold(0, |set, (model, _)| set | 1_u128 << model.min(127)))
     }
 
     fn milli_of(&self, models: Models) -> u64 {
         let of = (0..).zip(&self.0).filter(|(model, _)| models.has(*model));
-        of.map(|(_, shelf)| shelf.milli).sum()
+        of.map(|(_, supply)| supply.milli).sum()
     }
 }
 
-impl Shelf {
+impl ModelSupply {
     /// Whether any of its nodes could serve the need when empty.
     fn serves(&self, need: &Need) -> bool {
-        let asks = Room {
+        let required = NodeSize {
             devices: need.devices,
             cpu_milli: need.cpu_milli,
             memory_mib: need.memory_mib,
         };
-        self.largest.iter().any(|room| room.holds(&asks))
+        self.largest.iter().any(|size| size.covers(&required))
     }
 }
 
@@ -119,8 +121,8 @@ mod tests {
     use crate::pack::knobs::KNOBS;
     use crate::pack::{Group, Request};
 
-    fn stock(nodes: &[(u8, u16, u32)]) -> Stock {
-        let mut stock = Stock::default();
+    fn supply_of(nodes: &[(u8, u16, u32)]) -> Supply {
+        let mut supply = Supply::default();
         for (model, devices, cpu_milli) in nodes {
             let group = Group {
                 model: *model,
@@ -131,15 +133,15 @@ mod tests {
                 zone: 0,
                 last: false,
             };
-            stock.add(&kind, *cpu_milli, 1_000);
+            supply.add(&kind, *cpu_milli, 1_000);
         }
-        stock
+        supply
     }
 
     #[test]
     fn model_with_the_only_large_nodes_is_scarce() {
-        let stock = stock(&[(0, 8, 96_000), (0, 8, 64_000), (1, 8, 128_000), (2, 2, 128_000)]);
-        let scarce = |requests: &[Request]| stock.scarcity(&Mix::of(requests), &KNOBS);
+        let supply = supply_of(&[(0, 8, 96_000), (0, 8, 64_000), (1, 8, 128_000), (2, 2, 128_000)]);
+        let scarce = |requests: &[Request]| supply.scarcity(&Mix::of(requests), &KNOBS);
         let small = Request::of(1, 1000, 4_000, 10);
         assert_eq!(scarce(std::slice::from_ref(&small)), [0, 0, 0]);
         let large = scarce(&[small.clone(), Request::of(8, 1000, 120_000, 10)]);

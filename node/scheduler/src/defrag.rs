@@ -11,15 +11,15 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use crate::cluster_view::Picture;
+use crate::cluster_view::ClusterView;
 use crate::demand::Demand;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::preempt::{Candidate, RESUMED_MS, choices, cost};
+use crate::preempt::{Candidate, RESUME_COST_MS, cost, victim_sets};
 use crate::request;
 
 /// The wait assumed for a lease with no expected start time.
-const WAITS_MS: u64 = 3_600_000;
+const DEFAULT_WAIT_MS: u64 = 3_600_000;
 /// Maximum candidates per waiting lease.
 const CANDIDATES_MAX: usize = 64;
 /// Maximum leases moved per waiting lease.
@@ -27,14 +27,14 @@ const MOVED_MAX: usize = 4;
 /// Maximum sets of candidates tried, cheapest first.
 const TRIED_MAX: usize = 16;
 /// Required ratio of waiting time saved to progress lost, both in device time.
-const WORTH: u64 = 4;
+const GAIN_RATIO_MIN: u64 = 4;
 
-/// Returns the commands that displace leases for `ask`, or none if the cost is too high. `starts` is its expected start
+/// Returns the commands that displace leases for `demand`, or none if the cost is too high. `starts` is its expected start
 /// time without them.
-pub(crate) fn make(
+pub(crate) fn make_room(
     state: &State,
-    picture: &Picture,
-    ask: &Demand<'_>,
+    view: &ClusterView,
+    demand: &Demand<'_>,
     starts: Option<Timestamp>,
     now: Timestamp,
 ) -> Vec<Command> {
@@ -42,16 +42,16 @@ pub(crate) fn make(
     let mut candidates: Vec<Candidate> = all.collect();
     candidates.sort_unstable();
     candidates.truncate(CANDIDATES_MAX);
-    let waits_ms = starts.map_or(WAITS_MS, |at| at.since(now).0);
-    let gain = waits_ms.saturating_mul(ask.request.devices_min.into());
-    let mut sets = choices(state, picture, ask, &candidates);
-    sets.retain(|set| set.len() <= MOVED_MAX && cost(set).saturating_mul(WORTH) <= gain);
+    let waits_ms = starts.map_or(DEFAULT_WAIT_MS, |at| at.since(now).0);
+    let gain = waits_ms.saturating_mul(demand.request.devices_min.into());
+    let mut sets = victim_sets(state, view, demand, &candidates);
+    sets.retain(|set| set.len() <= MOVED_MAX && cost(set).saturating_mul(GAIN_RATIO_MIN) <= gain);
     sets.sort_by_key(|set| (cost(set), set.clone()));
     sets.truncate(TRIED_MAX);
-    let chosen = sets.into_iter().find(|set| all_go_on(state, picture, ask, set));
+    let chosen = sets.into_iter().find(|set| all_fit_again(state, view, demand, set));
     let moved = chosen.into_iter().flatten().filter_map(|candidate| {
         let cause = RoomCause {
-            by: ask.lease,
+            by: demand.lease,
             cost_device_ms: candidate.cost,
             gain_device_ms: gain,
         };
@@ -70,32 +70,32 @@ fn candidate(state: &State, lease: &Lease, now: Timestamp) -> Option<Candidate> 
     let moves = lease.requested.terms.plan != Plan::Spot && state.claim_of(lease.id()).is_none();
     let runs = lease.status == LeaseStatus::Active && !lease.checkpoints.is_empty();
     (settled && moves && runs && placement.devices() > 0).then(|| Candidate {
-        cost: RESUMED_MS.saturating_mul(placement.devices().into()),
+        cost: RESUME_COST_MS.saturating_mul(placement.devices().into()),
         lease: lease.id(),
     })
 }
 
-/// Whether every lease in `set` still fits, at its minimum size, after `ask` is placed.
-fn all_go_on(state: &State, picture: &Picture, ask: &Demand<'_>, set: &[Candidate]) -> bool {
-    let mut after = picture.clone();
+/// Whether every lease in `set` still fits, at its minimum size, after `demand` is placed.
+fn all_fit_again(state: &State, view: &ClusterView, demand: &Demand<'_>, set: &[Candidate]) -> bool {
+    let mut after = view.clone();
     set.iter().for_each(|candidate| after.end(candidate.lease));
-    let Some(place) = find(&after, None, ask) else {
+    let Some(plan) = find(&after, None, demand) else {
         return false;
     };
-    after.grant(ask.lease, ask.milli, &place);
+    after.grant(demand.lease, demand.milli, &plan);
     set.iter().all(|candidate| {
         let Some(lease) = state.leases.get(&candidate.lease) else {
             return false;
         };
-        let mut least = request::of(state, lease);
-        least.devices_max = least.request.devices_min;
-        if Limits::default().narrow(state, lease, &mut least).is_err() {
+        let mut minimal = request::of(state, lease);
+        minimal.devices_max = minimal.request.devices_min;
+        if Limits::default().narrow(state, lease, &mut minimal).is_err() {
             return false;
         }
-        let place = find(&after, None, &least);
-        if let Some(place) = &place {
-            after.grant(least.lease, least.milli, place);
+        let plan = find(&after, None, &minimal);
+        if let Some(plan) = &plan {
+            after.grant(minimal.lease, minimal.milli, plan);
         }
-        place.is_some()
+        plan.is_some()
     })
 }

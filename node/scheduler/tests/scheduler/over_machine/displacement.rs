@@ -9,7 +9,7 @@ use super::*;
 
 impl Cluster {
     /// Commits a checkpoint of the lease, stored on node 1.
-    fn save(&mut self, lease: LeaseId) {
+    fn checkpoint(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let placement = found.placement.as_ref().unwrap();
         let fence = Fence {
@@ -34,7 +34,7 @@ impl Cluster {
     }
 
     /// Advances time, starting and stopping leases as their nodes would. Returns the displaced leases.
-    pub(super) fn pass(&mut self, scheduler: &mut Scheduler, seconds: u32) -> Vec<(LeaseId, Cause)> {
+    pub(super) fn advance(&mut self, scheduler: &mut Scheduler, seconds: u32) -> Vec<(LeaseId, Cause)> {
         let mut displaced = Vec::new();
         for _ in 0..seconds {
             self.now_ms += 1_000;
@@ -68,11 +68,11 @@ impl Cluster {
 /// Fragmentation must not starve a large lease while enough devices are free.
 #[test]
 fn defragmentation_places_a_large_lease_and_converges() {
-    let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100"), (8, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(8, "a100"), (8, "a100"), (8, "a100")], 4);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(36_000);
     let small: Vec<LeaseId> = (0..24).map(|_| cluster.request_of("blue", 1, Plan::OnDemand)).collect();
-    cluster.pass(&mut scheduler, 2);
+    cluster.advance(&mut scheduler, 2);
     // Free two GPUs on node 2, and one on each other node.
     let mut gone = std::collections::BTreeMap::new();
     for lease in &small {
@@ -84,21 +84,21 @@ fn defragmentation_places_a_large_lease_and_converges() {
                 .apply(operator(), Command::ReleaseLease { lease: *lease })
                 .unwrap();
         } else {
-            cluster.save(*lease);
+            cluster.checkpoint(*lease);
         }
     }
-    cluster.pass(&mut scheduler, 2);
-    let mut order = cluster.order(4, None);
-    order.request.single_node = true;
-    let large = cluster.create(order);
+    cluster.advance(&mut scheduler, 2);
+    let mut create = cluster.lease_spec(4, None);
+    create.request.single_node = true;
+    let large = cluster.create(create);
     assert_eq!(
-        cluster.pass(&mut scheduler, 60),
+        cluster.advance(&mut scheduler, 60),
         [],
         "they have not run for long enough"
     );
-    let told = cluster.reason(large).unwrap();
-    assert!(told.contains("fragmented: 4 free on 3 nodes"), "{told}");
-    let displaced = cluster.pass(&mut scheduler, 600);
+    let reason = cluster.reason(large).unwrap();
+    assert!(reason.contains("fragmented: 4 free on 3 nodes"), "{reason}");
+    let displaced = cluster.advance(&mut scheduler, 600);
     assert_eq!(
         cluster.status(large),
         LeaseStatus::Active,
@@ -112,48 +112,52 @@ fn defragmentation_places_a_large_lease_and_converges() {
         assert_eq!(cluster.state().leases.get(lease).unwrap().epoch, Epoch(2));
     }
     // Every lease is placed, so nothing moves again.
-    assert_eq!(cluster.pass(&mut scheduler, 1_300), []);
+    assert_eq!(cluster.advance(&mut scheduler, 1_300), []);
 }
 
 #[test]
 fn elastic_lease_grows_when_idle_and_shrinks_for_a_waiting_lease() {
-    let mut cluster = Cluster::at_level(&[(8, "a100")], 4);
+    let mut cluster = Cluster::at_version(&[(8, "a100")], 4);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(36_000);
     let fixed = cluster.request_of("green", 5, Plan::OnDemand);
-    cluster.pass(&mut scheduler, 1);
-    let mut order = cluster.order(2, None);
-    order.request.devices_max = 8;
-    let elastic = cluster.create(order);
-    cluster.pass(&mut scheduler, 2);
+    cluster.advance(&mut scheduler, 1);
+    let mut create = cluster.lease_spec(2, None);
+    create.request.devices_max = 8;
+    let elastic = cluster.create(create);
+    cluster.advance(&mut scheduler, 2);
     assert_eq!(cluster.devices_of(elastic), 3);
-    cluster.save(elastic);
+    cluster.checkpoint(elastic);
     cluster
         .apply(operator(), Command::ReleaseLease { lease: fixed })
         .unwrap();
-    assert_eq!(cluster.pass(&mut scheduler, 590), [], "it has not run for long enough");
-    assert_eq!(cluster.pass(&mut scheduler, 30).len(), 1);
+    assert_eq!(
+        cluster.advance(&mut scheduler, 590),
+        [],
+        "it has not run for long enough"
+    );
+    assert_eq!(cluster.advance(&mut scheduler, 30).len(), 1);
     assert_eq!(
         (cluster.status(elastic), cluster.devices_of(elastic)),
         (LeaseStatus::Active, 8)
     );
-    cluster.save(elastic);
-    cluster.pass(&mut scheduler, 600);
-    let waits = cluster.request_of("green", 5, Plan::OnDemand);
+    cluster.checkpoint(elastic);
+    cluster.advance(&mut scheduler, 600);
+    let waiting = cluster.request_of("green", 5, Plan::OnDemand);
     cluster.now_ms += 1_000;
-    let said = cluster.settle(&mut scheduler);
+    let proposals = cluster.settle(&mut scheduler);
     let for_it =
-        |command: &&Command| matches!(command, Command::DisplaceLease { cause, .. } if cause.by() == Some(waits));
-    assert_eq!(said.iter().filter(for_it).count(), 1, "{said:?}");
+        |command: &&Command| matches!(command, Command::DisplaceLease { cause, .. } if cause.by() == Some(waiting));
+    assert_eq!(proposals.iter().filter(for_it).count(), 1, "{proposals:?}");
     // The reason names the victim instead of reporting a busy cluster.
-    let told = format!("preempting {elastic}; it starts when the GPUs are free");
-    let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waits).unwrap());
-    assert_eq!(explained.reason.unwrap().to_string(), told);
+    let expected = format!("preempting {elastic}; it starts when the GPUs are free");
+    let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waiting).unwrap());
+    assert_eq!(explained.reason.unwrap().to_string(), expected);
     cluster.now_ms += 5_000;
     cluster.settle(&mut scheduler);
-    assert_eq!(cluster.reason(waits), Some(told));
-    assert_eq!(cluster.pass(&mut scheduler, 10), []);
-    let sizes = |cluster: &Cluster| (cluster.devices_of(waits), cluster.devices_of(elastic));
+    assert_eq!(cluster.reason(waiting), Some(expected));
+    assert_eq!(cluster.advance(&mut scheduler, 10), []);
+    let sizes = |cluster: &Cluster| (cluster.devices_of(waiting), cluster.devices_of(elastic));
     assert_eq!(sizes(&cluster), (5, 3));
     // A requested resize ignores the minimum runtime.
     let resize = |devices| Command::ResizeLease {
@@ -161,17 +165,17 @@ fn elastic_lease_grows_when_idle_and_shrinks_for_a_waiting_lease() {
         devices,
     };
     cluster.apply(operator(), resize(2)).unwrap();
-    cluster.pass(&mut scheduler, 10);
+    cluster.advance(&mut scheduler, 10);
     assert_eq!(sizes(&cluster), (5, 2));
     cluster.apply(operator(), resize(8)).unwrap();
-    cluster.pass(&mut scheduler, 10);
+    cluster.advance(&mut scheduler, 10);
     assert_eq!(sizes(&cluster), (5, 3));
-    assert_eq!(cluster.pass(&mut scheduler, 60), [], "no more GPUs are free");
+    assert_eq!(cluster.advance(&mut scheduler, 60), [], "no more GPUs are free");
 }
 
 #[test]
 fn preemption_converges_with_the_highest_priorities_running() {
-    let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 5);
+    let mut cluster = Cluster::at_version(&[(8, "a100"), (8, "a100")], 5);
     let mut scheduler = Scheduler::new();
     cluster.duration = Span::seconds(360_000);
     let preemption = Some(Preemption { run: Span::seconds(30) });
@@ -182,11 +186,11 @@ fn preemption_converges_with_the_highest_priorities_running() {
     // Each priority requests half the cluster, lowest first, so the third and later ones must preempt.
     for priority in 0..6 {
         for devices in [1, 2, 5] {
-            let mut order = cluster.order(devices, None);
-            order.terms.priority = priority;
-            leases.push((priority, cluster.create(order)));
+            let mut create = cluster.lease_spec(devices, None);
+            create.terms.priority = priority;
+            leases.push((priority, cluster.create(create)));
         }
-        displaced += cluster.pass(&mut scheduler, 200).len();
+        displaced += cluster.advance(&mut scheduler, 200).len();
     }
     for (priority, lease) in leases {
         let runs = cluster.status(lease) == LeaseStatus::Active;
@@ -194,5 +198,5 @@ fn preemption_converges_with_the_highest_priorities_running() {
     }
     // No lease was displaced twice, and preemption has stopped.
     assert_eq!(displaced, 4 * 3);
-    assert_eq!(cluster.pass(&mut scheduler, 3_600), []);
+    assert_eq!(cluster.advance(&mut scheduler, 3_600), []);
 }
