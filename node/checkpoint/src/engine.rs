@@ -13,7 +13,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use holdfast_base::error::chain;
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::core::PrepareRequest;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
 use holdfast_proto::command::Command;
@@ -197,7 +197,7 @@ impl Engine {
     ///
     /// # Errors
     /// The reason, for the tenant.
-    pub async fn prepare<RT: Threads>(&self, order: &PrepareOrder, older: &Preparing<RT>) -> Result<(), String> {
+    pub async fn prepare<RT: Threads>(&self, order: &PrepareRequest, older: &Preparing<RT>) -> Result<(), String> {
         let prepared = match self.restore(order) {
             Some(restore) => restore.await.map_err(|error| chain(&error)),
             None => older
@@ -218,7 +218,7 @@ impl Engine {
                 .is_some_and(|lease| !lease.checkpoints.is_empty())
     }
 
-    fn restore<'a>(&'a self, order: &'a PrepareOrder) -> Option<BoxFuture<'a, Result<()>>> {
+    fn restore<'a>(&'a self, order: &'a PrepareRequest) -> Option<BoxFuture<'a, Result<()>>> {
         let lease = order.run.lease;
         (self.context.state().cluster.level >= version::SHARDS && !self.has_older_format(lease))
             .then(|| restore::restore(&self.context, lease, order.fence, &order.folder).boxed())
@@ -228,7 +228,7 @@ impl Engine {
     ///
     /// # Errors
     /// When the record cannot be written.
-    pub async fn record_start(&self, order: &PrepareOrder) -> Result<()> {
+    pub async fn record_start(&self, order: &PrepareRequest) -> Result<()> {
         // Unrecorded files count as new, which moves them into the chunk store.
         if self.has_older_format(order.run.lease) {
             return Ok(());

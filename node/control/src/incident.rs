@@ -114,7 +114,7 @@ async fn follow_events(shared: Shared) -> Option<()> {
 
 async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<Worker>) -> Option<()> {
     let mut contact = Contact::default();
-    let (mut stall, mut adopted) = (Stall::default(), Adopted::new(worker.upgrade()?.work()));
+    let (mut stall, mut adopted) = (Stall::default(), Adopted::new(worker.upgrade()?.live_runs()));
     loop {
         let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
         let (is_renewed, deadline_ms) = keeper
@@ -127,7 +127,7 @@ async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<W
         let is_waiting = is_heard && !is_renewed && !leadership.is_self;
         let stalled_ms = stall.since_ms(now_ms, is_waiting, (shared.state)().applied.index);
         shared.replica.set_stalled(stalled_ms);
-        let work = worker.upgrade()?.work();
+        let work = worker.upgrade()?.live_runs();
         if let Some(line) = adopted.line(now_ms, is_renewed, &work) {
             line.log();
         }

@@ -6,7 +6,7 @@ use holdfast_consensus::membership::{MemberInfo, MembershipView};
 use holdfast_consensus::nodelease::server::Quiet;
 use holdfast_consensus::nodelease::thread::{LeaseDriver, LeaseHost};
 use holdfast_consensus::nodelease::{ClusterView, LocalView, NodeView, client};
-use holdfast_executor::core::Authority;
+use holdfast_executor::core::RunPermit;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
@@ -89,8 +89,8 @@ pub fn standing(state: &State, me: NodeId) -> LocalView {
 }
 
 /// Returns the permit and deadlines that the node lease currently grants the executor.
-pub fn authority<S: LeaseHost, RT: AsyncRuntime>(keeper: &LeaseDriver<S, RT>) -> Authority {
-    Authority {
+pub fn authority<S: LeaseHost, RT: AsyncRuntime>(keeper: &LeaseDriver<S, RT>) -> RunPermit {
+    RunPermit {
         permit_until_ms: keeper.permit().map(|permit| permit.until_ms),
         deadline_ms: keeper.deadline_ms(),
         run_until_ms: keeper.run_until().into_iter().collect(),

@@ -1,6 +1,6 @@
 //! Derives this node's assignments from the applied state.
 //!
-//! This is the only place that maps a placement to a [`Standing`], so the reconciler and the state machine agree on it.
+//! This is the only place that maps a placement to a [`PlacementStatus`], so the reconciler and the state machine agree on it.
 
 use std::sync::Arc;
 
@@ -12,25 +12,25 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Run};
 use holdfast_storage::machine::view;
 
-use crate::assignment::{Duties, Duty, MemberRun, Part, RunKey, Standing, Work};
+use crate::assignment::{Assignment, Assignments, GpuFraction, PlacementStatus, RankSpec, RankStatus, RunKey};
 use crate::supervisor::checkpoint_path;
 
 /// Returns a node's assignments. `runs` are the runs that have a directory on it.
-pub fn duties(state: &State, node: NodeId, runs: &[RunKey]) -> Duties {
+pub fn assignments(state: &State, node: NodeId, runs: &[RunKey]) -> Assignments {
     let assigned = state.assignments(node);
     let members = assigned
         .iter()
-        .map(|one| ((one.lease.id(), one.placement.epoch), assignment(state, one)))
+        .map(|entry| ((entry.lease.id(), entry.placement.epoch), assignment(state, entry)))
         .collect();
     let remembered = runs
         .iter()
         .map(|run| run.lease)
         .filter(|lease| state.leases.get(lease).is_some())
         .collect();
-    Duties { members, remembered }
+    Assignments { members, remembered }
 }
 
-fn assignment(state: &State, assigned: &view::Assignment<'_>) -> Duty {
+fn assignment(state: &State, assigned: &view::Assignment<'_>) -> Assignment {
     let view::Assignment {
         lease,
         placement,
@@ -38,21 +38,21 @@ fn assignment(state: &State, assigned: &view::Assignment<'_>) -> Duty {
         ..
     } = assigned;
     let run = match &member.run {
-        Run::Idle => MemberRun::Idle,
-        Run::Accepted(incarnation) => MemberRun::Accepted(*incarnation),
-        Run::Started(_) => MemberRun::Started,
-        Run::Exited(_) => MemberRun::Exited,
+        Run::Idle => RankStatus::Idle,
+        Run::Accepted(incarnation) => RankStatus::Accepted(*incarnation),
+        Run::Started(_) => RankStatus::Started,
+        Run::Exited(_) => RankStatus::Exited,
     };
     let members: Vec<NodeId> = placement.members.iter().map(|member| member.allocation.node).collect();
     let leader = members.first().and_then(|node| state.nodes.get(node));
-    Duty {
+    Assignment {
         token: placement.token,
         standing: placement_status(assigned, run),
         attempt: placement.attempt,
         run,
         prepared: member.prepared,
         lost: member.lost.is_some(),
-        work: Arc::new(Work {
+        work: Arc::new(RankSpec {
             requested: requested(state, lease, member.allocation.node),
             allocation: state.with_limits(lease.id(), &member.allocation),
             members,
@@ -102,34 +102,36 @@ fn requested(state: &State, lease: &Lease, node: NodeId) -> Arc<LeaseRequested> 
 }
 
 /// Returns the rank's fractional GPU, or `None` if it has whole GPUs.
-fn gpu_fraction(state: &State, assigned: &view::Assignment<'_>) -> Option<Part> {
+fn gpu_fraction(state: &State, assigned: &view::Assignment<'_>) -> Option<GpuFraction> {
     let milli = Some(state.milli_of(assigned.lease.id())).filter(|milli| *milli < DEVICE_MILLI)?;
     let device = assigned.member.allocation.devices.first()?;
-    let all_mib = state.devices.get(device).map_or(0, |slot| slot.device.memory_mib);
-    let memory_mib = u64::from(all_mib) * u64::from(milli) / u64::from(DEVICE_MILLI);
-    Some(Part {
+    let total_mib = state.devices.get(device).map_or(0, |slot| slot.device.memory_mib);
+    let memory_mib = u64::from(total_mib) * u64::from(milli) / u64::from(DEVICE_MILLI);
+    Some(GpuFraction {
         milli,
-        memory_mib: u32::try_from(memory_mib).unwrap_or(all_mib),
+        memory_mib: u32::try_from(memory_mib).unwrap_or(total_mib),
     })
 }
 
-fn placement_status(assigned: &view::Assignment<'_>, run: MemberRun) -> Standing {
+fn placement_status(assigned: &view::Assignment<'_>, run: RankStatus) -> PlacementStatus {
     let view::Assignment { lease, placement, .. } = assigned;
     if placement.epoch != lease.epoch {
-        return Standing::Replaced;
+        return PlacementStatus::Replaced;
     }
     if lease.end_reason().is_some() || placement.given_up {
-        return Standing::Ending;
+        return PlacementStatus::Ending;
     }
     match run {
         // The attempt is over, but this rank has yet to exit. Whether it is retried here is decided afterwards.
-        MemberRun::Accepted(_) | MemberRun::Started if placement.over => Standing::Waiting,
-        MemberRun::Accepted(_) | MemberRun::Started => Standing::Current,
+        RankStatus::Accepted(_) | RankStatus::Started if placement.over => PlacementStatus::Waiting,
+        RankStatus::Accepted(_) | RankStatus::Started => PlacementStatus::Current,
         // An attempt can fail before it is accepted, so only the lease status shows whether another is expected.
-        MemberRun::Idle | MemberRun::Exited if lease.status == LeaseStatus::Placed => Standing::Waiting,
-        MemberRun::Idle | MemberRun::Exited => Standing::Current,
+        RankStatus::Idle | RankStatus::Exited if lease.status == LeaseStatus::Placed => PlacementStatus::Waiting,
+        RankStatus::Idle | RankStatus::Exited => PlacementStatus::Current,
     }
 }
+
+released_names!(assigned);
 
 #[cfg(test)]
 mod tests;

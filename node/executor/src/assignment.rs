@@ -39,12 +39,12 @@ impl fmt::Display for RunKey {
 /// A string that does not parse as a [`RunKey`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid run name {0:?}")]
-pub struct NotARun(pub String);
+pub struct ParseRunKeyError(pub String);
 
 impl FromStr for RunKey {
-    type Err = NotARun;
+    type Err = ParseRunKeyError;
 
-    fn from_str(text: &str) -> Result<Self, NotARun> {
+    fn from_str(text: &str) -> Result<Self, ParseRunKeyError> {
         let parse = || {
             let mut parts = text.split('-');
             let cell = parts.next()?.parse().ok()?;
@@ -57,13 +57,13 @@ impl FromStr for RunKey {
                 attempt,
             })
         };
-        parse().ok_or_else(|| NotARun(text.to_owned()))
+        parse().ok_or_else(|| ParseRunKeyError(text.to_owned()))
     }
 }
 
 /// The status of a placement in the log, as it concerns this node's rank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum PlacementStatus {
     /// The latest placement of a live lease, between attempts. The next attempt may be prepared.
     Waiting,
     /// The latest placement, with an accepted attempt in progress.
@@ -76,7 +76,7 @@ pub enum Standing {
 
 /// The status of this rank's process in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberRun {
+pub enum RankStatus {
     /// Never started.
     Idle,
     /// Accepted. Only this incarnation of the daemon may spawn the attempt.
@@ -89,7 +89,7 @@ pub enum MemberRun {
 
 /// The immutable part of an assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Work {
+pub struct RankSpec {
     /// The lease request: workload, terms and tenant.
     pub requested: Arc<LeaseRequested>,
     /// This rank's devices and limits.
@@ -103,12 +103,12 @@ pub struct Work {
     /// The number of devices across all ranks.
     pub gang_devices: u32,
     /// The rank's fractional GPU, or `None` if it has whole GPUs.
-    pub part: Option<Part>,
+    pub part: Option<GpuFraction>,
 }
 
 /// A fraction of one GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
+pub struct GpuFraction {
     /// In thousandths of the device.
     pub milli: u16,
     /// The same fraction of the device's memory, in MiB.
@@ -117,33 +117,33 @@ pub struct Part {
 
 /// This node's rank in one placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Duty {
+pub struct Assignment {
     /// The placement's fencing token.
     pub token: FencingToken,
     /// The placement's status.
-    pub standing: Standing,
+    pub standing: PlacementStatus,
     /// The last attempt of the placement; 0 before the first.
     pub attempt: Attempt,
     /// The status of that attempt's process in the log.
-    pub run: MemberRun,
+    pub run: RankStatus,
     /// The daemon incarnation that reported the next attempt as prepared.
     pub prepared: Option<Incarnation>,
     /// The node was declared lost, and this rank has not been reinstated yet.
     pub lost: bool,
     /// The workload and its resources.
-    pub work: Arc<Work>,
+    pub work: Arc<RankSpec>,
 }
 
 /// All of this node's assignments at one applied index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Duties {
+pub struct Assignments {
     /// The assignments, by lease and placement epoch.
-    pub members: BTreeMap<(LeaseId, Epoch), Duty>,
+    pub members: BTreeMap<(LeaseId, Epoch), Assignment>,
     /// Leases that have a directory here and are still in the state, so their scratch files may still be read.
     pub remembered: BTreeSet<LeaseId>,
 }
 
-impl Duty {
+impl Assignment {
     /// Returns the fence that an attempt presents to the fencing gates.
     pub fn fence(&self, epoch: Epoch, attempt: Attempt) -> Fence {
         Fence {
@@ -155,7 +155,9 @@ impl Duty {
 }
 
 /// A run's directory is named with this prefix and its [`RunKey`].
-pub(crate) const FOLDER_PREFIX: &str = "lease-";
+pub(crate) const RUN_DIR_PREFIX: &str = "lease-";
+
+released_names!(assignment);
 
 #[cfg(test)]
 mod tests {
@@ -171,7 +173,7 @@ mod tests {
         };
         assert_eq!(run.to_string().parse(), Ok(run));
         for text in ["", "2-42-e3", "2-42-3-1", "2-42-e3-a1-x", "probe-17"] {
-            assert_eq!(text.parse::<RunKey>(), Err(NotARun(text.into())));
+            assert_eq!(text.parse::<RunKey>(), Err(ParseRunKeyError(text.into())));
         }
     }
 }

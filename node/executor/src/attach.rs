@@ -11,41 +11,41 @@ use std::{fs, io, thread};
 
 use rustix::process::{Signal, pidfd_send_signal};
 
-use crate::assignment::FOLDER_PREFIX;
+use crate::assignment::RUN_DIR_PREFIX;
 use crate::cgroup::Group;
 use crate::cgroup::spec::GroupChoice;
 use crate::supervisor::control::{ControlClient, ControlError, Status};
-use crate::supervisor::lifecycle::Order;
+use crate::supervisor::lifecycle::RunRequest;
 use crate::supervisor::record;
 use crate::supervisor::record::{CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity};
 use crate::{cgroup, procfs};
 
 /// Timeout for a supervisor's response. Its slowest operation, a freeze, has its own timeout. This one is short because
 /// a supervisor under SIGSTOP delays all other renewals by this long, once.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay between rounds of SIGKILL.
-const SWEEP_AGAIN: Duration = Duration::from_millis(2);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(2);
 /// Rounds of SIGKILL before failing: about two seconds.
 const SWEEP_ROUNDS: u32 = 1_000;
 
 /// The state in which a run was found.
 #[derive(Debug)]
-pub enum Found {
+pub enum AttachOutcome {
     /// The supervisor is alive and responding.
-    Running(Box<Attached>, Status),
+    Running(Box<SupervisorHandle>, Status),
     /// The supervisor is alive but unresponsive, as under SIGSTOP or overload. Its guard still enforces the deadline.
     Silent(OwnedFd),
     /// The run ended and left an exit record.
     Ended(ExitRecord),
     /// The run ended without an exit record.
-    Lost(Lost),
+    Lost(LossCause),
     /// No supervisor has claimed the directory.
     NotStarted,
 }
 
 /// Why an attempt is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lost {
+pub enum LossCause {
     /// The host rebooted.
     Reboot,
     /// The supervisor died, and the workload's remaining processes have been killed.
@@ -70,22 +70,22 @@ pub enum AttachError {
 
 /// A supervisor to which this daemon is attached.
 #[derive(Debug)]
-pub struct Attached {
-    folder: PathBuf,
+pub struct SupervisorHandle {
+    dir: PathBuf,
     identity: Identity,
     handle: OwnedFd,
     client: ControlClient,
 }
 
-impl Attached {
+impl SupervisorHandle {
     /// The run's name.
     pub fn run(&self) -> &str {
         &self.identity.run
     }
 
     /// The directory that holds the run's records and output.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// The supervisor's identity record.
@@ -99,12 +99,12 @@ impl Attached {
     }
 
     /// Sends a request, or queries the status if given `None`. Reattach after a failed exchange.
-    pub fn send(&mut self, order: Option<Order>) -> Result<Status, ControlError> {
-        match self.client.send(order) {
+    pub fn send(&mut self, request: Option<RunRequest>) -> Result<Status, ControlError> {
+        match self.client.send(request) {
             Err(ControlError::Exchange(error)) if error.kind() != io::ErrorKind::WouldBlock => {
                 // The supervisor evicts its oldest connections, so reconnect before concluding that it is dead.
-                self.client = ControlClient::connect(&self.folder, &self.identity.nonce, ANSWER_TIMEOUT)?;
-                self.client.send(order)
+                self.client = ControlClient::connect(&self.dir, &self.identity.nonce, RESPONSE_TIMEOUT)?;
+                self.client.send(request)
             }
             result => result,
         }
@@ -112,87 +112,87 @@ impl Attached {
 }
 
 /// Determines the state of the run in a directory, and attaches to its supervisor if that is alive.
-pub fn attach(folder: &Path) -> Result<Found, AttachError> {
-    attach_in(folder, &procfs::boot_id(), ANSWER_TIMEOUT)
+pub fn attach(run_dir: &Path) -> Result<AttachOutcome, AttachError> {
+    attach_in(run_dir, &procfs::boot_id(), RESPONSE_TIMEOUT)
 }
 
 /// Like [`attach`], with an explicit boot id and response timeout.
-pub fn attach_in(folder: &Path, boot_id: &str, timeout: Duration) -> Result<Found, AttachError> {
-    if let Some(exit) = read_exit(folder)? {
-        return Ok(Found::Ended(exit));
+pub fn attach_in(run_dir: &Path, boot_id: &str, timeout: Duration) -> Result<AttachOutcome, AttachError> {
+    if let Some(exit) = read_exit(run_dir)? {
+        return Ok(AttachOutcome::Ended(exit));
     }
-    let path = folder.join(IDENTITY_FILE);
+    let path = run_dir.join(IDENTITY_FILE);
     let identity: Option<Identity> =
-        record::read(folder, IDENTITY_FILE).map_err(|error| AttachError::Read(path.clone(), error))?;
+        record::read(run_dir, IDENTITY_FILE).map_err(|error| AttachError::Read(path.clone(), error))?;
     let Some(identity) = identity else {
-        return unidentified(folder);
+        return unidentified(run_dir);
     };
-    if !is_of(&identity, folder) {
+    if !belongs_to(&identity, run_dir) {
         return Err(AttachError::Foreign(path));
     }
     if identity.boot_id != boot_id {
-        return Ok(Found::Lost(Lost::Reboot));
+        return Ok(AttachOutcome::Lost(LossCause::Reboot));
     }
     let Some(handle) = procfs::open(identity.pid, identity.start_ticks) else {
-        return without_supervisor(folder, &identity);
+        return without_supervisor(run_dir, &identity);
     };
-    let connected = ControlClient::connect(folder, &identity.nonce, timeout)
+    let connected = ControlClient::connect(run_dir, &identity.nonce, timeout)
         .and_then(|mut client| client.send(None).map(|status| (client, status)));
     match connected {
         Ok((client, status)) => {
-            let attached = Attached {
-                folder: folder.to_owned(),
+            let attached = SupervisorHandle {
+                dir: run_dir.to_owned(),
                 identity,
                 handle,
                 client,
             };
-            Ok(Found::Running(Box::new(attached), status))
+            Ok(AttachOutcome::Running(Box::new(attached), status))
         }
         // The supervisor may have exited since the first check.
-        Err(_) => match (read_exit(folder)?, procfs::open(identity.pid, identity.start_ticks)) {
-            (Some(exit), _) => Ok(Found::Ended(exit)),
-            (None, Some(handle)) => Ok(Found::Silent(handle)),
-            (None, None) => without_supervisor(folder, &identity),
+        Err(_) => match (read_exit(run_dir)?, procfs::open(identity.pid, identity.start_ticks)) {
+            (Some(exit), _) => Ok(AttachOutcome::Ended(exit)),
+            (None, Some(handle)) => Ok(AttachOutcome::Silent(handle)),
+            (None, None) => without_supervisor(run_dir, &identity),
         },
     }
 }
 
-fn read_exit(folder: &Path) -> Result<Option<ExitRecord>, AttachError> {
-    record::read(folder, EXIT_FILE).map_err(|error| AttachError::Read(folder.join(EXIT_FILE), error))
+fn read_exit(run_dir: &Path) -> Result<Option<ExitRecord>, AttachError> {
+    record::read(run_dir, EXIT_FILE).map_err(|error| AttachError::Read(run_dir.join(EXIT_FILE), error))
 }
 
 /// Whether an identity record belongs to this directory. If not, its pids and cgroups must not be touched.
-fn is_of(identity: &Identity, folder: &Path) -> bool {
-    let named = folder
+fn belongs_to(identity: &Identity, run_dir: &Path) -> bool {
+    let named = run_dir
         .file_name()
-        .and_then(|name| name.to_str()?.strip_prefix(FOLDER_PREFIX));
+        .and_then(|name| name.to_str()?.strip_prefix(RUN_DIR_PREFIX));
     let group = |dir: &Path| dir.file_name().is_some_and(|name| name == identity.run.as_str());
-    named == Some(identity.run.as_str()) && identity.group.seats.values().all(|seat| group(&seat.dir))
+    named == Some(identity.run.as_str()) && identity.group.seats.values().all(|cgroup| group(&cgroup.dir))
 }
 
 /// Handles a directory without an identity record. No workload has started, but a supervisor may be about to start one.
-fn unidentified(folder: &Path) -> Result<Found, AttachError> {
-    if !folder.join(CLAIM_FILE).exists() {
-        return Ok(Found::NotStarted);
+fn unidentified(run_dir: &Path) -> Result<AttachOutcome, AttachError> {
+    if !run_dir.join(CLAIM_FILE).exists() {
+        return Ok(AttachOutcome::NotStarted);
     }
-    let Some(root) = folder.parent() else {
-        return Ok(Found::NotStarted);
+    let Some(root) = run_dir.parent() else {
+        return Ok(AttachOutcome::NotStarted);
     };
-    let mine = |found: &Supervisor| found.folder == folder;
-    let Some(found) = supervisors(root).into_iter().find(mine) else {
-        return Ok(Found::Lost(Lost::BeforeStart));
+    let owns_run = |found: &Supervisor| found.run_dir == run_dir;
+    let Some(found) = supervisors(root).into_iter().find(owns_run) else {
+        return Ok(AttachOutcome::Lost(LossCause::BeforeStart));
     };
     match procfs::open(found.pid, found.start_ticks) {
-        Some(handle) => Ok(Found::Silent(handle)),
-        None => Ok(Found::Lost(Lost::BeforeStart)),
+        Some(handle) => Ok(AttachOutcome::Silent(handle)),
+        None => Ok(AttachOutcome::Lost(LossCause::BeforeStart)),
     }
 }
 
 /// Cleans up after a dead supervisor. Its guard normally kills the workload, but if the guard died too, nothing
 /// enforces the deadline, so any remaining processes are killed here.
-fn without_supervisor(folder: &Path, identity: &Identity) -> Result<Found, AttachError> {
-    if let Some(exit) = read_exit(folder)? {
-        return Ok(Found::Ended(exit));
+fn without_supervisor(run_dir: &Path, identity: &Identity) -> Result<AttachOutcome, AttachError> {
+    if let Some(exit) = read_exit(run_dir)? {
+        return Ok(AttachOutcome::Ended(exit));
     }
     for _ in 0..SWEEP_ROUNDS {
         identity.group.kill();
@@ -200,16 +200,16 @@ fn without_supervisor(folder: &Path, identity: &Identity) -> Result<Found, Attac
         let guard = procfs::open(identity.guard_pid, identity.guard_start_ticks);
         if guard.is_none() && identity.group.pids().is_empty() {
             identity.group.remove();
-            return Ok(Found::Lost(Lost::SupervisorGone));
+            return Ok(AttachOutcome::Lost(LossCause::SupervisorGone));
         }
-        end_guard(identity.guard_pid, identity.guard_start_ticks);
-        thread::sleep(SWEEP_AGAIN);
+        kill_guard(identity.guard_pid, identity.guard_start_ticks);
+        thread::sleep(SWEEP_INTERVAL);
     }
     Err(AttachError::Unending(identity.run.clone()))
 }
 
 /// Kills a guard, descendants first: without a PID namespace they would outlive it.
-fn end_guard(pid: i32, start_ticks: u64) {
+fn kill_guard(pid: i32, start_ticks: u64) {
     let Some(guard) = procfs::open(pid, start_ticks) else {
         return;
     };
@@ -222,7 +222,7 @@ fn end_guard(pid: i32, start_ticks: u64) {
 /// A supervisor process, found by its command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Supervisor {
-    folder: PathBuf,
+    run_dir: PathBuf,
     pid: i32,
     start_ticks: u64,
     /// Whether this is the guard of a live supervisor. A guard kills the workload once its supervisor is gone.
@@ -236,20 +236,20 @@ fn supervisors(root: &Path) -> Vec<Supervisor> {
     for pid in procfs::pids().into_iter().flatten() {
         let line = procfs::command_line(pid);
         let mut arguments = line.split(|byte| *byte == 0).skip(1);
-        let (Some(b"supervise"), Some(folder)) = (arguments.next(), arguments.next()) else {
+        let (Some(b"supervise"), Some(run_dir)) = (arguments.next(), arguments.next()) else {
             continue;
         };
-        let Ok(folder) = std::str::from_utf8(folder) else {
+        let Ok(run_dir) = std::str::from_utf8(run_dir) else {
             continue;
         };
-        let folder = PathBuf::from(folder);
-        let Some(stat) = procfs::stat(pid).filter(|_| folder.parent() == Some(root)) else {
+        let run_dir = PathBuf::from(run_dir);
+        let Some(stat) = procfs::stat(pid).filter(|_| run_dir.parent() == Some(root)) else {
             continue;
         };
         if !matches!(stat.state, 'Z' | 'X') {
             found.push((
                 Supervisor {
-                    folder,
+                    run_dir,
                     pid,
                     start_ticks: stat.start_ticks,
                     is_guard: false,
@@ -268,14 +268,14 @@ fn supervisors(root: &Path) -> Vec<Supervisor> {
 
 /// A run that has processes on this node but is unknown to the executor.
 #[derive(Debug, Default)]
-pub struct Unknown {
+pub struct Orphan {
     /// The run's name, taken from its directory or cgroup.
     pub run: String,
     group: Group,
     supervisors: Vec<Supervisor>,
 }
 
-impl Unknown {
+impl Orphan {
     /// Kills the run. Supervisors go first, so that they cannot start or record anything more.
     pub fn end(&self) -> Result<(), AttachError> {
         for round in 0..SWEEP_ROUNDS {
@@ -283,60 +283,62 @@ impl Unknown {
                 if !supervisor.is_guard {
                     procfs::signal(supervisor.pid, supervisor.start_ticks, Signal::KILL);
                 } else if round > SWEEP_ROUNDS / 2 {
-                    end_guard(supervisor.pid, supervisor.start_ticks);
+                    kill_guard(supervisor.pid, supervisor.start_ticks);
                 }
             }
             self.group.kill();
             let supervised = self
                 .supervisors
                 .iter()
-                .any(|one| procfs::open(one.pid, one.start_ticks).is_some());
+                .any(|process| procfs::open(process.pid, process.start_ticks).is_some());
             if !supervised && self.group.pids().is_empty() {
                 self.group.remove();
                 return Ok(());
             }
-            thread::sleep(SWEEP_AGAIN);
+            thread::sleep(SWEEP_INTERVAL);
         }
         Err(AttachError::Unending(self.run.clone()))
     }
 }
 
 /// Finds live runs under the executor's directory or cgroup root that are not in `known`.
-pub fn unknown(folder: &Path, group_root: &str, known: &BTreeSet<String>) -> Vec<Unknown> {
-    let mut found: BTreeMap<String, Unknown> = BTreeMap::new();
+pub fn find_orphans(root: &Path, group_root: &str, known: &BTreeSet<String>) -> Vec<Orphan> {
+    let mut found: BTreeMap<String, Orphan> = BTreeMap::new();
     for choice in [GroupChoice::V1, GroupChoice::V2] {
-        for (run, group) in cgroup::inhabited(choice, group_root) {
+        for (run, group) in cgroup::list_groups(choice, group_root) {
             if !known.contains(&run) && !group.pids().is_empty() {
                 found.entry(run).or_default().group.seats.extend(group.seats);
             }
         }
     }
-    for supervisor in supervisors(folder) {
+    for supervisor in supervisors(root) {
         let name = supervisor
-            .folder
+            .run_dir
             .file_name()
-            .and_then(|name| name.to_str()?.strip_prefix(FOLDER_PREFIX));
+            .and_then(|name| name.to_str()?.strip_prefix(RUN_DIR_PREFIX));
         let Some(run) = name.map(str::to_owned) else { continue };
         if !known.contains(&run) {
             found.entry(run).or_default().supervisors.push(supervisor);
         }
     }
-    for (run, unknown) in &mut found {
-        unknown.run.clone_from(run);
+    for (run, orphan) in &mut found {
+        orphan.run.clone_from(run);
     }
     found.into_values().collect()
 }
 
 /// Returns the names of the runs that have a directory.
-pub fn recorded(folder: &Path) -> io::Result<BTreeSet<String>> {
+pub fn recorded(root: &Path) -> io::Result<BTreeSet<String>> {
     let mut runs = BTreeSet::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(root)? {
         let name = entry?.file_name();
         runs.extend(
             name.to_str()
-                .and_then(|name| name.strip_prefix(FOLDER_PREFIX))
+                .and_then(|name| name.strip_prefix(RUN_DIR_PREFIX))
                 .map(str::to_owned),
         );
     }
     Ok(runs)
 }
+
+released_names!(attach);

@@ -36,11 +36,11 @@ pub(crate) const PIDS_PER_LEASE: u64 = 65_536;
 const CREATE_TRIES: u32 = 32;
 
 /// Interval for polling the freezer state.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A cgroup's directory in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seat {
+pub struct CgroupDir {
     /// The hierarchy's cgroup version.
     pub version: Version,
     /// The directory.
@@ -51,7 +51,7 @@ pub struct Seat {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     /// The directory for each controller. Empty if no cgroup could be created.
-    pub seats: BTreeMap<String, Seat>,
+    pub seats: BTreeMap<String, CgroupDir>,
     /// Controllers and limits that are unavailable, each with the reason.
     pub missing: Vec<String>,
 }
@@ -80,20 +80,20 @@ impl Group {
         }
         let hierarchies = Hierarchies::read();
         for controller in CONTROLLERS {
-            let made = match hierarchies.base(controller, choice) {
+            let created = match hierarchies.base(controller, choice) {
                 Some((version, base)) => {
-                    make_dir(&base, root, name, version, controller).map(|dir| Seat { version, dir })
+                    make_dir(&base, root, name, version, controller).map(|dir| CgroupDir { version, dir })
                 }
                 None => Err(io::Error::new(io::ErrorKind::NotFound, "controller not available")),
             };
-            match made {
-                Ok(seat) => drop(group.seats.insert(controller.to_owned(), seat)),
+            match created {
+                Ok(cgroup) => drop(group.seats.insert(controller.to_owned(), cgroup)),
                 Err(error) => group.missing.push(missing::entry(controller, error)),
             }
         }
         group.set_limits(limits);
-        if let Some(seat) = group.seats.get("memory")
-            && let Err(error) = reserve::limit_sum(seat, reserve::offered_bytes())
+        if let Some(cgroup) = group.seats.get("memory")
+            && let Err(error) = reserve::limit_sum(cgroup, reserve::offered_bytes())
         {
             group.missing.push(missing::entry("reserved memory", error));
         }
@@ -102,9 +102,9 @@ impl Group {
 
     /// Gives the group a tenth of the default CPU weight. With less, its tasks might not run soon enough to be frozen.
     pub(crate) fn yield_cpu(&mut self) {
-        let written = self.seats.get("cpu").map(|seat| match seat.version {
-            Version::V1 => fs::write(seat.dir.join("cpu.shares"), "102"),
-            Version::V2 => fs::write(seat.dir.join("cpu.weight"), "10"),
+        let written = self.seats.get("cpu").map(|cgroup| match cgroup.version {
+            Version::V1 => fs::write(cgroup.dir.join("cpu.shares"), "102"),
+            Version::V2 => fs::write(cgroup.dir.join("cpu.weight"), "10"),
         });
         if let Some(Err(error)) = written {
             self.missing.push(missing::entry("cpu weight", error));
@@ -113,14 +113,14 @@ impl Group {
 
     /// Adds the version 1 hierarchies that only runc uses, such as `devices`, so that the group is removed from them too.
     pub(crate) fn add_for_runc(&mut self, root: &str, name: &str) {
-        if self.seats.values().all(|seat| seat.version == Version::V2) {
+        if self.seats.values().all(|cgroup| cgroup.version == Version::V2) {
             return;
         }
         for (label, version, base) in Hierarchies::read().all() {
             // Made here and not by runc, which does not retry when another lease removes the empty root.
             let known = self.dirs().contains(&base.join(root).join(name));
             if let (false, Ok(dir)) = (known, make_dir(&base, root, name, Version::V1, &label)) {
-                self.seats.entry(label).or_insert(Seat { version, dir });
+                self.seats.entry(label).or_insert(CgroupDir { version, dir });
             }
         }
     }
@@ -129,10 +129,10 @@ impl Group {
     pub(crate) fn oci_path(&self, root: &str, name: &str) -> Option<PathBuf> {
         match self.seats.get("freezer")? {
             // Relative to the caller's cgroup, which differs between hierarchies.
-            Seat {
+            CgroupDir {
                 version: Version::V1, ..
             } => Some(Path::new(root).join(name)),
-            Seat { dir, .. } => Some(Path::new("/").join(dir.strip_prefix("/sys/fs/cgroup").ok()?)),
+            CgroupDir { dir, .. } => Some(Path::new("/").join(dir.strip_prefix("/sys/fs/cgroup").ok()?)),
         }
     }
 
@@ -146,13 +146,13 @@ impl Group {
     ///
     /// On v1 this is `tasks`: when a thread moves itself, the kernel skips the global threadgroup lock, whose RCU grace
     /// period costs about 10 ms per hierarchy on a busy host.
-    pub fn entrances(&self) -> io::Result<Vec<File>> {
+    pub fn open_join_files(&self) -> io::Result<Vec<File>> {
         let files: BTreeSet<PathBuf> = self
             .seats
             .values()
-            .map(|seat| match seat.version {
-                Version::V1 => seat.dir.join("tasks"),
-                Version::V2 => seat.dir.join("cgroup.procs"),
+            .map(|cgroup| match cgroup.version {
+                Version::V1 => cgroup.dir.join("tasks"),
+                Version::V2 => cgroup.dir.join("cgroup.procs"),
             })
             .collect();
         files
@@ -162,42 +162,44 @@ impl Group {
     }
 
     /// Freezes the cgroup and waits until the kernel reports it frozen.
-    pub fn freeze(&self, bound_ms: u64) -> Result<(), FreezeError> {
-        let seat = self.seats.get("freezer").ok_or(FreezeError::NoFreezer)?;
-        let (file, text) = match seat.version {
+    pub fn freeze(&self, timeout_ms: u64) -> Result<(), FreezeError> {
+        let cgroup = self.seats.get("freezer").ok_or(FreezeError::NoFreezer)?;
+        let (file, text) = match cgroup.version {
             Version::V1 => ("freezer.state", "FROZEN"),
             Version::V2 => ("cgroup.freeze", "1"),
         };
-        fs::write(seat.dir.join(file), text).map_err(FreezeError::Write)?;
+        fs::write(cgroup.dir.join(file), text).map_err(FreezeError::Write)?;
         // Count polls, not elapsed time, so that a descheduled supervisor does not time out early.
-        for _ in 0..=bound_ms {
+        for _ in 0..=timeout_ms {
             if self.is_frozen() {
                 return Ok(());
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
-        Err(FreezeError::Timeout(bound_ms))
+        Err(FreezeError::Timeout(timeout_ms))
     }
 
     /// Whether the kernel reports every task as frozen.
     pub fn is_frozen(&self) -> bool {
-        let Some(seat) = self.seats.get("freezer") else {
+        let Some(cgroup) = self.seats.get("freezer") else {
             return false;
         };
-        match seat.version {
-            Version::V1 => read(&seat.dir, "freezer.state").trim() == "FROZEN",
-            Version::V2 => read(&seat.dir, "cgroup.events").lines().any(|line| line == "frozen 1"),
+        match cgroup.version {
+            Version::V1 => read(&cgroup.dir, "freezer.state").trim() == "FROZEN",
+            Version::V2 => read(&cgroup.dir, "cgroup.events")
+                .lines()
+                .any(|line| line == "frozen 1"),
         }
     }
 
     /// Lets every task run again.
     pub fn thaw(&self) -> io::Result<()> {
         match self.seats.get("freezer") {
-            Some(Seat {
+            Some(CgroupDir {
                 version: Version::V1,
                 dir,
             }) => fs::write(dir.join("freezer.state"), "THAWED"),
-            Some(Seat {
+            Some(CgroupDir {
                 version: Version::V2,
                 dir,
             }) => fs::write(dir.join("cgroup.freeze"), "0"),
@@ -221,7 +223,7 @@ impl Group {
     /// Sends SIGKILL to every process in the cgroup, then thaws it. Repeat until `pids` is empty, because a task can
     /// fork between being listed and being signalled.
     pub fn kill(&self) {
-        if let Some(Seat {
+        if let Some(CgroupDir {
             version: Version::V2,
             dir,
         }) = self.seats.get("freezer")
@@ -230,14 +232,14 @@ impl Group {
             let _ = fs::write(dir.join("cgroup.kill"), "1");
         }
         // Open pidfds, then list the cgroup again, so that a reused pid is never signalled.
-        let held: Vec<_> = self
+        let pidfds: Vec<_> = self
             .pids()
             .into_iter()
             .filter_map(|pid| Some((pid, open(pid)?)))
             .collect();
-        let still = if held.is_empty() { Vec::new() } else { self.pids() };
-        for (pid, handle) in held {
-            if still.contains(&pid) {
+        let members = if pidfds.is_empty() { Vec::new() } else { self.pids() };
+        for (pid, handle) in pidfds {
+            if members.contains(&pid) {
                 let _ = pidfd_send_signal(handle, Signal::KILL);
             }
         }
@@ -247,12 +249,14 @@ impl Group {
 
     /// The number of OOM kills in the cgroup, which the workload's exit code does not reveal.
     pub fn oom_kills(&self) -> u64 {
-        let Some(seat) = self.seats.get("memory") else { return 0 };
-        let file = match seat.version {
+        let Some(cgroup) = self.seats.get("memory") else {
+            return 0;
+        };
+        let file = match cgroup.version {
             Version::V1 => "memory.oom_control",
             Version::V2 => "memory.events",
         };
-        let text = read(&seat.dir, file);
+        let text = read(&cgroup.dir, file);
         text.lines()
             .find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
             .unwrap_or(0)
@@ -274,40 +278,40 @@ impl Group {
     }
 
     fn dirs(&self) -> Vec<PathBuf> {
-        let mut dirs: Vec<PathBuf> = self.seats.values().map(|seat| seat.dir.clone()).collect();
+        let mut dirs: Vec<PathBuf> = self.seats.values().map(|cgroup| cgroup.dir.clone()).collect();
         dirs.sort_unstable();
         dirs.dedup();
         dirs
     }
 
     fn set_limits(&mut self, limits: &GroupLimits) {
-        let mut set = |controller: &str, value: Option<u64>, write: &dyn Fn(&Seat, u64) -> io::Result<()>| {
+        let mut set = |controller: &str, value: Option<u64>, write: &dyn Fn(&CgroupDir, u64) -> io::Result<()>| {
             let Some(value) = value else { return };
             let result = match self.seats.get(controller) {
-                Some(seat) => write(seat, value),
+                Some(cgroup) => write(cgroup, value),
                 None => return, // Already listed as missing.
             };
             if let Err(error) = result {
                 self.missing.push(missing::entry(&format!("{controller} limit"), error));
             }
         };
-        set("memory", limits.memory_bytes, &|seat, bytes| match seat.version {
-            Version::V1 => fs::write(seat.dir.join("memory.limit_in_bytes"), bytes.to_string()),
-            Version::V2 => fs::write(seat.dir.join("memory.max"), bytes.to_string()),
+        set("memory", limits.memory_bytes, &|cgroup, bytes| match cgroup.version {
+            Version::V1 => fs::write(cgroup.dir.join("memory.limit_in_bytes"), bytes.to_string()),
+            Version::V2 => fs::write(cgroup.dir.join("memory.max"), bytes.to_string()),
         });
-        set("cpu", limits.cpu_millis, &|seat, millis| {
+        set("cpu", limits.cpu_millis, &|cgroup, millis| {
             let quota = millis.saturating_mul(CPU_PERIOD_US / 1_000).max(CPU_QUOTA_MIN_US);
-            match seat.version {
-                Version::V1 => fs::write(seat.dir.join("cpu.cfs_period_us"), CPU_PERIOD_US.to_string())
-                    .and_then(|()| fs::write(seat.dir.join("cpu.cfs_quota_us"), quota.to_string())),
-                Version::V2 => fs::write(seat.dir.join("cpu.max"), format!("{quota} {CPU_PERIOD_US}")),
+            match cgroup.version {
+                Version::V1 => fs::write(cgroup.dir.join("cpu.cfs_period_us"), CPU_PERIOD_US.to_string())
+                    .and_then(|()| fs::write(cgroup.dir.join("cpu.cfs_quota_us"), quota.to_string())),
+                Version::V2 => fs::write(cgroup.dir.join("cpu.max"), format!("{quota} {CPU_PERIOD_US}")),
             }
         });
-        set("pids", limits.pids_max, &|seat, max| {
-            fs::write(seat.dir.join("pids.max"), max.min(host_tasks_max() / 2).to_string())
+        set("pids", limits.pids_max, &|cgroup, max| {
+            fs::write(cgroup.dir.join("pids.max"), max.min(host_tasks_max() / 2).to_string())
         });
-        if let (Some(seat), Some(bytes)) = (self.seats.get("memory"), limits.memory_bytes)
-            && let Err(error) = forbid_swap(seat, bytes)
+        if let (Some(cgroup), Some(bytes)) = (self.seats.get("memory"), limits.memory_bytes)
+            && let Err(error) = forbid_swap(cgroup, bytes)
             && nix::sys::sysinfo::sysinfo().is_ok_and(|host| host.swap_total() > 0)
         {
             self.missing.push(missing::entry(
@@ -319,10 +323,10 @@ impl Group {
 }
 
 /// Without this, a workload at its memory limit thrashes in swap and is not killed.
-fn forbid_swap(seat: &Seat, memory_bytes: u64) -> io::Result<()> {
-    match seat.version {
-        Version::V1 => fs::write(seat.dir.join("memory.memsw.limit_in_bytes"), memory_bytes.to_string()),
-        Version::V2 => fs::write(seat.dir.join("memory.swap.max"), "0"),
+fn forbid_swap(cgroup: &CgroupDir, memory_bytes: u64) -> io::Result<()> {
+    match cgroup.version {
+        Version::V1 => fs::write(cgroup.dir.join("memory.memsw.limit_in_bytes"), memory_bytes.to_string()),
+        Version::V2 => fs::write(cgroup.dir.join("memory.swap.max"), "0"),
     }
 }
 
@@ -343,7 +347,7 @@ const CPU_PERIOD_US: u64 = 100_000;
 const CPU_QUOTA_MIN_US: u64 = 1_000;
 
 /// Lists the cgroups under `root` in all hierarchies by name, including empty ones.
-pub fn inhabited(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
+pub fn list_groups(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
     let mut groups: BTreeMap<String, Group> = BTreeMap::new();
     for (controller, version, dir) in roots(choice, root) {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -351,7 +355,7 @@ pub fn inhabited(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
                 continue;
             }
             let name = entry.file_name().to_string_lossy().into_owned();
-            let seat = Seat {
+            let cgroup = CgroupDir {
                 version,
                 dir: entry.path(),
             };
@@ -359,7 +363,7 @@ pub fn inhabited(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
                 .entry(name)
                 .or_default()
                 .seats
-                .insert(controller.to_owned(), seat);
+                .insert(controller.to_owned(), cgroup);
         }
     }
     groups
@@ -470,3 +474,5 @@ fn read(dir: &Path, file: &str) -> String {
 fn open(pid: i32) -> Option<std::os::fd::OwnedFd> {
     pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()
 }
+
+released_names!(cgroup);

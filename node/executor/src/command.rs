@@ -18,8 +18,8 @@ pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
     }
     match arguments {
         [probe, root] if probe == "--probe" => isolation::print_probe(&root.to_string_lossy()),
-        [flag, folder, mode, argv @ ..] if flag == "--enter" => enter::run(Path::new(folder), mode == "tty", argv),
-        [folder] => supervise(Path::new(folder)),
+        [flag, run_dir, mode, argv @ ..] if flag == "--enter" => enter::run(Path::new(run_dir), mode == "tty", argv),
+        [run_dir] => supervise(Path::new(run_dir)),
         _ => {
             eprintln!("usage: holdfast supervise DIRECTORY (internal; started by the node)");
             ExitCode::FAILURE

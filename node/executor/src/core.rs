@@ -17,30 +17,30 @@ use holdfast_proto::id::{Attempt, Fence, Incarnation, LeaseId};
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Span;
 
-use crate::assignment::{Duties, Duty, FOLDER_PREFIX, RunKey, Standing, Work};
-use crate::diff::{Actual, Picture, ReportedExit, Step, diff};
-use crate::journal::{Entry, Journal, JournalError, Remembered};
-use crate::launch_config::{Outfit, Until};
-use crate::processes::{Observed, Processes};
-use crate::supervisor::lifecycle::Order;
+use crate::assignment::{Assignment, Assignments, PlacementStatus, RUN_DIR_PREFIX, RankSpec, RunKey};
+use crate::diff::{ActualState, DiffInput, ReportedExit, Step, diff};
+use crate::journal::{Entry, Journal, JournalError, JournalState};
+use crate::launch_config::{Deadlines, LaunchConfig};
+use crate::processes::{ObservedState, Processes};
+use crate::supervisor::lifecycle::RunRequest;
 
 /// Initial backoff for resending a report that has not been applied. It doubles with each retry.
-const REPORT_AGAIN_MS: u64 = 500;
+const REPORT_BACKOFF_MS: u64 = 500;
 /// Maximum backoff, high enough that a report that is always rejected does not fill the log.
-const REPORT_AGAIN_MS_MAX: u64 = 30_000;
+const REPORT_BACKOFF_MS_MAX: u64 = 30_000;
 /// Tolerance for jitter in a lease's local expiry. Each renewal underestimates it by its round-trip time, so a later
 /// renewal can postpone an expiry that has already stopped the workload.
-const SPENT_SLACK_MS: u64 = 1_000;
+const EXPIRY_SLACK_MS: u64 = 1_000;
 /// Interval between scans for orphaned processes.
-const SURVEY_EVERY_MS: u64 = 10_000;
+const ORPHAN_SCAN_MS: u64 = 10_000;
 /// The interval on an idle node, which cannot produce new orphans. A scan reads all of `/proc`.
-const IDLE_SURVEY_EVERY_MS: u64 = 300_000;
+const IDLE_ORPHAN_SCAN_MS: u64 = 300_000;
 /// Maximum rounds of reconciliation in one turn.
 const ROUNDS: usize = 4;
 
 /// The time limits granted by the latest node lease renewal, on the boot clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Authority {
+pub struct RunPermit {
     /// The executor may act until this time. It requires a valid renewal for the node's applied generation, whose
     /// barrier index has been applied. Read it *before* the assignments, so that they are at least as recent.
     pub permit_until_ms: Option<u64>,
@@ -50,24 +50,26 @@ pub struct Authority {
     pub run_until_ms: BTreeMap<LeaseId, u64>,
 }
 
-impl Authority {
+impl RunPermit {
     /// The leases that have expired or run out of money by the local clock.
-    fn spent(&self, now_ms: u64) -> BTreeSet<LeaseId> {
-        let up = |until: u64| until <= now_ms.saturating_add(SPENT_SLACK_MS);
+    fn exhausted(&self, now_ms: u64) -> BTreeSet<LeaseId> {
+        let has_passed = |until: u64| until <= now_ms.saturating_add(EXPIRY_SLACK_MS);
         let all = self.run_until_ms.iter();
-        all.filter(|(_, until)| up(**until)).map(|(lease, _)| *lease).collect()
+        all.filter(|(_, until)| has_passed(**until))
+            .map(|(lease, _)| *lease)
+            .collect()
     }
 }
 
 /// A request to prepare a run outside the executor's thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrepareOrder {
+pub struct PrepareRequest {
     /// The run to prepare.
     pub run: RunKey,
     /// The fence to present to the fencing gates.
     pub fence: Fence,
     /// The workload, including the checkpoint to fetch.
-    pub work: Arc<Work>,
+    pub work: Arc<RankSpec>,
     /// The run's future directory.
     pub folder: PathBuf,
 }
@@ -78,7 +80,7 @@ pub struct Turn {
     /// Commands to propose. Their results show up in the applied state, so no response is needed.
     pub commands: Vec<Command>,
     /// Runs to prepare. The results go into `Inputs::prepared`.
-    pub prepare: Vec<PrepareOrder>,
+    pub prepare: Vec<PrepareRequest>,
     /// Warnings to log.
     pub notes: Vec<String>,
 }
@@ -89,9 +91,9 @@ pub struct Inputs<'a> {
     /// The boot clock.
     pub now_ms: u64,
     /// The node lease's time limits.
-    pub authority: &'a Authority,
+    pub authority: &'a RunPermit,
     /// This node's assignments.
-    pub duties: &'a Duties,
+    pub duties: &'a Assignments,
     /// Results of finished preparations.
     pub prepared: Vec<(RunKey, Result<(), String>)>,
 }
@@ -99,17 +101,17 @@ pub struct Inputs<'a> {
 /// Reconciles a node's processes with its assignments.
 #[derive(Debug)]
 pub struct Core<P> {
-    outfit: Outfit,
+    config: LaunchConfig,
     incarnation: Incarnation,
-    folder: PathBuf,
+    dir: PathBuf,
     processes: P,
     journal: Journal,
-    actual: BTreeMap<RunKey, Actual>,
+    actual: BTreeMap<RunKey, ActualState>,
     frozen_ms: BTreeMap<RunKey, u64>,
     /// When each frozen run was first observed as frozen.
     frozen_since: BTreeMap<RunKey, u64>,
     /// The fencing deadline and lease expiry last sent to each adopted run.
-    told: BTreeMap<RunKey, (u64, Option<u64>)>,
+    sent_deadlines: BTreeMap<RunKey, (u64, Option<u64>)>,
     /// The next retry time and current backoff of each pending report.
     reported: BTreeMap<Step, (u64, u64)>,
     launching: BTreeMap<RunKey, launches::Launch>,
@@ -119,8 +121,8 @@ pub struct Core<P> {
     ready: BTreeSet<RunKey>,
     /// Runs whose program is known to have executed.
     ran: BTreeSet<RunKey>,
-    unknown: Vec<String>,
-    next_survey_ms: u64,
+    orphans: Vec<String>,
+    next_scan_ms: u64,
     /// Resolves CUDA indexes at launch; `None` with simulated devices.
     #[doc(hidden)]
     pub gpus: Option<Gpus>,
@@ -129,56 +131,56 @@ pub struct Core<P> {
 impl<P: Processes> Core<P> {
     /// Recovers from the journal and from the processes that earlier incarnations left.
     pub fn new(
-        outfit: Outfit,
+        config: LaunchConfig,
         incarnation: Incarnation,
-        folder: &Path,
+        dir: &Path,
         mut processes: P,
         mut journal: Journal,
     ) -> Result<Self, JournalError> {
         let mut actual = BTreeMap::new();
         let mut frozen = BTreeMap::new();
         for (run, observed) in processes.recover() {
-            if let Observed::Running { frozen_ms, .. } = observed {
+            if let ObservedState::Running { frozen_ms, .. } = observed {
                 frozen.insert(run, frozen_ms);
             }
             actual.insert(run, actual_of(&observed, false));
         }
-        for (run, remembered) in journal.runs() {
-            match remembered {
+        for (run, state) in journal.runs() {
+            match state {
                 // The journaled exit wins, because it may already have been reported.
-                Remembered::Ended(exit) => drop(actual.insert(*run, Actual::Ended(exit.clone()))),
+                JournalState::Ended(exit) => drop(actual.insert(*run, ActualState::Ended(exit.clone()))),
                 // If a possibly spawned run left no trace, it counts as vanished and is never respawned.
-                Remembered::Spawned => drop(actual.entry(*run).or_insert(Actual::Ended(Exit::Vanished))),
+                JournalState::Spawned => drop(actual.entry(*run).or_insert(ActualState::Ended(Exit::Vanished))),
             }
         }
-        let ends: Vec<Entry> = actual
+        let exits: Vec<Entry> = actual
             .iter()
-            .filter_map(|(run, actual)| end_entry(*run, actual))
+            .filter_map(|(run, actual)| exit_entry(*run, actual))
             .collect();
-        journal.append(&ends)?;
+        journal.append(&exits)?;
         let ran = actual
             .iter()
-            .filter(|(_, actual)| shows_a_start(actual))
+            .filter(|(_, actual)| proves_start(actual))
             .map(|(run, _)| *run)
             .collect();
         Ok(Self {
-            outfit,
+            config,
             incarnation,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             processes,
             journal,
             actual,
             frozen_ms: frozen,
             frozen_since: BTreeMap::new(),
-            told: BTreeMap::new(),
+            sent_deadlines: BTreeMap::new(),
             reported: BTreeMap::new(),
             launching: BTreeMap::new(),
             is_draining: false,
             preparing: BTreeSet::new(),
             ready: BTreeSet::new(),
             ran,
-            unknown: Vec::new(),
-            next_survey_ms: 0,
+            orphans: Vec::new(),
+            next_scan_ms: 0,
             gpus: None,
         })
     }
@@ -186,24 +188,29 @@ impl<P: Processes> Core<P> {
     /// Caps every run's fencing deadline. Call it before this incarnation registers: registering cancels the previous
     /// incarnation's planned restart, so the leader could declare the node lost while workloads still had the restart's
     /// extended deadline.
-    pub fn bind(&mut self, until_boot_ms: u64) -> Result<(), JournalError> {
-        let lives = |(run, actual): (&RunKey, &Actual)| (!matches!(actual, Actual::Ended(_))).then_some(*run);
-        let runs: Vec<RunKey> = self.actual.iter().filter_map(lives).collect();
+    pub fn cap_deadlines(&mut self, until_boot_ms: u64) -> Result<(), JournalError> {
+        let live = |(run, actual): (&RunKey, &ActualState)| (!matches!(actual, ActualState::Ended(_))).then_some(*run);
+        let runs: Vec<RunKey> = self.actual.iter().filter_map(live).collect();
         for run in runs {
-            let observed = self.processes.order(run, Order::Bound { until_boot_ms });
+            let observed = self.processes.order(run, RunRequest::Bound { until_boot_ms });
             self.observe(run, &observed)?;
         }
         Ok(())
     }
 
-    /// Like [`Self::bind`], for a running daemon. Returns whether every supervisor has acknowledged the deadline.
+    /// Like [`Self::cap_deadlines`], for a running daemon. Returns whether every supervisor has acknowledged the deadline.
     pub(crate) fn shorten(&mut self, until_boot_ms: u64) -> Result<bool, JournalError> {
         // A run that is not adopted gets no renewals, and would be killed within its grace period.
-        let is_renewed = |actual: &Actual| matches!(actual, Actual::Running { adopted: true, .. } | Actual::Ended(_));
+        let is_renewed = |actual: &ActualState| {
+            matches!(
+                actual,
+                ActualState::Running { adopted: true, .. } | ActualState::Ended(_)
+            )
+        };
         if !self.launching.is_empty() || !self.actual.values().all(is_renewed) {
             return Ok(false);
         }
-        self.bind(until_boot_ms)?;
+        self.cap_deadlines(until_boot_ms)?;
         Ok(self.actual.values().all(is_renewed))
     }
 
@@ -220,16 +227,16 @@ impl<P: Processes> Core<P> {
         self.take_changes(&changes)?;
         self.renew(inputs.authority)?;
         if !self.actual.is_empty() {
-            self.next_survey_ms = self.next_survey_ms.min(inputs.now_ms + SURVEY_EVERY_MS);
+            self.next_scan_ms = self.next_scan_ms.min(inputs.now_ms + ORPHAN_SCAN_MS);
         }
-        if permitted && inputs.now_ms >= self.next_survey_ms {
-            self.survey(inputs.now_ms);
+        if permitted && inputs.now_ms >= self.next_scan_ms {
+            self.scan_for_orphans(inputs.now_ms);
         }
         self.ready.retain(|run| awaited(inputs.duties, *run));
-        let spent = inputs.authority.spent(inputs.now_ms);
+        let exhausted = inputs.authority.exhausted(inputs.now_ms);
         let mut slots = self.launch_slots(inputs.now_ms);
         for _ in 0..ROUNDS {
-            let steps = self.steps(inputs.duties, permitted, &spent);
+            let steps = self.steps(inputs.duties, permitted, &exhausted);
             self.reported.retain(|step, _| steps.contains(step));
             let mut acted = false;
             for step in &steps {
@@ -246,23 +253,22 @@ impl<P: Processes> Core<P> {
     }
 
     /// The live runs and the time each has spent frozen, which a lost node reports when it returns.
-    pub fn work(&self) -> Vec<NodeWork> {
-        let lives = self
+    pub fn live_runs(&self) -> Vec<NodeWork> {
+        let live = self
             .actual
             .iter()
-            .filter(|(_, actual)| !matches!(actual, Actual::Ended(_)));
-        lives
-            .map(|(run, _)| NodeWork {
-                lease: run.lease,
-                epoch: run.epoch,
-                attempt: run.attempt,
-                frozen: Span(self.frozen_ms.get(run).copied().unwrap_or(0)),
-            })
-            .collect()
+            .filter(|(_, actual)| !matches!(actual, ActualState::Ended(_)));
+        live.map(|(run, _)| NodeWork {
+            lease: run.lease,
+            epoch: run.epoch,
+            attempt: run.attempt,
+            frozen: Span(self.frozen_ms.get(run).copied().unwrap_or(0)),
+        })
+        .collect()
     }
 
     /// The last observed state of each run, including ended ones.
-    pub fn actual(&self) -> &BTreeMap<RunKey, Actual> {
+    pub fn actual(&self) -> &BTreeMap<RunKey, ActualState> {
         &self.actual
     }
 
@@ -271,65 +277,65 @@ impl<P: Processes> Core<P> {
         &mut self.processes
     }
 
-    fn steps(&self, duties: &Duties, permitted: bool, spent: &BTreeSet<LeaseId>) -> Vec<Step> {
-        diff(&Picture {
+    fn steps(&self, assignments: &Assignments, permitted: bool, exhausted: &BTreeSet<LeaseId>) -> Vec<Step> {
+        diff(&DiffInput {
             incarnation: self.incarnation,
             permitted,
-            duties,
+            duties: assignments,
             actual: &self.actual,
-            unknown: &self.unknown,
+            unknown: &self.orphans,
             preparing: &self.preparing,
             ready: &self.ready,
             ran: &self.ran,
-            spent,
+            spent: exhausted,
         })
     }
 
     fn take_prepared(
         &mut self,
         prepared: Vec<(RunKey, Result<(), String>)>,
-        duties: &Duties,
+        assignments: &Assignments,
     ) -> Result<(), JournalError> {
         for (run, result) in prepared {
             self.preparing.remove(&run);
             match result {
                 // The assignment changed during the preparation.
-                _ if !awaited(duties, run) => {}
+                _ if !awaited(assignments, run) => {}
                 Ok(()) => drop(self.ready.insert(run)),
-                Err(text) => self.ended(run, Exit::LaunchFailed(text))?,
+                Err(text) => self.record_exit(run, Exit::LaunchFailed(text))?,
             }
         }
         Ok(())
     }
 
     /// Records launch results and other changes in process state.
-    fn take_changes(&mut self, changes: &[(RunKey, Observed)]) -> Result<(), JournalError> {
+    fn take_changes(&mut self, changes: &[(RunKey, ObservedState)]) -> Result<(), JournalError> {
         // One sync for all: the journal skips these entries when `ended` repeats them.
-        let end = |(run, observed): &(RunKey, Observed)| end_entry(*run, &actual_of(observed, false));
+        let end = |(run, observed): &(RunKey, ObservedState)| exit_entry(*run, &actual_of(observed, false));
         self.journal
             .append(&changes.iter().filter_map(end).collect::<Vec<_>>())?;
         for (run, observed) in changes {
             if let Some(launch) = self.launching.remove(run) {
                 self.actual.insert(*run, actual_of(observed, true));
                 // Nothing has acknowledged the renewals that were sent during the launch.
-                self.told.insert(*run, launch.told);
+                self.sent_deadlines.insert(*run, launch.deadlines);
             }
             self.observe(*run, observed)?;
         }
         Ok(())
     }
 
-    fn observe(&mut self, run: RunKey, observed: &Observed) -> Result<(), JournalError> {
-        if let Observed::Running { frozen_ms, .. } = observed {
+    fn observe(&mut self, run: RunKey, observed: &ObservedState) -> Result<(), JournalError> {
+        if let ObservedState::Running { frozen_ms, .. } = observed {
             self.frozen_ms.insert(run, *frozen_ms);
         }
-        if shows_a_start(&actual_of(observed, false)) {
+        if proves_start(&actual_of(observed, false)) {
             self.ran.insert(run);
         }
         match observed {
-            Observed::Ended(exit) => self.ended(run, exit.clone()),
+            ObservedState::Ended(exit) => self.record_exit(run, exit.clone()),
             _ => {
-                let adopted = matches!(self.actual.get(&run), Some(Actual::Running { adopted: true, .. }));
+                let adopted = matches!(self.actual.get(&run), Some(ActualState::Running { adopted: true, .. }));
                 self.actual.insert(run, actual_of(observed, adopted));
                 Ok(())
             }
@@ -337,20 +343,20 @@ impl<P: Processes> Core<P> {
     }
 
     /// Records an exit. It is journaled first, so that it is still reported after a crash.
-    fn ended(&mut self, run: RunKey, exit: Exit) -> Result<(), JournalError> {
+    fn record_exit(&mut self, run: RunKey, exit: Exit) -> Result<(), JournalError> {
         self.journal.append(&[Entry::Ended(run, exit.clone())])?;
-        self.told.remove(&run);
+        self.sent_deadlines.remove(&run);
         self.frozen_ms.remove(&run);
-        self.actual.insert(run, Actual::Ended(exit));
+        self.actual.insert(run, ActualState::Ended(exit));
         Ok(())
     }
 
     /// Forwards the deadlines to every adopted or launching run. This never thaws a run.
-    fn renew(&mut self, authority: &Authority) -> Result<(), JournalError> {
-        let Some(deadline_ms) = authority.deadline_ms else {
+    fn renew(&mut self, permit: &RunPermit) -> Result<(), JournalError> {
+        let Some(deadline_ms) = permit.deadline_ms else {
             return Ok(());
         };
-        let adopted = |actual: &Actual| matches!(actual, Actual::Running { adopted: true, .. });
+        let adopted = |actual: &ActualState| matches!(actual, ActualState::Running { adopted: true, .. });
         let runs: Vec<RunKey> = self
             .actual
             .iter()
@@ -359,51 +365,51 @@ impl<P: Processes> Core<P> {
             .chain(self.launching.keys().copied())
             .collect();
         for run in runs {
-            let run_until_ms = authority.run_until_ms.get(&run.lease).copied();
-            let news = (deadline_ms, run_until_ms);
-            if self.told.get(&run) == Some(&news) {
+            let run_until_ms = permit.run_until_ms.get(&run.lease).copied();
+            let deadlines = (deadline_ms, run_until_ms);
+            if self.sent_deadlines.get(&run) == Some(&deadlines) {
                 continue;
             }
-            let order = Order::Deadline {
+            let request = RunRequest::Deadline {
                 until_boot_ms: deadline_ms,
                 run_until_boot_ms: run_until_ms,
             };
-            let observed = self.processes.order(run, order);
-            self.told.insert(run, news);
+            let observed = self.processes.order(run, request);
+            self.sent_deadlines.insert(run, deadlines);
             self.observe(run, &observed)?;
         }
         Ok(())
     }
 
-    fn survey(&mut self, now_ms: u64) {
+    fn scan_for_orphans(&mut self, now_ms: u64) {
         let known = self.actual.keys().copied().collect();
-        self.unknown = self.processes.unknown(&known);
+        self.orphans = self.processes.unknown(&known);
         // The first scan may miss a launch that the previous daemon had just begun.
-        let is_idle = self.next_survey_ms > 0 && self.actual.is_empty() && self.unknown.is_empty();
-        self.next_survey_ms = now_ms + if is_idle { IDLE_SURVEY_EVERY_MS } else { SURVEY_EVERY_MS };
+        let is_idle = self.next_scan_ms > 0 && self.actual.is_empty() && self.orphans.is_empty();
+        self.next_scan_ms = now_ms + if is_idle { IDLE_ORPHAN_SCAN_MS } else { ORPHAN_SCAN_MS };
     }
 
     /// Executes a step. Returns whether the state changed, so that another diff is needed.
     fn act(
         &mut self,
         step: &Step,
-        authority: &Authority,
-        duties: &Duties,
+        permit: &RunPermit,
+        assignments: &Assignments,
         now_ms: u64,
         turn: &mut Turn,
     ) -> Result<bool, JournalError> {
         match step {
             Step::Prepare(run) => {
-                let Some(duty) = duty_of(duties, *run) else {
+                let Some(assignment) = assignment_of(assignments, *run) else {
                     return Ok(false);
                 };
                 self.preparing.insert(*run);
-                let fence = duty.fence(run.epoch, run.attempt);
-                let folder = self.folder_of(*run);
-                turn.prepare.push(PrepareOrder {
+                let fence = assignment.fence(run.epoch, run.attempt);
+                let folder = self.run_dir(*run);
+                turn.prepare.push(PrepareRequest {
                     run: *run,
                     fence,
-                    work: Arc::clone(&duty.work),
+                    work: Arc::clone(&assignment.work),
                     folder,
                 });
                 Ok(true)
@@ -417,36 +423,36 @@ impl<P: Processes> Core<P> {
             // Executed in batches.
             Step::Spawn(_) | Step::Collect(_) => Ok(false),
             Step::Adopt(run) => {
-                if let Some(Actual::Running { adopted, .. }) = self.actual.get_mut(run) {
+                if let Some(ActualState::Running { adopted, .. }) = self.actual.get_mut(run) {
                     *adopted = true;
                 }
-                self.renew(authority)?;
+                self.renew(permit)?;
                 Ok(true)
             }
             Step::Thaw(run) => {
-                let Some(until_boot_ms) = authority.deadline_ms else {
+                let Some(until_boot_ms) = permit.deadline_ms else {
                     return Ok(false);
                 };
-                let observed = self.processes.order(*run, Order::Thaw { until_boot_ms });
+                let observed = self.processes.order(*run, RunRequest::Thaw { until_boot_ms });
                 self.observe(*run, &observed)?;
                 Ok(false)
             }
             Step::Stop(run, grace_ms) => {
-                let order = if *grace_ms == 0 {
-                    Order::Kill
+                let request = if *grace_ms == 0 {
+                    RunRequest::Kill
                 } else {
-                    Order::Stop { grace_ms: *grace_ms }
+                    RunRequest::Stop { grace_ms: *grace_ms }
                 };
-                let observed = self.processes.order(*run, order);
+                let observed = self.processes.order(*run, request);
                 self.observe(*run, &observed)?;
-                Ok(matches!(observed, Observed::Ended(_)))
+                Ok(matches!(observed, ObservedState::Ended(_)))
             }
             Step::EndUnknown(name) => {
                 let gone = self.processes.end_unknown(name);
                 let outcome = if gone { "was killed" } else { "could not be killed" };
                 turn.notes.push(format!("orphaned workload {name} {outcome}"));
                 if gone {
-                    self.unknown.retain(|other| other != name);
+                    self.orphans.retain(|other| other != name);
                 }
                 Ok(gone)
             }
@@ -469,23 +475,23 @@ impl<P: Processes> Core<P> {
         Ok(!forgotten.is_empty())
     }
 
-    fn folder_of(&self, run: RunKey) -> PathBuf {
-        self.folder.join(format!("{FOLDER_PREFIX}{run}"))
+    fn run_dir(&self, run: RunKey) -> PathBuf {
+        self.dir.join(format!("{RUN_DIR_PREFIX}{run}"))
     }
 
     /// Whether a report is due. If so, schedules its next retry.
     fn due(&mut self, step: &Step, now_ms: u64) -> bool {
-        let gap = match self.reported.get(step) {
+        let backoff = match self.reported.get(step) {
             Some((next, _)) if now_ms < *next => return false,
-            Some((_, gap)) => (gap * 2).min(REPORT_AGAIN_MS_MAX),
-            None => REPORT_AGAIN_MS,
+            Some((_, backoff)) => (backoff * 2).min(REPORT_BACKOFF_MS_MAX),
+            None => REPORT_BACKOFF_MS,
         };
-        self.reported.insert(step.clone(), (now_ms + gap, gap));
+        self.reported.insert(step.clone(), (now_ms + backoff, backoff));
         true
     }
 
     fn command(&self, step: &Step) -> Option<Command> {
-        let node = self.outfit.node;
+        let node = self.config.node;
         match step {
             Step::ReportPrepared(run) => Some(Command::ReportPrepared {
                 lease: run.lease,
@@ -500,9 +506,9 @@ impl<P: Processes> Core<P> {
                 attempt: run.attempt,
                 node,
             }),
-            Step::ReportExited(run, how) => {
-                let exit = match (how, self.actual.get(run)) {
-                    (ReportedExit::Recorded, Some(Actual::Ended(exit))) => exit.clone(),
+            Step::ReportExited(run, kind) => {
+                let exit = match (kind, self.actual.get(run)) {
+                    (ReportedExit::Recorded, Some(ActualState::Ended(exit))) => exit.clone(),
                     (ReportedExit::Recorded, _) => return None,
                     (ReportedExit::NotStarted, _) => Exit::NotStarted,
                     (ReportedExit::Vanished, _) => Exit::Vanished,
@@ -521,44 +527,48 @@ impl<P: Processes> Core<P> {
     }
 }
 
-fn duty_of(duties: &Duties, run: RunKey) -> Option<&Duty> {
-    duties.members.get(&(run.lease, run.epoch))
+fn assignment_of(assignments: &Assignments, run: RunKey) -> Option<&Assignment> {
+    assignments.members.get(&(run.lease, run.epoch))
 }
 
 /// Whether this run is still the next attempt of a waiting placement.
-fn awaited(duties: &Duties, run: RunKey) -> bool {
-    duty_of(duties, run).is_some_and(|duty| duty.standing == Standing::Waiting && duty.attempt.0 + 1 == run.attempt.0)
+fn awaited(assignments: &Assignments, run: RunKey) -> bool {
+    assignment_of(assignments, run).is_some_and(|assignment| {
+        assignment.standing == PlacementStatus::Waiting && assignment.attempt.0 + 1 == run.attempt.0
+    })
 }
 
-fn actual_of(observed: &Observed, adopted: bool) -> Actual {
+fn actual_of(observed: &ObservedState, adopted: bool) -> ActualState {
     match observed {
-        Observed::Running { frozen, ending, .. } => Actual::Running {
+        ObservedState::Running { frozen, ending, .. } => ActualState::Running {
             frozen: *frozen,
             adopted,
             ending: *ending,
         },
-        Observed::Silent => Actual::Silent,
-        Observed::Ended(exit) => Actual::Ended(exit.clone()),
+        ObservedState::Silent => ActualState::Silent,
+        ObservedState::Ended(exit) => ActualState::Ended(exit.clone()),
     }
 }
 
 /// Whether the state proves that the program started. Exit codes 126 and 127 do not, because a failed exec produces
 /// them too.
-fn shows_a_start(actual: &Actual) -> bool {
+fn proves_start(actual: &ActualState) -> bool {
     match actual {
-        Actual::Running { .. } => true,
-        Actual::Ended(Exit::Code(code)) => !matches!(code, 126 | 127),
-        Actual::Ended(exit) => exit.implies_started(),
-        Actual::Silent => false,
+        ActualState::Running { .. } => true,
+        ActualState::Ended(Exit::Code(code)) => !matches!(code, 126 | 127),
+        ActualState::Ended(exit) => exit.implies_started(),
+        ActualState::Silent => false,
     }
 }
 
-fn end_entry(run: RunKey, actual: &Actual) -> Option<Entry> {
+fn exit_entry(run: RunKey, actual: &ActualState) -> Option<Entry> {
     match actual {
-        Actual::Ended(exit) => Some(Entry::Ended(run, exit.clone())),
+        ActualState::Ended(exit) => Some(Entry::Ended(run, exit.clone())),
         _ => None,
     }
 }
+
+released_names!(core);
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_proto::id::{Attempt, Epoch, Incarnation, LeaseId};
 use holdfast_proto::placement::Exit;
 
-use crate::assignment::{Duties, Duty, MemberRun, RunKey, Standing};
+use crate::assignment::{Assignment, Assignments, PlacementStatus, RankStatus, RunKey};
 
 /// Grace period for the surviving ranks of a failed attempt: long enough to flush a file, short enough not to delay the
 /// retry.
-const OVER_GRACE_MS: u64 = 2_000;
+const RETRY_GRACE_MS: u64 = 2_000;
 
 /// The actual state of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Actual {
+pub enum ActualState {
     /// Its processes exist.
     Running {
         /// Whether they are frozen.
@@ -35,15 +35,15 @@ pub enum Actual {
 
 /// The desired and actual state to compare.
 #[derive(Debug, Clone, Copy)]
-pub struct Picture<'a> {
+pub struct DiffInput<'a> {
     /// This daemon's incarnation.
     pub incarnation: Incarnation,
     /// Whether the node holds a valid renewal for the applied generation, and has applied its barrier index.
     pub permitted: bool,
     /// This node's assignments.
-    pub duties: &'a Duties,
+    pub duties: &'a Assignments,
     /// The state of each run, from the journal and the supervisors.
-    pub actual: &'a BTreeMap<RunKey, Actual>,
+    pub actual: &'a BTreeMap<RunKey, ActualState>,
     /// Names of orphans: processes and cgroups of this node that belong to no run in `actual`.
     pub unknown: &'a [String],
     /// Preparations in progress.
@@ -93,32 +93,32 @@ pub enum ReportedExit {
 }
 
 /// Returns the steps in execution order: start and exit reports first, and stops before launches.
-pub fn diff(picture: &Picture<'_>) -> Vec<Step> {
+pub fn diff(input: &DiffInput<'_>) -> Vec<Step> {
     let mut steps = Vec::new();
-    for ((lease, epoch), duty) in &picture.duties.members {
-        let member = Member {
-            picture,
+    for ((lease, epoch), assignment) in &input.duties.members {
+        let rank = Rank {
+            input,
             lease: *lease,
             epoch: *epoch,
-            duty,
+            assignment,
         };
-        member.report(&mut steps);
-        if picture.permitted && !duty.lost {
-            member.resolve(&mut steps);
+        rank.report(&mut steps);
+        if input.permitted && !assignment.lost {
+            rank.reconcile(&mut steps);
         }
     }
-    for (run, actual) in picture.actual {
-        without_duty(picture, *run, actual, &mut steps);
+    for (run, actual) in input.actual {
+        reconcile_unassigned(input, *run, actual, &mut steps);
     }
-    if picture.permitted {
+    if input.permitted {
         // Once an orphan is killed, a later diff reports its run as vanished.
-        steps.extend(picture.unknown.iter().cloned().map(Step::EndUnknown));
+        steps.extend(input.unknown.iter().cloned().map(Step::EndUnknown));
     }
-    steps.sort_by_key(urgency);
+    steps.sort_by_key(execution_order);
     steps
 }
 
-fn urgency(step: &Step) -> u8 {
+fn execution_order(step: &Step) -> u8 {
     match step {
         Step::ReportStarted(_) | Step::ReportExited(..) => 0,
         Step::Adopt(_) | Step::Thaw(_) => 1,
@@ -130,14 +130,14 @@ fn urgency(step: &Step) -> u8 {
 }
 
 /// Reconciles this node's rank in one placement.
-struct Member<'a> {
-    picture: &'a Picture<'a>,
+struct Rank<'a> {
+    input: &'a DiffInput<'a>,
     lease: LeaseId,
     epoch: Epoch,
-    duty: &'a Duty,
+    assignment: &'a Assignment,
 }
 
-impl Member<'_> {
+impl Rank<'_> {
     fn key(&self, attempt: Attempt) -> RunKey {
         RunKey {
             lease: self.lease,
@@ -148,64 +148,66 @@ impl Member<'_> {
 
     /// The run of the placement's last attempt.
     fn last(&self) -> RunKey {
-        self.key(self.duty.attempt)
+        self.key(self.assignment.attempt)
     }
 
     /// The run of the next attempt.
     fn next(&self) -> RunKey {
-        self.key(Attempt(self.duty.attempt.0 + 1))
+        self.key(Attempt(self.assignment.attempt.0 + 1))
     }
 
     /// Reports starts and exits that the log lacks. They were observed locally and cannot go stale, so they need no
     /// permit.
     fn report(&self, steps: &mut Vec<Step>) {
         let last = self.last();
-        match (self.picture.actual.get(&last), self.duty.run) {
+        match (self.input.actual.get(&last), self.assignment.run) {
             // Only started runs are billed, so even the shortest run reports its start before its exit. This is skipped
             // once the placement is no longer current.
-            (Some(Actual::Ended(exit)), MemberRun::Accepted(_))
-                if self.duty.standing == Standing::Current
-                    && self.picture.ran.contains(&last)
+            (Some(ActualState::Ended(exit)), RankStatus::Accepted(_))
+                if self.assignment.standing == PlacementStatus::Current
+                    && self.input.ran.contains(&last)
                     && exit.implies_started() =>
             {
                 steps.push(Step::ReportStarted(last));
             }
             // The lease expired or ran out of money slightly earlier here than by the log's clock. Wait for the log to
             // end it: reporting the exit first would trigger another attempt.
-            (Some(Actual::Ended(Exit::Stopped)), _)
-                if self.duty.standing == Standing::Current && self.picture.spent.contains(&self.lease) => {}
+            (Some(ActualState::Ended(Exit::Stopped)), _)
+                if self.assignment.standing == PlacementStatus::Current && self.input.spent.contains(&self.lease) => {}
             // An exit is reported until the applied state shows it.
-            (Some(Actual::Ended(_)), MemberRun::Accepted(_) | MemberRun::Started) => {
+            (Some(ActualState::Ended(_)), RankStatus::Accepted(_) | RankStatus::Started) => {
                 steps.push(Step::ReportExited(last, ReportedExit::Recorded));
             }
             // A start is reported until the applied state shows it.
-            (Some(Actual::Running { adopted: true, .. }), MemberRun::Accepted(_)) => {
+            (Some(ActualState::Running { adopted: true, .. }), RankStatus::Accepted(_)) => {
                 steps.push(Step::ReportStarted(last));
             }
             _ => {}
         }
         // A failed preparation consumes its attempt.
         let next = self.next();
-        if self.duty.standing == Standing::Waiting && matches!(self.picture.actual.get(&next), Some(Actual::Ended(_))) {
+        if self.assignment.standing == PlacementStatus::Waiting
+            && matches!(self.input.actual.get(&next), Some(ActualState::Ended(_)))
+        {
             steps.push(Step::ReportExited(next, ReportedExit::Recorded));
         }
     }
 
     /// Adds the steps that require a permit.
-    fn resolve(&self, steps: &mut Vec<Step>) {
-        self.end_older(steps);
+    fn reconcile(&self, steps: &mut Vec<Step>) {
+        self.kill_superseded(steps);
         let last = self.last();
-        match self.picture.actual.get(&last) {
-            Some(Actual::Running {
+        match self.input.actual.get(&last) {
+            Some(ActualState::Running {
                 frozen,
                 adopted,
                 ending,
             }) => {
                 self.running(last, *frozen, *adopted, *ending, steps);
             }
-            Some(Actual::Silent) if self.must_end().is_some() => steps.push(Step::Stop(last, 0)),
-            Some(Actual::Silent) => {}
-            Some(Actual::Ended(_)) => self.prepare(steps),
+            Some(ActualState::Silent) if self.stop_grace_ms().is_some() => steps.push(Step::Stop(last, 0)),
+            Some(ActualState::Silent) => {}
+            Some(ActualState::Ended(_)) => self.prepare(steps),
             None => self.absent(last, steps),
         }
     }
@@ -213,19 +215,19 @@ impl Member<'_> {
     /// Returns the grace period if the rank must stop: the lease's own if the placement is ending, a short one if only
     /// the attempt is over, and zero if the placement was replaced. Only the log stops a rank; losing its peers does
     /// not.
-    fn must_end(&self) -> Option<u64> {
-        match (self.duty.standing, self.duty.run) {
-            (Standing::Current, MemberRun::Accepted(_) | MemberRun::Started) => None,
+    fn stop_grace_ms(&self) -> Option<u64> {
+        match (self.assignment.standing, self.assignment.run) {
+            (PlacementStatus::Current, RankStatus::Accepted(_) | RankStatus::Started) => None,
             // According to the log nothing is running, so nothing may be.
-            (Standing::Current, MemberRun::Idle | MemberRun::Exited) => Some(0),
-            (Standing::Waiting, _) => Some(OVER_GRACE_MS),
-            (Standing::Ending, _) => Some(self.duty.work.requested.terms.grace.0),
-            (Standing::Replaced, _) => Some(0),
+            (PlacementStatus::Current, RankStatus::Idle | RankStatus::Exited) => Some(0),
+            (PlacementStatus::Waiting, _) => Some(RETRY_GRACE_MS),
+            (PlacementStatus::Ending, _) => Some(self.assignment.work.requested.terms.grace.0),
+            (PlacementStatus::Replaced, _) => Some(0),
         }
     }
 
     fn running(&self, run: RunKey, frozen: bool, adopted: bool, ending: bool, steps: &mut Vec<Step>) {
-        if let Some(grace_ms) = self.must_end() {
+        if let Some(grace_ms) = self.stop_grace_ms() {
             if !ending {
                 steps.push(Step::Stop(run, grace_ms));
             }
@@ -246,38 +248,38 @@ impl Member<'_> {
 
     /// Handles an attempt that has neither processes nor an exit record here.
     fn absent(&self, run: RunKey, steps: &mut Vec<Step>) {
-        if self.strays() || self.runs_earlier() {
+        if self.has_orphans() || self.has_earlier_attempt() {
             // Those processes may be the run that the log refers to. Kill them before reporting anything.
             return;
         }
-        match (self.duty.standing, self.duty.run) {
+        match (self.assignment.standing, self.assignment.run) {
             // Only the incarnation that prepared an attempt may spawn it.
-            (Standing::Current, MemberRun::Accepted(by)) if by == self.picture.incarnation => {
+            (PlacementStatus::Current, RankStatus::Accepted(by)) if by == self.input.incarnation => {
                 // An attempt can be accepted while an older run survives on a lost node, possibly this one.
                 if self.is_free() {
                     steps.push(Step::Spawn(run));
                 }
             }
             // This incarnation will never spawn the attempt, so the log must stop waiting for it.
-            (_, MemberRun::Accepted(_)) => steps.push(Step::ReportExited(run, ReportedExit::NotStarted)),
-            (_, MemberRun::Started) => steps.push(Step::ReportExited(run, ReportedExit::Vanished)),
-            (_, MemberRun::Idle | MemberRun::Exited) => self.prepare(steps),
+            (_, RankStatus::Accepted(_)) => steps.push(Step::ReportExited(run, ReportedExit::NotStarted)),
+            (_, RankStatus::Started) => steps.push(Step::ReportExited(run, ReportedExit::Vanished)),
+            (_, RankStatus::Idle | RankStatus::Exited) => self.prepare(steps),
         }
     }
 
     /// Prepares the next attempt, once per incarnation, after the previous one has ended both in the log and locally.
     fn prepare(&self, steps: &mut Vec<Step>) {
         let next = self.next();
-        let ended_in_log = matches!(self.duty.run, MemberRun::Idle | MemberRun::Exited);
-        if self.duty.standing == Standing::Waiting
+        let ended_in_log = matches!(self.assignment.run, RankStatus::Idle | RankStatus::Exited);
+        if self.assignment.standing == PlacementStatus::Waiting
             && ended_in_log
             && self.is_free()
-            && self.duty.prepared != Some(self.picture.incarnation)
-            && !self.picture.preparing.contains(&next)
-            && !self.picture.actual.contains_key(&next)
+            && self.assignment.prepared != Some(self.input.incarnation)
+            && !self.input.preparing.contains(&next)
+            && !self.input.actual.contains_key(&next)
         {
             // The fencing gates must know the new attempt before the log can accept it.
-            let ready = self.picture.ready.contains(&next);
+            let ready = self.input.ready.contains(&next);
             steps.push(if ready {
                 Step::ReportPrepared(next)
             } else {
@@ -288,16 +290,16 @@ impl Member<'_> {
 
     /// Whether no process of this lease exists here.
     fn is_free(&self) -> bool {
-        self.runs().all(|(_, actual)| matches!(actual, Actual::Ended(_))) && !self.strays()
+        self.runs().all(|(_, actual)| matches!(actual, ActualState::Ended(_))) && !self.has_orphans()
     }
 
     /// This lease's runs. The node may remember thousands of others.
-    fn runs(&self) -> impl Iterator<Item = (&RunKey, &Actual)> {
+    fn runs(&self) -> impl Iterator<Item = (&RunKey, &ActualState)> {
         let first = RunKey {
             epoch: Epoch(0),
             ..self.key(Attempt(0))
         };
-        self.picture
+        self.input
             .actual
             .range(first..)
             .take_while(move |(run, _)| run.lease == first.lease)
@@ -305,50 +307,48 @@ impl Member<'_> {
 
     /// Whether an earlier attempt of this placement is still alive. The log mistakes it for the last attempt if a
     /// peer's failed preparation has since consumed an attempt number.
-    fn runs_earlier(&self) -> bool {
+    fn has_earlier_attempt(&self) -> bool {
         let last = self.last();
-        let mut earlier = self.picture.actual.range(self.key(Attempt(0))..last);
-        earlier.any(|(_, actual)| !matches!(actual, Actual::Ended(_)))
+        let mut earlier = self.input.actual.range(self.key(Attempt(0))..last);
+        earlier.any(|(_, actual)| !matches!(actual, ActualState::Ended(_)))
     }
 
     /// Whether this lease has orphaned processes here.
-    fn strays(&self) -> bool {
-        let mut runs = self
-            .picture
-            .unknown
-            .iter()
-            .filter_map(|name| name.parse::<RunKey>().ok());
+    fn has_orphans(&self) -> bool {
+        let mut runs = self.input.unknown.iter().filter_map(|name| name.parse::<RunKey>().ok());
         runs.any(|run| run.lease == self.lease)
     }
 
     /// Kills all runs of this placement except its last attempt.
-    fn end_older(&self, steps: &mut Vec<Step>) {
+    fn kill_superseded(&self, steps: &mut Vec<Step>) {
         let last = self.last();
         for (run, actual) in self.runs() {
             if run.epoch == self.epoch && *run != last {
-                end(*run, actual, steps);
+                kill(*run, actual, steps);
             }
         }
     }
 }
 
-fn end(run: RunKey, actual: &Actual, steps: &mut Vec<Step>) {
+fn kill(run: RunKey, actual: &ActualState, steps: &mut Vec<Step>) {
     match actual {
-        Actual::Running { ending: false, .. } | Actual::Silent => steps.push(Step::Stop(run, 0)),
-        Actual::Running { .. } | Actual::Ended(_) => {}
+        ActualState::Running { ending: false, .. } | ActualState::Silent => steps.push(Step::Stop(run, 0)),
+        ActualState::Running { .. } | ActualState::Ended(_) => {}
     }
 }
 
 /// Given a permit, kills a run that has no assignment, and garbage-collects it once its lease has left the state.
-fn without_duty(picture: &Picture<'_>, run: RunKey, actual: &Actual, steps: &mut Vec<Step>) {
-    if picture.duties.members.contains_key(&(run.lease, run.epoch)) || !picture.permitted {
+fn reconcile_unassigned(input: &DiffInput<'_>, run: RunKey, actual: &ActualState, steps: &mut Vec<Step>) {
+    if input.duties.members.contains_key(&(run.lease, run.epoch)) || !input.permitted {
         return;
     }
-    end(run, actual, steps);
-    if matches!(actual, Actual::Ended(_)) && !picture.duties.remembered.contains(&run.lease) {
+    kill(run, actual, steps);
+    if matches!(actual, ActualState::Ended(_)) && !input.duties.remembered.contains(&run.lease) {
         steps.push(Step::Collect(run));
     }
 }
+
+released_names!(diff);
 
 #[cfg(test)]
 pub(crate) mod tests;

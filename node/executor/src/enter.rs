@@ -35,14 +35,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub const SOCKETS_DIR: &str = "sockets";
 
 /// Returns the marker file that exists if a Unix socket replaces a port.
-pub fn socket_marker(folder: &Path, port: u16) -> PathBuf {
-    folder.join(format!("socket-{port}"))
+pub fn socket_marker(run_dir: &Path, port: u16) -> PathBuf {
+    run_dir.join(format!("socket-{port}"))
 }
 
 /// The identity of a run whose supervisor and guard are alive.
-fn running(folder: &Path) -> io::Result<Identity> {
+fn running(run_dir: &Path) -> io::Result<Identity> {
     let alive = |pid, start_ticks| procfs::stat(pid).is_some_and(|stat| stat.start_ticks == start_ticks);
-    let identity = record::read::<Identity>(folder, record::IDENTITY_FILE)?.filter(|run| {
+    let identity = record::read::<Identity>(run_dir, record::IDENTITY_FILE)?.filter(|run| {
         run.boot_id == procfs::boot_id()
             && alive(run.pid, run.start_ticks)
             && alive(run.guard_pid, run.guard_start_ticks)
@@ -51,14 +51,14 @@ fn running(folder: &Path) -> io::Result<Identity> {
 }
 
 /// Whether a run's processes exist.
-pub fn is_running(folder: &Path) -> bool {
+pub fn is_running(run_dir: &Path) -> bool {
     // Callers scan every run on the node, and most have ended.
-    !folder.join(record::EXIT_FILE).exists() && running(folder).is_ok()
+    !run_dir.join(record::EXIT_FILE).exists() && running(run_dir).is_ok()
 }
 
 /// Gives a run's supervisor and guard this daemon's OOM score. An earlier release may have started them.
-pub fn protect_supervisor(folder: &Path) -> io::Result<()> {
-    let run = running(folder)?;
+pub fn protect_supervisor(run_dir: &Path) -> io::Result<()> {
+    let run = running(run_dir)?;
     // Such a guard would pass the score on to a workload that it has yet to start.
     let guard = (!run.group.pids().is_empty()).then_some(run.guard_pid);
     guard
@@ -68,17 +68,17 @@ pub fn protect_supervisor(folder: &Path) -> io::Result<()> {
 }
 
 /// The pids in a run's cgroup.
-pub fn pids(folder: &Path) -> Vec<i32> {
-    running(folder).map(|run| run.group.pids()).unwrap_or_default()
+pub fn pids(run_dir: &Path) -> Vec<i32> {
+    running(run_dir).map(|run| run.group.pids()).unwrap_or_default()
 }
 
 /// Returns a command that runs `argv` in the workload's namespaces and cgroup, with its environment. With `terminal`, its standard
 /// input becomes the controlling terminal. It passes SIGHUP on, and exits as `argv` does.
-pub fn command(program: &Path, folder: &Path, terminal: Option<&str>, argv: &[String]) -> io::Result<Command> {
+pub fn command(program: &Path, run_dir: &Path, terminal: Option<&str>, argv: &[String]) -> io::Result<Command> {
     let mut command = Command::new(program);
     command
         .args(["supervise", "--enter"])
-        .arg(folder)
+        .arg(run_dir)
         .arg(if terminal.is_some() { "tty" } else { "pipe" });
     command
         .args(argv)
@@ -90,8 +90,8 @@ pub fn command(program: &Path, folder: &Path, terminal: Option<&str>, argv: &[St
 }
 
 /// Takes the workload's standard input, as a non-blocking pipe. Only one caller gets it.
-pub fn stdin(folder: &Path) -> io::Result<File> {
-    let (link, supervisor) = (folder.join(STDIN_LINK), running(folder)?);
+pub fn stdin(run_dir: &Path) -> io::Result<File> {
+    let (link, supervisor) = (run_dir.join(STDIN_LINK), running(run_dir)?);
     let pipe = OpenOptions::new()
         .write(true)
         .custom_flags(nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY)
@@ -106,30 +106,30 @@ pub fn stdin(folder: &Path) -> io::Result<File> {
 }
 
 /// Returns the path at which the host sees a path of a running workload's guard.
-pub fn outside(folder: &Path, path: &Path) -> io::Result<PathBuf> {
-    Ok(format!("/proc/{}/root{}", running(folder)?.guard_pid, path.display()).into())
+pub fn host_path(run_dir: &Path, path: &Path) -> io::Result<PathBuf> {
+    Ok(format!("/proc/{}/root{}", running(run_dir)?.guard_pid, path.display()).into())
 }
 
 /// Opens a running workload's network namespace, if it has one.
-fn network_of(folder: &Path, setup: &Setup) -> io::Result<Option<File>> {
-    let open = |directory: &Path| File::open(outside(folder, &directory.join(NETWORK_FILE))?);
-    running(folder)?;
+fn network_of(run_dir: &Path, setup: &Setup) -> io::Result<Option<File>> {
+    let open = |directory: &Path| File::open(host_path(run_dir, &directory.join(NETWORK_FILE))?);
+    running(run_dir)?;
     match &setup.container {
         Some(container) if container.slirp.is_none() => Ok(None),
         // Started by an earlier release.
-        Some(container) if container.config[Container::EXTRAS].is_null() => open(&folder.join(BUNDLE_DIR)).map(Some),
+        Some(container) if container.config[Container::EXTRAS].is_null() => open(&run_dir.join(BUNDLE_DIR)).map(Some),
         Some(_) => open(STAGE.as_ref()).map(Some),
-        None if folder.join(PROCESS_NETWORK_FILE).exists() => open(STAGE.as_ref()).map(Some),
+        None if run_dir.join(PROCESS_NETWORK_FILE).exists() => open(STAGE.as_ref()).map(Some),
         None => Ok(None),
     }
 }
 
-fn connect_socket(folder: &Path, port: u16) -> io::Result<Socket> {
+fn connect_socket(run_dir: &Path, port: u16) -> io::Result<Socket> {
     // A symlink could lead to one of the host's sockets.
     let handle = OpenOptions::new()
         .read(true)
         .custom_flags(nix::libc::O_PATH | nix::libc::O_NOFOLLOW)
-        .open(folder.join(SOCKETS_DIR).join(port.to_string()));
+        .open(run_dir.join(SOCKETS_DIR).join(port.to_string()));
     let handle = handle
         .ok()
         .filter(|file| file.metadata().is_ok_and(|found| found.file_type().is_socket()));
@@ -144,11 +144,11 @@ fn connect_socket(folder: &Path, port: u16) -> io::Result<Socket> {
 /// Connects to a port on the workload's loopback interface. Blocks.
 ///
 /// For a template on the host's network, the stream is a Unix socket, which rejects TCP options.
-pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
-    if socket_marker(folder, port).exists() {
-        return connect_socket(folder, port).map(TcpStream::from);
+pub fn connect(run_dir: &Path, port: u16) -> io::Result<TcpStream> {
+    if socket_marker(run_dir, port).exists() {
+        return connect_socket(run_dir, port).map(TcpStream::from);
     }
-    let network = network_of(folder, &record::read(folder, SETUP_FILE)?.unwrap_or_default())?;
+    let network = network_of(run_dir, &record::read(run_dir, SETUP_FILE)?.unwrap_or_default())?;
     // A thread of its own, because it stays in the namespace.
     let connecting = std::thread::spawn(move || {
         network
@@ -164,16 +164,16 @@ pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
 
 /// Whether the workload itself serves a port of the host's network. Blocks.
 #[doc(hidden)]
-pub fn serves(folder: &Path, port: u16) -> io::Result<bool> {
-    let run = running(folder)?;
+pub fn serves(run_dir: &Path, port: u16) -> io::Result<bool> {
+    let run = running(run_dir)?;
     let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
-    Ok(socket_marker(folder, port).exists() || procfs::listen_on(pids, port).is_some())
+    Ok(socket_marker(run_dir, port).exists() || procfs::listen_on(pids, port).is_some())
 }
 
 /// Listens on a port of the workload's loopback interface. Blocks.
 #[doc(hidden)]
-pub fn listen(folder: &Path, port: u16) -> io::Result<std::net::TcpListener> {
-    let network = network_of(folder, &record::read(folder, SETUP_FILE)?.unwrap_or_default())?;
+pub fn listen(run_dir: &Path, port: u16) -> io::Result<std::net::TcpListener> {
+    let network = network_of(run_dir, &record::read(run_dir, SETUP_FILE)?.unwrap_or_default())?;
     let binding = std::thread::spawn(move || {
         network
             .map(|network| setns(network, CloneFlags::CLONE_NEWNET))
@@ -192,18 +192,18 @@ pub struct OwnPorts {
 
 impl OwnPorts {
     /// As [`connect`].
-    pub fn connect(&self, folder: &Path, port: u16) -> io::Result<TcpStream> {
+    pub fn connect(&self, run_dir: &Path, port: u16) -> io::Result<TcpStream> {
         let verified = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (folder.to_owned(), port);
-        let stream = connect(folder, port).map_err(|error| {
+        let key = (run_dir.to_owned(), port);
+        let stream = connect(run_dir, port).map_err(|error| {
             verified().remove(&key);
             io::Error::new(error.kind(), format!("{error} on port {port}"))
         })?;
         let known = verified().get(&key).cloned();
         let is_own = known.is_some_and(|sockets| sockets.into_iter().all(procfs::Listener::is_open));
-        if !is_own && !socket_marker(folder, port).exists() {
-            let (run, setup) = (running(folder)?, record::read::<Setup>(folder, SETUP_FILE)?);
-            let is_private = network_of(folder, &setup.unwrap_or_default())?.is_some();
+        if !is_own && !socket_marker(run_dir, port).exists() {
+            let (run, setup) = (running(run_dir)?, record::read::<Setup>(run_dir, SETUP_FILE)?);
+            let is_private = network_of(run_dir, &setup.unwrap_or_default())?.is_some();
             let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
             let sockets = is_private.then(Vec::new).or_else(|| procfs::listen_on(pids, port));
             let sockets =
@@ -217,10 +217,10 @@ impl OwnPorts {
 }
 
 /// Kills a workload as the OOM killer would, and appends the reason to its output.
-pub fn kill(folder: &Path, reason: &str) -> io::Result<()> {
-    let run = running(folder)?;
+pub fn kill(run_dir: &Path, reason: &str) -> io::Result<()> {
+    let run = running(run_dir)?;
     // The disk may be full; the kill matters more.
-    let _ = fs::write(folder.join(NOTICE_FILE), format!("holdfast: {reason}\n"));
+    let _ = fs::write(run_dir.join(NOTICE_FILE), format!("holdfast: {reason}\n"));
     run.group.kill();
     for (pid, stat) in procfs::descendants(run.guard_pid)? {
         procfs::signal(pid, stat.start_ticks, rustix::process::Signal::KILL);
@@ -229,8 +229,8 @@ pub fn kill(folder: &Path, reason: &str) -> io::Result<()> {
 }
 
 /// The process that [`command`] starts.
-pub(crate) fn run(folder: &Path, terminal: bool, argv: &[OsString]) -> ExitCode {
-    ExitCode::from(enter(folder, terminal, argv).unwrap_or_else(|error| {
+pub(crate) fn run(run_dir: &Path, terminal: bool, argv: &[OsString]) -> ExitCode {
+    ExitCode::from(enter(run_dir, terminal, argv).unwrap_or_else(|error| {
         eprintln!(
             "holdfast: cannot run {}: {error}",
             argv.first().cloned().unwrap_or_default().display()
@@ -243,24 +243,26 @@ pub(crate) fn run(folder: &Path, terminal: bool, argv: &[OsString]) -> ExitCode 
     }))
 }
 
-fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
-    let run = running(folder)?;
-    let mut spec: Spec = record::read(folder, record::SPEC_FILE)?.ok_or(io::ErrorKind::InvalidData)?;
-    let (setup, term) = (Setup::load(folder, &mut spec)?, std::env::var("TERM").ok());
-    let log = folder.join(BUNDLE_DIR).join(format!("exec-{}.log", std::process::id()));
-    let (mut command, entrances) = match &setup.container {
+fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
+    let run = running(run_dir)?;
+    let mut spec: Spec = record::read(run_dir, record::SPEC_FILE)?.ok_or(io::ErrorKind::InvalidData)?;
+    let (setup, term) = (Setup::load(run_dir, &mut spec)?, std::env::var("TERM").ok());
+    let log = run_dir
+        .join(BUNDLE_DIR)
+        .join(format!("exec-{}.log", std::process::id()));
+    let (mut command, join_files) = match &setup.container {
         Some(container) => {
             let mut runc = Command::new(&container.runc);
             runc.arg("--log")
                 .arg(&log)
                 .args(["--root", "state", "exec"])
                 // The command then waits for the end of a snapshot's pause.
-                .args(folder.join(pause::MARKER_FILE).exists().then_some("--ignore-paused"))
+                .args(run_dir.join(pause::MARKER_FILE).exists().then_some("--ignore-paused"))
                 .args(terminal.then_some("--tty"));
             runc.args(term.map(|name| format!("--env=TERM={name}")))
                 .args(["--", CONTAINER_NAME])
                 .args(argv);
-            runc.env_clear().current_dir(folder.join(BUNDLE_DIR));
+            runc.env_clear().current_dir(run_dir.join(BUNDLE_DIR));
             (runc, Vec::new())
         }
         None => {
@@ -270,8 +272,8 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
                 .env_clear()
                 .envs(&spec.env)
                 .envs(term.map(|name| ("TERM", name)));
-            plain.current_dir(process::work_dir(&spec, folder));
-            (plain, run.group.entrances()?)
+            plain.current_dir(process::work_dir(&spec, run_dir));
+            (plain, run.group.open_join_files()?)
         }
     };
     rlimits::raise();
@@ -281,16 +283,16 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
         container::share_streams()?;
     }
     // runc could not join it from inside a user namespace.
-    if let Some(network) = network_of(folder, &setup)? {
+    if let Some(network) = network_of(run_dir, &setup)? {
         setns(network, CloneFlags::CLONE_NEWNET)?;
     }
-    let parent = join_namespaces(folder, &run)?;
+    let parent = join_namespaces(run_dir, &run)?;
     let signals: SigSet = [Signal::SIGCHLD, Signal::SIGHUP].into_iter().collect();
     signals.thread_block()?;
     // SAFETY: this process has one thread, and the closure only makes system calls.
     unsafe {
         command.pre_exec(move || {
-            process::become_work(&entrances, parent, is_container)?;
+            process::prepare_exec(&join_files, parent, is_container)?;
             Ok(terminal
                 .then(|| rustix::process::ioctl_tiocsctty(io::stdin()))
                 .transpose()
@@ -319,10 +321,10 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
 }
 
 /// Returns this process's pid as its children will see it.
-fn join_namespaces(folder: &Path, run: &Identity) -> io::Result<Pid> {
+fn join_namespaces(run_dir: &Path, run: &Identity) -> io::Result<Pid> {
     let kinds = match run.namespace {
         Namespace::None => return Ok(nix::unistd::getpid()),
-        Namespace::Pid if folder.join(PROCESS_NETWORK_FILE).exists() => {
+        Namespace::Pid if run_dir.join(PROCESS_NETWORK_FILE).exists() => {
             CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS
         }
         Namespace::Pid => CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::cgroup::hierarchy::Version;
 use crate::cgroup::spec::{GroupChoice, GroupLimits};
 use crate::cgroup::{Group, delegation, missing};
-use crate::supervisor::process::{become_work, enter_namespace, try_in_child};
+use crate::supervisor::process::{enter_namespace, prepare_exec, try_in_child};
 use crate::supervisor::record::Namespace;
 use crate::supervisor::spec::NamespaceChoice;
 
@@ -60,7 +60,7 @@ impl Isolation {
         };
         let limits: Vec<&str> = [("memory", self.memory), ("cpu", self.cpu), ("pids", self.pids)]
             .into_iter()
-            .filter_map(|(name, holds)| holds.then_some(name))
+            .filter_map(|(name, enforced)| enforced.then_some(name))
             .collect();
         let limits = if limits.is_empty() {
             "no limits".to_owned()
@@ -100,7 +100,7 @@ pub(crate) fn print_probe(group_root: &str) -> ExitCode {
     let name = format!("probe-{}", std::process::id());
     let mut group = Group::create(GroupChoice::Auto, group_root, &name, &limits);
     let parent = nix::unistd::getpid();
-    let entered = try_in_child(|| become_work(&group.entrances()?, parent, false));
+    let entered = try_in_child(|| prepare_exec(&group.open_join_files()?, parent, false));
     group.remove();
     if let Err(error) = entered {
         group.seats.clear();
@@ -108,16 +108,16 @@ pub(crate) fn print_probe(group_root: &str) -> ExitCode {
             .missing
             .push(format!("a process cannot enter its cgroup: {error}"));
     }
-    let holds = |controller: &str| {
-        let refused = missing::includes(&group.missing, controller);
-        group.seats.contains_key(controller) && !refused
+    let enforced = |controller: &str| {
+        let failed = missing::includes(&group.missing, controller);
+        group.seats.contains_key(controller) && !failed
     };
     let isolation = Isolation {
         namespace: enter_namespace(NamespaceChoice::Auto),
-        freezer: group.seats.get("freezer").map(|seat| seat.version),
-        memory: holds("memory"),
-        cpu: holds("cpu"),
-        pids: holds("pids"),
+        freezer: group.seats.get("freezer").map(|cgroup| cgroup.version),
+        memory: enforced("memory"),
+        cpu: enforced("cpu"),
+        pids: enforced("pids"),
         missing: group.missing.clone(),
     };
     match serde_json::to_string(&isolation) {

@@ -22,7 +22,7 @@ const RECORD_BYTES_MAX: usize = 64 << 10;
 const COMPACT_BYTES: u64 = 1 << 20;
 /// The journal's name in the executor's directory.
 const FILE: &str = "journal";
-const REWRITTEN: &str = "journal.new";
+const TEMP_FILE: &str = "journal.new";
 
 /// A journal entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub enum Entry {
 
 /// The state of one run according to the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Remembered {
+pub enum JournalState {
     /// The run was spawned, or was about to be.
     Spawned,
     /// The run has ended.
@@ -66,20 +66,20 @@ pub enum JournalError {
 #[derive(Debug)]
 pub struct Journal {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     file: Arc<dyn DiskFile>,
     end: u64,
-    runs: BTreeMap<RunKey, Remembered>,
+    runs: BTreeMap<RunKey, JournalState>,
     failed: bool,
 }
 
 impl Journal {
     /// Opens or creates the journal in a directory. A torn final record is dropped: its append was never acknowledged,
     /// so nothing depends on it.
-    pub fn open(disk: Arc<dyn Disk>, folder: &Path) -> Result<Self, JournalError> {
-        let path = folder.join(FILE);
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, JournalError> {
+        let path = dir.join(FILE);
         let failed = |error| JournalError::Read(path.clone(), error);
-        disk.create_dir(folder).map_err(failed)?;
+        disk.create_dir(dir).map_err(failed)?;
         let bytes = match disk.open(&path, Open::Read) {
             Ok(file) => read_all(file.as_ref()).map_err(failed)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -87,10 +87,10 @@ impl Journal {
         };
         let runs = replay(&path, &bytes)?;
         // Compacting on open drops a torn tail and garbage-collected runs.
-        let (file, end) = rewrite(disk.as_ref(), folder, &runs)?;
+        let (file, end) = rewrite(disk.as_ref(), dir, &runs)?;
         Ok(Self {
             disk,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             file,
             end,
             runs,
@@ -99,7 +99,7 @@ impl Journal {
     }
 
     /// The state of each journaled run.
-    pub fn runs(&self) -> &BTreeMap<RunKey, Remembered> {
+    pub fn runs(&self) -> &BTreeMap<RunKey, JournalState> {
         &self.runs
     }
 
@@ -110,7 +110,7 @@ impl Journal {
         }
         let new: Vec<Entry> = entries
             .iter()
-            .filter(|entry| remember(&mut self.runs, entry))
+            .filter(|entry| apply_entry(&mut self.runs, entry))
             .cloned()
             .collect();
         if new.is_empty() {
@@ -118,7 +118,7 @@ impl Journal {
         }
         self.write(&new)?;
         if self.end > COMPACT_BYTES {
-            let rewritten = rewrite(self.disk.as_ref(), &self.folder, &self.runs);
+            let rewritten = rewrite(self.disk.as_ref(), &self.dir, &self.runs);
             self.failed = rewritten.is_err();
             (self.file, self.end) = rewritten?;
         }
@@ -139,7 +139,7 @@ impl Journal {
             .and_then(|()| self.file.sync_data());
         if let Err(error) = written {
             self.failed = true;
-            return Err(JournalError::Write(self.folder.join(FILE), error));
+            return Err(JournalError::Write(self.dir.join(FILE), error));
         }
         self.end += bytes.len() as u64;
         Ok(())
@@ -147,15 +147,15 @@ impl Journal {
 }
 
 /// Applies an entry. Returns whether it changed anything.
-fn remember(runs: &mut BTreeMap<RunKey, Remembered>, entry: &Entry) -> bool {
+fn apply_entry(runs: &mut BTreeMap<RunKey, JournalState>, entry: &Entry) -> bool {
     match entry {
         // A late spawn entry must not overwrite an exit.
         Entry::Spawning(run) if runs.contains_key(run) => false,
-        Entry::Spawning(run) => runs.insert(*run, Remembered::Spawned).is_none(),
+        Entry::Spawning(run) => runs.insert(*run, JournalState::Spawned).is_none(),
         // The first exit wins, because it may already have been reported.
-        Entry::Ended(run, _) if matches!(runs.get(run), Some(Remembered::Ended(_))) => false,
+        Entry::Ended(run, _) if matches!(runs.get(run), Some(JournalState::Ended(_))) => false,
         Entry::Ended(run, exit) => {
-            runs.insert(*run, Remembered::Ended(exit.clone()));
+            runs.insert(*run, JournalState::Ended(exit.clone()));
             true
         }
         Entry::Forgotten(run) => runs.remove(run).is_some(),
@@ -172,14 +172,14 @@ fn encode(entries: &[Entry]) -> Vec<u8> {
     bytes
 }
 
-fn replay(path: &Path, bytes: &[u8]) -> Result<BTreeMap<RunKey, Remembered>, JournalError> {
+fn replay(path: &Path, bytes: &[u8]) -> Result<BTreeMap<RunKey, JournalState>, JournalError> {
     let mut runs = BTreeMap::new();
     let mut at = 0;
     while at < bytes.len() {
         match decode(&bytes[at..]) {
             Some((entries, size)) => {
                 for entry in &entries {
-                    remember(&mut runs, entry);
+                    apply_entry(&mut runs, entry);
                 }
                 at += size;
             }
@@ -217,25 +217,25 @@ fn is_torn_tail(bytes: &[u8]) -> bool {
 /// Compacts the journal by atomically replacing it with one record per run.
 fn rewrite(
     disk: &dyn Disk,
-    folder: &Path,
-    runs: &BTreeMap<RunKey, Remembered>,
+    dir: &Path,
+    runs: &BTreeMap<RunKey, JournalState>,
 ) -> Result<(Arc<dyn DiskFile>, u64), JournalError> {
     let mut bytes = Vec::new();
-    for (run, remembered) in runs {
-        bytes.extend(encode(&[match remembered {
-            Remembered::Spawned => Entry::Spawning(*run),
-            Remembered::Ended(exit) => Entry::Ended(*run, exit.clone()),
+    for (run, state) in runs {
+        bytes.extend(encode(&[match state {
+            JournalState::Spawned => Entry::Spawning(*run),
+            JournalState::Ended(exit) => Entry::Ended(*run, exit.clone()),
         }]));
     }
     let write = || {
-        let file = disk.open(&folder.join(REWRITTEN), Open::Create)?;
+        let file = disk.open(&dir.join(TEMP_FILE), Open::Create)?;
         file.write_at(&bytes, 0)?;
         file.sync_data()?;
-        disk.rename(&folder.join(REWRITTEN), &folder.join(FILE))?;
-        disk.sync_dir(folder)?;
-        disk.open(&folder.join(FILE), Open::Write)
+        disk.rename(&dir.join(TEMP_FILE), &dir.join(FILE))?;
+        disk.sync_dir(dir)?;
+        disk.open(&dir.join(FILE), Open::Write)
     };
-    let file = write().map_err(|error| JournalError::Write(folder.join(FILE), error))?;
+    let file = write().map_err(|error| JournalError::Write(dir.join(FILE), error))?;
     if let Some(native) = file.native() {
         // A workload can fill the disk before it is killed, and recording its end must not stop the node. Where the space
         // cannot be reserved, appends allocate it.
@@ -258,6 +258,8 @@ fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     bytes.truncate(filled);
     Ok(bytes)
 }
+
+released_names!(journal);
 
 #[cfg(test)]
 mod tests;

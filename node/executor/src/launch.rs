@@ -11,23 +11,23 @@ use std::process::{Command, Stdio};
 
 use holdfast_storage::planted;
 
-use crate::assignment::FOLDER_PREFIX;
-use crate::attach::{AttachError, Found, attach};
+use crate::assignment::RUN_DIR_PREFIX;
+use crate::attach::{AttachError, AttachOutcome, attach};
 use crate::cgroup::delegation;
 use crate::supervisor::record;
 use crate::supervisor::record::{CLAIM_FILE, SPEC_FILE};
 use crate::supervisor::spec::{Spec, SpecError};
 
 /// Receives the supervisor's standard error.
-const COMPLAINTS_FILE: &str = "supervisor.log";
+const LOG_FILE: &str = "supervisor.log";
 /// Characters of that log to include in an error.
-const COMPLAINTS_SHOWN: usize = 2_000;
+const LOG_EXCERPT_CHARS: usize = 2_000;
 
 /// Launches supervisors, each in a subdirectory of the executor's directory.
 #[derive(Debug, Clone)]
 pub struct Launcher {
     program: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 /// Why no supervisor was started.
@@ -52,49 +52,49 @@ pub enum LaunchError {
 
 impl Launcher {
     /// Takes the path of the `holdfast` binary and the executor's directory, which is created if missing.
-    pub fn new(program: PathBuf, folder: &Path) -> io::Result<Self> {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    pub fn new(program: PathBuf, dir: &Path) -> io::Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         // The path must be canonical: supervisors run from `/`, and are found by this path in their arguments.
         Ok(Self {
             program,
-            folder: fs::canonicalize(folder)?,
+            dir: fs::canonicalize(dir)?,
         })
     }
 
     /// The absolute path of the executor's directory.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// A run's directory.
-    pub fn folder_of(&self, run: &str) -> PathBuf {
-        self.folder.join(format!("{FOLDER_PREFIX}{run}"))
+    pub fn run_dir(&self, run: &str) -> PathBuf {
+        self.dir.join(format!("{RUN_DIR_PREFIX}{run}"))
     }
 
     /// Whether no supervisor has claimed a run. Its directory may still exist, because preparation precedes the launch.
     pub fn is_unclaimed(&self, run: &str) -> bool {
-        !self.folder_of(run).join(CLAIM_FILE).exists()
+        !self.run_dir(run).join(CLAIM_FILE).exists()
     }
 
     /// Launches a run and waits until its program has started or failed to. If it was already launched, returns its
     /// state.
-    pub fn launch(&self, spec: &Spec) -> Result<Found, LaunchError> {
+    pub fn launch(&self, spec: &Spec) -> Result<AttachOutcome, LaunchError> {
         spec.validate().map_err(LaunchError::Spec)?;
-        let folder = self.folder_of(&spec.run);
+        let dir = self.run_dir(&spec.run);
         if self.is_unclaimed(&spec.run) {
-            prepare(&folder, spec).map_err(|error| LaunchError::Folder(folder.clone(), error))?;
-            self.start(&folder)?;
+            prepare(&dir, spec).map_err(|error| LaunchError::Folder(dir.clone(), error))?;
+            self.start(&dir)?;
         }
-        attach(&folder).map_err(LaunchError::Attach)
+        attach(&dir).map_err(LaunchError::Attach)
     }
 
-    fn start(&self, folder: &Path) -> Result<(), LaunchError> {
-        let complaints = folder.join(COMPLAINTS_FILE);
-        let stderr = File::create(&complaints).map_err(|error| LaunchError::Folder(folder.to_owned(), error))?;
+    fn start(&self, dir: &Path) -> Result<(), LaunchError> {
+        let log_path = dir.join(LOG_FILE);
+        let stderr = File::create(&log_path).map_err(|error| LaunchError::Folder(dir.to_owned(), error))?;
         let mut command = Command::new(&self.program);
         command
             .arg("supervise")
-            .arg(folder)
+            .arg(dir)
             .env_clear()
             .envs(planted::chosen().map(|plant| (planted::VARIABLE, plant.name())))
             .current_dir("/")
@@ -105,12 +105,12 @@ impl Launcher {
             .and_then(|_| command.status())
             .map_err(|error| LaunchError::Program(self.program.clone(), error))?;
         // A supervisor that wrote its identity may have run the workload before dying. `attach` determines that.
-        if status.success() || folder.join(CLAIM_FILE).exists() && record_exists(folder) {
+        if status.success() || dir.join(CLAIM_FILE).exists() && record_exists(dir) {
             return Ok(());
         }
-        let mut text = fs::read_to_string(&complaints).unwrap_or_default();
-        if text.len() > COMPLAINTS_SHOWN {
-            text = text.chars().take(COMPLAINTS_SHOWN).collect();
+        let mut text = fs::read_to_string(&log_path).unwrap_or_default();
+        if text.len() > LOG_EXCERPT_CHARS {
+            text = text.chars().take(LOG_EXCERPT_CHARS).collect();
         }
         Err(LaunchError::GaveUp(if text.is_empty() {
             status.to_string()
@@ -120,17 +120,19 @@ impl Launcher {
     }
 }
 
-fn record_exists(folder: &Path) -> bool {
-    folder.join(record::IDENTITY_FILE).exists()
+fn record_exists(dir: &Path) -> bool {
+    dir.join(record::IDENTITY_FILE).exists()
 }
 
-fn prepare(folder: &Path, spec: &Spec) -> io::Result<()> {
-    match DirBuilder::new().mode(0o700).create(folder) {
+fn prepare(dir: &Path, spec: &Spec) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(dir) {
         // Preparation may have left it world-readable, and the spec contains the tenant's environment.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
+            fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
         }
         result => result?,
     }
-    record::write_atomic(folder, SPEC_FILE, spec)
+    record::write_atomic(dir, SPEC_FILE, spec)
 }
+
+released_names!(launch);

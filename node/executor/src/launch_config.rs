@@ -11,7 +11,7 @@ use holdfast_proto::lease::Isolation;
 use holdfast_proto::limits::{self, DEVICE_MILLI};
 use holdfast_proto::placement::master_port;
 
-use crate::assignment::{Duty, Part, RunKey, Work};
+use crate::assignment::{Assignment, GpuFraction, RankSpec, RunKey};
 use crate::cgroup::spec::GroupLimits;
 use crate::notice;
 use crate::supervisor::setup::NO_COMMAND;
@@ -26,7 +26,7 @@ const TORCHRUN_SHUTDOWN_S: u64 = 30;
 
 /// Launch settings shared by all runs on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outfit {
+pub struct LaunchConfig {
     /// This node.
     pub node: NodeId,
     /// The cgroup under which this node keeps its leases.
@@ -37,14 +37,14 @@ pub struct Outfit {
 
 /// A run's deadlines at launch, on the boot clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Until {
+pub struct Deadlines {
     /// The fencing deadline from the node lease.
     pub deadline_ms: u64,
     /// When the lease expires or runs out of money.
     pub run_until_ms: Option<u64>,
 }
 
-impl Outfit {
+impl LaunchConfig {
     /// The cgroup root of a node. It includes the node id because several nodes may share a host.
     pub fn group_root_of(node: NodeId) -> String {
         format!("holdfast-{:016x}", node.0)
@@ -57,27 +57,27 @@ impl Outfit {
     }
 
     /// Builds the spec of a run that will use the given directory.
-    pub fn spec(&self, run: RunKey, duty: &Duty, folder: &Path, until: Until) -> Spec {
-        let work = &duty.work;
+    pub fn spec(&self, run: RunKey, assignment: &Assignment, run_dir: &Path, deadlines: Deadlines) -> Spec {
+        let work = &assignment.work;
         let workload = &work.requested.workload;
         let terms = &work.requested.terms;
         let mut spec = Spec::new(
             run.to_string(),
             self.group_root.clone(),
             workload.command.clone(),
-            until.deadline_ms,
+            deadlines.deadline_ms,
         );
         if spec.argv.is_empty() {
             spec.argv.push(NO_COMMAND.to_owned());
         }
-        spec.env = self.environment(run, duty, folder);
+        spec.env = self.environment(run, assignment, run_dir);
         spec.cwd = workload.folder.as_ref().map(PathBuf::from);
         spec.policy = match terms.isolation {
             Isolation::Freeze => DeadlinePolicy::Freeze,
             Isolation::Stop => DeadlinePolicy::Stop,
             Isolation::Keep => DeadlinePolicy::Keep,
         };
-        spec.run_until_boot_ms = until.run_until_ms;
+        spec.run_until_boot_ms = deadlines.run_until_ms;
         spec.freeze_max_ms = limits::FREEZE_MS_MAX;
         spec.freeze_bound_ms = limits::STOP_BOUND_MS;
         spec.grace_ms = terms.grace.0;
@@ -89,9 +89,9 @@ impl Outfit {
         spec
     }
 
-    fn environment(&self, run: RunKey, duty: &Duty, folder: &Path) -> BTreeMap<String, String> {
-        let work = &duty.work;
-        let home = folder.join(crate::supervisor::record::WORK_DIR).display().to_string();
+    fn environment(&self, run: RunKey, assignment: &Assignment, run_dir: &Path) -> BTreeMap<String, String> {
+        let work = &assignment.work;
+        let home = run_dir.join(crate::supervisor::record::WORK_DIR).display().to_string();
         let devices: Vec<String> = work.allocation.devices.iter().map(ToString::to_string).collect();
         let devices = devices.join(",");
         let mut environment = BTreeMap::from([
@@ -103,14 +103,14 @@ impl Outfit {
         ]);
         environment.extend(work.requested.workload.environment.iter().cloned());
         rendezvous(&mut environment, run, work);
-        let ours = [
+        let overrides = [
             // By UUID: indexes change when a GPU falls off the bus.
             ("CUDA_VISIBLE_DEVICES", devices.clone()),
             ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
             ("HOLDFAST_LEASE", run.lease.to_string()),
             ("HOLDFAST_EPOCH", run.epoch.0.to_string()),
             ("HOLDFAST_ATTEMPT", run.attempt.0.to_string()),
-            ("HOLDFAST_FENCING_TOKEN", duty.token.to_string()),
+            ("HOLDFAST_FENCING_TOKEN", assignment.token.to_string()),
             ("HOLDFAST_NODE", self.node.to_string()),
             ("HOLDFAST_TENANT", work.requested.tenant.to_string()),
             ("HOLDFAST_RANK", work.allocation.rank.to_string()),
@@ -120,14 +120,14 @@ impl Outfit {
             ("HOLDFAST_LOCAL_DEVICES", work.allocation.devices.len().to_string()),
             ("HOLDFAST_DEVICES", devices),
             ("HOLDFAST_GRACE_MS", work.requested.terms.grace.0.to_string()),
-            (notice::VARIABLE, notice::path(folder).display().to_string()),
+            (notice::VARIABLE, notice::path(run_dir).display().to_string()),
             (
                 "HOLDFAST_CHECKPOINT_DIR",
-                folder.join(CHECKPOINTS_DIR).display().to_string(),
+                run_dir.join(CHECKPOINTS_DIR).display().to_string(),
             ),
         ];
-        environment.extend(ours.map(|(name, value)| (name.to_owned(), value)));
-        environment.extend(part(work.part).map(|(name, value)| (name.to_owned(), value)));
+        environment.extend(overrides.map(|(name, value)| (name.to_owned(), value)));
+        environment.extend(fraction_variables(work.part).map(|(name, value)| (name.to_owned(), value)));
         if work.allocation.devices.is_empty() {
             environment.insert("HOLDFAST_GPU_SHARE".to_owned(), "0".to_owned());
         }
@@ -136,7 +136,7 @@ impl Outfit {
 }
 
 /// Sets what PyTorch launchers read, unless the tenant has. torchrun takes the default of each flag from `PET_<FLAG>`.
-fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Work) {
+fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &RankSpec) {
     let leader = work.members.first().copied().unwrap_or(work.allocation.node);
     let mut default = |name: &str, value: String| environment.entry(name.to_owned()).or_insert(value).clone();
     default("PET_NNODES", work.members.len().to_string());
@@ -158,7 +158,7 @@ fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Wo
 
 /// The variables that describe a GPU fraction. CUDA MPS enforces its two if the node runs it; otherwise they are
 /// advisory.
-fn part(part: Option<Part>) -> impl Iterator<Item = (&'static str, String)> {
+fn fraction_variables(part: Option<GpuFraction>) -> impl Iterator<Item = (&'static str, String)> {
     let percent = |milli: u16| match milli % 10 {
         0 => format!("{}", milli / 10),
         rest => format!("{}.{rest}", milli / 10),
@@ -183,6 +183,8 @@ fn nonzero(value: u64) -> Option<u64> {
     (value > 0).then_some(value)
 }
 
+released_names!(launch_config);
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -191,11 +193,11 @@ mod tests {
     use holdfast_proto::id::{Attempt, DeviceId, Epoch, Era, FencingToken, LeaseId};
 
     use super::*;
-    use crate::assignment::{MemberRun, Standing};
+    use crate::assignment::{PlacementStatus, RankStatus};
 
     #[test]
     fn cluster_variables_override_the_tenants_and_gpus_are_named_by_uuid() {
-        let base = crate::diff::tests::work();
+        let base = crate::diff::tests::rank_spec();
         let mut requested = LeaseRequested::clone(&base.requested);
         requested.workload.environment = vec![
             ("HOLDFAST_FENCING_TOKEN".into(), "9.9".into()),
@@ -204,23 +206,23 @@ mod tests {
         ];
         let mut allocation = base.allocation.clone();
         allocation.devices = vec![DeviceId([1; 16]), DeviceId([2; 16])];
-        let work = Work {
+        let work = RankSpec {
             requested: Arc::new(requested),
             allocation,
-            ..Work::clone(&base)
+            ..RankSpec::clone(&base)
         };
-        let duty = Duty {
+        let assignment = Assignment {
             token: FencingToken { era: Era(1), index: 77 },
-            standing: Standing::Current,
+            standing: PlacementStatus::Current,
             attempt: Attempt(2),
-            run: MemberRun::Idle,
+            run: RankStatus::Idle,
             prepared: None,
             lost: false,
             work: Arc::new(work),
         };
-        let outfit = Outfit {
+        let config = LaunchConfig {
             node: NodeId(1),
-            group_root: Outfit::group_root_of(NodeId(1)),
+            group_root: LaunchConfig::group_root_of(NodeId(1)),
             path: "/usr/bin:/bin".into(),
         };
         let run = RunKey {
@@ -228,11 +230,11 @@ mod tests {
             epoch: Epoch(3),
             attempt: Attempt(2),
         };
-        let until = Until {
+        let deadlines = Deadlines {
             deadline_ms: 5,
             run_until_ms: Some(9),
         };
-        let spec = outfit.spec(run, &duty, Path::new("/x/lease-0-42-e3-a2"), until);
+        let spec = config.spec(run, &assignment, Path::new("/x/lease-0-42-e3-a2"), deadlines);
         assert_eq!(spec.validate(), Ok(()));
         let get = |name: &str| spec.env.get(name).map(String::as_str);
         assert_eq!(get("HOLDFAST_FENCING_TOKEN"), Some("1.77"));
@@ -251,8 +253,8 @@ mod tests {
 
     #[test]
     fn fractional_gpu_sets_share_and_mps_variables() {
-        let told = |milli| {
-            part(Some(Part {
+        let variables = |milli| {
+            fraction_variables(Some(GpuFraction {
                 milli,
                 memory_mib: 32_768,
             }))
@@ -260,7 +262,7 @@ mod tests {
             .collect::<Vec<_>>()
         };
         assert_eq!(
-            told(400),
+            variables(400),
             [
                 "HOLDFAST_GPU_SHARE=40",
                 "CUDA_MPS_ACTIVE_THREAD_PERCENTAGE=40",
@@ -269,7 +271,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            told(125)[..2],
+            variables(125)[..2],
             ["HOLDFAST_GPU_SHARE=12.5", "CUDA_MPS_ACTIVE_THREAD_PERCENTAGE=13"]
         );
     }

@@ -6,6 +6,9 @@
 //! A workload is started, thawed or stopped only as the log requires, and under a valid node lease. The exception is fencing:
 //! each supervisor enforces its deadline without the daemon.
 
+#[macro_use]
+mod compat;
+
 #[doc(hidden)]
 pub mod activity;
 pub mod assigned;

@@ -16,7 +16,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::ENDED_LEASE_MS;
 use serde::Deserialize;
 
-use crate::assignment::{FOLDER_PREFIX, RunKey};
+use crate::assignment::{RUN_DIR_PREFIX, RunKey};
 use crate::supervisor::record::{self, SPEC_FILE};
 use crate::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
 
@@ -28,7 +28,7 @@ const IDS_PER_BUCKET: u64 = 8_192;
 
 /// Lists the runs in a directory.
 pub fn runs_in(directory: &Path) -> BTreeMap<RunKey, PathBuf> {
-    list(directory, |name| name.strip_prefix(FOLDER_PREFIX)?.parse().ok())
+    list(directory, |name| name.strip_prefix(RUN_DIR_PREFIX)?.parse().ok())
 }
 
 /// Lists the buckets, oldest leases first.
@@ -68,7 +68,7 @@ fn era_of(directory: &Path) -> Option<Era> {
 /// Returns the directories of a placement's attempts, oldest first. They may move at any time once the lease is forgotten.
 pub fn attempts(root: &Path, era: Era, lease: LeaseId, epoch: Epoch) -> Vec<PathBuf> {
     let key = |name: &str| {
-        let run: RunKey = name.strip_prefix(FOLDER_PREFIX)?.parse().ok()?;
+        let run: RunKey = name.strip_prefix(RUN_DIR_PREFIX)?.parse().ok()?;
         ((run.lease, run.epoch) == (lease, epoch)).then_some(run)
     };
     // In the order in which a directory moves, so that none is missed.
@@ -87,7 +87,7 @@ pub fn is_log(path: &Path) -> bool {
 
 /// Stores the logs of a retired run whose lease `ended` then. Its other files are deleted, and trees are passed to `discard`.
 pub fn store(root: &Path, run: RunKey, ended: Timestamp, discard: impl Fn(&Path)) -> io::Result<()> {
-    let name = format!("{FOLDER_PREFIX}{run}");
+    let name = format!("{RUN_DIR_PREFIX}{run}");
     let retired = root.join(RETIRED_DIR).join(&name);
     let era = era_of(&retired).ok_or_else(|| io::Error::other("its spec is unreadable"))?;
     for entry in fs::read_dir(&retired)? {

@@ -13,7 +13,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, fchmod, mkdirat, openat, renameat, 
 use rustix::io::Errno;
 use serde_json::json;
 
-use crate::assignment::{FOLDER_PREFIX, RunKey};
+use crate::assignment::{RUN_DIR_PREFIX, RunKey};
 
 /// The workload variable that carries the file's path.
 pub(crate) const VARIABLE: &str = "HOLDFAST_NOTICE_FILE";
@@ -60,7 +60,7 @@ impl Notices {
             };
             let mut written = Ok(());
             if before.get(run) != Some(&(notice, true)) {
-                let directory = self.directory.join(format!("{FOLDER_PREFIX}{run}"));
+                let directory = self.directory.join(format!("{RUN_DIR_PREFIX}{run}"));
                 written = publish(&directory, notice, state.granted_grace(lease));
             }
             if let Err(error) = &written

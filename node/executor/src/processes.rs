@@ -9,13 +9,13 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Span;
 
 use crate::assignment::RunKey;
-use crate::supervisor::lifecycle::{EndCause, Order, Phase};
+use crate::supervisor::lifecycle::{EndCause, Phase, RunRequest};
 use crate::supervisor::record::ExitRecord;
 use crate::supervisor::spec::Spec;
 
 /// The observed state of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Observed {
+pub enum ObservedState {
     /// Its processes exist.
     Running {
         /// Whether they are frozen.
@@ -34,22 +34,22 @@ pub enum Observed {
 /// A process backend. Calls may block briefly, but never wait for a workload to finish.
 pub trait Processes: Send {
     /// Returns the runs that earlier daemon incarnations left, whether running or ended.
-    fn recover(&mut self) -> BTreeMap<RunKey, Observed>;
+    fn recover(&mut self) -> BTreeMap<RunKey, ObservedState>;
 
     /// Launches a run and waits until its program has started or failed to. Idempotent.
-    fn launch(&mut self, run: RunKey, spec: &Spec) -> Observed;
+    fn launch(&mut self, run: RunKey, spec: &Spec) -> ObservedState;
 
     /// Starts a run like [`Self::launch`], but may return `None` at once and leave the result to [`Self::poll`]. Until then,
-    /// requests for the run return [`Observed::Silent`].
-    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
+    /// requests for the run return [`ObservedState::Silent`].
+    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<ObservedState> {
         Some(self.launch(run, spec))
     }
 
     /// Sends a control request to a run's supervisor and returns the resulting state.
-    fn order(&mut self, run: RunKey, request: Order) -> Observed;
+    fn order(&mut self, run: RunKey, request: RunRequest) -> ObservedState;
 
     /// Returns the state changes since the last call that no request has returned.
-    fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, Observed)>;
+    fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, ObservedState)>;
 
     /// Returns the names of orphans: live runs of this node that are not in `known`.
     fn unknown(&mut self, known: &BTreeSet<RunKey>) -> Vec<String>;
@@ -77,14 +77,14 @@ pub fn run_time_of(record: &ExitRecord) -> RunTime {
 }
 
 /// Maps a responsive supervisor's phase to the run's state.
-pub fn running(phase: Phase, frozen_ms: u64) -> Observed {
+pub fn running(phase: Phase, frozen_ms: u64) -> ObservedState {
     let (frozen, ending) = match phase {
         Phase::Launching | Phase::Running => (false, false),
         Phase::Frozen { .. } => (true, false),
         // Even an empty cgroup counts as stopping until the exit record is written.
         Phase::Stopping { .. } | Phase::Killing { .. } | Phase::Ended { .. } => (false, true),
     };
-    Observed::Running {
+    ObservedState::Running {
         frozen,
         ending,
         frozen_ms,
@@ -117,6 +117,8 @@ pub fn exit_of(record: &ExitRecord) -> Exit {
         | EndCause::Shutdown => Exit::Vanished,
     }
 }
+
+released_names!(processes);
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,7 @@ use holdfast_storage::machine::State;
 
 use crate::assignment::RunKey;
 use crate::core::Core;
-use crate::diff::Actual;
+use crate::diff::ActualState;
 use crate::processes::Processes;
 
 /// Time between two passes over the cluster's attempts.
@@ -53,9 +53,9 @@ impl Reporter {
                 };
                 let report = match (core.actual().get(&run), is_released) {
                     _ if self.sent_ms.contains_key(&run) => return None,
-                    (Some(Actual::Ended(exit)), true) => exited(exit.clone()),
+                    (Some(ActualState::Ended(exit)), true) => exited(exit.clone()),
                     (None, true) => exited(Exit::Vanished),
-                    (Some(Actual::Running { frozen: false, .. }), false) => {
+                    (Some(ActualState::Running { frozen: false, .. }), false) => {
                         let time = core.processes().run_time(run, now_ms)?;
                         with_time(
                             Command::ReportStarted {

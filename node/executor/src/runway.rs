@@ -10,7 +10,7 @@ use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use crate::core::Authority;
+use crate::core::RunPermit;
 
 /// Time between two estimates, each a pass over the cluster's running leases.
 const ESTIMATE_MS: u64 = 1_000;
@@ -27,10 +27,10 @@ pub(crate) struct Runways {
 
 impl Runways {
     /// Caps each lease's expiry at the last estimate made under a valid node lease.
-    pub(crate) fn shorten(&mut self, authority: &mut Authority, state: &State, node: NodeId, now_ms: u64) {
-        let is_current = authority.permit_until_ms.is_some_and(|until| now_ms < until);
+    pub(crate) fn shorten(&mut self, permit: &mut RunPermit, state: &State, node: NodeId, now_ms: u64) {
+        let is_current = permit.permit_until_ms.is_some_and(|until| now_ms < until);
         let leases = state.leases_on(node).into_iter().filter_map(|id| state.leases.get(&id));
-        let unnamed = leases.filter(|lease| has_started(lease) && !authority.run_until_ms.contains_key(&lease.id()));
+        let unnamed = leases.filter(|lease| has_started(lease) && !permit.run_until_ms.contains_key(&lease.id()));
         let provisional = unnamed.filter_map(|lease| {
             let known = self.provisional_ms.get(&lease.id()).copied();
             let is_due = is_current && (known.is_none() || now_ms >= self.next_ms);
@@ -38,7 +38,7 @@ impl Runways {
             Some((lease.id(), estimate.or(known)?))
         });
         self.provisional_ms = provisional.collect();
-        authority.run_until_ms.extend(&self.provisional_ms);
+        permit.run_until_ms.extend(&self.provisional_ms);
         if now_ms >= self.next_ms && is_current {
             self.next_ms = now_ms + ESTIMATE_MS;
             let estimate = |id| {
@@ -64,7 +64,7 @@ impl Runways {
         for (id, until_ms) in &self.until_ms {
             let lease = state.leases.get(id);
             let lease = lease.filter(|lease| may_run_unobserved(lease) || is_extended(lease));
-            if let Some(end_ms) = lease.and(authority.run_until_ms.get_mut(id)) {
+            if let Some(end_ms) = lease.and(permit.run_until_ms.get_mut(id)) {
                 *end_ms = (*end_ms).min(*until_ms);
             }
         }

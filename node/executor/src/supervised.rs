@@ -21,17 +21,19 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use self::background::Background;
 use crate::assignment::RunKey;
-use crate::attach::{AttachError, Attached, Found, Lost, attach, attach_in, recorded, unknown};
+use crate::attach::{
+    AttachError, AttachOutcome, LossCause, SupervisorHandle, attach, attach_in, find_orphans, recorded,
+};
 use crate::launch::Launcher;
 use crate::log_store::RETIRED_DIR;
-use crate::processes::{Observed, Processes, exit_of, run_time_of, running};
+use crate::processes::{ObservedState, Processes, exit_of, run_time_of, running};
 use crate::procfs;
 use crate::supervisor::clock;
 use crate::supervisor::control::{ControlError, Status};
-use crate::supervisor::lifecycle::Order;
+use crate::supervisor::lifecycle::RunRequest;
 use crate::supervisor::progress::Progress;
 use crate::supervisor::record::{
-    self, CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity, ORDER_FILE, SOCKET_FILE,
+    self, CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity, REQUEST_FILE, SOCKET_FILE,
 };
 use crate::supervisor::setup::SETUP_FILE;
 use crate::supervisor::spec::Spec;
@@ -41,16 +43,16 @@ use crate::supervisor::spec::Spec;
 pub const TRASH_DIR: &str = "trash";
 
 /// Response timeout for a supervisor that was already unresponsive, short so that it does not delay the others.
-const SILENT_TIMEOUT: Duration = Duration::from_millis(30);
+const RETRY_TIMEOUT: Duration = Duration::from_millis(30);
 /// Interval between attempts to reattach to such a supervisor.
-const SILENT_EVERY_MS: u64 = 1_000;
+const RETRY_INTERVAL_MS: u64 = 1_000;
 /// How long a stop waits for a supervisor that is starting or recording its exit, and the time between forced stops.
 const FORCE_AFTER_MS: u64 = 5_000;
 
 /// The result of a launch, or of reading a run's records.
 #[derive(Debug)]
 enum Outcome {
-    Found(Found),
+    Found(AttachOutcome),
     LaunchFailed(String),
     /// Unreadable records, or processes that do not die.
     Unknown(AttachError),
@@ -58,30 +60,30 @@ enum Outcome {
 
 /// The daemon's link to a live supervisor: a control connection, or only a pidfd.
 #[derive(Debug)]
-enum Held {
-    Attached(Box<Attached>),
-    Silent(OwnedFd),
+enum SupervisorLink {
+    Attached(Box<SupervisorHandle>),
+    Unresponsive(OwnedFd),
 }
 
-impl Held {
-    fn ended(&self) -> BorrowedFd<'_> {
+impl SupervisorLink {
+    fn pidfd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Attached(attached) => attached.ended(),
-            Self::Silent(handle) => handle.as_fd(),
+            Self::Unresponsive(handle) => handle.as_fd(),
         }
     }
 }
 
 /// The supervisors of this node.
 #[derive(Debug)]
-pub struct Supervised {
+pub struct SupervisedProcesses {
     launcher: Launcher,
     group_root: String,
-    held: BTreeMap<RunKey, Held>,
+    links: BTreeMap<RunKey, SupervisorLink>,
     /// For each workload that exited on its own, when a restarted daemon found it, or 0 if a daemon saw it exit. It
     /// keeps its GPUs from then until its results are saved.
     unwatched_ms: BTreeMap<RunKey, u64>,
-    next_silent_ms: u64,
+    next_retry_ms: u64,
     /// A run with a step here is neither in `held` nor in `unresolved`.
     background: Background<Outcome>,
     /// The deadline of each launch in progress.
@@ -90,19 +92,19 @@ pub struct Supervised {
     unresolved: BTreeSet<RunKey>,
     /// When to next force-kill each run that could not receive a stop request.
     force_ms: BTreeMap<RunKey, u64>,
-    /// Each [`Order::Bound`] that its supervisor has not acknowledged. The core sends it only once.
-    bounds: BTreeMap<RunKey, Order>,
+    /// Each [`RunRequest::Bound`] that its supervisor has not acknowledged. The core sends it only once.
+    bounds: BTreeMap<RunKey, RunRequest>,
 }
 
-impl Supervised {
+impl SupervisedProcesses {
     /// Creates a backend whose runs have their cgroups under `group_root`.
     pub fn new(launcher: Launcher, group_root: String) -> Self {
         Self {
             launcher,
             group_root,
-            held: BTreeMap::new(),
+            links: BTreeMap::new(),
             unwatched_ms: BTreeMap::new(),
-            next_silent_ms: 0,
+            next_retry_ms: 0,
             background: Background::new(),
             launching: BTreeMap::new(),
             unresolved: BTreeSet::new(),
@@ -118,93 +120,96 @@ impl Supervised {
 
     /// Waits until a supervisor exits, `wake` is readable, or the timeout expires.
     pub fn wait(&self, wake: BorrowedFd<'_>, timeout_ms: u16) {
-        let fds = self.held.values().map(Held::ended).chain([wake]);
+        let fds = self.links.values().map(SupervisorLink::pidfd).chain([wake]);
         let mut fds: Vec<PollFd<'_>> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         // The result does not matter, because the next turn checks everything.
         let _ = poll(&mut fds, PollTimeout::from(timeout_ms));
     }
 
     fn has_file(&self, run: RunKey, name: &str) -> bool {
-        self.launcher.folder_of(&run.to_string()).join(name).exists()
+        self.launcher.run_dir(&run.to_string()).join(name).exists()
     }
 
-    fn look(&mut self, run: RunKey, timeout: Duration) -> Observed {
-        let outcome = inspect(&self.launcher.folder_of(&run.to_string()), timeout);
-        self.settle(run, outcome)
+    fn refresh(&mut self, run: RunKey, timeout: Duration) -> ObservedState {
+        let outcome = inspect(&self.launcher.run_dir(&run.to_string()), timeout);
+        self.record_outcome(run, outcome)
     }
 
     /// Refreshes a run's state. Without an exit record this may have to kill leftover processes, so it runs in the
     /// background and `poll` returns the result.
-    fn look_again(&mut self, run: RunKey) -> Option<Observed> {
+    fn begin_refresh(&mut self, run: RunKey) -> Option<ObservedState> {
         if self.background.wake.is_none() || self.has_file(run, EXIT_FILE) {
-            return Some(self.look(run, SILENT_TIMEOUT));
+            return Some(self.refresh(run, RETRY_TIMEOUT));
         }
-        self.held.remove(&run);
+        self.links.remove(&run);
         self.unresolved.remove(&run);
-        let folder = self.launcher.folder_of(&run.to_string());
-        self.background.start(run, move || inspect(&folder, SILENT_TIMEOUT));
+        let dir = self.launcher.run_dir(&run.to_string());
+        self.background.start(run, move || inspect(&dir, RETRY_TIMEOUT));
         None
     }
 
-    fn settle(&mut self, run: RunKey, outcome: Outcome) -> Observed {
+    fn record_outcome(&mut self, run: RunKey, outcome: Outcome) -> ObservedState {
         self.launching.remove(&run);
         self.unresolved.remove(&run);
         match outcome {
-            Outcome::Found(found) => self.take(run, found),
+            Outcome::Found(found) => self.record_attach(run, found),
             // The stop may have caused the failure, so it does not count against the node.
-            Outcome::LaunchFailed(_) if self.force_ms.contains_key(&run) => self.gone(run, Exit::NotStarted),
-            Outcome::LaunchFailed(text) => self.gone(run, Exit::LaunchFailed(text)),
+            Outcome::LaunchFailed(_) if self.force_ms.contains_key(&run) => self.record_exit(run, Exit::NotStarted),
+            Outcome::LaunchFailed(text) => self.record_exit(run, Exit::LaunchFailed(text)),
             Outcome::Unknown(error) => {
-                self.held.remove(&run);
+                self.links.remove(&run);
                 self.unresolved.insert(run);
                 tracing::error!(%run, error = %chain(&error), "cannot determine the status of a run");
-                Observed::Silent
+                ObservedState::Silent
             }
         }
     }
 
-    fn take(&mut self, run: RunKey, found: Found) -> Observed {
+    fn record_attach(&mut self, run: RunKey, found: AttachOutcome) -> ObservedState {
         match found {
-            Found::Running(mut attached, mut status) => {
+            AttachOutcome::Running(mut attached, mut status) => {
                 if let Some(bound) = self.bounds.get(&run) {
                     match attached.send(Some(*bound)) {
                         Ok(bounded) => status = bounded,
                         Err(ControlError::Refused(_)) => {}
                         Err(_) => {
-                            self.held.remove(&run);
+                            self.links.remove(&run);
                             self.unresolved.insert(run);
-                            return Observed::Silent;
+                            return ObservedState::Silent;
                         }
                     }
                 }
                 self.bounds.remove(&run);
                 self.force_ms.remove(&run);
-                self.held.insert(run, Held::Attached(attached));
+                self.links.insert(run, SupervisorLink::Attached(attached));
                 observed(&status)
             }
-            Found::Silent(handle) => {
-                self.held.insert(run, Held::Silent(handle));
-                Observed::Silent
+            AttachOutcome::Silent(handle) => {
+                self.links.insert(run, SupervisorLink::Unresponsive(handle));
+                ObservedState::Silent
             }
-            Found::Ended(record) => self.gone(run, exit_of(&record)),
-            Found::Lost(Lost::BeforeStart) | Found::NotStarted => self.gone(run, Exit::NotStarted),
-            Found::Lost(Lost::Reboot | Lost::SupervisorGone) => self.gone(run, Exit::Vanished),
+            AttachOutcome::Ended(record) => self.record_exit(run, exit_of(&record)),
+            AttachOutcome::Lost(LossCause::BeforeStart) | AttachOutcome::NotStarted => {
+                self.record_exit(run, Exit::NotStarted)
+            }
+            AttachOutcome::Lost(LossCause::Reboot | LossCause::SupervisorGone) => self.record_exit(run, Exit::Vanished),
         }
     }
 
-    fn gone(&mut self, run: RunKey, exit: Exit) -> Observed {
-        self.held.remove(&run);
+    fn record_exit(&mut self, run: RunKey, exit: Exit) -> ObservedState {
+        self.links.remove(&run);
         self.force_ms.remove(&run);
         self.bounds.remove(&run);
         if exit != Exit::Vanished {
             self.unwatched_ms.entry(run).or_insert(0);
         }
-        Observed::Ended(exit)
+        ObservedState::Ended(exit)
     }
 
     /// Writes a request to a file for a supervisor that is not listening yet. A stop is never overwritten.
-    fn leave_order(&mut self, run: RunKey, order: Order) {
-        if let (Order::Deadline { until_boot_ms, .. }, Some(deadline_ms)) = (order, self.launching.get_mut(&run)) {
+    fn queue_request(&mut self, run: RunKey, request: RunRequest) {
+        if let (RunRequest::Deadline { until_boot_ms, .. }, Some(deadline_ms)) = (request, self.launching.get_mut(&run))
+        {
             // After a gap between renewals the lease may run elsewhere, so a later one must not revive the launch.
             if clock::boot_ms() >= *deadline_ms {
                 return;
@@ -213,30 +218,30 @@ impl Supervised {
         }
         if !self.force_ms.contains_key(&run) {
             // Whether or not it is read, the request is repeated once the launch has a result.
-            let _ = record::write_atomic(&self.launcher.folder_of(&run.to_string()), ORDER_FILE, &order);
+            let _ = record::write_atomic(&self.launcher.run_dir(&run.to_string()), REQUEST_FILE, &request);
         }
     }
 
     /// Keeps a bound for the next attach. A stalled launch reads it in place of the previous daemon's long deadline.
-    fn leave_bound(&mut self, run: RunKey, bound: Order) {
+    fn queue_bound(&mut self, run: RunKey, bound: RunRequest) {
         self.bounds.insert(run, bound);
-        if matches!(self.held.get(&run), Some(Held::Attached(_))) {
+        if matches!(self.links.get(&run), Some(SupervisorLink::Attached(_))) {
             return;
         }
-        let folder = self.launcher.folder_of(&run.to_string());
+        let dir = self.launcher.run_dir(&run.to_string());
         let is_stopped = matches!(
-            record::read(&folder, ORDER_FILE),
-            Ok(Some(Order::Stop { .. } | Order::Kill))
+            record::read(&dir, REQUEST_FILE),
+            Ok(Some(RunRequest::Stop { .. } | RunRequest::Kill))
         );
-        if !is_stopped && let Err(error) = record::write_atomic(&folder, ORDER_FILE, &bound) {
+        if !is_stopped && let Err(error) = record::write_atomic(&dir, REQUEST_FILE, &bound) {
             tracing::warn!(%run, %error, "cannot shorten the deadline of a launch");
             // This works on a full disk too, and leaves the deadline of the spec.
-            let _ = fs::remove_file(folder.join(ORDER_FILE));
+            let _ = fs::remove_file(dir.join(REQUEST_FILE));
         }
     }
 
     /// Kills a run whose supervisor is unresponsive. Its exit is then detected as usual.
-    fn force(&mut self, run: RunKey) {
+    fn force_kill(&mut self, run: RunKey) {
         let now_ms = clock::boot_ms();
         let is_busy = self.launching.contains_key(&run) || !self.has_file(run, SOCKET_FILE);
         let first_ms = if is_busy { now_ms + FORCE_AFTER_MS } else { now_ms };
@@ -244,11 +249,11 @@ impl Supervised {
             return;
         }
         self.force_ms.insert(run, now_ms + FORCE_AFTER_MS);
-        let (folder, group_root) = (self.launcher.folder().to_owned(), self.group_root.clone());
+        let (dir, group_root) = (self.launcher.dir().to_owned(), self.group_root.clone());
         self.background.detach(move || {
-            for stray in unknown(&folder, &group_root, &BTreeSet::new()) {
-                if stray.run == run.to_string()
-                    && let Err(error) = stray.end()
+            for orphan in find_orphans(&dir, &group_root, &BTreeSet::new()) {
+                if orphan.run == run.to_string()
+                    && let Err(error) = orphan.end()
                 {
                     tracing::error!(%run, error = %chain(&error), "cannot terminate a run");
                 }
@@ -257,8 +262,8 @@ impl Supervised {
     }
 }
 
-fn inspect(folder: &Path, timeout: Duration) -> Outcome {
-    attach_in(folder, &procfs::boot_id(), timeout).map_or_else(Outcome::Unknown, Outcome::Found)
+fn inspect(dir: &Path, timeout: Duration) -> Outcome {
+    attach_in(dir, &procfs::boot_id(), timeout).map_or_else(Outcome::Unknown, Outcome::Found)
 }
 
 fn launch(launcher: &Launcher, spec: &Spec) -> Outcome {
@@ -267,18 +272,18 @@ fn launch(launcher: &Launcher, spec: &Spec) -> Outcome {
         Err(error) => chain(&error),
     };
     // The workload may have started despite the error, so check the records.
-    let folder = launcher.folder_of(&spec.run);
-    match attach(&folder) {
-        Ok(Found::NotStarted | Found::Lost(Lost::BeforeStart)) => Outcome::LaunchFailed(text),
+    let dir = launcher.run_dir(&spec.run);
+    match attach(&dir) {
+        Ok(AttachOutcome::NotStarted | AttachOutcome::Lost(LossCause::BeforeStart)) => Outcome::LaunchFailed(text),
         Ok(found) => Outcome::Found(found),
-        Err(_) if !folder.exists() => Outcome::LaunchFailed(text),
+        Err(_) if !dir.exists() => Outcome::LaunchFailed(text),
         Err(error) => Outcome::Unknown(error),
     }
 }
 
-impl Processes for Supervised {
-    fn recover(&mut self) -> BTreeMap<RunKey, Observed> {
-        let runs = match recorded(self.launcher.folder()) {
+impl Processes for SupervisedProcesses {
+    fn recover(&mut self) -> BTreeMap<RunKey, ObservedState> {
+        let runs = match recorded(self.launcher.dir()) {
             Ok(runs) => runs,
             Err(error) => {
                 tracing::error!(%error, "cannot list the runs of this node");
@@ -292,7 +297,7 @@ impl Processes for Supervised {
                 self.discard(run);
                 continue;
             }
-            found.insert(run, self.look(run, crate::attach::ANSWER_TIMEOUT));
+            found.insert(run, self.refresh(run, crate::attach::RESPONSE_TIMEOUT));
             self.unwatched_ms
                 .entry(run)
                 .and_modify(|at_ms| *at_ms = clock::boot_ms());
@@ -300,12 +305,12 @@ impl Processes for Supervised {
         found
     }
 
-    fn launch(&mut self, run: RunKey, spec: &Spec) -> Observed {
+    fn launch(&mut self, run: RunKey, spec: &Spec) -> ObservedState {
         let outcome = launch(&self.launcher, spec);
-        self.settle(run, outcome)
+        self.record_outcome(run, outcome)
     }
 
-    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
+    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<ObservedState> {
         if self.background.wake.is_none() {
             return Some(self.launch(run, spec));
         }
@@ -315,28 +320,28 @@ impl Processes for Supervised {
         None
     }
 
-    fn order(&mut self, run: RunKey, order: Order) -> Observed {
+    fn order(&mut self, run: RunKey, request: RunRequest) -> ObservedState {
         let is_launching = self.launching.contains_key(&run);
-        if matches!(order, Order::Bound { .. }) {
-            self.leave_bound(run, order);
+        if matches!(request, RunRequest::Bound { .. }) {
+            self.queue_bound(run, request);
         } else if is_launching {
-            self.leave_order(run, order);
+            self.queue_request(run, request);
         }
-        let sent = match self.held.get_mut(&run) {
-            Some(Held::Attached(attached)) => attached.send(Some(order)),
+        let sent = match self.links.get_mut(&run) {
+            Some(SupervisorLink::Attached(attached)) => attached.send(Some(request)),
             None if !is_launching => {
                 let is_followed = self.background.is_pending(run) || self.unresolved.contains(&run);
                 return if is_followed {
-                    Observed::Silent
+                    ObservedState::Silent
                 } else {
-                    self.look(run, SILENT_TIMEOUT)
+                    self.refresh(run, RETRY_TIMEOUT)
                 };
             }
-            Some(Held::Silent(_)) | None => {
-                if matches!(order, Order::Stop { .. } | Order::Kill) {
-                    self.force(run);
+            Some(SupervisorLink::Unresponsive(_)) | None => {
+                if matches!(request, RunRequest::Stop { .. } | RunRequest::Kill) {
+                    self.force_kill(run);
                 }
-                return Observed::Silent;
+                return ObservedState::Silent;
             }
         };
         match sent {
@@ -346,59 +351,61 @@ impl Processes for Supervised {
             }
             Err(ControlError::Refused(reason)) => {
                 tracing::debug!(%run, %reason, "supervisor rejected a request");
-                self.look(run, SILENT_TIMEOUT)
+                self.refresh(run, RETRY_TIMEOUT)
             }
             Err(error) => {
                 // A supervisor removes its socket when its workload has ended.
                 if self.has_file(run, SOCKET_FILE) {
                     tracing::warn!(%run, error = %chain(&error), "supervisor is not responding");
                 }
-                self.look_again(run).unwrap_or(Observed::Silent)
+                self.begin_refresh(run).unwrap_or(ObservedState::Silent)
             }
         }
     }
 
-    fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, Observed)> {
-        let retry = now_ms >= self.next_silent_ms;
+    fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, ObservedState)> {
+        let retry = now_ms >= self.next_retry_ms;
         if retry {
-            self.next_silent_ms = now_ms + SILENT_EVERY_MS;
+            self.next_retry_ms = now_ms + RETRY_INTERVAL_MS;
         }
         let mut fds: Vec<PollFd<'_>> = self
-            .held
+            .links
             .values()
-            .map(|held| PollFd::new(held.ended(), PollFlags::POLLIN))
+            .map(|link| PollFd::new(link.pidfd(), PollFlags::POLLIN))
             .collect();
         let _ = poll(&mut fds, PollTimeout::ZERO);
         let changed: Vec<RunKey> = self
-            .held
+            .links
             .iter()
             .zip(&fds)
-            .filter(|((_, held), fd)| fd.any() == Some(true) || (retry && matches!(held, Held::Silent(_))))
+            .filter(|((_, link), fd)| {
+                fd.any() == Some(true) || (retry && matches!(link, SupervisorLink::Unresponsive(_)))
+            })
             .map(|((run, _), _)| *run)
             .chain(self.unresolved.iter().copied().filter(|_| retry))
             .collect();
         let mut changes = Vec::new();
         for run in changed {
-            changes.extend(self.look_again(run).map(|observed| (run, observed)));
+            changes.extend(self.begin_refresh(run).map(|observed| (run, observed)));
         }
         for (run, outcome) in self.background.finished() {
-            changes.push((run, self.settle(run, outcome)));
+            changes.push((run, self.record_outcome(run, outcome)));
         }
         changes
     }
 
     fn unknown(&mut self, known: &BTreeSet<RunKey>) -> Vec<String> {
         let known = known.iter().map(ToString::to_string).collect();
-        let found = unknown(self.launcher.folder(), &self.group_root, &known);
-        found.into_iter().map(|one| one.run).collect()
+        let found = find_orphans(self.launcher.dir(), &self.group_root, &known);
+        found.into_iter().map(|orphan| orphan.run).collect()
     }
 
     fn end_unknown(&mut self, name: &str) -> bool {
-        let found = unknown(self.launcher.folder(), &self.group_root, &BTreeSet::new());
+        let found = find_orphans(self.launcher.dir(), &self.group_root, &BTreeSet::new());
         found
             .into_iter()
-            .filter(|one| one.run == name)
-            .all(|one| match one.end() {
+            .filter(|orphan| orphan.run == name)
+            .all(|orphan| match orphan.end() {
                 Ok(()) => true,
                 Err(error) => {
                     tracing::error!(run = name, error = %chain(&error), "cannot terminate an orphaned workload");
@@ -408,8 +415,8 @@ impl Processes for Supervised {
     }
 
     fn run_time(&mut self, run: RunKey, now_ms: u64) -> Option<RunTime> {
-        let directory = self.launcher.folder_of(&run.to_string());
-        let Some(Held::Attached(attached)) = self.held.get_mut(&run) else {
+        let directory = self.launcher.run_dir(&run.to_string());
+        let Some(SupervisorLink::Attached(attached)) = self.links.get_mut(&run) else {
             return ended_run_time(&directory, self.unwatched_ms.get(&run).copied().unwrap_or(now_ms));
         };
         // The guard starts the program at once. A supervisor of an earlier release reports no start time of its own.
@@ -420,11 +427,11 @@ impl Processes for Supervised {
     }
 
     fn discard(&mut self, run: RunKey) {
-        self.held.remove(&run);
+        self.links.remove(&run);
         self.unresolved.remove(&run);
         self.unwatched_ms.remove(&run);
-        let folder = self.launcher.folder_of(&run.to_string());
-        if let Err(error) = remove(&folder) {
+        let dir = self.launcher.run_dir(&run.to_string());
+        if let Err(error) = remove(&dir) {
             tracing::warn!(%run, %error, "cannot remove the directory of an ended run");
         }
     }
@@ -450,26 +457,26 @@ fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
     Some(time.exited(Span(now_ms.saturating_sub(ended_ms))))
 }
 
-fn remove(folder: &Path) -> std::io::Result<()> {
+fn remove(dir: &Path) -> std::io::Result<()> {
     // Deleting a large tree would block, so move it to the trash, which is emptied elsewhere.
-    if let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) {
+    if let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) {
         // A run that was launched has logs to keep.
-        if folder.join(CLAIM_FILE).exists() && fs::rename(folder, parent.join(RETIRED_DIR).join(name)).is_ok() {
+        if dir.join(CLAIM_FILE).exists() && fs::rename(dir, parent.join(RETIRED_DIR).join(name)).is_ok() {
             return Ok(());
         }
-        let moved = fs::rename(folder, parent.join(TRASH_DIR).join(name));
+        let moved = fs::rename(dir, parent.join(TRASH_DIR).join(name));
         // An untrusted tree can also be deep enough to overflow the stack.
-        if moved.is_ok() || folder.join(SETUP_FILE).exists() {
+        if moved.is_ok() || dir.join(SETUP_FILE).exists() {
             return moved;
         }
     }
-    match fs::remove_dir_all(folder) {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }
 
-fn observed(status: &Status) -> Observed {
+fn observed(status: &Status) -> ObservedState {
     running(status.phase, status.frozen_ms)
 }
 
@@ -483,3 +490,5 @@ fn chain(error: &dyn std::error::Error) -> String {
     }
     text
 }
+
+released_names!(supervised);

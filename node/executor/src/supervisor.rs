@@ -46,15 +46,15 @@ pub mod spec;
 mod streams;
 mod termination;
 
-use self::control::{Answer, ControlServer, Status};
+use self::control::{ControlServer, RunResponse, Status};
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
 use self::identity::{identity, nonce};
-use self::lifecycle::{Act, Course, EndCause, Phase};
+use self::lifecycle::{Action, EndCause, Lifecycle, Phase};
 use self::oom::OomWatch;
 use self::pause::PauseServer;
 use self::placeholders::Gate;
-use self::process::Side;
-use self::process_tree::Reach;
+use self::process::ForkSide;
+use self::process_tree::ProcessTree;
 use self::progress::{Progress, Recorder};
 use self::record::{ExitRecord, Namespace};
 use self::setup::{NOTICE_FILE, SECRETS_FILE, Setup};
@@ -66,7 +66,7 @@ use crate::cgroup::delegation::STOP_SIGNAL;
 use crate::procfs;
 
 /// Initial backoff between rounds of SIGKILL. A process that is stuck in a driver may take hours to die.
-const SWEEP_AGAIN_MS: u64 = 5;
+const SWEEP_RETRY_MS: u64 = 5;
 /// Attempts to remove an empty but busy cgroup before recording the exit anyway.
 const REMOVE_ROUNDS: u32 = 400;
 /// The signals read through a signalfd.
@@ -95,11 +95,11 @@ enum SuperviseError {
 
 /// Entry point of `holdfast supervise DIRECTORY`. It forks: the parent returns once the program has started or its
 /// failure is recorded, and the detached supervisor returns when the run has ended.
-pub fn supervise(folder: &Path) -> ExitCode {
-    match start(folder) {
+pub fn supervise(dir: &Path) -> ExitCode {
+    match start(dir) {
         Ok(code) => code,
         Err(error) => {
-            let mut text = format!("supervise {}: {error}", folder.display());
+            let mut text = format!("supervise {}: {error}", dir.display());
             let mut cause: Option<&dyn std::error::Error> = std::error::Error::source(&error);
             while let Some(error) = cause {
                 text.push_str(&format!(": {error}"));
@@ -111,29 +111,29 @@ pub fn supervise(folder: &Path) -> ExitCode {
     }
 }
 
-fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
-    let mut spec: Spec = record::read(folder, record::SPEC_FILE)
+fn start(dir: &Path) -> Result<ExitCode, SuperviseError> {
+    let mut spec: Spec = record::read(dir, record::SPEC_FILE)
         .map_err(SuperviseError::ReadSpec)?
         .ok_or(SuperviseError::NoSpec)?;
-    let setup = Setup::load(folder, &mut spec).map_err(SuperviseError::ReadSpec)?;
+    let setup = Setup::load(dir, &mut spec).map_err(SuperviseError::ReadSpec)?;
     spec.validate().map_err(SuperviseError::Spec)?;
     OpenOptions::new()
         .write(true)
         .create_new(true)
-        .open(folder.join(record::CLAIM_FILE))
+        .open(dir.join(record::CLAIM_FILE))
         .map_err(SuperviseError::Claimed)?;
-    let (mut ready, tell_ready) = process::pipe(OFlag::empty()).map_err(system("create a pipe"))?;
-    match process::split().map_err(|error| SuperviseError::System("fork", error.into()))? {
-        Side::Parent(_) => {
-            drop(tell_ready);
+    let (mut ready, ready_pipe) = process::pipe(OFlag::empty()).map_err(system("create a pipe"))?;
+    match process::fork_self().map_err(|error| SuperviseError::System("fork", error.into()))? {
+        ForkSide::Parent(_) => {
+            drop(ready_pipe);
             let up = ready.read_exact(&mut [0]).is_ok();
             Ok(if up { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
-        Side::Child => {
+        ForkSide::Child => {
             drop(ready);
             rlimits::raise();
             crate::priority::lock_code();
-            Supervisor::prepare(folder, spec, setup, tell_ready)?.run();
+            Supervisor::prepare(dir, spec, setup, ready_pipe)?.run();
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -148,13 +148,13 @@ fn os(step: &'static str) -> impl FnOnce(nix::Error) -> SuperviseError {
 }
 
 struct Supervisor {
-    folder: PathBuf,
+    dir: PathBuf,
     spec: Spec,
-    course: Course,
-    reach: Reach,
+    lifecycle: Lifecycle,
+    tree: ProcessTree,
     guard: Pid,
     guard_gone: bool,
-    orders: File,
+    requests: File,
     reports: File,
     setup: Setup,
     streams: Streams,
@@ -162,7 +162,7 @@ struct Supervisor {
     pause: PauseServer,
     signals: SignalFd,
     timer: clock::Timer,
-    tell_ready: Option<File>,
+    ready_pipe: Option<File>,
     missing: Vec<String>,
     /// The deadlines last sent to the guard.
     watch: Option<ToGuard>,
@@ -188,34 +188,34 @@ fn create_group(spec: &Spec, setup: &Setup) -> Group {
 }
 
 impl Supervisor {
-    fn prepare(folder: &Path, spec: Spec, setup: Setup, tell_ready: File) -> Result<Self, SuperviseError> {
+    fn prepare(dir: &Path, spec: Spec, setup: Setup, ready_pipe: File) -> Result<Self, SuperviseError> {
         setsid().map_err(os("create a session"))?;
         let _ = nix::sys::prctl::set_name(c"holdfast-superv");
         // Adopt the guard's orphans if it dies without a PID namespace.
         nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
         let signals = process::signals(&SIGNALS).map_err(os("create a signalfd"))?;
-        make_work_dir(folder).map_err(system("create the working directory"))?;
-        let gate = Gate::open(folder).map_err(system("watch the placeholders"))?;
+        make_work_dir(dir).map_err(system("create the working directory"))?;
+        let gate = Gate::open(dir).map_err(system("watch the placeholders"))?;
 
         let group = create_group(&spec, &setup);
         let me = std::process::id().cast_signed();
-        let (streams, stdout, stderr) = Streams::open(folder, spec.output, &setup).map_err(system("create a pipe"))?;
-        let (orders_out, orders) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
+        let (streams, stdout, stderr) = Streams::open(dir, spec.output, &setup).map_err(system("create a pipe"))?;
+        let (requests_out, requests) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
         let (reports, reports_in) = process::pipe(OFlag::O_NONBLOCK).map_err(system("create a pipe"))?;
 
         let namespace = process::enter_namespace(spec.namespace);
-        let guard = match process::split().map_err(os("fork the guard"))? {
-            Side::Parent(pid) => pid,
-            Side::Child => {
+        let guard = match process::fork_self().map_err(os("fork the guard"))? {
+            ForkSide::Parent(pid) => pid,
+            ForkSide::Child => {
                 // Close the supervisor's pipe ends, so that the guard sees EOF when the supervisor dies.
-                drop((streams, orders, reports, tell_ready));
+                drop((streams, requests, reports, ready_pipe));
                 let guard = Guard {
                     spec: &spec,
-                    folder,
+                    dir,
                     group,
                     container: setup.container.as_ref(),
                     is_init: namespace != Namespace::None,
-                    orders: orders_out,
+                    requests: requests_out,
                     reports: reports_in,
                     output: [stdout, stderr],
                     signals,
@@ -223,36 +223,36 @@ impl Supervisor {
                 std::process::exit(guard.run());
             }
         };
-        drop((stdout, stderr, orders_out, reports_in));
+        drop((stdout, stderr, requests_out, reports_in));
 
         let nonce = nonce();
-        let control = ControlServer::bind(folder, nonce.clone()).map_err(system("bind the control socket"))?;
+        let control = ControlServer::bind(dir, nonce.clone()).map_err(system("bind the control socket"))?;
         let identity = identity(&spec, me, guard.as_raw(), nonce, namespace, &group);
-        record::write_atomic(folder, record::IDENTITY_FILE, &identity).map_err(system("write the identity"))?;
+        record::write_atomic(dir, record::IDENTITY_FILE, &identity).map_err(system("write the identity"))?;
 
         let mut missing = group.missing.clone();
         missing.extend((namespace == Namespace::None).then(|| "PID namespace".into()));
         Ok(Self {
-            folder: folder.to_owned(),
-            course: Course::new(&spec),
-            pause: PauseServer::bind(folder, &group).map_err(system("bind the pause socket"))?,
+            dir: dir.to_owned(),
+            lifecycle: Lifecycle::new(&spec),
+            pause: PauseServer::bind(dir, &group).map_err(system("bind the pause socket"))?,
             spec,
-            reach: Reach {
+            tree: ProcessTree {
                 namespaced: namespace != Namespace::None,
                 group,
                 ancestor: me,
-                spared: Some(guard.as_raw()),
+                excluded: Some(guard.as_raw()),
             },
             guard,
             guard_gone: false,
-            orders,
+            requests,
             reports,
             setup,
             streams,
             control,
             signals,
             timer: clock::Timer::new().map_err(os("create a timer"))?,
-            tell_ready: Some(tell_ready),
+            ready_pipe: Some(ready_pipe),
             missing,
             watch: None,
             started_boot_ms: None,
@@ -261,22 +261,22 @@ impl Supervisor {
             termination: None,
             sweep_backoff_ms: 0,
             oom: OomWatch::default(),
-            progress: Recorder::create(folder),
+            progress: Recorder::create(dir),
             gate,
         })
     }
 
     fn run(mut self) {
-        if let Ok(Some(order)) = record::read(&self.folder, record::ORDER_FILE) {
+        if let Ok(Some(request)) = record::read(&self.dir, record::REQUEST_FILE) {
             // Nothing runs yet, so there is no action to perform.
-            let _ = self.course.order(order, clock::boot_ms());
+            let _ = self.lifecycle.handle(request, clock::boot_ms());
         }
-        self.tell_watch();
+        self.update_watch();
         if let Some(failure) = self.setup.failure.take() {
             self.launch_failed(failure, Some(blame::EXIT_NOT_EXECUTABLE));
-        } else if self.course.may_launch(clock::boot_ms()) {
-            self.tell_guard(ToGuard::Go);
-        } else if self.course.phase() == Phase::Launching {
+        } else if self.lifecycle.may_launch(clock::boot_ms()) {
+            self.send_to_guard(ToGuard::Go);
+        } else if self.lifecycle.phase() == Phase::Launching {
             self.launch_failed("the deadline had passed before the program was started".into(), None);
         }
         loop {
@@ -287,37 +287,38 @@ impl Supervisor {
             self.gate.serve(|line| self.streams.report(line));
             self.streams.copy(clock::boot_ms());
             self.tick(clock::boot_ms());
-            self.pause.serve(&self.reach.group, self.course.phase());
+            self.pause.serve(&self.tree.group, self.lifecycle.phase());
             self.tick(clock::boot_ms());
             // Frozen before its program executes: the daemon must stop waiting for the launch, because only it can thaw.
-            if matches!(self.course.phase(), Phase::Frozen { .. }) {
+            if matches!(self.lifecycle.phase(), Phase::Frozen { .. }) {
                 self.ready();
             }
-            self.tell_watch();
+            self.update_watch();
             self.terminate();
             let seen_ms = clock::boot_ms();
             self.report_oom(seen_ms);
             if let Some(started_ms) = self.started_boot_ms {
-                self.progress.record(Progress::new(started_ms, seen_ms, &self.course));
+                self.progress
+                    .record(Progress::new(started_ms, seen_ms, &self.lifecycle));
             }
-            if matches!(self.course.phase(), Phase::Killing { .. }) {
+            if matches!(self.lifecycle.phase(), Phase::Killing { .. }) {
                 self.sweep();
             }
-            if let Phase::Ended { cause } = self.course.phase() {
+            if let Phase::Ended { cause } = self.lifecycle.phase() {
                 return self.finish(cause);
             }
         }
     }
 
     fn wait(&mut self) {
-        let killing = matches!(self.course.phase(), Phase::Killing { .. });
+        let killing = matches!(self.lifecycle.phase(), Phase::Killing { .. });
         let wake = if killing {
             self.sweep_backoff_ms = self.sweep_backoff_ms.saturating_add(1);
-            Some(clock::boot_ms() + SWEEP_AGAIN_MS.max(self.sweep_backoff_ms.into()))
+            Some(clock::boot_ms() + SWEEP_RETRY_MS.max(self.sweep_backoff_ms.into()))
         } else {
             let scan = self.termination.as_ref().map(|termination| termination.next_ms);
             let wakes = [
-                self.course.next_wake(),
+                self.lifecycle.next_wake(),
                 scan,
                 self.progress.next_ms,
                 self.gate.next_ms(),
@@ -341,8 +342,8 @@ impl Supervisor {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             // These signals mean that the host is shutting down. SIGHUP and SIGINT only wake the loop.
             if [Signal::SIGTERM as u32, STOP_SIGNAL as u32].contains(&signal.ssi_signo) {
-                let act = self.course.shutdown(clock::boot_ms());
-                self.carry_out(act);
+                let action = self.lifecycle.shutdown(clock::boot_ms());
+                self.perform(action);
             }
         }
     }
@@ -356,29 +357,29 @@ impl Supervisor {
             match report {
                 FromGuard::Started => {
                     self.started_boot_ms = Some(now);
-                    self.course.launched();
+                    self.lifecycle.launched();
                     self.ready();
                 }
                 FromGuard::LaunchFailed { errno } => {
                     let (text, code) = match self.setup.container {
                         Some(_) => blame::container_fault(&self.spec, errno),
-                        None => blame::launch_fault(&self.spec, &self.folder, errno),
+                        None => blame::launch_fault(&self.spec, &self.dir, errno),
                     };
                     self.launch_failed(text, code);
                 }
                 FromGuard::Exited { code, signal } => {
                     self.main_status = (code, signal);
                     // During a stop the other processes keep their grace period; the guard exits after the last one.
-                    if !matches!(self.course.phase(), Phase::Stopping { .. }) {
-                        let act = self.course.main_ended(EndCause::Exited, now);
-                        self.carry_out(act);
+                    if !matches!(self.lifecycle.phase(), Phase::Stopping { .. }) {
+                        let action = self.lifecycle.main_ended(EndCause::Exited, now);
+                        self.perform(action);
                     }
                 }
                 FromGuard::Froze => {
-                    self.course.frozen_by_guard(now);
+                    self.lifecycle.frozen_by_guard(now);
                     // The end of a pause may have undone it.
-                    if self.pause.fd().is_some() && matches!(self.course.phase(), Phase::Frozen { .. }) {
-                        self.carry_out(Some(Act::Freeze));
+                    if self.pause.fd().is_some() && matches!(self.lifecycle.phase(), Phase::Frozen { .. }) {
+                        self.perform(Some(Action::Freeze));
                     }
                 }
                 // The guard kills only after a missed deadline, so a tick determines the cause.
@@ -394,8 +395,8 @@ impl Supervisor {
         self.streams.report(&format!("holdfast: {text}\n"));
         self.main_status = (code, None);
         self.launch_error = Some(text);
-        let act = self.course.main_ended(EndCause::LaunchFailed, clock::boot_ms());
-        self.carry_out(act);
+        let action = self.lifecycle.main_ended(EndCause::LaunchFailed, clock::boot_ms());
+        self.perform(action);
         self.ready();
     }
 
@@ -409,79 +410,79 @@ impl Supervisor {
                 // Read the guard's final reports before handling its exit.
                 self.take_reports();
                 self.guard_gone = true;
-                let act = self.course.main_ended(EndCause::GuardLost, clock::boot_ms());
-                self.carry_out(act);
+                let action = self.lifecycle.main_ended(EndCause::GuardLost, clock::boot_ms());
+                self.perform(action);
             }
         }
     }
 
     fn serve(&mut self) {
-        for (from, order) in self.control.requests() {
+        for (from, request) in self.control.requests() {
             let now = clock::boot_ms();
             // Enforce the deadline first, so that a late request cannot override it.
             self.tick(now);
-            let refused = match order.map(|order| self.course.order(order, now)) {
-                Some(Ok(act)) => {
+            let rejection = match request.map(|request| self.lifecycle.handle(request, now)) {
+                Some(Ok(action)) => {
                     // Act before responding, so that the reported status is already true.
-                    self.carry_out(act);
+                    self.perform(action);
                     None
                 }
-                Some(Err(refused)) => Some(refused),
+                Some(Err(rejection)) => Some(rejection),
                 None => None,
             };
             let status = self.status();
-            let answer = match refused {
-                Some(reason) => Answer::Refused(reason, status),
-                None => Answer::Ok(status),
+            let response = match rejection {
+                Some(reason) => RunResponse::Refused(reason, status),
+                None => RunResponse::Ok(status),
             };
-            self.control.answer(from, &answer);
+            self.control.respond(from, &response);
         }
     }
 
     fn status(&self) -> Status {
         Status {
             run: self.spec.run.clone(),
-            phase: self.course.phase(),
-            deadline_boot_ms: self.course.deadline_ms(),
-            run_until_boot_ms: self.course.run_until_ms(),
-            frozen_ms: self.course.frozen_ms(clock::boot_ms()),
+            phase: self.lifecycle.phase(),
+            deadline_boot_ms: self.lifecycle.deadline_ms(),
+            run_until_boot_ms: self.lifecycle.run_until_ms(),
+            frozen_ms: self.lifecycle.frozen_ms(clock::boot_ms()),
             output_lost_bytes: self.streams.lost(),
             missing: self.missing.clone(),
         }
     }
 
     fn tick(&mut self, now: u64) {
-        let act = self.course.tick(now);
-        self.carry_out(act);
+        let action = self.lifecycle.tick(now);
+        self.perform(action);
     }
 
-    fn carry_out(&mut self, act: Option<Act>) {
-        let Some(act) = act else { return };
-        match act {
-            Act::Freeze => {
-                if self.reach.freeze(self.spec.freeze_bound_ms).is_err() {
-                    let act = self.course.freeze_failed(clock::boot_ms());
-                    self.carry_out(act);
+    fn perform(&mut self, action: Option<Action>) {
+        let Some(action) = action else { return };
+        match action {
+            Action::Freeze => {
+                if self.tree.freeze(self.spec.freeze_bound_ms).is_err() {
+                    let action = self.lifecycle.freeze_failed(clock::boot_ms());
+                    self.perform(action);
                 }
             }
-            Act::Thaw => {
+            Action::Thaw => {
                 // Send the guard the new deadline first, or it would freeze again at the old one.
-                self.tell_watch();
+                self.update_watch();
                 self.pause.cancel();
-                self.reach.thaw();
+                self.tree.thaw();
             }
-            Act::Terminate => self.terminate(),
-            Act::Kill => self.reach.kill(),
+            Action::Terminate => self.terminate(),
+            Action::Kill => self.tree.kill(),
         }
     }
 
     /// Begins or continues the delivery of SIGTERM.
     fn terminate(&mut self) {
         let now = clock::boot_ms();
-        if let Phase::Stopping { kill_at_boot_ms, .. } = self.course.phase()
+        if let Phase::Stopping { kill_at_boot_ms, .. } = self.lifecycle.phase()
             && self.termination.as_ref().is_none_or(|stop| now >= stop.next_ms)
         {
-            let members = self.reach.processes();
+            let members = self.tree.processes();
             let begin = || {
                 let first = self
                     .setup
@@ -496,7 +497,7 @@ impl Supervisor {
     }
 
     fn report_oom(&mut self, now: u64) {
-        if let Some(line) = self.oom.check(&self.reach.group, self.spec.limits.memory_bytes, now) {
+        if let Some(line) = self.oom.check(&self.tree.group, self.spec.limits.memory_bytes, now) {
             self.streams.report(&line);
         }
     }
@@ -508,30 +509,30 @@ impl Supervisor {
             let _ = kill(self.guard, Signal::SIGKILL);
             self.reap();
         }
-        if self.guard_gone && self.reach.is_empty() {
-            self.course.emptied();
+        if self.guard_gone && self.tree.is_empty() {
+            self.lifecycle.emptied();
         } else {
-            self.reach.kill();
+            self.tree.kill();
         }
     }
 
-    fn tell_watch(&mut self) {
-        let watch = guard::watch(&self.course, &self.spec);
+    fn update_watch(&mut self) {
+        let watch = guard::watch(&self.lifecycle, &self.spec);
         if self.watch != Some(watch) {
             self.watch = Some(watch);
-            self.tell_guard(watch);
+            self.send_to_guard(watch);
         }
     }
 
-    fn tell_guard(&mut self, message: ToGuard) {
+    fn send_to_guard(&mut self, message: ToGuard) {
         // The pipe fills only if the guard stalls for thousands of messages. It then fails safe, on an older deadline.
-        let _ = self.orders.write(&message.encode());
+        let _ = self.requests.write(&message.encode());
     }
 
     /// Lets the launching process return. After a failed launch, it must wait for the exit record.
     fn ready(&mut self) {
         if self.launch_error.is_none()
-            && let Some(mut ready) = self.tell_ready.take()
+            && let Some(mut ready) = self.ready_pipe.take()
         {
             let _ = ready.write_all(b"1");
         }
@@ -540,21 +541,21 @@ impl Supervisor {
     fn finish(mut self, cause: EndCause) {
         let ended_boot_ms = clock::boot_ms();
         // The rest may be slow, and the daemon must not wait for a response meanwhile.
-        let _ = fs::remove_file(self.folder.join(record::SOCKET_FILE));
+        let _ = fs::remove_file(self.dir.join(record::SOCKET_FILE));
         drop(self.control);
         self.streams.drain();
         // Most runs have neither file.
-        let _ = fs::remove_file(self.folder.join(SECRETS_FILE));
+        let _ = fs::remove_file(self.dir.join(SECRETS_FILE));
         self.streams
-            .report(&fs::read_to_string(self.folder.join(NOTICE_FILE)).unwrap_or_default());
-        if let Some(line) = self.oom.check(&self.reach.group, self.spec.limits.memory_bytes, NEVER) {
+            .report(&fs::read_to_string(self.dir.join(NOTICE_FILE)).unwrap_or_default());
+        if let Some(line) = self.oom.check(&self.tree.group, self.spec.limits.memory_bytes, NEVER) {
             self.streams.report(&line);
         }
         for _ in 0..REMOVE_ROUNDS {
-            if self.reach.group.remove() {
+            if self.tree.group.remove() {
                 break;
             }
-            std::thread::sleep(std::time::Duration::from_millis(SWEEP_AGAIN_MS));
+            std::thread::sleep(std::time::Duration::from_millis(SWEEP_RETRY_MS));
         }
         let (code, signal) = self.main_status;
         let record = ExitRecord {
@@ -566,27 +567,27 @@ impl Supervisor {
             launch_error: self.launch_error.clone(),
             started_boot_ms: self.started_boot_ms,
             ended_boot_ms,
-            frozen_ms: self.course.frozen_ms(ended_boot_ms),
+            frozen_ms: self.lifecycle.frozen_ms(ended_boot_ms),
             output_lost_bytes: self.streams.lost(),
             boot_id: procfs::boot_id(),
         };
-        while let Err(error) = record::write_durable(&self.folder, record::EXIT_FILE, &record) {
+        while let Err(error) = record::write_durable(&self.dir, record::EXIT_FILE, &record) {
             // Retry on a full disk, but not if the directory was deleted.
-            if !self.folder.exists() {
+            if !self.dir.exists() {
                 break;
             }
             eprintln!("could not write the exit record: {error}");
             std::thread::sleep(std::time::Duration::from_secs(1));
         }
-        if let Some(mut ready) = self.tell_ready.take() {
+        if let Some(mut ready) = self.ready_pipe.take() {
             let _ = ready.write_all(b"1");
         }
     }
 }
 
-fn make_work_dir(folder: &Path) -> io::Result<()> {
+fn make_work_dir(dir: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
-    match builder.mode(0o700).create(folder.join(record::WORK_DIR)) {
+    match builder.mode(0o700).create(dir.join(record::WORK_DIR)) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! The executor's thread, which runs a [`Cycle`] in a loop.
+//! The executor's thread, which runs a [`Reconciler`] in a loop.
 //!
 //! It is a thread and not an async task because it blocks on fsync and on supervisors.
 
@@ -18,13 +18,13 @@ use holdfast_proto::event::NodeWork;
 use holdfast_proto::id::{DeviceId, NodeId};
 use holdfast_storage::machine::State;
 
-use crate::assignment::{Duties, RunKey};
-use crate::core::{Authority, Core, Inputs, PrepareOrder, Turn};
+use crate::assignment::{Assignments, RunKey};
+use crate::core::{Core, Inputs, PrepareRequest, RunPermit, Turn};
 use crate::journal::JournalError;
 use crate::processes::Processes;
 use crate::run_time::{Reporter, measured};
 use crate::runway::Runways;
-use crate::supervised::Supervised;
+use crate::supervised::SupervisedProcesses;
 
 /// Maximum time between turns, which drive permit expiry, orphan scans and report retries.
 const TURN_EVERY_MS: u16 = 200;
@@ -36,12 +36,12 @@ const BATCH_PAUSE: Duration = Duration::from_millis(20);
 const DRAIN_MS: u64 = 2_000;
 
 /// The executor's interface to the rest of the node.
-pub trait Surroundings: Send + 'static {
+pub trait WorkerContext: Send + 'static {
     /// Returns the node lease's time limits. Called before the assignments are read.
-    fn authority(&mut self, now_ms: u64) -> Authority;
+    fn authority(&mut self, now_ms: u64) -> RunPermit;
 
     /// Returns this node's assignments in the applied state. `runs` are the runs that have a directory here, sorted.
-    fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties>;
+    fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments>;
 
     /// This node and the applied state, which says whose run times to report. Without them, none is reported.
     fn applied(&self) -> Option<(NodeId, Arc<State>)> {
@@ -60,17 +60,17 @@ pub trait Surroundings: Send + 'static {
 
     /// Prepares a run asynchronously: checks the node, fetches the checkpoint and presents the fence to every fencing
     /// gate. The result goes to `done`, from any thread.
-    fn prepare(&mut self, request: PrepareOrder, done: Prepared);
+    fn prepare(&mut self, request: PrepareRequest, done: PrepareCallback);
 }
 
 /// Delivers the result of one preparation to the executor.
-pub struct Prepared {
+pub struct PrepareCallback {
     run: RunKey,
     results: Sender<(RunKey, Result<(), String>)>,
     waker: Waker,
 }
 
-impl Prepared {
+impl PrepareCallback {
     /// Delivers the result. An error message is shown to the tenant.
     pub fn done(self, result: Result<(), String>) {
         // This fails only if the executor has stopped.
@@ -97,28 +97,28 @@ impl Waker {
 
 /// Connects the core to the node: gathers each turn's inputs and dispatches its outputs. It has no thread or clock, so
 /// the simulator can drive it too.
-pub struct Cycle<P, S> {
+pub struct Reconciler<P, S> {
     core: Core<P>,
-    surroundings: S,
+    context: S,
     waker: Waker,
     results: Sender<(RunKey, Result<(), String>)>,
     prepared: Receiver<(RunKey, Result<(), String>)>,
-    at_work: AtWork,
+    busy_devices: BusyDevices,
     reporter: Reporter,
     runways: Runways,
 }
 
-impl<P: Processes, S: Surroundings> Cycle<P, S> {
+impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
     /// Creates a reconciler. `waker` must make the caller run another turn.
-    pub fn new(core: Core<P>, surroundings: S, waker: Waker) -> Self {
+    pub fn new(core: Core<P>, context: S, waker: Waker) -> Self {
         let (results, prepared) = channel();
         Self {
             core,
-            surroundings,
+            context,
             waker,
             results,
             prepared,
-            at_work: AtWork::default(),
+            busy_devices: BusyDevices::default(),
             reporter: Reporter::default(),
             runways: Runways::default(),
         }
@@ -135,18 +135,18 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
     /// A disk fault, after which the daemon must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
         // Read the permit first, so that the assignments are at least as recent as its barrier index.
-        let mut authority = self.surroundings.authority(now_ms);
+        let mut permit = self.context.authority(now_ms);
         let runs: Vec<RunKey> = self.core.actual().keys().copied().collect();
-        let duties = self.surroundings.duties(&runs);
-        let applied = self.surroundings.applied();
+        let assignments = self.context.duties(&runs);
+        let applied = self.context.applied();
         if let Some((node, state)) = &applied {
-            self.runways.shorten(&mut authority, state, *node, now_ms);
+            self.runways.shorten(&mut permit, state, *node, now_ms);
         }
         let prepared = self.prepared.try_iter().collect();
         let inputs = Inputs {
             now_ms,
-            authority: &authority,
-            duties: &duties,
+            authority: &permit,
+            duties: &assignments,
             prepared,
         };
         let Turn {
@@ -154,22 +154,24 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             prepare,
             notes,
         } = self.core.turn(inputs)?;
-        let surroundings = &self.surroundings;
-        let computed_ms = |device| surroundings.computed_ms(device);
-        let ended = self.core.end_queued_after(now_ms, &duties, computed_ms, |lease| {
-            let state = applied.as_ref().map(|(_, state)| state);
-            let wait = state.and_then(|state| Some(state.failover_after(state.leases.get(&lease)?)));
-            wait.map_or(0, |wait| wait.0)
-        })?;
+        let context = &self.context;
+        let computed_ms = |device| context.computed_ms(device);
+        let ended = self
+            .core
+            .kill_undrained_after(now_ms, &assignments, computed_ms, |lease| {
+                let state = applied.as_ref().map(|(_, state)| state);
+                let wait = state.and_then(|state| Some(state.failover_after(state.leases.get(&lease)?)));
+                wait.map_or(0, |wait| wait.0)
+            })?;
         for note in notes.into_iter().chain(ended) {
             tracing::warn!("{note}");
         }
-        self.at_work.set(self.core.at_work(&duties));
+        self.busy_devices.set(self.core.busy_devices(&assignments));
         if let Some((node, state)) = applied {
-            if authority.permit_until_ms.is_some_and(|until| now_ms < until) {
+            if permit.permit_until_ms.is_some_and(|until| now_ms < until) {
                 commands.extend(self.reporter.requested(&mut self.core, &state, node, now_ms));
                 let mut shortened = Ok(false);
-                self.surroundings.follow_restarts(&mut |until_ms| {
+                self.context.follow_restarts(&mut |until_ms| {
                     shortened = self.core.shorten(until_ms);
                     matches!(shortened, Ok(true))
                 });
@@ -179,25 +181,25 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             commands = commands.into_iter().map(measure).collect();
         }
         for command in commands {
-            self.surroundings.propose(command);
+            self.context.propose(command);
         }
-        for order in prepare {
-            let done = Prepared {
-                run: order.run,
+        for request in prepare {
+            let done = PrepareCallback {
+                run: request.run,
                 results: self.results.clone(),
                 waker: self.waker.clone(),
             };
-            self.surroundings.prepare(order, done);
+            self.context.prepare(request, done);
         }
-        Ok(!duties.members.is_empty() || !self.core.actual().is_empty())
+        Ok(!assignments.members.is_empty() || !self.core.actual().is_empty())
     }
 }
 
 /// The devices that have a running workload. Simulated GPUs derive their load from it.
 #[derive(Debug, Clone, Default)]
-pub struct AtWork(Arc<Mutex<BTreeSet<DeviceId>>>);
+pub struct BusyDevices(Arc<Mutex<BTreeSet<DeviceId>>>);
 
-impl AtWork {
+impl BusyDevices {
     /// Whether a workload is running on the device.
     pub fn has(&self, device: DeviceId) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&device)
@@ -212,17 +214,17 @@ impl AtWork {
 pub struct Worker {
     waker: Waker,
     stopping: Arc<AtomicBool>,
-    work: Arc<Mutex<Vec<NodeWork>>>,
-    at_work: AtWork,
+    live_runs: Arc<Mutex<Vec<NodeWork>>>,
+    busy_devices: BusyDevices,
     thread: Option<thread::JoinHandle<Result<(), JournalError>>>,
 }
 
 impl Worker {
     /// Starts the thread.
     pub fn start(
-        mut core: Core<Supervised>,
+        mut core: Core<SupervisedProcesses>,
         clock: Arc<dyn Clock>,
-        surroundings: impl Surroundings,
+        context: impl WorkerContext,
     ) -> std::io::Result<Self> {
         let (wake, woken) = UnixStream::pair()?;
         wake.set_nonblocking(true)?;
@@ -232,24 +234,24 @@ impl Worker {
         // If the socket is full, a wakeup is already pending.
         let waker = Waker::new(move || drop((&*wake).write(&[1])));
         let stopping = Arc::new(AtomicBool::new(false));
-        let work = Arc::new(Mutex::new(core.work()));
-        let cycle = Cycle::new(core, surroundings, waker.clone());
-        let at_work = cycle.at_work.clone();
-        let mut body = Body {
-            cycle,
+        let live_runs = Arc::new(Mutex::new(core.live_runs()));
+        let reconciler = Reconciler::new(core, context, waker.clone());
+        let busy_devices = reconciler.busy_devices.clone();
+        let mut worker_loop = WorkerLoop {
+            reconciler,
             clock,
             woken,
             stopping: Arc::clone(&stopping),
-            work: Arc::clone(&work),
+            live_runs: Arc::clone(&live_runs),
         };
         let thread = thread::Builder::new()
             .name("executor".into())
-            .spawn(move || body.run())?;
+            .spawn(move || worker_loop.run())?;
         Ok(Self {
             waker,
             stopping,
-            work,
-            at_work,
+            live_runs,
+            busy_devices,
             thread: Some(thread),
         })
     }
@@ -260,13 +262,13 @@ impl Worker {
     }
 
     /// The live runs and the time each has spent frozen, which a lost node reports when it returns.
-    pub fn work(&self) -> Vec<NodeWork> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn live_runs(&self) -> Vec<NodeWork> {
+        self.live_runs.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The devices that had a running workload in the last turn.
-    pub fn at_work(&self) -> AtWork {
-        self.at_work.clone()
+    pub fn busy_devices(&self) -> BusyDevices {
+        self.busy_devices.clone()
     }
 
     /// Whether the thread has exited unexpectedly, as after a disk fault. The daemon must then stop too.
@@ -276,10 +278,10 @@ impl Worker {
 
     /// Stops the thread. Workloads keep running under their supervisors until their deadlines.
     pub fn stop(mut self) -> Result<(), JournalError> {
-        self.end()
+        self.stop_and_join()
     }
 
-    fn end(&mut self) -> Result<(), JournalError> {
+    fn stop_and_join(&mut self) -> Result<(), JournalError> {
         self.stopping.store(true, Ordering::Relaxed);
         self.waker.wake();
         match self.thread.take().map(thread::JoinHandle::join) {
@@ -293,29 +295,29 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         if !thread::panicking()
-            && let Err(error) = self.end()
+            && let Err(error) = self.stop_and_join()
         {
             tracing::error!(%error, "executor had already stopped");
         }
     }
 }
 
-struct Body<S> {
-    cycle: Cycle<Supervised, S>,
+struct WorkerLoop<S> {
+    reconciler: Reconciler<SupervisedProcesses, S>,
     clock: Arc<dyn Clock>,
     woken: UnixStream,
     stopping: Arc<AtomicBool>,
-    work: Arc<Mutex<Vec<NodeWork>>>,
+    live_runs: Arc<Mutex<Vec<NodeWork>>>,
 }
 
-impl<S: Surroundings> Body<S> {
+impl<S: WorkerContext> WorkerLoop<S> {
     fn run(&mut self) -> Result<(), JournalError> {
         while !self.stopping.load(Ordering::Relaxed) {
             let wait_ms = self.turn()?;
             self.wait(wait_ms);
         }
         let until_ms = self.clock.boot_ms() + DRAIN_MS;
-        while self.cycle.core().drain_launches() && self.clock.boot_ms() < until_ms {
+        while self.reconciler.core().drain_launches() && self.clock.boot_ms() < until_ms {
             self.wait(TURN_EVERY_MS);
             self.turn()?;
         }
@@ -324,18 +326,20 @@ impl<S: Surroundings> Body<S> {
 
     /// Returns how long the next turn can wait.
     fn turn(&mut self) -> Result<u16, JournalError> {
-        let turned = self.cycle.turn(self.clock.boot_ms());
-        *self.work.lock().unwrap_or_else(PoisonError::into_inner) = self.cycle.core().work();
+        let turned = self.reconciler.turn(self.clock.boot_ms());
+        *self.live_runs.lock().unwrap_or_else(PoisonError::into_inner) = self.reconciler.core().live_runs();
         let has_work =
             turned.inspect_err(|error| tracing::error!(%error, "executor stopping: cannot write its journal"))?;
         Ok(if has_work { TURN_EVERY_MS } else { IDLE_TURN_EVERY_MS })
     }
 
     fn wait(&mut self, timeout_ms: u16) {
-        if self.cycle.core().is_busy(self.clock.boot_ms()) {
+        if self.reconciler.core().is_busy(self.clock.boot_ms()) {
             thread::sleep(BATCH_PAUSE);
         }
-        self.cycle.core().processes().wait(self.woken.as_fd(), timeout_ms);
+        self.reconciler.core().processes().wait(self.woken.as_fd(), timeout_ms);
         while matches!(self.woken.read(&mut [0; 64]), Ok(1..)) {}
     }
 }
+
+released_names!(worker);

@@ -11,7 +11,7 @@ use holdfast_checkpoint::platform::{Linux, Platform};
 use holdfast_checkpoint::volume::Volumes;
 use holdfast_consensus::Propose;
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_net::Transport;
 use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::command::Command;
@@ -145,7 +145,7 @@ impl Parts {
             program: &self.program,
             data: &self.data,
             runs: &self.runs,
-            trial_root: Outfit::trial_root_of(self.node),
+            trial_root: LaunchConfig::trial_root_of(self.node),
             trial_timeout_ms: TRIAL_TIMEOUT_MS,
         }
     }

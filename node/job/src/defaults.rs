@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::{env, io};
 
-use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::core::PrepareRequest;
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::setup::DEFAULTS_FILE;
 use holdfast_proto::id::NodeId;
@@ -16,7 +16,7 @@ use holdfast_storage::machine::State;
 use crate::network;
 
 /// Writes a run's defaults into its directory, once that is otherwise prepared. Blocks.
-pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
+pub(crate) fn write(state: &State, order: &PrepareRequest) -> io::Result<()> {
     let Some(lease) = state.leases.get(&order.run.lease) else {
         return Ok(());
     };

@@ -67,7 +67,7 @@ fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -
     let (state, directory) = ((parts.state)(), &parts.directory(run));
     // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
     let overlay = |mount: &str, upper: PathBuf| {
-        let mounted = enter::outside(directory, &Path::new(STAGE).join(mount)).ok();
+        let mounted = enter::host_path(directory, &Path::new(STAGE).join(mount)).ok();
         mounted
             .filter(|path| layers == Layers::All && path.exists())
             .unwrap_or(upper)

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::core::PrepareRequest;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{IdMap, SECRETS_FILE, SETUP_FILE, Setup, Stdin};
@@ -42,7 +42,7 @@ const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
 
 /// A run's requirements, read once from the replicated state.
 pub(crate) struct Wanted {
-    order: PrepareOrder,
+    order: PrepareRequest,
     job: Job,
     /// Set for a sandbox.
     ids: Option<IdMap>,
@@ -55,7 +55,7 @@ pub(crate) struct Wanted {
 
 impl Wanted {
     /// `None` for a plain process, which needs no preparation.
-    pub(crate) fn of(state: &State, order: &PrepareOrder, devices: Arc<Devices>) -> io::Result<Option<Self>> {
+    pub(crate) fn of(state: &State, order: &PrepareRequest, devices: Arc<Devices>) -> io::Result<Option<Self>> {
         let lease = state
             .leases
             .get(&order.run.lease)

@@ -12,7 +12,7 @@ use holdfast_client::job_backend::{self, Archive, FromNodes, JobError, JobFuture
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::core::PrepareRequest;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
@@ -118,7 +118,7 @@ impl Jobs {
     }
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
-    pub async fn prepare(&self, order: &PrepareOrder) -> Result<(), String> {
+    pub async fn prepare(&self, order: &PrepareRequest) -> Result<(), String> {
         let wanted = Wanted::of(&(self.parts.state)(), order, self.devices.clone());
         let order = order.clone();
         let prepare = move |parts: &Parts| {

@@ -120,7 +120,7 @@ pub(crate) fn run(host: &Host<'_>, kind: Trial, devices: &Edits) -> io::Result<(
     let _running = lock(&RUNNING);
     let launcher = Launcher::new(host.program.to_owned(), &host.runs.join("trials"))?;
     let name = format!("{:016x}", host.entropy.random_u64());
-    let directory = launcher.folder_of(&name);
+    let directory = launcher.run_dir(&name);
     let outcome = prepare(host, &directory, kind, devices).and_then(|()| launch(host, &launcher, &name, kind));
     scratch::delete(&[directory]);
     outcome
@@ -175,7 +175,7 @@ fn prepare(host: &Host<'_>, directory: &Path, kind: Trial, devices: &Edits) -> i
 }
 
 fn launch(host: &Host<'_>, launcher: &Launcher, name: &str, kind: Trial) -> io::Result<()> {
-    let directory = launcher.folder_of(name);
+    let directory = launcher.run_dir(name);
     let (program, code) = match kind {
         Trial::Hooks { .. } => (ABSENT_PROGRAM, 127),
         _ => ("/bin/true", 0),

@@ -14,7 +14,7 @@ use holdfast_device::declared::DeclaredProbe;
 use holdfast_device::monitor::{Gpus, Wiring};
 use holdfast_device::sim::{SimDevices, SimSpec};
 use holdfast_device::telemetry::task::{Sampler, SharedTelemetry};
-use holdfast_executor::worker::AtWork;
+use holdfast_executor::worker::BusyDevices;
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::node::{Inventory, NodeRole};
 use holdfast_storage::machine::LEVEL_MAX;
@@ -67,7 +67,7 @@ impl Devices {
     }
 
     /// Makes each simulated GPU report load while a workload runs on it.
-    pub(super) fn load(&self, at_work: AtWork) {
+    pub(super) fn load(&self, at_work: BusyDevices) {
         self.cards.follow(move |device| at_work.has(device));
     }
 }

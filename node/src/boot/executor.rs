@@ -13,12 +13,12 @@ use holdfast_control::context::{NodeKeeper, NodeRestarts};
 use holdfast_control::view::authority;
 use holdfast_device::monitor::Gpus;
 use holdfast_device::telemetry::task::SharedTelemetry;
-use holdfast_executor::assigned::duties;
-use holdfast_executor::assignment::{Duties, RunKey};
-use holdfast_executor::core::{Authority, PrepareOrder};
+use holdfast_executor::assigned::assignments;
+use holdfast_executor::assignment::{Assignments, RunKey};
+use holdfast_executor::core::{PrepareRequest, RunPermit};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::notice::Notices;
-use holdfast_executor::worker::{Prepared, Surroundings};
+use holdfast_executor::worker::{PrepareCallback, WorkerContext};
 use holdfast_job::Jobs;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
@@ -77,14 +77,14 @@ impl ExecutorSurroundings {
     }
 }
 
-impl Surroundings for ExecutorSurroundings {
-    fn authority(&mut self, _now_ms: u64) -> Authority {
+impl WorkerContext for ExecutorSurroundings {
+    fn authority(&mut self, _now_ms: u64) -> RunPermit {
         authority(&self.keeper)
     }
 
-    fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties> {
+    fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state = (self.state)();
-        let duties = duties(&state, self.me, runs);
+        let duties = assignments(&state, self.me, runs);
         self.engine.follow(&state, runs, &mut self.starts);
         self.jobs.follow(&state, runs);
         self.notices.follow(&state, runs);
@@ -128,7 +128,7 @@ impl Surroundings for ExecutorSurroundings {
         });
     }
 
-    fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
+    fn prepare(&mut self, order: PrepareRequest, done: PrepareCallback) {
         let (gpus, inventory, checks) = (self.gpus.clone(), self.devices.clone(), self.checks.clone());
         let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparing());
         self.runtime.spawn(async move {
@@ -160,7 +160,7 @@ async fn prepare(
     engine: &Engine,
     jobs: &Jobs,
     preparing: &Preparing,
-    order: &PrepareOrder,
+    order: &PrepareRequest,
     here: &[DeviceId],
 ) -> Result<(), String> {
     if let Some(missing) = order

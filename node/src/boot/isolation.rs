@@ -6,7 +6,7 @@ use std::path::Path;
 use holdfast_control::context::Shared;
 use holdfast_executor::cgroup::protection;
 use holdfast_executor::isolation::Isolation;
-use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_executor::supervisor::record::Namespace;
 use holdfast_executor::{enter, isolation};
 use holdfast_proto::node::IsolationLevel;
@@ -26,7 +26,7 @@ fn protect(data: &Path, found: &Isolation) {
 
 /// Fills in the host report and returns the level for the inventory.
 pub(super) fn probe(shared: &Shared, data: &Path) -> IsolationLevel {
-    let root = Outfit::group_root_of(shared.me);
+    let root = LaunchConfig::group_root_of(shared.me);
     let found = std::env::current_exe().and_then(|program| isolation::report(&program, &root));
     let found = found.unwrap_or_else(|error| Isolation {
         namespace: Namespace::None,

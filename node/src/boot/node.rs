@@ -291,7 +291,7 @@ async fn prepare_stop(
     let (why, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
     if why.is_none() {
         let metered = tokio::time::timeout(FLUSH_WITHIN, running.gateway.0.flush());
-        let announced = running.restarts.announce(!running.worker.work().is_empty());
+        let announced = running.restarts.announce(!running.worker.live_runs().is_empty());
         let _ = tokio::join!(announced, incident::announce_stop(shared), metered);
         departure::resign(shared).await;
     }

@@ -15,10 +15,10 @@ use holdfast_control::node_lease::{DutyTask, NodeSurroundings, last_heard, repor
 use holdfast_executor::core::Core;
 use holdfast_executor::journal::Journal;
 use holdfast_executor::launch::Launcher;
-use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_executor::notice::Notices;
 use holdfast_executor::procfs;
-use holdfast_executor::supervised::Supervised;
+use holdfast_executor::supervised::SupervisedProcesses;
 use holdfast_executor::worker::Worker;
 use holdfast_job::Jobs;
 use holdfast_proto::id::{BootId, NodeId};
@@ -87,9 +87,9 @@ pub(super) fn start_executor(
     let folder = beginning.folder.part("executor");
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     let launcher = Launcher::new(program, &folder).map_err(|error| failed(&error))?;
-    let folder = launcher.folder().to_owned();
-    let group_root = Outfit::group_root_of(parts.me);
-    let outfit = Outfit {
+    let folder = launcher.dir().to_owned();
+    let group_root = LaunchConfig::group_root_of(parts.me);
+    let outfit = LaunchConfig {
         node: parts.me,
         group_root: group_root.clone(),
         path: std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned()),
@@ -99,7 +99,7 @@ pub(super) fn start_executor(
         outfit,
         parts.incarnation,
         &folder,
-        Supervised::new(launcher, group_root),
+        SupervisedProcesses::new(launcher, group_root),
         journal,
     )
     .map_err(|error| failed(&error))?;
@@ -107,7 +107,7 @@ pub(super) fn start_executor(
     // Below this cluster version, registering immediately ends the grace period that the previous daemon got for its
     // restart.
     if (parts.state)().cluster.level < RESILIENCE {
-        core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
+        core.cap_deadlines(parts.clock.boot_ms() + NODE_TTL_MS)
             .map_err(|error| failed(&error))?;
     }
     let restarts = Arc::new(NodeRestarts {
@@ -141,7 +141,7 @@ pub(super) fn start_executor(
     };
     let worker = Worker::start(core, parts.clock.clone(), surroundings).map_err(|error| failed(&error))?;
     let worker = Arc::new(worker);
-    devices.load(worker.at_work());
+    devices.load(worker.busy_devices());
     watch_executor(parts, &worker);
     Ok((worker, engine, jobs, restarts))
 }
@@ -162,7 +162,7 @@ pub(super) fn start_duties(
         boot: boot_proof(&*parts.clock),
         address: beginning.sockets.address.clone(),
         propose: parts.propose.clone(),
-        work: Arc::new(move || worker.upgrade().map(|worker| worker.work()).unwrap_or_default()),
+        work: Arc::new(move || worker.upgrade().map(|worker| worker.live_runs()).unwrap_or_default()),
         superseded: Arc::new(move || {
             stopper.stop("another instance of this node has taken over; two daemons must not share one identity");
         }),
@@ -183,7 +183,8 @@ pub(super) fn start_duties(
 pub(super) fn kill_all(node: NodeId, runs: &Path) {
     // Supervisors are found by the canonical path in their command lines.
     let runs = runs.canonicalize().unwrap_or_else(|_| runs.to_owned());
-    for workload in holdfast_executor::attach::unknown(&runs, &Outfit::group_root_of(node), &BTreeSet::new()) {
+    for workload in holdfast_executor::attach::find_orphans(&runs, &LaunchConfig::group_root_of(node), &BTreeSet::new())
+    {
         match workload.end() {
             Ok(()) => tracing::info!(run = %workload.run, "killed a workload of this removed node"),
             Err(error) => tracing::error!(run = %workload.run, %error, "cannot kill a workload of this removed node"),

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use holdfast_executor::attach::{Attached, Found, Lost, attach, attach_in, unknown};
+use holdfast_executor::attach::{AttachOutcome, LossCause, SupervisorHandle, attach, attach_in, find_orphans};
 use holdfast_executor::cgroup::spec::GroupChoice;
-use holdfast_executor::cgroup::{Group, inhabited};
+use holdfast_executor::cgroup::{Group, list_groups};
 use holdfast_executor::launch::Launcher;
 use holdfast_executor::processes::exit_of;
 use holdfast_executor::supervisor::control::{ControlError, Status};
-use holdfast_executor::supervisor::lifecycle::{EndCause, Order, OrderRefused, Phase};
+use holdfast_executor::supervisor::lifecycle::{EndCause, Phase, RunRejection, RunRequest};
 use holdfast_executor::supervisor::output::{output_end, read_output};
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::record::{ExitRecord, Identity, Namespace};
@@ -81,9 +81,9 @@ impl Bench {
         spec
     }
 
-    fn launch(&self, spec: &Spec) -> Box<Attached> {
+    fn launch(&self, spec: &Spec) -> Box<SupervisorHandle> {
         match self.launcher.launch(spec).unwrap() {
-            Found::Running(attached, _) => attached,
+            AttachOutcome::Running(attached, _) => attached,
             other => panic!("not running: {other:?}"),
         }
     }
@@ -94,7 +94,7 @@ impl Bench {
         for attempt in 1..8 {
             spec.run = format!("1-1-e1-a{attempt}");
             spec.deadline_boot_ms = boot_ms() + (first_ms << attempt);
-            let folder = self.launcher.folder_of(&spec.run);
+            let folder = self.launcher.run_dir(&spec.run);
             self.launcher.launch(spec).unwrap();
             let ticked = wait_until("a tick or the deadline", || {
                 let passed = boot_ms() >= spec.deadline_boot_ms;
@@ -103,8 +103,8 @@ impl Bench {
             if ticked {
                 return;
             }
-            if let Found::Running(mut attached, _) = attach(&folder).unwrap() {
-                attached.send(Some(Order::Kill)).unwrap();
+            if let AttachOutcome::Running(mut attached, _) = attach(&folder).unwrap() {
+                attached.send(Some(RunRequest::Kill)).unwrap();
             }
             self.exit(&spec.run);
             let _ = fs::remove_file(self.file("ticks"));
@@ -117,17 +117,17 @@ impl Bench {
     }
 
     fn exit(&self, run: &str) -> ExitRecord {
-        let folder = self.launcher.folder_of(run);
+        let folder = self.launcher.run_dir(run);
         wait_until("an exit record", || record::read(&folder, record::EXIT_FILE).unwrap())
     }
 
     fn output(&self, run: &str) -> String {
-        String::from_utf8(read_output(&self.launcher.folder_of(run), 0, 100_000).unwrap().bytes).unwrap()
+        String::from_utf8(read_output(&self.launcher.run_dir(run), 0, 100_000).unwrap().bytes).unwrap()
     }
 
     fn leftovers(&self) -> Vec<String> {
-        let unknown = unknown(self.launcher.folder(), &self.root, &BTreeSet::new());
-        let groups = [GroupChoice::V1, GroupChoice::V2].map(|choice| inhabited(choice, &self.root));
+        let unknown = find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new());
+        let groups = [GroupChoice::V1, GroupChoice::V2].map(|choice| list_groups(choice, &self.root));
         let groups = groups.into_iter().flatten().map(|(name, _)| format!("cgroup {name}"));
         unknown
             .into_iter()
@@ -147,7 +147,7 @@ impl Bench {
 
 impl Drop for Bench {
     fn drop(&mut self) {
-        for one in unknown(self.launcher.folder(), &self.root, &BTreeSet::new()) {
+        for one in find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new()) {
             let _ = one.end();
         }
     }
@@ -218,7 +218,7 @@ fn the_exit_code_and_the_output_are_kept_and_nothing_is_left_behind() {
         exit.started_boot_ms
             .is_some_and(|started| started <= exit.ended_boot_ms)
     );
-    let output = read_output(&bench.launcher.folder_of(&spec.run), 0, 1_000).unwrap();
+    let output = read_output(&bench.launcher.run_dir(&spec.run), 0, 1_000).unwrap();
     assert_eq!(output.bytes, b"out\nerr\n");
     bench.wait_for_nothing_left();
 }
@@ -270,7 +270,7 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
         let mut spec = bench.spec(&format!("1-{number}-e1-a1"), "");
         spec.argv = vec![program.into()];
         spec.cwd = cwd.map(PathBuf::from);
-        let Found::Ended(exit) = bench.launcher.launch(&spec).unwrap() else {
+        let AttachOutcome::Ended(exit) = bench.launcher.launch(&spec).unwrap() else {
             panic!("it should have ended")
         };
         let text = exit.launch_error.clone().unwrap();
@@ -278,7 +278,7 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
         assert!(text.contains(expected), "{text}");
         // It would fail on any node, so it counts as the workload's exit and not as a node fault.
         assert_eq!(exit_of(&exit), Exit::Code(code), "{text}");
-        let output = read_output(&bench.launcher.folder_of(&spec.run), 0, 1_000).unwrap();
+        let output = read_output(&bench.launcher.run_dir(&spec.run), 0, 1_000).unwrap();
         assert_eq!(output.bytes, format!("holdfast: {text}\n").as_bytes());
     }
     bench.wait_for_nothing_left();
@@ -294,7 +294,7 @@ fn launching_an_attempt_is_idempotent() {
     assert_eq!(first, second);
     fs::write(bench.file("go"), "").unwrap();
     let exit = bench.exit(&spec.run);
-    let Found::Ended(again) = bench.launcher.launch(&spec).unwrap() else {
+    let AttachOutcome::Ended(again) = bench.launcher.launch(&spec).unwrap() else {
         panic!("it should have ended")
     };
     assert_eq!((again.code, again), (Some(3), exit));
@@ -307,7 +307,7 @@ fn failed_launches_leak_nothing() {
     for number in 0..20 {
         let mut spec = bench.spec(&format!("1-{number}-e1-a1"), "");
         spec.argv = vec!["/no/such/program".into()];
-        assert!(matches!(bench.launcher.launch(&spec).unwrap(), Found::Ended(_)));
+        assert!(matches!(bench.launcher.launch(&spec).unwrap(), AttachOutcome::Ended(_)));
     }
     let good = bench.spec("1-20-e1-a1", "exit 0");
     bench.launcher.launch(&good).unwrap();
@@ -322,7 +322,7 @@ fn a_setsid_grandchild_that_ignores_sigterm_is_gone_before_the_stop_is_reported(
         let mut attached = bench.launch(&spec);
         bench.wait_for("up");
         let members = procfs::descendants(attached.identity().pid).unwrap();
-        attached.send(Some(Order::Stop { grace_ms: 50 })).unwrap();
+        attached.send(Some(RunRequest::Stop { grace_ms: 50 })).unwrap();
         let exit = bench.exit(&spec.run);
         for (pid, stat) in members {
             assert!(procfs::open(pid, stat.start_ticks).is_none(), "{pid} is still alive");
@@ -339,10 +339,10 @@ fn a_stopped_workload_can_exit_within_its_grace_period() {
     let spec = bench.spec("1-1-e1-a1", script);
     let mut attached = bench.launch(&spec);
     bench.wait_for("up");
-    attached.send(Some(Order::Stop { grace_ms: FAR_MS })).unwrap();
+    attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
     let exit = bench.exit(&spec.run);
     assert_eq!((exit.cause, exit.code), (EndCause::Stopped, Some(85)));
-    assert_eq!(read_output(attached.folder(), 0, 100).unwrap().bytes, b"saved\n");
+    assert_eq!(read_output(attached.dir(), 0, 100).unwrap().bytes, b"saved\n");
 }
 
 #[test]
@@ -352,10 +352,12 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
         other.group = spec.group;
         bench.launch(&other);
         bench.launch_before_deadline(&mut spec, 500);
-        let folder = bench.launcher.folder_of(&spec.run);
+        let folder = bench.launcher.run_dir(&spec.run);
         // There is no daemon to renew the deadline.
         let mut attached = wait_until("frozen", || match attach(&folder).unwrap() {
-            Found::Running(attached, status) => matches!(status.phase, Phase::Frozen { .. }).then_some(attached),
+            AttachOutcome::Running(attached, status) => {
+                matches!(status.phase, Phase::Frozen { .. }).then_some(attached)
+            }
             other => panic!("{other:?}"),
         });
         if spec.group != GroupChoice::Off {
@@ -366,14 +368,14 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
             grows(&bench.file("other")).then_some(())
         });
 
-        let lapsed = attached.send(Some(Order::Thaw {
+        let lapsed = attached.send(Some(RunRequest::Thaw {
             until_boot_ms: boot_ms(),
         }));
         assert!(
-            matches!(lapsed, Err(ControlError::Refused(OrderRefused::Lapsed))),
+            matches!(lapsed, Err(ControlError::Refused(RunRejection::Lapsed))),
             "{lapsed:?}"
         );
-        let renewal = Order::Deadline {
+        let renewal = RunRequest::Deadline {
             until_boot_ms: boot_ms() + FAR_MS,
             run_until_boot_ms: None,
         };
@@ -383,13 +385,13 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
             "a renewal alone does not thaw"
         );
         let status = attached
-            .send(Some(Order::Thaw {
+            .send(Some(RunRequest::Thaw {
                 until_boot_ms: boot_ms() + FAR_MS,
             }))
             .unwrap();
         assert_eq!(status.phase, Phase::Running);
         wait_until("a tick after the thaw", || grows(&bench.file("ticks")).then_some(()));
-        attached.send(Some(Order::Kill)).unwrap();
+        attached.send(Some(RunRequest::Kill)).unwrap();
         let exit = bench.exit(&spec.run);
         assert_eq!((exit.cause, exit.frozen_ms > 0), (EndCause::Killed, true));
     });
@@ -400,10 +402,10 @@ fn killing_a_frozen_workload_does_not_let_it_run() {
     in_every_way("1-1-e1-a1", TICKER, |bench, spec| {
         let mut attached = bench.launch(&spec);
         bench.wait_for("ticks");
-        let status = attached.send(Some(Order::Freeze)).unwrap();
+        let status = attached.send(Some(RunRequest::Freeze)).unwrap();
         assert!(matches!(status.phase, Phase::Frozen { .. }), "{status:?}");
         let ticks = fs::metadata(bench.file("ticks")).unwrap().len();
-        attached.send(Some(Order::Kill)).unwrap();
+        attached.send(Some(RunRequest::Kill)).unwrap();
         bench.exit(&spec.run);
         assert_eq!(fs::metadata(bench.file("ticks")).unwrap().len(), ticks);
         bench.wait_for_nothing_left();
@@ -423,7 +425,7 @@ fn the_stop_policy_kills_at_the_deadline_and_keep_runs_until_lease_expiry() {
     assert_eq!((exit.cause, exit.code), (EndCause::Deadline, None));
     assert!(exit.ended_boot_ms >= stop.deadline_boot_ms);
     assert_eq!(kept.send(None).unwrap().phase, Phase::Running);
-    kept.send(Some(Order::Deadline {
+    kept.send(Some(RunRequest::Deadline {
         until_boot_ms: 0,
         run_until_boot_ms: Some(boot_ms()),
     }))
@@ -437,7 +439,7 @@ fn a_spec_whose_deadline_has_passed_starts_nothing() {
     let bench = Bench::new();
     let mut spec = bench.spec("1-1-e1-a1", "touch $DIR/ran");
     spec.deadline_boot_ms = boot_ms();
-    let Found::Ended(exit) = bench.launcher.launch(&spec).unwrap() else {
+    let AttachOutcome::Ended(exit) = bench.launcher.launch(&spec).unwrap() else {
         panic!("it should have ended")
     };
     assert_eq!((exit.cause, exit.started_boot_ms), (EndCause::LaunchFailed, None));
@@ -448,7 +450,7 @@ fn a_spec_whose_deadline_has_passed_starts_nothing() {
 fn the_guard_freezes_in_place_of_a_supervisor_that_was_stopped() {
     in_every_way("1-1-e1-a1", TICKER, |bench, mut spec| {
         bench.launch_before_deadline(&mut spec, 500);
-        let folder = bench.launcher.folder_of(&spec.run);
+        let folder = bench.launcher.run_dir(&spec.run);
         let stopped: Identity = record::read(&folder, record::IDENTITY_FILE).unwrap().unwrap();
         procfs::signal(stopped.pid, stopped.start_ticks, Signal::STOP);
         wait_until("its last tick", || {
@@ -460,7 +462,7 @@ fn the_guard_freezes_in_place_of_a_supervisor_that_was_stopped() {
         );
         procfs::signal(stopped.pid, stopped.start_ticks, Signal::CONT);
         wait_until("frozen", || match attach(&folder).unwrap() {
-            Found::Running(
+            AttachOutcome::Running(
                 _,
                 Status {
                     phase: Phase::Frozen { .. },
@@ -479,11 +481,11 @@ fn killing_the_supervisor_kills_the_workload() {
         let identity = attached.identity().clone();
         bench.wait_for("ticks");
         procfs::signal(identity.pid, identity.start_ticks, Signal::KILL);
-        let lost = wait_until("lost", || match attach(attached.folder()).unwrap() {
-            Found::Lost(lost) => Some(lost),
+        let lost = wait_until("lost", || match attach(attached.dir()).unwrap() {
+            AttachOutcome::Lost(lost) => Some(lost),
             _ => None,
         });
-        assert_eq!(lost, Lost::SupervisorGone);
+        assert_eq!(lost, LossCause::SupervisorGone);
         // Without a supervisor, nothing would enforce the deadline.
         wait_until("its end", || (!grows(&bench.file("ticks"))).then_some(()));
         bench.wait_for_nothing_left();
@@ -507,7 +509,7 @@ fn killing_the_guard_kills_the_workload_and_is_recorded() {
 fn a_restarted_daemon_reattaches_and_stops_the_workload() {
     let bench = Bench::new();
     let spec = bench.spec("1-1-e1-a1", "exec sleep 1000");
-    let folder = bench.launcher.folder_of(&spec.run);
+    let folder = bench.launcher.run_dir(&spec.run);
     fs::create_dir(&folder).unwrap();
     record::write_atomic(&folder, record::SPEC_FILE, &spec).unwrap();
     // A shell stands in for the daemon, so that the test can kill it.
@@ -522,20 +524,20 @@ fn a_restarted_daemon_reattaches_and_stops_the_workload() {
         .spawn()
         .unwrap();
     wait_until("the workload", || {
-        matches!(attach(&folder).unwrap(), Found::Running(..)).then_some(())
+        matches!(attach(&folder).unwrap(), AttachOutcome::Running(..)).then_some(())
     });
     daemon.kill().unwrap();
     assert_eq!(daemon.wait().unwrap().signal(), Some(9));
 
     let mut attached = wait_until("running", || match attach(&folder).unwrap() {
-        Found::Running(attached, status) => (status.phase == Phase::Running).then_some(attached),
+        AttachOutcome::Running(attached, status) => (status.phase == Phase::Running).then_some(attached),
         other => panic!("it should still be running: {other:?}"),
     });
-    attached.send(Some(Order::Stop { grace_ms: 60_000 })).unwrap();
+    attached.send(Some(RunRequest::Stop { grace_ms: 60_000 })).unwrap();
     let exit = bench.exit(&spec.run);
     assert_eq!((exit.cause, exit.signal), (EndCause::Stopped, Some(15)));
     for _ in 0..2 {
-        let Found::Ended(again) = attach(&folder).unwrap() else {
+        let AttachOutcome::Ended(again) = attach(&folder).unwrap() else {
             panic!("it should have ended")
         };
         assert_eq!(again, exit);
@@ -549,7 +551,7 @@ fn an_exit_while_the_daemon_is_down_is_found_on_restart() {
     let spec = bench.spec("1-1-e1-a1", "exit 5");
     drop(bench.launcher.launch(&spec).unwrap());
     let exit = bench.exit(&spec.run);
-    let Found::Ended(found) = attach(&bench.launcher.folder_of(&spec.run)).unwrap() else {
+    let AttachOutcome::Ended(found) = attach(&bench.launcher.run_dir(&spec.run)).unwrap() else {
         panic!("it should have ended")
     };
     assert_eq!((found.code, found), (Some(5), exit));
@@ -560,28 +562,31 @@ fn a_bystander_with_the_recorded_pid_is_not_touched() {
     let bench = Bench::new();
     let spec = bench.spec("1-1-e1-a1", "exec sleep 1000");
     let attached = bench.launch(&spec);
-    let folder = attached.folder().to_owned();
+    let folder = attached.dir().to_owned();
     let identity = attached.identity().clone();
     drop(attached);
     procfs::signal(identity.pid, identity.start_ticks, Signal::KILL);
     wait_until("lost", || {
-        matches!(attach(&folder).unwrap(), Found::Lost(_)).then_some(())
+        matches!(attach(&folder).unwrap(), AttachOutcome::Lost(_)).then_some(())
     });
 
     let mut bystander = Command::new("sleep").arg("1000").spawn().unwrap();
     let pid = bystander.id().cast_signed();
     let start = procfs::stat(pid).unwrap().start_ticks;
-    let check = |start: u64, boot: &str, expected: Lost| {
+    let check = |start: u64, boot: &str, expected: LossCause| {
         let mut forged = identity.clone();
         (forged.pid, forged.guard_pid) = (pid, pid);
         (forged.start_ticks, forged.guard_start_ticks) = (start, start);
         record::write_atomic(&folder, record::IDENTITY_FILE, &forged).unwrap();
         let found = attach_in(&folder, boot, HANG).unwrap();
-        assert!(matches!(found, Found::Lost(lost) if lost == expected), "{found:?}");
+        assert!(
+            matches!(found, AttachOutcome::Lost(lost) if lost == expected),
+            "{found:?}"
+        );
     };
-    check(start + 1, &identity.boot_id, Lost::SupervisorGone);
+    check(start + 1, &identity.boot_id, LossCause::SupervisorGone);
     // Even the right start time does not help after a reboot.
-    check(start, "another-boot", Lost::Reboot);
+    check(start, "another-boot", LossCause::Reboot);
     assert!(bystander.try_wait().unwrap().is_none(), "the bystander was killed");
     bystander.kill().unwrap();
     bystander.wait().unwrap();
@@ -599,9 +604,9 @@ fn a_record_that_names_another_workloads_cgroup_is_rejected() {
     let mut forged = first.identity().clone();
     forged.group = second.identity().group.clone();
     forged.start_ticks += 1;
-    record::write_atomic(first.folder(), record::IDENTITY_FILE, &forged).unwrap();
-    assert!(attach(first.folder()).is_err());
-    assert!(matches!(attach(second.folder()).unwrap(), Found::Running(..)));
+    record::write_atomic(first.dir(), record::IDENTITY_FILE, &forged).unwrap();
+    assert!(attach(first.dir()).is_err());
+    assert!(matches!(attach(second.dir()).unwrap(), AttachOutcome::Running(..)));
 }
 
 #[test]
@@ -611,17 +616,20 @@ fn an_orphaned_workload_is_found_and_killed() {
         let kept = bench.spec("1-2-e1-a1", "exec sleep 1000");
         let kept_attached = bench.launch(&kept);
         bench.wait_for("ticks");
-        fs::remove_dir_all(attached.folder()).unwrap();
+        fs::remove_dir_all(attached.dir()).unwrap();
         let known = BTreeSet::from([kept.run.clone()]);
-        let found = unknown(bench.launcher.folder(), &bench.root, &known);
+        let found = find_orphans(bench.launcher.dir(), &bench.root, &known);
         assert_eq!(
             found.iter().map(|one| one.run.as_str()).collect::<Vec<_>>(),
             [spec.run.as_str()]
         );
         found[0].end().unwrap();
         assert!(!grows(&bench.file("ticks")));
-        assert!(unknown(bench.launcher.folder(), &bench.root, &known).is_empty());
-        assert!(matches!(attach(kept_attached.folder()).unwrap(), Found::Running(..)));
+        assert!(find_orphans(bench.launcher.dir(), &bench.root, &known).is_empty());
+        assert!(matches!(
+            attach(kept_attached.dir()).unwrap(),
+            AttachOutcome::Running(..)
+        ));
     });
 }
 
@@ -635,7 +643,7 @@ fn heavy_output_is_bounded_on_disk_and_does_not_block_the_workload() {
     };
     bench.launcher.launch(&spec).unwrap();
     assert_eq!(bench.exit(&spec.run).code, Some(0));
-    let folder = bench.launcher.folder_of(&spec.run);
+    let folder = bench.launcher.run_dir(&spec.run);
     assert_eq!(output_end(&folder).unwrap(), 20_000_004);
     assert_eq!(read_output(&folder, 20_000_000, 100).unwrap().bytes, b"end\n");
     let logs = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
@@ -652,7 +660,7 @@ fn a_workload_gets_only_the_specs_environment_and_leads_a_session() {
     spec.env.insert("HOLDFAST_FENCING_TOKEN".into(), "1.42".into());
     bench.launcher.launch(&spec).unwrap();
     bench.exit(&spec.run);
-    let output = read_output(&bench.launcher.folder_of(&spec.run), 0, 100_000)
+    let output = read_output(&bench.launcher.run_dir(&spec.run), 0, 100_000)
         .unwrap()
         .bytes;
     let output = String::from_utf8(output).unwrap();
@@ -687,7 +695,7 @@ fn the_isolation_report_matches_a_real_launch_and_leaks_nothing() {
     let bench = Bench::new();
     let found = isolation::report(&program(), &bench.root).unwrap();
     println!("{}", found.summary());
-    assert!(inhabited(GroupChoice::Auto, &bench.root).is_empty());
+    assert!(list_groups(GroupChoice::Auto, &bench.root).is_empty());
     let attached = bench.launch(&bench.spec("1-1-e1-a1", "exec sleep 1000"));
     assert_eq!(attached.identity().namespace, found.namespace);
     assert_eq!(attached.identity().group.can_freeze(), found.freezer.is_some());

@@ -11,16 +11,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use holdfast_base::env::{Clock, OsClock};
-use holdfast_executor::assignment::{Duties, Duty, MemberRun, RunKey, Standing, Work};
-use holdfast_executor::attach::{Found, attach, unknown};
-use holdfast_executor::core::{Authority, Core, PrepareOrder};
+use holdfast_executor::assignment::{Assignment, Assignments, PlacementStatus, RankSpec, RankStatus, RunKey};
+use holdfast_executor::attach::{AttachOutcome, attach, find_orphans};
+use holdfast_executor::core::{Core, PrepareRequest, RunPermit};
 use holdfast_executor::journal::Journal;
 use holdfast_executor::launch::Launcher;
-use holdfast_executor::launch_config::Outfit;
-use holdfast_executor::supervised::Supervised;
+use holdfast_executor::launch_config::LaunchConfig;
+use holdfast_executor::supervised::SupervisedProcesses;
 use holdfast_executor::supervisor::lifecycle::Phase;
 use holdfast_executor::supervisor::output::read_output;
-use holdfast_executor::worker::{Prepared, Surroundings, Worker};
+use holdfast_executor::worker::{PrepareCallback, Worker, WorkerContext};
 use holdfast_proto::command::Command;
 use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::id::{Attempt, DeviceId, Epoch, FencingToken, Incarnation, LeaseId, NodeId};
@@ -44,7 +44,7 @@ fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-fn work(script: &str, folder: &Path) -> Arc<Work> {
+fn work(script: &str, folder: &Path) -> Arc<RankSpec> {
     let requested = LeaseRequested {
         lease: LeaseId { cell: 0, index: 42 },
         tenant: "blue".parse().unwrap(),
@@ -86,7 +86,7 @@ fn work(script: &str, folder: &Path) -> Arc<Work> {
         cpu_milli: 0,
         memory_mib: 0,
     };
-    Arc::new(Work {
+    Arc::new(RankSpec {
         requested: Arc::new(requested),
         allocation,
         members: vec![NodeId(1)],
@@ -100,7 +100,7 @@ fn work(script: &str, folder: &Path) -> Arc<Work> {
 /// The fake state machine and node lease.
 #[derive(Default)]
 struct Log {
-    duties: Duties,
+    duties: Assignments,
     renewed: bool,
     /// Replaces the deadline of each renewal.
     deadline_ms: Option<u64>,
@@ -112,18 +112,18 @@ struct Log {
 #[derive(Clone)]
 struct Around(Arc<Mutex<Log>>);
 
-impl Surroundings for Around {
-    fn authority(&mut self, now_ms: u64) -> Authority {
+impl WorkerContext for Around {
+    fn authority(&mut self, now_ms: u64) -> RunPermit {
         let log = self.0.lock().unwrap();
         let until = log.renewed.then_some(log.deadline_ms.unwrap_or(now_ms + TTL_MS));
-        Authority {
+        RunPermit {
             permit_until_ms: until,
             deadline_ms: until,
             run_until_ms: BTreeMap::new(),
         }
     }
 
-    fn duties(&mut self, _: &[RunKey]) -> Arc<Duties> {
+    fn duties(&mut self, _: &[RunKey]) -> Arc<Assignments> {
         let mut log = self.0.lock().unwrap();
         log.turns += 1;
         Arc::new(log.duties.clone())
@@ -146,12 +146,12 @@ impl Surroundings for Around {
                 let duty = log.duties.members.get_mut(&(lease, epoch)).unwrap();
                 assert_eq!(duty.attempt, follows);
                 duty.attempt = Attempt(follows.0 + 1);
-                (duty.standing, duty.run) = (Standing::Current, MemberRun::Accepted(incarnation));
+                (duty.standing, duty.run) = (PlacementStatus::Current, RankStatus::Accepted(incarnation));
             }
             Command::ReportStarted {
                 lease, epoch, attempt, ..
             } => {
-                log.duties.members.get_mut(&(lease, epoch)).unwrap().run = MemberRun::Started;
+                log.duties.members.get_mut(&(lease, epoch)).unwrap().run = RankStatus::Started;
                 log.started.push(RunKey { lease, epoch, attempt });
             }
             Command::ReportExited {
@@ -162,7 +162,7 @@ impl Surroundings for Around {
                 ..
             } => {
                 let duty = log.duties.members.get_mut(&(lease, epoch)).unwrap();
-                (duty.run, duty.standing) = (MemberRun::Exited, Standing::Ending);
+                (duty.run, duty.standing) = (RankStatus::Exited, PlacementStatus::Ending);
                 duty.attempt = duty.attempt.max(attempt);
                 log.exits.push((RunKey { lease, epoch, attempt }, exit));
             }
@@ -170,7 +170,7 @@ impl Surroundings for Around {
         }
     }
 
-    fn prepare(&mut self, _: PrepareOrder, done: Prepared) {
+    fn prepare(&mut self, _: PrepareRequest, done: PrepareCallback) {
         thread::spawn(move || done.done(Ok(())));
     }
 }
@@ -201,14 +201,14 @@ impl Node {
     fn start(&mut self, incarnation: u64) {
         let program = PathBuf::from(env!("CARGO_BIN_EXE_holdfast"));
         let launcher = Launcher::new(program, self.folder.path()).unwrap();
-        let folder = launcher.folder().to_owned();
-        let outfit = Outfit {
+        let folder = launcher.dir().to_owned();
+        let outfit = LaunchConfig {
             node: NodeId(1),
             group_root: self.root.clone(),
             path: "/usr/local/bin:/usr/bin:/bin".into(),
         };
         let journal = Journal::open(Arc::new(RealDisk), &folder).unwrap();
-        let supervised = Supervised::new(launcher, self.root.clone());
+        let supervised = SupervisedProcesses::new(launcher, self.root.clone());
         let core = Core::new(outfit, Incarnation(incarnation), &folder, supervised, journal).unwrap();
         let clock: Arc<dyn Clock> = Arc::new(OsClock);
         self.worker = Some(Worker::start(core, clock, Around(Arc::clone(&self.log))).unwrap());
@@ -223,11 +223,11 @@ impl Node {
     }
 
     fn place_as(&self, lease: LeaseId, script: &str) {
-        let duty = Duty {
+        let duty = Assignment {
             token: FencingToken::default(),
-            standing: Standing::Waiting,
+            standing: PlacementStatus::Waiting,
             attempt: Attempt(0),
-            run: MemberRun::Idle,
+            run: RankStatus::Idle,
             prepared: None,
             lost: false,
             work: work(script, self.folder.path()),
@@ -239,7 +239,7 @@ impl Node {
         self.wake();
     }
 
-    fn change(&self, change: impl FnOnce(&mut Duty)) {
+    fn change(&self, change: impl FnOnce(&mut Assignment)) {
         change(self.log.lock().unwrap().duties.members.values_mut().next().unwrap());
         self.wake();
     }
@@ -266,7 +266,7 @@ impl Node {
 
     fn strays(&self) -> usize {
         let folder = std::fs::canonicalize(self.folder.path()).unwrap();
-        unknown(&folder, &self.root, &BTreeSet::new()).len()
+        find_orphans(&folder, &self.root, &BTreeSet::new()).len()
     }
 }
 
@@ -274,7 +274,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.worker.take();
         let folder = std::fs::canonicalize(self.folder.path()).unwrap();
-        for one in unknown(&folder, &self.root, &BTreeSet::new()) {
+        for one in find_orphans(&folder, &self.root, &BTreeSet::new()) {
             let _ = one.end();
         }
     }
@@ -299,7 +299,7 @@ fn a_lease_is_prepared_started_and_its_exit_code_reported_once() {
     assert_eq!(node.log.lock().unwrap().exits.len(), 1);
 
     // Once the state machine drops the lease, its directory is removed.
-    node.log.lock().unwrap().duties = Duties::default();
+    node.log.lock().unwrap().duties = Assignments::default();
     node.wake();
     wait_until("the directory's removal", || {
         (!node.folder_of(first()).exists()).then_some(())
@@ -320,10 +320,10 @@ fn a_workload_is_adopted_after_daemon_restarts_and_reported_once() {
     }
     let worker = node.worker.as_ref().unwrap();
     assert_eq!(
-        worker.work().iter().map(|work| work.lease).collect::<Vec<_>>(),
+        worker.live_runs().iter().map(|work| work.lease).collect::<Vec<_>>(),
         [first().lease]
     );
-    node.change(|duty| duty.standing = Standing::Ending);
+    node.change(|duty| duty.standing = PlacementStatus::Ending);
     assert_eq!(node.wait_exit(), (first(), Exit::Stopped));
     wait_until("nothing left", || (node.strays() == 0).then_some(()));
     let log = node.log.lock().unwrap();
@@ -339,7 +339,7 @@ fn an_exit_without_a_daemon_is_reported_by_the_next_one() {
     node.stop();
     std::fs::write(node.folder.path().join("go"), "").unwrap();
     wait_until("its end", || {
-        matches!(attach(&node.folder_of(first())).unwrap(), Found::Ended(_)).then_some(())
+        matches!(attach(&node.folder_of(first())).unwrap(), AttachOutcome::Ended(_)).then_some(())
     });
     node.start(8);
     assert_eq!(node.wait_exit(), (first(), Exit::Code(9)));
@@ -360,7 +360,7 @@ fn a_start_waits_for_a_node_lease_renewal() {
     node.wake();
     node.wait_started(1);
     let phase = match attach(&node.folder_of(first())).unwrap() {
-        Found::Running(_, status) => status.phase,
+        AttachOutcome::Running(_, status) => status.phase,
         other => panic!("{other:?}"),
     };
     assert_eq!(phase, Phase::Running);
@@ -383,7 +383,7 @@ fn a_workload_without_records_is_killed_and_reported_as_vanished() {
 #[test]
 fn a_missing_command_exits_with_127() {
     let mut node = Node::new("missing");
-    let mut broken = Work::clone(&work("", node.folder.path()));
+    let mut broken = RankSpec::clone(&work("", node.folder.path()));
     let mut requested = LeaseRequested::clone(&broken.requested);
     requested.workload.command = vec!["no-such-program".into()];
     broken.requested = Arc::new(requested);
@@ -392,7 +392,7 @@ fn a_missing_command_exits_with_127() {
     drop(node.wait_exit());
     node.log.lock().unwrap().exits.clear();
     node.change(|duty| {
-        (duty.work, duty.standing) = (Arc::new(broken), Standing::Waiting);
+        (duty.work, duty.standing) = (Arc::new(broken), PlacementStatus::Waiting);
     });
     let (run, exit) = node.wait_exit();
     assert_eq!(run.attempt, Attempt(2));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_consensus::Propose;
-use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::core::PrepareRequest;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_net::{Channel, Class, NetError, Refusal, Service, Transport};
 use holdfast_proto::id::NodeId;
@@ -78,7 +78,7 @@ pub fn start(
 pub async fn prepare(
     preparing: &Preparing<Simulated>,
     disk: &SimulatedDisk,
-    order: &PrepareOrder,
+    order: &PrepareRequest,
     mutant: Option<Mutant>,
 ) -> Result<(), String> {
     let folder = order.folder.join(CHECKPOINTS_DIR);

@@ -16,11 +16,11 @@ use holdfast_control::node_lease::{self, DutyTask};
 use holdfast_control::scheduler::LeaderDuty;
 use holdfast_control::view;
 use holdfast_executor::assigned;
-use holdfast_executor::assignment::{Duties, MemberRun, RunKey, Standing};
-use holdfast_executor::core::{Authority, Core, PrepareOrder};
+use holdfast_executor::assignment::{Assignments, PlacementStatus, RankStatus, RunKey};
+use holdfast_executor::core::{Core, PrepareRequest, RunPermit};
 use holdfast_executor::journal::{Journal, JournalError};
-use holdfast_executor::launch_config::Outfit;
-use holdfast_executor::worker::{Cycle, Prepared, Surroundings, Waker};
+use holdfast_executor::launch_config::LaunchConfig;
+use holdfast_executor::worker::{PrepareCallback, Reconciler, Waker, WorkerContext};
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::event::NodeWork;
 use holdfast_proto::id::{DeviceId, Incarnation, NodeId};
@@ -235,13 +235,13 @@ struct Executor {
 }
 
 impl Executor {
-    async fn run(self, mut cycle: Cycle<Supervisors, Around>) {
+    async fn run(self, mut cycle: Reconciler<Supervisors, Around>) {
         let machine = &self.cluster.machines[self.place];
         let supervisors = machine.supervisors.clone();
         let mut arranged = self.live.source.arranged();
         loop {
             let turned = cycle.turn(machine.clock.boot_ms());
-            *held(&self.work) = cycle.core().work();
+            *held(&self.work) = cycle.core().live_runs();
             let wait = match turned {
                 Ok(true) => TURN_EVERY,
                 Ok(false) => IDLE_TURN_EVERY,
@@ -258,19 +258,19 @@ impl Executor {
         }
     }
 
-    fn cycle(&self, starts: Starts<Simulated>, draws: Stream) -> Result<Cycle<Supervisors, Around>, JournalError> {
+    fn cycle(&self, starts: Starts<Simulated>, draws: Stream) -> Result<Reconciler<Supervisors, Around>, JournalError> {
         let folder = Path::new(saves::EXECUTOR);
         let machine = &self.cluster.machines[self.place];
         let (disk, supervisors) = (Arc::new(machine.disk.clone()), machine.supervisors.clone());
-        let outfit = Outfit {
+        let outfit = LaunchConfig {
             node: self.node,
-            group_root: Outfit::group_root_of(self.node),
+            group_root: LaunchConfig::group_root_of(self.node),
             path: "/bin".to_owned(),
         };
         let journal = Journal::open(disk, folder)?;
         let mut core = Core::new(outfit, self.incarnation, folder, supervisors.clone(), journal)?;
         if self.live.state().cluster.level < RESILIENCE {
-            core.bind(machine.clock.boot_ms() + NODE_TTL_MS)?;
+            core.cap_deadlines(machine.clock.boot_ms() + NODE_TTL_MS)?;
         }
         let mount = || Mounter::start(machine, self.engine.clone(), self.cluster.mutant);
         let around = Around {
@@ -289,7 +289,7 @@ impl Executor {
             draws,
             failures: 0,
         };
-        Ok(Cycle::new(core, around, Waker::new(move || supervisors.wake())))
+        Ok(Reconciler::new(core, around, Waker::new(move || supervisors.wake())))
     }
 
     /// Handles a journal or store error. The daemon exits on an injected disk fault. On a healthy disk, it is a
@@ -326,22 +326,22 @@ struct Around {
 
 impl Around {
     /// Injects [`Mutant::StartWithoutAcceptance`] by treating prepared assignments as accepted.
-    fn misread(&self, duties: &mut Duties) {
+    fn misread(&self, duties: &mut Assignments) {
         if self.cluster.mutant == Some(Mutant::StartWithoutAcceptance) {
             let prepared = duties
                 .members
                 .values_mut()
-                .filter(|duty| duty.standing == Standing::Waiting && duty.prepared == Some(self.incarnation));
+                .filter(|duty| duty.standing == PlacementStatus::Waiting && duty.prepared == Some(self.incarnation));
             for duty in prepared {
                 duty.attempt.0 += 1;
-                (duty.standing, duty.run) = (Standing::Current, MemberRun::Accepted(self.incarnation));
+                (duty.standing, duty.run) = (PlacementStatus::Current, RankStatus::Accepted(self.incarnation));
             }
         }
     }
 }
 
-impl Surroundings for Around {
-    fn authority(&mut self, _: u64) -> Authority {
+impl WorkerContext for Around {
+    fn authority(&mut self, _: u64) -> RunPermit {
         let mut authority = view::authority(&self.keeper);
         if self.cluster.mutant == Some(Mutant::TermIgnored) {
             authority.run_until_ms.clear();
@@ -349,9 +349,9 @@ impl Surroundings for Around {
         authority
     }
 
-    fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties> {
+    fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state: Arc<State> = self.live.state();
-        let mut duties = assigned::duties(&state, self.node, runs);
+        let mut duties = assigned::assignments(&state, self.node, runs);
         self.engine.follow(&state, runs, &mut self.starts);
         self.mounter.iter().for_each(|mounter| mounter.follow(&state));
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
@@ -392,7 +392,7 @@ impl Surroundings for Around {
         });
     }
 
-    fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
+    fn prepare(&mut self, order: PrepareRequest, done: PrepareCallback) {
         // Inject no failures during recovery: the final lease needs every GPU, so it cannot be placed elsewhere.
         let may_fail = self.failures < FAILURES_MAX && !self.cluster.is_closed();
         let fails = may_fail

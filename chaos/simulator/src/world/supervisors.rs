@@ -1,6 +1,6 @@
 //! Models one machine's workload supervisors, running programs that only consume time.
 //!
-//! Supervisors survive a daemon restart but not a power loss. The production [`Course`] decides every transition.
+//! Supervisors survive a daemon restart but not a power loss. The production [`Lifecycle`] decides every transition.
 //! Signal latency is random, up to the guaranteed bound. Each start and stop of execution is reported to the checkers
 //! immediately.
 
@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::processes::{Observed, Processes, exit_of, run_time_of, running};
-use holdfast_executor::supervisor::lifecycle::{Act, Course, EndCause, Order, Phase};
+use holdfast_executor::processes::{ObservedState, Processes, exit_of, run_time_of, running};
+use holdfast_executor::supervisor::lifecycle::{Action, EndCause, Lifecycle, Phase, RunRequest};
 use holdfast_executor::supervisor::record::ExitRecord;
 use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
 use holdfast_proto::billing::runtime::RunTime;
@@ -84,7 +84,7 @@ impl Program {
 
 /// One supervised run. All times are on the machine's boot clock.
 struct Run {
-    course: Course,
+    course: Lifecycle,
     program: Program,
     keeps: bool,
     started_ms: u64,
@@ -134,10 +134,10 @@ impl Run {
         Some(self.worked_ms + now_ms.saturating_sub(self.since_ms?))
     }
 
-    fn observed(&self, now_ms: u64) -> Observed {
+    fn observed(&self, now_ms: u64) -> ObservedState {
         match &self.exit {
-            Some(exit) => Observed::Ended(exit.clone()),
-            None if self.silent_until_ms.is_some_and(|until| now_ms < until) => Observed::Silent,
+            Some(exit) => ObservedState::Ended(exit.clone()),
+            None if self.silent_until_ms.is_some_and(|until| now_ms < until) => ObservedState::Silent,
             None => running(self.course.phase(), self.course.frozen_ms(now_ms)),
         }
     }
@@ -374,20 +374,20 @@ impl Supervisors {
         found.map_or(0, |(step, _)| step)
     }
 
-    fn carry_out(&self, key: RunKey, run: &mut Run, act: Option<Act>, at_ms: u64, draws: &mut Stream) {
+    fn carry_out(&self, key: RunKey, run: &mut Run, act: Option<Action>, at_ms: u64, draws: &mut Stream) {
         match act {
-            Some(Act::Freeze | Act::Kill) if run.since_ms.is_some() => {
+            Some(Action::Freeze | Action::Kill) if run.since_ms.is_some() => {
                 // A second request must not delay a pending freeze or kill.
                 let still_ms = at_ms + draws.between(0, STOP_BOUND_MS);
                 run.still_ms = Some(run.still_ms.map_or(still_ms, |before| before.min(still_ms)));
             }
-            Some(Act::Kill) => self.empty(key, run, at_ms),
-            Some(Act::Thaw) => {
+            Some(Action::Kill) => self.empty(key, run, at_ms),
+            Some(Action::Thaw) => {
                 run.still_ms = None;
                 self.go(key, run, at_ms);
             }
-            Some(Act::Terminate) => run.leaves_ms = Some(at_ms + run.lingers_ms + draws.between(0, LEAVE_MS_MAX)),
-            Some(Act::Freeze) | None => {}
+            Some(Action::Terminate) => run.leaves_ms = Some(at_ms + run.lingers_ms + draws.between(0, LEAVE_MS_MAX)),
+            Some(Action::Freeze) | None => {}
         }
     }
 
@@ -432,7 +432,7 @@ impl Supervisors {
 }
 
 impl Processes for Supervisors {
-    fn recover(&mut self) -> BTreeMap<RunKey, Observed> {
+    fn recover(&mut self) -> BTreeMap<RunKey, ObservedState> {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
         let found = inner.runs.iter_mut().map(|(key, run)| {
@@ -442,14 +442,14 @@ impl Processes for Supervisors {
         found.collect()
     }
 
-    fn launch(&mut self, key: RunKey, spec: &Spec) -> Observed {
+    fn launch(&mut self, key: RunKey, spec: &Spec) -> ObservedState {
         assert_eq!(spec.validate(), Ok(()), "the executor must produce valid specs");
         let now_ms = self.now_ms();
         let mut inner = self.inner();
         let Inner { runs, draws } = &mut *inner;
         let run = runs.entry(key).or_insert_with(|| {
             let mut run = Run {
-                course: Course::new(spec),
+                course: Lifecycle::new(spec),
                 program: Program::of(key, spec),
                 keeps: spec.policy == DeadlinePolicy::Keep,
                 started_ms: now_ms,
@@ -486,21 +486,21 @@ impl Processes for Supervisors {
         observed
     }
 
-    fn order(&mut self, key: RunKey, order: Order) -> Observed {
+    fn order(&mut self, key: RunKey, order: RunRequest) -> ObservedState {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
         let Inner { runs, draws } = &mut *inner;
         let Some(run) = runs.get_mut(&key) else {
-            return Observed::Ended(Exit::NotStarted);
+            return ObservedState::Ended(Exit::NotStarted);
         };
-        let ends = matches!(order, Order::Stop { .. } | Order::Kill);
+        let ends = matches!(order, RunRequest::Stop { .. } | RunRequest::Kill);
         if run.exit.is_none() && !ends && draws.chance(SILENT_PER_1000) {
             run.silent_until_ms = Some(now_ms + SILENT_MS);
         }
-        if run.exit.is_none() && (ends || run.observed(now_ms) != Observed::Silent) {
+        if run.exit.is_none() && (ends || run.observed(now_ms) != ObservedState::Silent) {
             // A deadline takes precedence over a request that arrives at the same instant.
             self.catch_up(key, run, now_ms, draws);
-            if let Ok(act) = run.course.order(order, now_ms) {
+            if let Ok(act) = run.course.handle(order, now_ms) {
                 self.carry_out(key, run, act, now_ms, draws);
             }
         }
@@ -508,13 +508,13 @@ impl Processes for Supervisors {
         let observed = run.observed(now_ms);
         drop(inner);
         // A thaw sets a new deadline, well before any timer that was pending during the freeze.
-        if ends || matches!(order, Order::Thaw { .. }) {
+        if ends || matches!(order, RunRequest::Thaw { .. }) {
             self.0.sooner.notify_one();
         }
         observed
     }
 
-    fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, Observed)> {
+    fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, ObservedState)> {
         let mut inner = self.inner();
         let mut changed = Vec::new();
         for (key, run) in &mut inner.runs {
@@ -551,11 +551,11 @@ impl Processes for Supervisors {
         let inner = self.inner();
         let run = inner.runs.get(&key)?;
         match run.observed(now_ms) {
-            Observed::Running { frozen_ms, .. } => Some(RunTime::new(
+            ObservedState::Running { frozen_ms, .. } => Some(RunTime::new(
                 Span(now_ms.saturating_sub(run.started_ms)),
                 Span(frozen_ms),
             )),
-            Observed::Silent | Observed::Ended(_) => run
+            ObservedState::Silent | ObservedState::Ended(_) => run
                 .lasted
                 .map(|(time, ended_ms)| time.exited(Span(now_ms.saturating_sub(ended_ms)))),
         }

@@ -20,18 +20,18 @@ use holdfast_storage::disk::memory::MemoryDisk;
 use holdfast_storage::machine::Machine;
 
 use super::*;
-use crate::core::tests::Model;
-use crate::core::{Authority, Core, Inputs};
+use crate::core::tests::FakeProcesses;
+use crate::core::{Core, Inputs, RunPermit};
 use crate::journal::Journal;
-use crate::launch_config::Outfit;
-use crate::processes::Observed;
+use crate::launch_config::LaunchConfig;
+use crate::processes::ObservedState;
 
-const RUNNING: Observed = Observed::Running {
+const RUNNING: ObservedState = ObservedState::Running {
     frozen: false,
     ending: false,
     frozen_ms: 0,
 };
-const FROZEN: Observed = Observed::Running {
+const FROZEN: ObservedState = ObservedState::Running {
     frozen: true,
     ending: false,
     frozen_ms: 70,
@@ -40,7 +40,7 @@ const FROZEN: Observed = Observed::Running {
 struct Node {
     disk: MemoryDisk,
     incarnation: Incarnation,
-    core: Core<Model>,
+    core: Core<FakeProcesses>,
 }
 
 /// A state machine and its nodes' executors, with no replication lag.
@@ -86,15 +86,15 @@ fn device(node: NodeId) -> DeviceId {
     DeviceId([u8::try_from(node.0).unwrap(); 16])
 }
 
-fn start(node: NodeId, disk: &MemoryDisk, incarnation: Incarnation, model: Model) -> Core<Model> {
-    let outfit = Outfit {
+fn start(node: NodeId, disk: &MemoryDisk, incarnation: Incarnation, model: FakeProcesses) -> Core<FakeProcesses> {
+    let config = LaunchConfig {
         node,
         group_root: "holdfast-1".into(),
         path: "/bin".into(),
     };
-    let folder = Path::new("/executor");
-    let journal = Journal::open(Arc::new(disk.clone()), folder).unwrap();
-    Core::new(outfit, incarnation, folder, model, journal).unwrap()
+    let dir = Path::new("/executor");
+    let journal = Journal::open(Arc::new(disk.clone()), dir).unwrap();
+    Core::new(config, incarnation, dir, model, journal).unwrap()
 }
 
 fn init(first: NodeId) -> InitCluster {
@@ -137,24 +137,24 @@ impl Cluster {
             events: Vec::new(),
         };
         let first = NodeId(1);
-        cluster.node_says(first, Command::InitCluster(Box::new(init(first))));
+        cluster.apply_as_node(first, Command::InitCluster(Box::new(init(first))));
         let quota = Quota { devices_max: 100 };
-        cluster.operator_says(Command::SetTenant {
+        cluster.apply_as_operator(Command::SetTenant {
             tenant: "blue".parse().unwrap(),
             quota,
         });
-        cluster.node_says(first, Command::RecordVoters { voters: vec![first] });
+        cluster.apply_as_node(first, Command::RecordVoters { voters: vec![first] });
         for node in [1, 2, 3].map(NodeId) {
             if node != first {
                 let (token, secret) = (TokenId(node.0 + 100), Digest([7; 32]));
                 let life = Span::seconds(900);
-                cluster.operator_says(Command::CreateJoinToken {
+                cluster.apply_as_operator(Command::CreateJoinToken {
                     token,
                     secret,
                     role: NodeRole::Replica,
                     life,
                 });
-                cluster.node_says(
+                cluster.apply_as_node(
                     first,
                     Command::AdmitNode {
                         token,
@@ -164,7 +164,7 @@ impl Cluster {
                 );
             }
             let disk = MemoryDisk::new(node.0);
-            let core = start(node, &disk, Incarnation(0), Model::default());
+            let core = start(node, &disk, Incarnation(0), FakeProcesses::default());
             cluster.nodes.insert(
                 node,
                 Node {
@@ -196,11 +196,11 @@ impl Cluster {
         }
     }
 
-    fn operator_says(&mut self, command: Command) {
+    fn apply_as_operator(&mut self, command: Command) {
         self.apply(operator(), NodeId(1), command);
     }
 
-    fn node_says(&mut self, node: NodeId, command: Command) {
+    fn apply_as_node(&mut self, node: NodeId, command: Command) {
         self.apply(Principal::Node(node), node, command);
     }
 
@@ -212,7 +212,7 @@ impl Cluster {
             boot_ms: self.now_ms,
         };
         let address = address(node);
-        self.node_says(
+        self.apply_as_node(
             node,
             Command::RegisterNode {
                 node,
@@ -239,7 +239,7 @@ impl Cluster {
             version: "0.1.0".into(),
             simulated: true,
         };
-        self.node_says(
+        self.apply_as_node(
             node,
             Command::ReportInventory {
                 node,
@@ -247,15 +247,15 @@ impl Cluster {
                 inventory,
             },
         );
-        let held = self.nodes.get_mut(&node).unwrap();
-        held.disk.crash();
-        let model = held.core.processes().clone();
-        held.incarnation = incarnation;
-        held.core = start(node, &held.disk, incarnation, model);
+        let host = self.nodes.get_mut(&node).unwrap();
+        host.disk.crash();
+        let model = host.core.processes().clone();
+        host.incarnation = incarnation;
+        host.core = start(node, &host.disk, incarnation, model);
     }
 
     fn lease(&mut self, devices: u32) -> LeaseId {
-        let base = crate::diff::tests::work();
+        let base = crate::diff::tests::rank_spec();
         let mut requested = base.requested.as_ref().clone();
         (requested.request.devices_min, requested.request.devices_max) = (devices, devices);
         let create = CreateLease {
@@ -266,7 +266,7 @@ impl Cluster {
             terms: requested.terms,
             workload: requested.workload,
         };
-        self.operator_says(Command::CreateLease(Box::new(create)));
+        self.apply_as_operator(Command::CreateLease(Box::new(create)));
         LeaseId::from_index(self.index)
     }
 
@@ -279,7 +279,7 @@ impl Cluster {
             memory_mib: 0,
         };
         let allocations = (0..).zip(nodes).map(allocation).collect();
-        self.node_says(
+        self.apply_as_node(
             NodeId(1),
             Command::CommitPlacement {
                 lease,
@@ -292,37 +292,37 @@ impl Cluster {
     /// Runs one turn on a node and applies its proposals. Returns whether it made any.
     fn turn(&mut self, node: NodeId) -> bool {
         let state = self.machine.state().clone();
-        let held = self.nodes.get_mut(&node).unwrap();
-        let known = state.nodes.get(&node).unwrap();
-        let permitted = known.status == NodeStatus::Ready && known.incarnation == Some(held.incarnation);
+        let host = self.nodes.get_mut(&node).unwrap();
+        let record = state.nodes.get(&node).unwrap();
+        let permitted = record.status == NodeStatus::Ready && record.incarnation == Some(host.incarnation);
         let until = permitted.then_some(self.now_ms + 4_000);
-        let authority = Authority {
+        let permit = RunPermit {
             permit_until_ms: until,
             deadline_ms: until,
-            ..Authority::default()
+            ..RunPermit::default()
         };
-        let runs: Vec<RunKey> = held.core.actual().keys().copied().collect();
-        let duties = duties(&state, node, &runs);
+        let runs: Vec<RunKey> = host.core.actual().keys().copied().collect();
+        let duties = assignments(&state, node, &runs);
         let inputs = Inputs {
             now_ms: self.now_ms,
-            authority: &authority,
+            authority: &permit,
             duties: &duties,
             prepared: Vec::new(),
         };
-        let mut turn = held.core.turn(inputs).unwrap();
+        let mut turn = host.core.turn(inputs).unwrap();
         if !turn.prepare.is_empty() {
-            let prepared = turn.prepare.iter().map(|order| (order.run, Ok(()))).collect();
+            let prepared = turn.prepare.iter().map(|request| (request.run, Ok(()))).collect();
             let inputs = Inputs {
                 now_ms: self.now_ms,
-                authority: &authority,
+                authority: &permit,
                 duties: &duties,
                 prepared,
             };
-            turn.commands.extend(held.core.turn(inputs).unwrap().commands);
+            turn.commands.extend(host.core.turn(inputs).unwrap().commands);
         }
         let busy = !turn.commands.is_empty();
         for command in turn.commands {
-            self.node_says(node, command);
+            self.apply_as_node(node, command);
         }
         busy
     }
@@ -340,7 +340,7 @@ impl Cluster {
         {}
     }
 
-    fn model(&mut self, node: u64) -> &mut Model {
+    fn model(&mut self, node: u64) -> &mut FakeProcesses {
         self.nodes.get_mut(&NodeId(node)).unwrap().core.processes()
     }
 
@@ -348,24 +348,24 @@ impl Cluster {
         self.machine.state().leases.get(&lease).unwrap().status
     }
 
-    fn lose(&mut self, node: u64) {
+    fn mark_lost(&mut self, node: u64) {
         let (node, generation) = (NodeId(node), Generation(1));
         let generation = self
             .machine
             .state()
             .nodes
             .get(&node)
-            .map_or(generation, |known| known.generation);
-        self.node_says(NodeId(1), Command::MarkNodeUnreachable { node, generation });
-        self.node_says(NodeId(1), Command::MarkNodeLost { node, generation });
+            .map_or(generation, |record| record.generation);
+        self.apply_as_node(NodeId(1), Command::MarkNodeUnreachable { node, generation });
+        self.apply_as_node(NodeId(1), Command::MarkNodeLost { node, generation });
     }
 
-    fn bring_back(&mut self, node: u64) {
+    fn reconnect(&mut self, node: u64) {
         let node = NodeId(node);
         let generation = self.machine.state().nodes.get(&node).unwrap().generation;
-        let held = self.nodes.get_mut(&node).unwrap();
-        let (incarnation, work) = (held.incarnation, held.core.work());
-        self.node_says(
+        let host = self.nodes.get_mut(&node).unwrap();
+        let (incarnation, work) = (host.incarnation, host.core.live_runs());
+        self.apply_as_node(
             node,
             Command::ReturnNode {
                 node,
@@ -397,14 +397,18 @@ fn gang_starts_together_and_fails_with_any_rank() {
     for node in [2, 3] {
         assert_eq!(cluster.model(node).runs, BTreeMap::from([(run(lease, 1, 1), RUNNING)]));
     }
-    cluster.model(2).set(run(lease, 1, 1), Observed::Ended(Exit::Code(3)));
+    cluster
+        .model(2)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Code(3)));
     cluster.settle();
     assert_eq!(
         cluster.status(lease),
         LeaseStatus::Ending(EndReason::Failed),
         "the other rank must exit first"
     );
-    cluster.model(3).set(run(lease, 1, 1), Observed::Ended(Exit::Stopped));
+    cluster
+        .model(3)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ended(EndReason::Failed));
     assert!(cluster.machine.state().free_devices(NodeId(2)).count() == 1);
@@ -416,14 +420,18 @@ fn job_completes_when_all_ranks_exit_cleanly() {
     let lease = cluster.lease(2);
     cluster.place(lease, 1, &[2, 3]);
     cluster.settle();
-    cluster.model(2).set(run(lease, 1, 1), Observed::Ended(Exit::Code(0)));
+    cluster
+        .model(2)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Code(0)));
     cluster.settle();
     assert_eq!(
         cluster.model(3).runs[&run(lease, 1, 1)],
         RUNNING,
         "a clean exit does not stop the other ranks"
     );
-    cluster.model(3).set(run(lease, 1, 1), Observed::Ended(Exit::Code(0)));
+    cluster
+        .model(3)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Code(0)));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ended(EndReason::Completed));
 }
@@ -434,10 +442,12 @@ fn released_lease_ends_once_its_exit_is_confirmed() {
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
     cluster.settle();
-    cluster.operator_says(Command::ReleaseLease { lease });
+    cluster.apply_as_operator(Command::ReleaseLease { lease });
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ending(EndReason::Released));
-    cluster.model(2).set(run(lease, 1, 1), Observed::Ended(Exit::Stopped));
+    cluster
+        .model(2)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ended(EndReason::Released));
 }
@@ -449,10 +459,10 @@ fn lost_node_returning_before_failover_thaws_its_workload() {
     cluster.place(lease, 1, &[2]);
     cluster.settle();
     cluster.model(2).set(run(lease, 1, 1), FROZEN);
-    cluster.lose(2);
+    cluster.mark_lost(2);
     cluster.settle();
     assert_eq!(cluster.model(2).runs[&run(lease, 1, 1)], FROZEN, "no renewal, no thaw");
-    cluster.bring_back(2);
+    cluster.reconnect(2);
     cluster.settle();
     assert_eq!(cluster.model(2).runs[&run(lease, 1, 1)], RUNNING);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
@@ -465,19 +475,21 @@ fn lost_node_returning_after_failover_kills_without_thawing() {
     cluster.place(lease, 1, &[2]);
     cluster.settle();
     cluster.model(2).set(run(lease, 1, 1), FROZEN);
-    cluster.lose(2);
+    cluster.mark_lost(2);
     cluster.place(lease, 2, &[3]);
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
     assert_eq!(cluster.model(3).runs[&run(lease, 2, 1)], RUNNING);
     assert_eq!(cluster.model(2).runs[&run(lease, 1, 1)], FROZEN);
     cluster.model(2).calls();
-    cluster.bring_back(2);
+    cluster.reconnect(2);
     cluster.settle();
     let calls = cluster.model(2).calls();
     assert!(calls.contains(&format!("kill {}", run(lease, 1, 1))), "{calls:?}");
     assert!(!calls.iter().any(|call| call.starts_with("thaw")), "{calls:?}");
-    cluster.model(2).set(run(lease, 1, 1), Observed::Ended(Exit::Stopped));
+    cluster
+        .model(2)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(
         cluster.status(lease),
@@ -503,7 +515,9 @@ fn daemon_crash_between_accept_and_spawn_starts_a_new_attempt() {
         cluster.model(2).runs.is_empty(),
         "another incarnation's attempt is never spawned"
     );
-    cluster.model(3).set(run(lease, 1, 1), Observed::Ended(Exit::Stopped));
+    cluster
+        .model(3)
+        .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
     assert_eq!(cluster.model(2).runs, BTreeMap::from([(run(lease, 1, 2), RUNNING)]));
@@ -529,7 +543,10 @@ fn failed_launch_migrates_the_lease_and_frees_the_node() {
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
     let failed = Exit::LaunchFailed("command not found: pyhton".into());
-    cluster.model(2).runs.insert(run(lease, 1, 1), Observed::Ended(failed));
+    cluster
+        .model(2)
+        .runs
+        .insert(run(lease, 1, 1), ObservedState::Ended(failed));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Migrating);
     assert_eq!(cluster.machine.state().free_devices(NodeId(2)).count(), 1);

@@ -164,12 +164,12 @@ fn locate(mount: &Path, root: &str, own: &str, exists: impl Fn(&Path) -> bool) -
 mod tests {
     use super::*;
 
-    const MIXED: &str = "\
+    const HYBRID: &str = "\
 36 32 0:30 / /sys/fs/cgroup/freezer rw,relatime - cgroup cgroup rw,freezer
 37 32 0:31 / /sys/fs/cgroup/cpu,cpuacct rw,relatime - cgroup cgroup rw,cpu,cpuacct
 38 32 0:32 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw
 ";
-    const PURE: &str = "30 20 0:26 / /sys/fs/cgroup rw,relatime - cgroup2 cgroup2 rw,nsdelegate\n";
+    const UNIFIED: &str = "30 20 0:26 / /sys/fs/cgroup rw,relatime - cgroup2 cgroup2 rw,nsdelegate\n";
 
     fn parse(mounts: &str, own: &str) -> Hierarchies {
         Hierarchies::parse(mounts, own, |_, _| Some("cpu memory pids".into()), |_| true)
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn hybrid_host_defaults_to_the_v1_freezer() {
-        let found = parse(MIXED, "6:freezer:/a\n3:cpu,cpuacct:/b\n0::/c\n");
+        let found = parse(HYBRID, "6:freezer:/a\n3:cpu,cpuacct:/b\n0::/c\n");
         let base = |controller, choice| found.base(controller, choice).map(|(_, dir)| dir.display().to_string());
         assert_eq!(
             base("freezer", GroupChoice::Auto).as_deref(),
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn leases_are_siblings_of_a_delegated_daemon_leaf() {
         let own = "0::/system.slice/holdfast.service/daemon\n";
-        let base = parse(PURE, own).base("memory", GroupChoice::Auto);
+        let base = parse(UNIFIED, own).base("memory", GroupChoice::Auto);
         assert_eq!(
             base,
             Some((Version::V2, "/sys/fs/cgroup/system.slice/holdfast.service".into()))

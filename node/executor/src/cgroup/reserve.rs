@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::{fs, io};
 
 use super::hierarchy::{HELPERS_LEAF, SUPERVISORS_LEAF, Version};
-use super::{Seat, read};
+use super::{CgroupDir, read};
 
 /// Half of the eighth that a node keeps from the scheduler by default, so that leases within their limits never meet it.
 const RESERVED_PART: u64 = 16;
@@ -63,7 +63,7 @@ pub(super) fn available_bytes(dir: &Path, version: Version) -> u64 {
 }
 
 /// Limits the parent of a lease's memory cgroup, and with it the sum of the node's leases.
-pub(super) fn limit_sum(lease: &Seat, offered: u64) -> io::Result<()> {
+pub(super) fn limit_sum(lease: &CgroupDir, offered: u64) -> io::Result<()> {
     let root = lease.dir.parent().ok_or(io::ErrorKind::NotFound)?;
     let base = root.parent().ok_or(io::ErrorKind::NotFound)?;
     let total = available_bytes(base, lease.version);
@@ -108,7 +108,7 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         fs::write(top.path().join("memory.max"), "1600\n").unwrap();
         fs::write(top.path().join("base/memory.max"), "max\n").unwrap();
-        let lease = Seat { version, dir };
+        let lease = CgroupDir { version, dir };
         for (offered, limit) in [(0, 1_200), (1_400, 1_400), (1_000, 1_200)] {
             limit_sum(&lease, offered).unwrap();
             assert_eq!(number(&top.path().join("base/root"), "memory.max"), Some(limit));

@@ -1,8 +1,10 @@
 //! Starts runs without waiting for them.
 //!
-//! A run is [`Actual::Silent`] until its launch has a result: it may execute, so it is neither reported nor replaced.
+//! A run is [`ActualState::Silent`] until its launch has a result: it may execute, so it is neither reported nor replaced.
 
-use super::{Actual, Authority, Core, Duties, Entry, JournalError, Processes, RunKey, Step, Until, duty_of};
+use super::{
+    ActualState, Assignments, Core, Deadlines, Entry, JournalError, Processes, RunKey, RunPermit, Step, assignment_of,
+};
 
 /// Launches that one turn begins. They share one sync of the journal.
 pub(super) const LAUNCHES_PER_TURN: usize = 8;
@@ -16,7 +18,7 @@ pub(super) const SLOW_LAUNCH_MS: u64 = 500;
 pub(super) struct Launch {
     began_ms: u64,
     /// The fencing deadline and lease expiry in its spec.
-    pub told: (u64, Option<u64>),
+    pub deadlines: (u64, Option<u64>),
 }
 
 impl<P: Processes> Core<P> {
@@ -51,33 +53,39 @@ impl<P: Processes> Core<P> {
         &mut self,
         steps: &[Step],
         slots: usize,
-        authority: &Authority,
-        duties: &Duties,
+        permit: &RunPermit,
+        assignments: &Assignments,
         now_ms: u64,
     ) -> Result<usize, JournalError> {
         let launchable = |step: &Step| {
             let &Step::Spawn(run) = step else { return None };
-            let until = Until {
-                deadline_ms: authority.deadline_ms?,
-                run_until_ms: authority.run_until_ms.get(&run.lease).copied(),
+            let until = Deadlines {
+                deadline_ms: permit.deadline_ms?,
+                run_until_ms: permit.run_until_ms.get(&run.lease).copied(),
             };
             // Past either deadline the launch would fail and count against the node. The log ends an expired lease.
             let has_time = now_ms < until.deadline_ms && until.run_until_ms.is_none_or(|end_ms| now_ms < end_ms);
-            has_time.then_some((run, duty_of(duties, run)?, until))
+            has_time.then_some((run, assignment_of(assignments, run)?, until))
         };
         let batch: Vec<(RunKey, _, _)> = steps.iter().filter_map(launchable).take(slots).collect();
         // Journal the intent first, so that these attempts are never respawned after a crash.
         let intentions: Vec<Entry> = batch.iter().map(|(run, ..)| Entry::Spawning(*run)).collect();
         self.journal.append(&intentions)?;
-        for (run, duty, until) in batch {
-            let told = (until.deadline_ms, until.run_until_ms);
-            let mut spec = self.outfit.spec(run, duty, &self.folder_of(run), until);
+        for (run, assignment, until) in batch {
+            let deadlines = (until.deadline_ms, until.run_until_ms);
+            let mut spec = self.config.spec(run, assignment, &self.run_dir(run), until);
             if let Some(gpus) = &self.gpus {
-                gpus.name_devices(&duty.work.allocation.devices, &mut spec.env);
+                gpus.name_devices(&assignment.work.allocation.devices, &mut spec.env);
             }
-            self.actual.insert(run, Actual::Silent);
-            self.told.insert(run, told);
-            self.launching.insert(run, Launch { began_ms: now_ms, told });
+            self.actual.insert(run, ActualState::Silent);
+            self.sent_deadlines.insert(run, deadlines);
+            self.launching.insert(
+                run,
+                Launch {
+                    began_ms: now_ms,
+                    deadlines,
+                },
+            );
             if let Some(observed) = self.processes.begin_launch(run, &spec) {
                 self.take_changes(&[(run, observed)])?;
             }

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
 use holdfast_proto::id::{DeviceId, LeaseId};
 
-use super::{Actual, Core, Duties, JournalError, Order, Processes, duty_of};
+use super::{ActualState, Assignments, Core, JournalError, Processes, RunRequest, assignment_of};
 
 /// Time for queued kernels to drain.
 const DRAIN_MS: u64 = 1_000;
@@ -26,28 +26,28 @@ const RECONNECT_MS: u64 = 5_000;
 impl<P: Processes> Core<P> {
     /// Kills frozen workloads whose GPUs are still busy after the drain period, and returns a warning for each.
     /// `computed_ms` returns the time of a GPU's latest sample if that sample shows a running kernel.
-    pub fn end_queued(
+    pub fn kill_undrained(
         &mut self,
         now_ms: u64,
-        duties: &Duties,
+        assignments: &Assignments,
         computed_ms: impl Fn(DeviceId) -> Option<u64>,
     ) -> Result<Vec<String>, JournalError> {
-        self.end_queued_after(now_ms, duties, computed_ms, |_| 0)
+        self.kill_undrained_after(now_ms, assignments, computed_ms, |_| 0)
     }
 
-    /// As [`Self::end_queued`], given each lease's failover wait.
-    pub(crate) fn end_queued_after(
+    /// As [`Self::kill_undrained`], given each lease's failover wait.
+    pub(crate) fn kill_undrained_after(
         &mut self,
         now_ms: u64,
-        duties: &Duties,
+        assignments: &Assignments,
         computed_ms: impl Fn(DeviceId) -> Option<u64>,
         wait_ms: impl Fn(LeaseId) -> u64,
     ) -> Result<Vec<String>, JournalError> {
-        self.notice_freezes(now_ms, duties, &computed_ms)?;
-        let frozen = |actual: &Actual| {
+        self.notice_freezes(now_ms, assignments, &computed_ms)?;
+        let frozen = |actual: &ActualState| {
             matches!(
                 actual,
-                Actual::Running {
+                ActualState::Running {
                     frozen: true,
                     ending: false,
                     ..
@@ -63,9 +63,10 @@ impl<P: Processes> Core<P> {
                 .and_modify(|since_ms| *since_ms = now_ms.min(*since_ms))
                 .or_insert(u64::MAX);
         }
-        let mut notes = Vec::new();
+        let mut warnings = Vec::new();
         for (run, since_ms) in self.frozen_since.clone() {
-            let Some(duty) = duty_of(duties, run).filter(|duty| duty.work.part.is_none()) else {
+            let Some(assignment) = assignment_of(assignments, run).filter(|assignment| assignment.work.part.is_none())
+            else {
                 continue;
             };
             let spared_ms = match wait_ms(run.lease) {
@@ -74,17 +75,17 @@ impl<P: Processes> Core<P> {
             };
             // The whole sample period must fall after the drain period.
             let drained_ms = since_ms.saturating_add(spared_ms + SAMPLE_PERIOD_MS);
-            let mut devices = duty.work.allocation.devices.iter();
+            let mut devices = assignment.work.allocation.devices.iter();
             if let Some(device) = devices.find(|device| computed_ms(**device).is_some_and(|at_ms| at_ms >= drained_ms))
             {
-                notes.push(format!(
+                warnings.push(format!(
                     "{device} is still running kernels of frozen workload {run}; killing the workload"
                 ));
-                let observed = self.processes.order(run, Order::Kill);
+                let observed = self.processes.order(run, RunRequest::Kill);
                 self.observe(run, &observed)?;
             }
         }
-        Ok(notes)
+        Ok(warnings)
     }
 
     /// Queries the supervisors of overdue workloads whose GPUs are busy. A supervisor reports a freeze only in response
@@ -92,28 +93,31 @@ impl<P: Processes> Core<P> {
     fn notice_freezes(
         &mut self,
         now_ms: u64,
-        duties: &Duties,
+        assignments: &Assignments,
         computed_ms: impl Fn(DeviceId) -> Option<u64>,
     ) -> Result<(), JournalError> {
         let overdue = self.actual.iter().filter(|(run, actual)| {
             matches!(
                 actual,
-                Actual::Running {
+                ActualState::Running {
                     frozen: false,
                     ending: false,
                     ..
                 }
-            ) && self.told.get(run).is_none_or(|(deadline_ms, _)| *deadline_ms <= now_ms)
+            ) && self
+                .sent_deadlines
+                .get(run)
+                .is_none_or(|(deadline_ms, _)| *deadline_ms <= now_ms)
         });
         for run in overdue.map(|(run, _)| *run).collect::<Vec<_>>() {
-            let mut devices = duty_of(duties, run)
+            let mut devices = assignment_of(assignments, run)
                 .into_iter()
-                .flat_map(|duty| &duty.work.allocation.devices);
+                .flat_map(|assignment| &assignment.work.allocation.devices);
             if devices.any(|device| computed_ms(*device).is_some()) {
                 // A bound can only shorten the deadline, so this one changes nothing.
                 let observed = self.processes.order(
                     run,
-                    Order::Bound {
+                    RunRequest::Bound {
                         until_boot_ms: u64::MAX,
                     },
                 );
@@ -124,11 +128,13 @@ impl<P: Processes> Core<P> {
     }
 
     /// The devices of workloads that are running and not frozen.
-    pub fn at_work(&self, duties: &Duties) -> BTreeSet<DeviceId> {
-        let executes = |actual: &Actual| matches!(actual, Actual::Running { frozen: false, .. });
+    pub fn busy_devices(&self, assignments: &Assignments) -> BTreeSet<DeviceId> {
+        let executes = |actual: &ActualState| matches!(actual, ActualState::Running { frozen: false, .. });
         let runs = self.actual.iter().filter(|(_, actual)| executes(actual));
-        runs.filter_map(|(run, _)| duty_of(duties, *run))
-            .flat_map(|duty| duty.work.allocation.devices.iter().copied())
+        runs.filter_map(|(run, _)| assignment_of(assignments, *run))
+            .flat_map(|assignment| assignment.work.allocation.devices.iter().copied())
             .collect()
     }
 }
+
+released_names!(core::queued);

@@ -6,13 +6,13 @@ use holdfast_storage::disk::memory::{Faults, MemoryDisk};
 
 use super::launches::{LAUNCHES_MAX, LAUNCHES_PER_TURN, SLOW_LAUNCH_MS};
 use super::*;
-use crate::assignment::{MemberRun, Part};
-use crate::diff::tests::work;
+use crate::assignment::{GpuFraction, RankStatus};
+use crate::diff::tests::rank_spec;
 use crate::supervisor::spec::Spec;
 
 const ME: Incarnation = Incarnation(7);
 const LEASE: LeaseId = LeaseId { cell: 0, index: 42 };
-const FOLDER: &str = "/executor";
+const DIR: &str = "/executor";
 
 fn run(epoch: u32, attempt: u32) -> RunKey {
     RunKey {
@@ -22,17 +22,17 @@ fn run(epoch: u32, attempt: u32) -> RunKey {
     }
 }
 
-const RUNNING: Observed = Observed::Running {
+const RUNNING: ObservedState = ObservedState::Running {
     frozen: false,
     ending: false,
     frozen_ms: 0,
 };
-const FROZEN: Observed = Observed::Running {
+const FROZEN: ObservedState = ObservedState::Running {
     frozen: true,
     ending: false,
     frozen_ms: 70,
 };
-const ENDING: Observed = Observed::Running {
+const ENDING: ObservedState = ObservedState::Running {
     frozen: false,
     ending: true,
     frozen_ms: 0,
@@ -40,17 +40,17 @@ const ENDING: Observed = Observed::Running {
 
 /// A fake process backend that records calls and whose state tests can set.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Model {
-    pub(crate) runs: BTreeMap<RunKey, Observed>,
+pub(crate) struct FakeProcesses {
+    pub(crate) runs: BTreeMap<RunKey, ObservedState>,
     pub(crate) changed: Vec<RunKey>,
-    pub(crate) unknown: Vec<String>,
+    pub(crate) orphans: Vec<String>,
     pub(crate) calls: Vec<String>,
     /// A launch lasts until the test sets its result.
     is_slow: bool,
 }
 
-impl Model {
-    pub(crate) fn set(&mut self, run: RunKey, observed: Observed) {
+impl FakeProcesses {
+    pub(crate) fn set(&mut self, run: RunKey, observed: ObservedState) {
         self.runs.insert(run, observed);
         self.changed.push(run);
     }
@@ -60,43 +60,43 @@ impl Model {
     }
 }
 
-impl Processes for Model {
-    fn recover(&mut self) -> BTreeMap<RunKey, Observed> {
+impl Processes for FakeProcesses {
+    fn recover(&mut self) -> BTreeMap<RunKey, ObservedState> {
         self.runs.clone()
     }
 
-    fn launch(&mut self, run: RunKey, spec: &Spec) -> Observed {
+    fn launch(&mut self, run: RunKey, spec: &Spec) -> ObservedState {
         assert_eq!(spec.validate(), Ok(()));
         self.calls.push(format!("launch {run} until {}", spec.deadline_boot_ms));
         self.runs.entry(run).or_insert(RUNNING).clone()
     }
 
-    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
+    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<ObservedState> {
         if self.is_slow {
-            self.runs.insert(run, Observed::Silent);
+            self.runs.insert(run, ObservedState::Silent);
         }
         Some(self.launch(run, spec)).filter(|_| !self.is_slow)
     }
 
-    fn order(&mut self, run: RunKey, order: Order) -> Observed {
-        self.calls.push(match order {
-            Order::Deadline { until_boot_ms, .. } => format!("deadline {run} {until_boot_ms}"),
-            Order::Thaw { until_boot_ms } => format!("thaw {run} {until_boot_ms}"),
-            Order::Stop { grace_ms } => format!("stop {run} {grace_ms}"),
-            Order::Bound { until_boot_ms } => format!("bound {run} {until_boot_ms}"),
-            Order::Freeze => format!("freeze {run}"),
-            Order::Kill => format!("kill {run}"),
+    fn order(&mut self, run: RunKey, request: RunRequest) -> ObservedState {
+        self.calls.push(match request {
+            RunRequest::Deadline { until_boot_ms, .. } => format!("deadline {run} {until_boot_ms}"),
+            RunRequest::Thaw { until_boot_ms } => format!("thaw {run} {until_boot_ms}"),
+            RunRequest::Stop { grace_ms } => format!("stop {run} {grace_ms}"),
+            RunRequest::Bound { until_boot_ms } => format!("bound {run} {until_boot_ms}"),
+            RunRequest::Freeze => format!("freeze {run}"),
+            RunRequest::Kill => format!("kill {run}"),
         });
         let observed = self.runs.get_mut(&run).unwrap();
-        match (order, &observed) {
-            (Order::Thaw { .. }, Observed::Running { frozen: true, .. }) => *observed = RUNNING,
-            (Order::Stop { .. } | Order::Kill, Observed::Running { .. }) => *observed = ENDING,
+        match (request, &observed) {
+            (RunRequest::Thaw { .. }, ObservedState::Running { frozen: true, .. }) => *observed = RUNNING,
+            (RunRequest::Stop { .. } | RunRequest::Kill, ObservedState::Running { .. }) => *observed = ENDING,
             _ => {}
         }
         observed.clone()
     }
 
-    fn poll(&mut self, _: u64) -> Vec<(RunKey, Observed)> {
+    fn poll(&mut self, _: u64) -> Vec<(RunKey, ObservedState)> {
         std::mem::take(&mut self.changed)
             .into_iter()
             .map(|run| (run, self.runs[&run].clone()))
@@ -104,12 +104,12 @@ impl Processes for Model {
     }
 
     fn unknown(&mut self, _: &BTreeSet<RunKey>) -> Vec<String> {
-        self.unknown.clone()
+        self.orphans.clone()
     }
 
     fn end_unknown(&mut self, name: &str) -> bool {
         self.calls.push(format!("end {name}"));
-        self.unknown.retain(|other| other != name);
+        self.orphans.retain(|other| other != name);
         true
     }
 
@@ -119,19 +119,19 @@ impl Processes for Model {
     }
 }
 
-struct World {
+struct Fixture {
     disk: MemoryDisk,
-    core: Core<Model>,
-    duties: Duties,
-    authority: Authority,
+    core: Core<FakeProcesses>,
+    assignments: Assignments,
+    permit: RunPermit,
     now_ms: u64,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let disk = MemoryDisk::new(1);
-        let core = start(&disk, ME, Model::default());
-        let authority = Authority {
+        let core = start(&disk, ME, FakeProcesses::default());
+        let permit = RunPermit {
             permit_until_ms: Some(4_000),
             deadline_ms: Some(4_000),
             ..Default::default()
@@ -139,25 +139,25 @@ impl World {
         Self {
             disk,
             core,
-            duties: Duties::default(),
-            authority,
+            assignments: Assignments::default(),
+            permit,
             now_ms: 1_000,
         }
     }
 
-    fn duty(&mut self, standing: Standing, attempt: u32, member: MemberRun) -> &mut Duty {
-        let duty = Duty {
+    fn assign(&mut self, standing: PlacementStatus, attempt: u32, member: RankStatus) -> &mut Assignment {
+        let assignment = Assignment {
             token: FencingToken::default(),
             standing,
             attempt: Attempt(attempt),
             run: member,
             prepared: None,
             lost: false,
-            work: work(),
+            work: rank_spec(),
         };
-        self.duties.remembered.insert(LEASE);
-        self.duties.members.insert((LEASE, Epoch(3)), duty);
-        self.duties.members.get_mut(&(LEASE, Epoch(3))).unwrap()
+        self.assignments.remembered.insert(LEASE);
+        self.assignments.members.insert((LEASE, Epoch(3)), assignment);
+        self.assignments.members.get_mut(&(LEASE, Epoch(3))).unwrap()
     }
 
     fn turn(&mut self) -> Turn {
@@ -165,7 +165,7 @@ impl World {
     }
 
     fn turn_with(&mut self, prepared: Vec<(RunKey, Result<(), String>)>) -> Turn {
-        let (authority, duties) = (&self.authority, &self.duties);
+        let (authority, duties) = (&self.permit, &self.assignments);
         self.core
             .turn(Inputs {
                 now_ms: self.now_ms,
@@ -190,14 +190,14 @@ impl World {
     }
 }
 
-fn start(disk: &MemoryDisk, incarnation: Incarnation, model: Model) -> Core<Model> {
-    let outfit = Outfit {
+fn start(disk: &MemoryDisk, incarnation: Incarnation, model: FakeProcesses) -> Core<FakeProcesses> {
+    let config = LaunchConfig {
         node: NodeId(1),
         group_root: "holdfast-1".into(),
         path: "/bin".into(),
     };
-    let journal = Journal::open(Arc::new(disk.clone()), Path::new(FOLDER)).unwrap();
-    Core::new(outfit, incarnation, Path::new(FOLDER), model, journal).unwrap()
+    let journal = Journal::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
+    Core::new(config, incarnation, Path::new(DIR), model, journal).unwrap()
 }
 
 fn exited(exit: Exit) -> Command {
@@ -223,16 +223,16 @@ fn started() -> Command {
 
 #[test]
 fn lease_runs_from_placement_to_garbage_collection() {
-    let mut world = World::new();
-    world.duty(Standing::Waiting, 0, MemberRun::Idle);
-    let turn = world.turn();
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle);
+    let turn = fixture.turn();
     assert_eq!(
         (turn.prepare.len(), turn.prepare[0].run, turn.commands),
         (1, run(3, 1), Vec::new())
     );
-    assert_eq!(world.turn(), Turn::default(), "it is prepared once");
+    assert_eq!(fixture.turn(), Turn::default(), "it is prepared once");
 
-    let turn = world.turn_with(vec![(run(3, 1), Ok(()))]);
+    let turn = fixture.turn_with(vec![(run(3, 1), Ok(()))]);
     let prepared = Command::ReportPrepared {
         lease: LEASE,
         epoch: Epoch(3),
@@ -241,112 +241,121 @@ fn lease_runs_from_placement_to_garbage_collection() {
         incarnation: ME,
     };
     assert_eq!(turn.commands, [prepared]);
-    world.duty(Standing::Waiting, 0, MemberRun::Idle).prepared = Some(ME);
-    assert_eq!(world.turn(), Turn::default());
+    fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle).prepared = Some(ME);
+    assert_eq!(fixture.turn(), Turn::default());
 
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    assert_eq!(world.turn().commands, [started()]);
-    assert_eq!(world.calls(), ["launch 0-42-e3-a1 until 4000"]);
-    world.duty(Standing::Current, 1, MemberRun::Started);
-    assert_eq!(world.turn(), Turn::default());
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.calls(), ["launch 0-42-e3-a1 until 4000"]);
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+    assert_eq!(fixture.turn(), Turn::default());
 
-    world.authority.deadline_ms = Some(4_500);
-    world.turn();
-    assert_eq!(world.calls(), ["deadline 0-42-e3-a1 4500"]);
+    fixture.permit.deadline_ms = Some(4_500);
+    fixture.turn();
+    assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4500"]);
 
-    world.duty(Standing::Ending, 1, MemberRun::Started);
-    world.turn();
-    assert_eq!(world.calls(), ["stop 0-42-e3-a1 30000"]);
+    fixture.assign(PlacementStatus::Ending, 1, RankStatus::Started);
+    fixture.turn();
+    assert_eq!(fixture.calls(), ["stop 0-42-e3-a1 30000"]);
     assert_eq!(
-        (world.turn(), world.calls()),
+        (fixture.turn(), fixture.calls()),
         (Turn::default(), Vec::new()),
         "the stop is sent once"
     );
-    world.core.processes().set(run(3, 1), Observed::Ended(Exit::Stopped));
-    assert_eq!(world.turn().commands, [exited(Exit::Stopped)]);
+    fixture
+        .core
+        .processes()
+        .set(run(3, 1), ObservedState::Ended(Exit::Stopped));
+    assert_eq!(fixture.turn().commands, [exited(Exit::Stopped)]);
 
-    world.duties.members.clear();
+    fixture.assignments.members.clear();
     assert_eq!(
-        (world.turn(), world.calls()),
+        (fixture.turn(), fixture.calls()),
         (Turn::default(), Vec::new()),
         "its output may still be read"
     );
-    world.duties.remembered.clear();
-    world.turn();
-    assert_eq!(world.calls(), ["discard 0-42-e3-a1"]);
-    assert!(world.core.actual().is_empty());
+    fixture.assignments.remembered.clear();
+    fixture.turn();
+    assert_eq!(fixture.calls(), ["discard 0-42-e3-a1"]);
+    assert!(fixture.core.actual().is_empty());
 }
 
 #[test]
 fn immediate_exit_is_reported_after_its_start() {
-    for (how, told_started) in [(0, true), (7, true), (127, false), (126, false)] {
-        let mut world = World::new();
-        world
+    for (code, reports_start) in [(0, true), (7, true), (127, false), (126, false)] {
+        let mut fixture = Fixture::new();
+        fixture
             .core
             .processes()
             .runs
-            .insert(run(3, 1), Observed::Ended(Exit::Code(how)));
-        world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-        let first = if told_started {
+            .insert(run(3, 1), ObservedState::Ended(Exit::Code(code)));
+        fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+        let first = if reports_start {
             started()
         } else {
-            exited(Exit::Code(how))
+            exited(Exit::Code(code))
         };
-        assert_eq!(world.turn().commands, std::slice::from_ref(&first));
-        world.now_ms += 100;
+        assert_eq!(fixture.turn().commands, std::slice::from_ref(&first));
+        fixture.now_ms += 100;
         assert_eq!(
-            world.turn(),
+            fixture.turn(),
             Turn::default(),
             "the exit waits until the start is applied"
         );
 
-        world.restart(Incarnation(8));
-        assert_eq!(world.turn().commands, [first], "also after a restart");
-        if told_started {
-            world.duty(Standing::Current, 1, MemberRun::Started);
-            assert_eq!(world.turn().commands, [exited(Exit::Code(how))]);
+        fixture.restart(Incarnation(8));
+        assert_eq!(fixture.turn().commands, [first], "also after a restart");
+        if reports_start {
+            fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+            assert_eq!(fixture.turn().commands, [exited(Exit::Code(code))]);
         }
     }
     // A run that was observed running has started, even if it exits with 127.
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    assert_eq!(world.turn().commands, [started()]);
-    world.core.processes().set(run(3, 1), Observed::Ended(Exit::Code(127)));
-    assert_eq!(world.turn(), Turn::default());
-    world.duty(Standing::Current, 1, MemberRun::Started);
-    assert_eq!(world.turn().commands, [exited(Exit::Code(127))]);
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    assert_eq!(fixture.turn().commands, [started()]);
+    fixture
+        .core
+        .processes()
+        .set(run(3, 1), ObservedState::Ended(Exit::Code(127)));
+    assert_eq!(fixture.turn(), Turn::default());
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+    assert_eq!(fixture.turn().commands, [exited(Exit::Code(127))]);
 }
 
 #[test]
 fn restart_caps_the_deadlines_of_live_runs() {
-    let mut world = World::new();
-    world.core.processes().set(run(3, 1), RUNNING);
-    world.core.processes().set(run(2, 1), Observed::Ended(Exit::Code(0)));
-    world.restart(Incarnation(8));
-    world.core.bind(5_000).unwrap();
-    assert_eq!(world.calls(), ["bound 0-42-e3-a1 5000"]);
+    let mut fixture = Fixture::new();
+    fixture.core.processes().set(run(3, 1), RUNNING);
+    fixture
+        .core
+        .processes()
+        .set(run(2, 1), ObservedState::Ended(Exit::Code(0)));
+    fixture.restart(Incarnation(8));
+    fixture.core.cap_deadlines(5_000).unwrap();
+    assert_eq!(fixture.calls(), ["bound 0-42-e3-a1 5000"]);
 }
 
 #[test]
 fn expired_lease_is_neither_launched_nor_reported_as_failed() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    world.authority.run_until_ms.insert(LEASE, world.now_ms);
-    assert_eq!((world.turn(), world.calls()), (Turn::default(), Vec::new()));
-    world.authority.run_until_ms.insert(LEASE, world.now_ms + 1);
-    assert_eq!(world.turn().commands, [started()]);
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    fixture.permit.run_until_ms.insert(LEASE, fixture.now_ms);
+    assert_eq!((fixture.turn(), fixture.calls()), (Turn::default(), Vec::new()));
+    fixture.permit.run_until_ms.insert(LEASE, fixture.now_ms + 1);
+    assert_eq!(fixture.turn().commands, [started()]);
 }
 
 #[test]
 fn unapplied_report_is_retried_with_exponential_backoff() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
     let mut at = Vec::new();
     for _ in 0..3_000 {
-        if !world.turn().commands.is_empty() {
-            at.push(world.now_ms - 1_000);
+        if !fixture.turn().commands.is_empty() {
+            at.push(fixture.now_ms - 1_000);
         }
-        world.now_ms += 20;
+        fixture.now_ms += 20;
     }
     assert_eq!(at[..5], [0, 500, 1_500, 3_500, 7_500]);
     assert!(at.len() < 9, "{at:?}");
@@ -354,68 +363,74 @@ fn unapplied_report_is_retried_with_exponential_backoff() {
 
 #[test]
 fn failed_preparation_is_reported_and_consumes_its_attempt() {
-    let mut world = World::new();
-    world.duty(Standing::Waiting, 0, MemberRun::Idle);
-    world.turn();
-    let turn = world.turn_with(vec![(run(3, 1), Err("driver 470 is too old".into()))]);
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle);
+    fixture.turn();
+    let turn = fixture.turn_with(vec![(run(3, 1), Err("driver 470 is too old".into()))]);
     assert_eq!(
         turn.commands,
         [exited(Exit::LaunchFailed("driver 470 is too old".into()))]
     );
-    world.duty(Standing::Waiting, 1, MemberRun::Exited);
-    assert_eq!(world.turn().prepare[0].run, run(3, 2));
+    fixture.assign(PlacementStatus::Waiting, 1, RankStatus::Exited);
+    assert_eq!(fixture.turn().prepare[0].run, run(3, 2));
 }
 
 #[test]
 fn stale_preparation_result_is_dropped() {
-    let mut world = World::new();
-    world.duty(Standing::Waiting, 0, MemberRun::Idle);
-    world.turn();
-    world.duty(Standing::Ending, 0, MemberRun::Idle);
-    assert_eq!(world.turn_with(vec![(run(3, 1), Err("late".into()))]), Turn::default());
-    assert!(world.core.actual().is_empty());
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle);
+    fixture.turn();
+    fixture.assign(PlacementStatus::Ending, 0, RankStatus::Idle);
+    assert_eq!(
+        fixture.turn_with(vec![(run(3, 1), Err("late".into()))]),
+        Turn::default()
+    );
+    assert!(fixture.core.actual().is_empty());
 }
 
 #[test]
 fn restarted_daemon_adopts_runs_but_never_respawns_them() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    world.turn();
-    world.restart(Incarnation(8));
-    world.authority.permit_until_ms = None;
-    world.authority.deadline_ms = None;
-    assert_eq!(world.turn(), Turn::default(), "without a renewal nothing is adopted");
-    world.authority = Authority {
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    fixture.turn();
+    fixture.restart(Incarnation(8));
+    fixture.permit.permit_until_ms = None;
+    fixture.permit.deadline_ms = None;
+    assert_eq!(fixture.turn(), Turn::default(), "without a renewal nothing is adopted");
+    fixture.permit = RunPermit {
         permit_until_ms: Some(4_000),
         deadline_ms: Some(4_000),
         ..Default::default()
     };
-    assert_eq!(world.turn().commands, [started()]);
-    assert_eq!(world.calls(), ["deadline 0-42-e3-a1 4000"]);
+    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4000"]);
 
     // After a crash between journaling and launching, the run is reported as vanished.
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    world.turn();
-    world.core.processes().runs.clear();
-    world.restart(Incarnation(8));
-    assert_eq!(world.turn().commands, [exited(Exit::Vanished)]);
-    assert!(world.calls().is_empty());
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    fixture.turn();
+    fixture.core.processes().runs.clear();
+    fixture.restart(Incarnation(8));
+    assert_eq!(fixture.turn().commands, [exited(Exit::Vanished)]);
+    assert!(fixture.calls().is_empty());
 }
 
 #[test]
 fn journaled_exit_is_reported_unchanged_after_every_restart() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Started);
-    world.core.processes().set(run(3, 1), Observed::Ended(Exit::Code(5)));
-    assert_eq!(world.turn().commands, [exited(Exit::Code(5))]);
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+    fixture
+        .core
+        .processes()
+        .set(run(3, 1), ObservedState::Ended(Exit::Code(5)));
+    assert_eq!(fixture.turn().commands, [exited(Exit::Code(5))]);
     for incarnation in 8..11 {
         // The run's directory is lost, but the journal survives.
-        world.core.processes().runs.clear();
-        world.restart(Incarnation(incarnation));
-        world.authority.permit_until_ms = None;
+        fixture.core.processes().runs.clear();
+        fixture.restart(Incarnation(incarnation));
+        fixture.permit.permit_until_ms = None;
         assert_eq!(
-            world.turn().commands,
+            fixture.turn().commands,
             [exited(Exit::Code(5))],
             "the exit is reported even without a node lease"
         );
@@ -426,19 +441,25 @@ fn journaled_exit_is_reported_unchanged_after_every_restart() {
 #[test]
 fn no_exit_report_is_dropped_during_an_outage() {
     const LEASES: u64 = 2_000;
-    let mut world = World::new();
-    let of = |index| RunKey {
+    let mut fixture = Fixture::new();
+    let run_of = |index| RunKey {
         lease: LeaseId::from_index(index),
         ..run(3, 1)
     };
-    let duty = world.duty(Standing::Current, 1, MemberRun::Started).clone();
-    world.duties = Duties::default();
+    let assignment = fixture.assign(PlacementStatus::Current, 1, RankStatus::Started).clone();
+    fixture.assignments = Assignments::default();
     for index in 1..=LEASES {
-        world.duties.remembered.insert(of(index).lease);
-        world.duties.members.insert((of(index).lease, Epoch(3)), duty.clone());
-        world.core.processes().set(of(index), Observed::Ended(Exit::Code(0)));
+        fixture.assignments.remembered.insert(run_of(index).lease);
+        fixture
+            .assignments
+            .members
+            .insert((run_of(index).lease, Epoch(3)), assignment.clone());
+        fixture
+            .core
+            .processes()
+            .set(run_of(index), ObservedState::Ended(Exit::Code(0)));
     }
-    let told = |turn: Turn| {
+    let reported = |turn: Turn| {
         let leases = turn.commands.iter().filter_map(|command| match command {
             Command::ReportExited { lease, .. } => Some(lease.index),
             _ => None,
@@ -447,65 +468,65 @@ fn no_exit_report_is_dropped_during_an_outage() {
     };
     let all: BTreeSet<u64> = (1..=LEASES).collect();
     // With no leader, these proposals are lost. The daemon also crashes in between.
-    world.authority.permit_until_ms = None;
-    assert_eq!(told(world.turn()), all);
-    world.restart(Incarnation(8));
-    world.authority.permit_until_ms = None;
-    assert_eq!(told(world.turn()), all);
+    fixture.permit.permit_until_ms = None;
+    assert_eq!(reported(fixture.turn()), all);
+    fixture.restart(Incarnation(8));
+    fixture.permit.permit_until_ms = None;
+    assert_eq!(reported(fixture.turn()), all);
     // All reports but one have been applied.
-    world.duties.members.retain(|(lease, _), _| lease.index == 7);
-    world.now_ms += REPORT_AGAIN_MS_MAX;
-    assert_eq!(told(world.turn()), BTreeSet::from([7]));
+    fixture.assignments.members.retain(|(lease, _), _| lease.index == 7);
+    fixture.now_ms += REPORT_BACKOFF_MS_MAX;
+    assert_eq!(reported(fixture.turn()), BTreeSet::from([7]));
 }
 
 #[test]
 fn renewal_thaws_a_frozen_run_and_frozen_time_is_tracked() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    world.turn();
-    world.duty(Standing::Current, 1, MemberRun::Started);
-    world.calls();
-    world.core.processes().set(run(3, 1), FROZEN);
-    world.now_ms = 4_000;
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    fixture.turn();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+    fixture.calls();
+    fixture.core.processes().set(run(3, 1), FROZEN);
+    fixture.now_ms = 4_000;
     assert_eq!(
-        (world.turn(), world.calls()),
+        (fixture.turn(), fixture.calls()),
         (Turn::default(), Vec::new()),
         "the permit has expired"
     );
-    assert_eq!(world.core.work()[0].frozen, Span(70));
-    world.authority = Authority {
+    assert_eq!(fixture.core.live_runs()[0].frozen, Span(70));
+    fixture.permit = RunPermit {
         permit_until_ms: Some(8_000),
         deadline_ms: Some(8_000),
         ..Default::default()
     };
-    world.turn();
-    assert_eq!(world.calls(), ["deadline 0-42-e3-a1 8000", "thaw 0-42-e3-a1 8000"]);
+    fixture.turn();
+    assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 8000", "thaw 0-42-e3-a1 8000"]);
 }
 
 #[test]
 fn orphan_is_killed_logged_and_reported_as_vanished() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Started);
-    world.core.processes().unknown = vec![run(3, 1).to_string()];
-    let turn = world.turn();
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+    fixture.core.processes().orphans = vec![run(3, 1).to_string()];
+    let turn = fixture.turn();
     assert_eq!(turn.notes, ["orphaned workload 0-42-e3-a1 was killed"]);
     assert_eq!(
-        (turn.commands, world.calls()),
+        (turn.commands, fixture.calls()),
         (vec![exited(Exit::Vanished)], vec!["end 0-42-e3-a1".to_owned()])
     );
 }
 
 #[test]
 fn nothing_is_spawned_when_the_journal_cannot_be_written() {
-    let mut world = World::new();
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    world.disk.set_faults(Faults {
+    let mut fixture = Fixture::new();
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    fixture.disk.set_faults(Faults {
         fail_syncs: true,
         ..Default::default()
     });
-    let (authority, duties) = (&world.authority, &world.duties);
+    let (authority, duties) = (&fixture.permit, &fixture.assignments);
     assert!(
-        world
+        fixture
             .core
             .turn(Inputs {
                 now_ms: 1_000,
@@ -515,86 +536,90 @@ fn nothing_is_spawned_when_the_journal_cannot_be_written() {
             })
             .is_err()
     );
-    assert!(world.calls().is_empty());
+    assert!(fixture.calls().is_empty());
 }
 
 #[test]
 fn many_launches_are_spread_over_turns_so_that_renewals_get_through() {
-    let mut world = World::new();
-    let duty = world.duty(Standing::Current, 1, MemberRun::Accepted(ME)).clone();
+    let mut fixture = Fixture::new();
+    let assignment = fixture
+        .assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME))
+        .clone();
     for index in 100..120 {
-        world
-            .duties
+        fixture
+            .assignments
             .members
-            .insert((LeaseId { cell: 0, index }, Epoch(1)), duty.clone());
+            .insert((LeaseId { cell: 0, index }, Epoch(1)), assignment.clone());
     }
-    world.turn();
-    assert_eq!(world.calls().len(), LAUNCHES_PER_TURN);
-    world.turn();
-    world.turn();
-    assert_eq!(world.core.actual().len(), 21);
+    fixture.turn();
+    assert_eq!(fixture.calls().len(), LAUNCHES_PER_TURN);
+    fixture.turn();
+    fixture.turn();
+    assert_eq!(fixture.core.actual().len(), 21);
 }
 
 #[test]
 fn a_launch_in_progress_is_renewed_and_then_stopped_with_its_grace() {
-    let mut world = World::new();
-    world.core.processes().is_slow = true;
-    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
-    assert_eq!(world.turn(), Turn::default());
-    world.authority.deadline_ms = Some(4_500);
-    world.turn();
+    let mut fixture = Fixture::new();
+    fixture.core.processes().is_slow = true;
+    fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+    assert_eq!(fixture.turn(), Turn::default());
+    fixture.permit.deadline_ms = Some(4_500);
+    fixture.turn();
     assert_eq!(
-        world.calls(),
+        fixture.calls(),
         ["launch 0-42-e3-a1 until 4000", "deadline 0-42-e3-a1 4500"]
     );
 
-    world.duty(Standing::Ending, 1, MemberRun::Accepted(ME));
-    assert_eq!(world.turn(), Turn::default(), "it may execute, so it keeps its GPUs");
-    assert_eq!(world.calls(), ["kill 0-42-e3-a1"]);
+    fixture.assign(PlacementStatus::Ending, 1, RankStatus::Accepted(ME));
+    assert_eq!(fixture.turn(), Turn::default(), "it may execute, so it keeps its GPUs");
+    assert_eq!(fixture.calls(), ["kill 0-42-e3-a1"]);
 
     // The program had started, so neither request reached it.
-    world.core.processes().set(run(3, 1), RUNNING);
-    assert_eq!(world.turn().commands, [started()]);
-    assert_eq!(world.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
+    fixture.core.processes().set(run(3, 1), RUNNING);
+    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
 }
 
 #[test]
 fn slow_launches_release_their_slots() {
-    let mut world = World::new();
-    world.core.processes().is_slow = true;
-    let duty = world.duty(Standing::Current, 1, MemberRun::Accepted(ME)).clone();
+    let mut fixture = Fixture::new();
+    fixture.core.processes().is_slow = true;
+    let assignment = fixture
+        .assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME))
+        .clone();
     for index in 100..200 {
-        world
-            .duties
+        fixture
+            .assignments
             .members
-            .insert((LeaseId::from_index(index), Epoch(1)), duty.clone());
+            .insert((LeaseId::from_index(index), Epoch(1)), assignment.clone());
     }
     for _ in 0..2 {
         for _ in 0..5 {
-            world.turn();
+            fixture.turn();
         }
-        assert_eq!(world.calls().len(), LAUNCHES_MAX);
-        world.now_ms += SLOW_LAUNCH_MS;
+        assert_eq!(fixture.calls().len(), LAUNCHES_MAX);
+        fixture.now_ms += SLOW_LAUNCH_MS;
     }
-    assert!(world.core.drain_launches());
-    world.turn();
-    assert!(world.calls().is_empty());
+    assert!(fixture.core.drain_launches());
+    fixture.turn();
+    assert!(fixture.calls().is_empty());
 }
 
 #[test]
 fn exits_spanning_several_journal_records_survive_a_restart() {
-    let mut world = World::new();
-    world.authority.permit_until_ms = None;
+    let mut fixture = Fixture::new();
+    fixture.permit.permit_until_ms = None;
     for attempt in 0..2_000 {
-        world
+        fixture
             .core
             .processes()
-            .set(run(3, attempt), Observed::Ended(Exit::Code(0)));
+            .set(run(3, attempt), ObservedState::Ended(Exit::Code(0)));
     }
-    world.turn();
-    world.core.processes().runs.clear();
-    world.restart(Incarnation(8));
-    assert_eq!(world.core.actual().len(), 2_000);
+    fixture.turn();
+    fixture.core.processes().runs.clear();
+    fixture.restart(Incarnation(8));
+    assert_eq!(fixture.core.actual().len(), 2_000);
 }
 
 /// A linear congruential generator, good enough for a random walk.
@@ -608,57 +633,63 @@ fn random(state: &mut u64, below: u64) -> u64 {
 #[test]
 fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
     for seed in 0..800 {
-        let mut world = World::new();
-        world.core.processes().is_slow = seed >= 400;
+        let mut fixture = Fixture::new();
+        fixture.core.processes().is_slow = seed >= 400;
         let mut launched = BTreeSet::new();
         let (mut state, mut incarnation, mut attempt) = (seed, 7, 1);
         for _ in 0..120 {
-            world.now_ms += random(&mut state, 900);
+            fixture.now_ms += random(&mut state, 900);
             let permitted = random(&mut state, 3) > 0;
-            world.authority.permit_until_ms = permitted.then_some(world.now_ms + 1);
-            world.authority.deadline_ms = Some(world.now_ms + random(&mut state, 4_000));
+            fixture.permit.permit_until_ms = permitted.then_some(fixture.now_ms + 1);
+            fixture.permit.deadline_ms = Some(fixture.now_ms + random(&mut state, 4_000));
             attempt += u32::try_from(random(&mut state, 8) / 7).unwrap();
             let standing = [
-                Standing::Current,
-                Standing::Waiting,
-                Standing::Ending,
-                Standing::Replaced,
+                PlacementStatus::Current,
+                PlacementStatus::Waiting,
+                PlacementStatus::Ending,
+                PlacementStatus::Replaced,
             ];
             let standing = standing[usize::try_from(random(&mut state, 8)).unwrap().saturating_sub(4)];
             let by = Incarnation(incarnation - random(&mut state, 2));
             let member = [
-                MemberRun::Accepted(by),
-                MemberRun::Idle,
-                MemberRun::Started,
-                MemberRun::Exited,
+                RankStatus::Accepted(by),
+                RankStatus::Idle,
+                RankStatus::Started,
+                RankStatus::Exited,
             ];
             let member = member[usize::try_from(random(&mut state, 6)).unwrap().saturating_sub(2)];
-            world.duty(standing, attempt, member);
-            let runs: Vec<RunKey> = world.core.processes().runs.keys().copied().collect();
+            fixture.assign(standing, attempt, member);
+            let runs: Vec<RunKey> = fixture.core.processes().runs.keys().copied().collect();
             let run = runs.last().copied().filter(|_| random(&mut state, 3) == 0);
-            if let Some(run) = run.filter(|run| !matches!(world.core.processes().runs[run], Observed::Ended(_))) {
-                let changes = [FROZEN, RUNNING, Observed::Silent, Observed::Ended(Exit::Code(0))];
+            if let Some(run) = run.filter(|run| !matches!(fixture.core.processes().runs[run], ObservedState::Ended(_)))
+            {
+                let changes = [
+                    FROZEN,
+                    RUNNING,
+                    ObservedState::Silent,
+                    ObservedState::Ended(Exit::Code(0)),
+                ];
                 let change = changes[usize::try_from(random(&mut state, 4)).unwrap()].clone();
-                world.core.processes().set(run, change);
+                fixture.core.processes().set(run, change);
             }
             if random(&mut state, 10) == 0 {
                 incarnation += 1;
-                world.restart(Incarnation(incarnation));
+                fixture.restart(Incarnation(incarnation));
             }
-            let before = world.core.processes().runs.clone();
-            world.turn();
-            for call in world.calls().iter().filter(|call| call.starts_with("launch")) {
+            let before = fixture.core.processes().runs.clone();
+            fixture.turn();
+            for call in fixture.calls().iter().filter(|call| call.starts_with("launch")) {
                 assert!(permitted, "seed {seed}: {call} without a permit");
                 assert_eq!(
                     (standing, member),
-                    (Standing::Current, MemberRun::Accepted(Incarnation(incarnation)))
+                    (PlacementStatus::Current, RankStatus::Accepted(Incarnation(incarnation)))
                 );
                 assert!(
                     launched.insert(call.split(' ').nth(1).unwrap().to_owned()),
                     "seed {seed}: {call} again"
                 );
-                let lives = |observed: &Observed| !matches!(observed, Observed::Ended(_));
-                assert!(!before.values().any(lives), "seed {seed}: {call} beside {before:?}");
+                let is_live = |observed: &ObservedState| !matches!(observed, ObservedState::Ended(_));
+                assert!(!before.values().any(is_live), "seed {seed}: {call} beside {before:?}");
             }
         }
     }
@@ -666,13 +697,13 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
 
 #[test]
 fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
-    let card = DeviceId([7; 16]);
+    let gpu = DeviceId([7; 16]);
     for (part, computed_ms, killed) in [
         (None, None, false),
         (None, Some(2_900), false),
         (None, Some(3_000), true),
         (
-            Some(Part {
+            Some(GpuFraction {
                 milli: 400,
                 memory_mib: 1,
             }),
@@ -680,45 +711,51 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
             false,
         ),
     ] {
-        let mut world = World::new();
-        let duty = world.duty(Standing::Current, 1, MemberRun::Started);
-        let work = Arc::make_mut(&mut duty.work);
-        (work.allocation.devices, work.part) = (vec![card], part);
-        world.core.processes().set(run(3, 1), FROZEN);
-        world.authority.permit_until_ms = None;
-        world.turn();
-        world.calls();
-        let mut look = |now_ms, computed_ms| {
-            let ended = world.core.end_queued(now_ms, &world.duties, |_| computed_ms);
+        let mut fixture = Fixture::new();
+        let assignment = fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+        let work = Arc::make_mut(&mut assignment.work);
+        (work.allocation.devices, work.part) = (vec![gpu], part);
+        fixture.core.processes().set(run(3, 1), FROZEN);
+        fixture.permit.permit_until_ms = None;
+        fixture.turn();
+        fixture.calls();
+        let mut kills_at = |now_ms, computed_ms| {
+            let ended = fixture
+                .core
+                .kill_undrained(now_ms, &fixture.assignments, |_| computed_ms);
             ended.unwrap().len()
         };
         assert_eq!(
-            look(0, Some(3_000)),
+            kills_at(0, Some(3_000)),
             0,
             "a stalled turn's timestamp is not used as the freeze time"
         );
-        assert_eq!(look(1_000, Some(900)), 0, "samples from before the freeze are ignored");
         assert_eq!(
-            look(3_100, computed_ms),
+            kills_at(1_000, Some(900)),
+            0,
+            "samples from before the freeze are ignored"
+        );
+        assert_eq!(
+            kills_at(3_100, computed_ms),
             usize::from(killed),
             "{part:?} {computed_ms:?}"
         );
-        assert_eq!(look(3_200, computed_ms), 0, "the kill is sent once");
-        assert_eq!(world.calls().len(), usize::from(killed));
+        assert_eq!(kills_at(3_200, computed_ms), 0, "the kill is sent once");
+        assert_eq!(fixture.calls().len(), usize::from(killed));
     }
 }
 
 #[test]
 fn spinning_kernels_are_spared_for_the_failover_wait() {
-    let mut world = World::new();
-    let duty = world.duty(Standing::Current, 1, MemberRun::Started);
-    Arc::make_mut(&mut duty.work).allocation.devices = vec![holdfast_proto::id::DeviceId([1; 16])];
-    world.core.processes().set(run(3, 1), FROZEN);
-    world.authority.permit_until_ms = None;
-    world.turn();
+    let mut fixture = Fixture::new();
+    let assignment = fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
+    Arc::make_mut(&mut assignment.work).allocation.devices = vec![holdfast_proto::id::DeviceId([1; 16])];
+    fixture.core.processes().set(run(3, 1), FROZEN);
+    fixture.permit.permit_until_ms = None;
+    fixture.turn();
     for (now_ms, killed) in [(0, 0), (1_000, 0), (20_999, 0), (21_000, 1)] {
-        let core = &mut world.core;
-        let ended = core.end_queued_after(now_ms, &world.duties, |_| Some(now_ms), |_| 14_000);
+        let core = &mut fixture.core;
+        let ended = core.kill_undrained_after(now_ms, &fixture.assignments, |_| Some(now_ms), |_| 14_000);
         assert_eq!(ended.unwrap().len(), killed, "{now_ms}");
     }
 }

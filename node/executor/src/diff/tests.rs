@@ -10,14 +10,14 @@ use holdfast_proto::time::Span;
 use holdfast_proto::workload::Workload;
 
 use super::*;
-use crate::assignment::Work;
+use crate::assignment::RankSpec;
 
 const ME: Incarnation = Incarnation(7);
-const BEFORE: Incarnation = Incarnation(6);
+const PREVIOUS: Incarnation = Incarnation(6);
 const LEASE: LeaseId = LeaseId { cell: 0, index: 42 };
 const GRACE: u64 = 30_000;
 
-pub(crate) fn work() -> Arc<Work> {
+pub(crate) fn rank_spec() -> Arc<RankSpec> {
     let requested = LeaseRequested {
         lease: LEASE,
         tenant: "blue".parse().expect("valid tenant name"),
@@ -59,7 +59,7 @@ pub(crate) fn work() -> Arc<Work> {
         cpu_milli: 1_000,
         memory_mib: 64,
     };
-    Arc::new(Work {
+    Arc::new(RankSpec {
         requested: Arc::new(requested),
         allocation,
         members: vec![NodeId(1)],
@@ -78,87 +78,87 @@ fn run(epoch: u32, attempt: u32) -> RunKey {
     }
 }
 
-fn running() -> Actual {
-    Actual::Running {
+fn running() -> ActualState {
+    ActualState::Running {
         frozen: false,
         adopted: true,
         ending: false,
     }
 }
 
-fn frozen() -> Actual {
-    Actual::Running {
+fn frozen() -> ActualState {
+    ActualState::Running {
         frozen: true,
         adopted: true,
         ending: false,
     }
 }
 
-fn stray() -> Actual {
-    Actual::Running {
+fn unadopted() -> ActualState {
+    ActualState::Running {
         frozen: false,
         adopted: false,
         ending: false,
     }
 }
 
-fn ending() -> Actual {
-    Actual::Running {
+fn ending() -> ActualState {
+    ActualState::Running {
         frozen: false,
         adopted: true,
         ending: true,
     }
 }
 
-fn ended() -> Actual {
-    Actual::Ended(Exit::Code(0))
+fn ended() -> ActualState {
+    ActualState::Ended(Exit::Code(0))
 }
 
 /// The input of one diff. The placement defaults to epoch 3, attempt 2.
-struct Scene {
+struct Case {
     permitted: bool,
-    duties: Duties,
-    actual: BTreeMap<RunKey, Actual>,
-    unknown: Vec<String>,
+    assignments: Assignments,
+    actual: BTreeMap<RunKey, ActualState>,
+    orphans: Vec<String>,
     preparing: BTreeSet<RunKey>,
     ready: BTreeSet<RunKey>,
     ran: BTreeSet<RunKey>,
-    spent: BTreeSet<LeaseId>,
+    exhausted: BTreeSet<LeaseId>,
 }
 
-impl Scene {
+impl Case {
     fn empty() -> Self {
         Self {
             permitted: true,
-            duties: Duties::default(),
+            assignments: Assignments::default(),
             actual: BTreeMap::new(),
-            unknown: Vec::new(),
+            orphans: Vec::new(),
             preparing: BTreeSet::new(),
             ready: BTreeSet::new(),
             ran: BTreeSet::new(),
-            spent: BTreeSet::new(),
+            exhausted: BTreeSet::new(),
         }
     }
 
-    fn new(standing: Standing, member: MemberRun) -> Self {
-        let duty = Duty {
+    fn new(status: PlacementStatus, member: RankStatus) -> Self {
+        let assignment = Assignment {
             token: FencingToken::default(),
-            standing,
+            standing: status,
             attempt: Attempt(2),
             run: member,
             prepared: None,
             lost: false,
-            work: work(),
+            work: rank_spec(),
         };
-        let mut scene = Self::empty();
-        scene.duties.members.insert((LEASE, Epoch(3)), duty);
-        scene.duties.remembered.insert(LEASE);
-        scene
+        let mut case = Self::empty();
+        case.assignments.members.insert((LEASE, Epoch(3)), assignment);
+        case.assignments.remembered.insert(LEASE);
+        case
     }
 
-    fn duty(mut self, change: impl FnOnce(&mut Duty)) -> Self {
+    fn edit_assignment(mut self, change: impl FnOnce(&mut Assignment)) -> Self {
         change(
-            self.duties
+            self.assignments
                 .members
                 .get_mut(&(LEASE, Epoch(3)))
                 .expect("the case has an assignment"),
@@ -166,7 +166,7 @@ impl Scene {
         self
     }
 
-    fn with(mut self, run: RunKey, actual: Actual) -> Self {
+    fn with(mut self, run: RunKey, actual: ActualState) -> Self {
         self.actual.insert(run, actual);
         self
     }
@@ -182,138 +182,138 @@ impl Scene {
     }
 
     fn check(self, rule: &str, expected: &[Step]) {
-        let picture = Picture {
+        let input = DiffInput {
             incarnation: ME,
             permitted: self.permitted,
-            duties: &self.duties,
+            duties: &self.assignments,
             actual: &self.actual,
-            unknown: &self.unknown,
+            unknown: &self.orphans,
             preparing: &self.preparing,
             ready: &self.ready,
             ran: &self.ran,
-            spent: &self.spent,
+            spent: &self.exhausted,
         };
-        assert_eq!(diff(&picture), expected, "{rule}");
+        assert_eq!(diff(&input), expected, "{rule}");
     }
 }
 
-use MemberRun::{Accepted, Exited, Idle, Started};
+use PlacementStatus::{Current, Ending, Replaced, Waiting};
+use RankStatus::{Accepted, Exited, Idle, Started};
 use ReportedExit::{NotStarted, Recorded, Vanished};
-use Standing::{Current, Ending, Replaced, Waiting};
 
 #[test]
 fn attempt_is_prepared_once_per_incarnation() {
-    Scene::new(Waiting, Idle).check("a waiting rank prepares the next attempt", &[Step::Prepare(run(3, 3))]);
-    Scene::new(Waiting, Exited)
+    Case::new(Waiting, Idle).check("a waiting rank prepares the next attempt", &[Step::Prepare(run(3, 3))]);
+    Case::new(Waiting, Exited)
         .with(run(3, 2), ended())
         .check("also after an attempt", &[Step::Prepare(run(3, 3))]);
-    Scene::new(Waiting, Idle)
+    Case::new(Waiting, Idle)
         .without_permit()
         .check("preparing needs a permit", &[]);
-    Scene::new(Waiting, Idle)
-        .duty(|duty| duty.prepared = Some(ME))
+    Case::new(Waiting, Idle)
+        .edit_assignment(|assignment| assignment.prepared = Some(ME))
         .check("already prepared", &[]);
-    Scene::new(Waiting, Idle)
-        .duty(|duty| duty.prepared = Some(BEFORE))
+    Case::new(Waiting, Idle)
+        .edit_assignment(|assignment| assignment.prepared = Some(PREVIOUS))
         .check(
             "another incarnation's preparation does not count",
             &[Step::Prepare(run(3, 3))],
         );
-    Scene::new(Waiting, Idle)
-        .duty(|duty| duty.lost = true)
+    Case::new(Waiting, Idle)
+        .edit_assignment(|assignment| assignment.lost = true)
         .check("not while the node is lost", &[]);
-    let mut busy = Scene::new(Waiting, Idle);
+    let mut busy = Case::new(Waiting, Idle);
     busy.preparing.insert(run(3, 3));
     busy.check("already being prepared", &[]);
-    let mut ready = Scene::new(Waiting, Idle);
+    let mut ready = Case::new(Waiting, Idle);
     ready.ready.insert(run(3, 3));
     ready.check(
         "reported once the fence is acknowledged",
         &[Step::ReportPrepared(run(3, 3))],
     );
-    let mut ready = Scene::new(Waiting, Idle).without_permit();
+    let mut ready = Case::new(Waiting, Idle).without_permit();
     ready.ready.insert(run(3, 3));
     ready.check("reporting a preparation needs a permit", &[]);
-    Scene::new(Waiting, Idle)
+    Case::new(Waiting, Idle)
         .with(run(2, 1), ending())
         .check("not while an earlier run is stopping", &[]);
-    Scene::new(Waiting, Started).with(run(3, 2), ended()).check(
+    Case::new(Waiting, Started).with(run(3, 2), ended()).check(
         "not before the previous exit is applied",
         &[Step::ReportExited(run(3, 2), Recorded)],
     );
-    Scene::new(Waiting, Idle)
-        .with(run(3, 3), Actual::Ended(Exit::LaunchFailed("no driver".into())))
+    Case::new(Waiting, Idle)
+        .with(run(3, 3), ActualState::Ended(Exit::LaunchFailed("no driver".into())))
         .check(
             "a failed preparation consumes its attempt",
             &[Step::ReportExited(run(3, 3), Recorded)],
         );
-    for standing in [Ending, Replaced] {
-        Scene::new(standing, Idle).check("nothing is prepared for a placement that must end", &[]);
+    for status in [Ending, Replaced] {
+        Case::new(status, Idle).check("nothing is prepared for a placement that must end", &[]);
     }
 }
 
 #[test]
 fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
-    Scene::new(Current, Accepted(ME)).check("accepted for this incarnation", &[Step::Spawn(run(3, 2))]);
-    Scene::new(Current, Accepted(ME))
+    Case::new(Current, Accepted(ME)).check("accepted for this incarnation", &[Step::Spawn(run(3, 2))]);
+    Case::new(Current, Accepted(ME))
         .without_permit()
         .check("spawning needs a permit", &[]);
-    Scene::new(Current, Accepted(BEFORE)).check(
+    Case::new(Current, Accepted(PREVIOUS)).check(
         "another incarnation's attempt is reported as not started",
         &[Step::ReportExited(run(3, 2), NotStarted)],
     );
-    Scene::new(Current, Accepted(BEFORE))
+    Case::new(Current, Accepted(PREVIOUS))
         .without_permit()
         .check("that report needs a permit", &[]);
-    Scene::new(Current, Accepted(BEFORE))
-        .with(run(3, 2), stray())
+    Case::new(Current, Accepted(PREVIOUS))
+        .with(run(3, 2), unadopted())
         .check("another incarnation's live run is adopted", &[Step::Adopt(run(3, 2))]);
-    Scene::new(Current, Accepted(BEFORE))
-        .with(run(3, 2), stray())
+    Case::new(Current, Accepted(PREVIOUS))
+        .with(run(3, 2), unadopted())
         .without_permit()
         .check("adopting needs a permit", &[]);
-    for standing in [Waiting, Ending, Replaced] {
-        Scene::new(standing, Accepted(ME)).check(
+    for status in [Waiting, Ending, Replaced] {
+        Case::new(status, Accepted(ME)).check(
             "an attempt that is already over is reported as not started",
             &[Step::ReportExited(run(3, 2), NotStarted)],
         );
     }
-    Scene::new(Current, Accepted(ME)).with(run(3, 2), ended()).check(
+    Case::new(Current, Accepted(ME)).with(run(3, 2), ended()).check(
         "an attempt that was spawned is never spawned again",
         &[Step::ReportExited(run(3, 2), Recorded)],
     );
-    Scene::new(Current, Accepted(ME))
-        .with(run(3, 2), Actual::Silent)
+    Case::new(Current, Accepted(ME))
+        .with(run(3, 2), ActualState::Silent)
         .check("no respawn while the supervisor is unresponsive", &[]);
 }
 
 #[test]
 fn starts_and_exits_are_reported_until_applied_even_without_a_permit() {
     for permitted in [true, false] {
-        let mut scene = Scene::new(Current, Accepted(ME)).with(run(3, 2), running());
-        scene.permitted = permitted;
-        scene.check("a start", &[Step::ReportStarted(run(3, 2))]);
-        let mut scene = Scene::new(Current, Started).with(run(3, 2), ended());
-        scene.permitted = permitted;
-        scene.check("an exit", &[Step::ReportExited(run(3, 2), Recorded)]);
-        let mut scene = Scene::new(Replaced, Started).with(run(3, 2), ended());
-        scene.permitted = permitted;
-        scene.check(
+        let mut case = Case::new(Current, Accepted(ME)).with(run(3, 2), running());
+        case.permitted = permitted;
+        case.check("a start", &[Step::ReportStarted(run(3, 2))]);
+        let mut case = Case::new(Current, Started).with(run(3, 2), ended());
+        case.permitted = permitted;
+        case.check("an exit", &[Step::ReportExited(run(3, 2), Recorded)]);
+        let mut case = Case::new(Replaced, Started).with(run(3, 2), ended());
+        case.permitted = permitted;
+        case.check(
             "an exit in a replaced placement",
             &[Step::ReportExited(run(3, 2), Recorded)],
         );
-        let mut scene = Scene::new(Current, Started).with(run(3, 2), running());
-        scene.permitted = permitted;
-        scene.check("an applied start is not reported again", &[]);
-        let mut scene = Scene::new(Current, Exited).with(run(3, 2), ended());
-        scene.permitted = permitted;
-        scene.check("an applied exit is not reported again", &[]);
+        let mut case = Case::new(Current, Started).with(run(3, 2), running());
+        case.permitted = permitted;
+        case.check("an applied start is not reported again", &[]);
+        let mut case = Case::new(Current, Exited).with(run(3, 2), ended());
+        case.permitted = permitted;
+        case.check("an applied exit is not reported again", &[]);
     }
-    Scene::new(Current, Started).check("a vanished run is reported", &[Step::ReportExited(run(3, 2), Vanished)]);
-    Scene::new(Current, Started)
+    Case::new(Current, Started).check("a vanished run is reported", &[Step::ReportExited(run(3, 2), Vanished)]);
+    Case::new(Current, Started)
         .without_permit()
         .check("that report needs a permit", &[]);
-    Scene::new(Replaced, Started).check(
+    Case::new(Replaced, Started).check(
         "also in a replaced placement",
         &[Step::ReportExited(run(3, 2), Vanished)],
     );
@@ -322,16 +322,16 @@ fn starts_and_exits_are_reported_until_applied_even_without_a_permit() {
 #[test]
 fn stop_on_local_expiry_is_reported_after_the_log_ends_the_lease() {
     let exit = [Step::ReportExited(run(3, 2), Recorded)];
-    let scene = |standing, how| {
-        let mut scene = Scene::new(standing, Started).with(run(3, 2), Actual::Ended(how));
-        scene.spent.insert(LEASE);
-        scene
+    let case = |status, outcome| {
+        let mut case = Case::new(status, Started).with(run(3, 2), ActualState::Ended(outcome));
+        case.exhausted.insert(LEASE);
+        case
     };
-    scene(Current, Exit::Stopped).check("an exit now would begin another attempt", &[]);
-    scene(Current, Exit::Code(3)).check("the workload exited on its own", &exit);
-    scene(Ending, Exit::Stopped).check("the log has ended the lease and awaits the exit", &exit);
-    let mut renewed = scene(Current, Exit::Stopped);
-    renewed.spent.clear();
+    case(Current, Exit::Stopped).check("an exit now would begin another attempt", &[]);
+    case(Current, Exit::Code(3)).check("the workload exited on its own", &exit);
+    case(Ending, Exit::Stopped).check("the log has ended the lease and awaits the exit", &exit);
+    let mut renewed = case(Current, Exit::Stopped);
+    renewed.exhausted.clear();
     renewed.check("a late extension applies to the next attempt", &exit);
 }
 
@@ -340,58 +340,58 @@ fn start_is_reported_before_exit() {
     let last = run(3, 2);
     let start = [Step::ReportStarted(last)];
     let exit = [Step::ReportExited(last, Recorded)];
-    for how in [Exit::Code(0), Exit::Code(3), Exit::Signal(9), Exit::OutOfMemory] {
-        let scene = |member| {
-            Scene::new(Current, member)
-                .with(last, Actual::Ended(how.clone()))
+    for outcome in [Exit::Code(0), Exit::Code(3), Exit::Signal(9), Exit::OutOfMemory] {
+        let case = |member| {
+            Case::new(Current, member)
+                .with(last, ActualState::Ended(outcome.clone()))
                 .ran(last)
         };
-        scene(Accepted(ME)).check("first the start", &start);
-        scene(Accepted(BEFORE)).check("also for a previous incarnation's run", &start);
-        scene(Accepted(ME))
+        case(Accepted(ME)).check("first the start", &start);
+        case(Accepted(PREVIOUS)).check("also for a previous incarnation's run", &start);
+        case(Accepted(ME))
             .without_permit()
             .check("a start report needs no permit", &start);
-        scene(Started).check("then the exit", &exit);
-        let over = Scene::new(Ending, Accepted(ME))
-            .with(last, Actual::Ended(how.clone()))
+        case(Started).check("then the exit", &exit);
+        let over = Case::new(Ending, Accepted(ME))
+            .with(last, ActualState::Ended(outcome.clone()))
             .ran(last);
         over.check("an ending lease skips the start report", &exit);
-        let unknown = Scene::new(Current, Accepted(ME)).with(last, Actual::Ended(how));
+        let unknown = Case::new(Current, Accepted(ME)).with(last, ActualState::Ended(outcome));
         unknown.check("a run that never executed has no start report", &exit);
     }
-    for how in [Exit::LaunchFailed("no driver".into()), Exit::Vanished, Exit::Stopped] {
-        let scene = Scene::new(Current, Accepted(ME))
-            .with(last, Actual::Ended(how))
+    for outcome in [Exit::LaunchFailed("no driver".into()), Exit::Vanished, Exit::Stopped] {
+        let case = Case::new(Current, Accepted(ME))
+            .with(last, ActualState::Ended(outcome))
             .ran(last);
-        scene.check("a forced exit is reported immediately", &exit);
+        case.check("a forced exit is reported immediately", &exit);
     }
 }
 
 #[test]
 fn thaw_needs_a_permit_and_a_current_placement() {
-    Scene::new(Current, Started)
+    Case::new(Current, Started)
         .with(run(3, 2), frozen())
         .check("current: thaw", &[Step::Thaw(run(3, 2))]);
-    Scene::new(Current, Started)
+    Case::new(Current, Started)
         .with(run(3, 2), frozen())
         .without_permit()
         .check("thawing needs a permit", &[]);
-    Scene::new(Current, Started)
-        .duty(|duty| duty.lost = true)
+    Case::new(Current, Started)
+        .edit_assignment(|assignment| assignment.lost = true)
         .with(run(3, 2), frozen())
         .check("a lost rank is neither thawed nor stopped until reinstated", &[]);
-    for (standing, grace) in [(Ending, GRACE), (Replaced, 0), (Waiting, OVER_GRACE_MS)] {
-        Scene::new(standing, Started).with(run(3, 2), frozen()).check(
+    for (status, grace) in [(Ending, GRACE), (Replaced, 0), (Waiting, RETRY_GRACE_MS)] {
+        Case::new(status, Started).with(run(3, 2), frozen()).check(
             "not current: stopped, which kills a frozen run",
             &[Step::Stop(run(3, 2), grace)],
         );
     }
-    let stray_frozen = Actual::Running {
+    let unadopted_frozen = ActualState::Running {
         frozen: true,
         adopted: false,
         ending: false,
     };
-    Scene::new(Current, Started).with(run(3, 2), stray_frozen).check(
+    Case::new(Current, Started).with(run(3, 2), unadopted_frozen).check(
         "after a restart: adopted, then thawed",
         &[Step::Adopt(run(3, 2)), Step::Thaw(run(3, 2))],
     );
@@ -399,39 +399,39 @@ fn thaw_needs_a_permit_and_a_current_placement() {
 
 #[test]
 fn rank_is_stopped_only_when_superseded_or_ended_in_the_log() {
-    Scene::new(Current, Started)
+    Case::new(Current, Started)
         .with(run(3, 2), running())
         .check("a current run is left alone", &[]);
-    Scene::new(Ending, Started)
+    Case::new(Ending, Started)
         .with(run(3, 2), running())
         .check("the lease ends", &[Step::Stop(run(3, 2), GRACE)]);
-    Scene::new(Replaced, Started)
+    Case::new(Replaced, Started)
         .with(run(3, 2), running())
         .check("a newer epoch", &[Step::Stop(run(3, 2), 0)]);
-    Scene::new(Waiting, Started).with(run(3, 2), running()).check(
+    Case::new(Waiting, Started).with(run(3, 2), running()).check(
         "one rank's failure ends the attempt for all",
-        &[Step::Stop(run(3, 2), OVER_GRACE_MS)],
+        &[Step::Stop(run(3, 2), RETRY_GRACE_MS)],
     );
-    Scene::new(Current, Accepted(ME)).with(run(3, 1), running()).check(
+    Case::new(Current, Accepted(ME)).with(run(3, 1), running()).check(
         "a newer attempt waits until the older one is gone",
         &[Step::Stop(run(3, 1), 0)],
     );
-    Scene::new(Current, Accepted(ME))
+    Case::new(Current, Accepted(ME))
         .with(run(3, 1), ended())
         .check("the older attempt is gone", &[Step::Spawn(run(3, 2))]);
-    Scene::new(Ending, Started)
+    Case::new(Ending, Started)
         .with(run(3, 2), ending())
         .check("the stop is sent once", &[]);
-    Scene::new(Ending, Started)
-        .with(run(3, 2), Actual::Silent)
+    Case::new(Ending, Started)
+        .with(run(3, 2), ActualState::Silent)
         .check("an unresponsive supervisor is killed", &[Step::Stop(run(3, 2), 0)]);
-    for standing in [Ending, Replaced, Waiting] {
-        Scene::new(standing, Started)
+    for status in [Ending, Replaced, Waiting] {
+        Case::new(status, Started)
             .with(run(3, 2), running())
             .without_permit()
             .check("stopping needs a permit, as the state may be stale", &[]);
     }
-    Scene::new(Current, Exited).with(run(3, 2), running()).check(
+    Case::new(Current, Exited).with(run(3, 2), running()).check(
         "a run that has exited in the log is killed",
         &[Step::Stop(run(3, 2), 0)],
     );
@@ -439,44 +439,44 @@ fn rank_is_stopped_only_when_superseded_or_ended_in_the_log() {
 
 #[test]
 fn unassigned_run_is_killed_and_collected_once_its_lease_is_forgotten() {
-    Scene::empty()
+    Case::empty()
         .with(run(3, 2), running())
         .check("unassigned: killed", &[Step::Stop(run(3, 2), 0)]);
-    Scene::empty()
+    Case::empty()
         .with(run(3, 2), running())
         .without_permit()
         .check("killing needs a permit", &[]);
-    Scene::empty()
+    Case::empty()
         .with(run(3, 2), ended())
         .check("forgotten: collected", &[Step::Collect(run(3, 2))]);
-    Scene::empty()
+    Case::empty()
         .with(run(3, 2), ended())
         .without_permit()
         .check("collecting needs a permit", &[]);
-    let mut scene = Scene::empty().with(run(3, 2), ended());
-    scene.duties.remembered.insert(LEASE);
-    scene.check("its output may still be read", &[]);
-    let mut scene = Scene::new(Current, Started);
-    scene.unknown.push("0-42-e3-a2".into());
-    scene.check(
+    let mut case = Case::empty().with(run(3, 2), ended());
+    case.assignments.remembered.insert(LEASE);
+    case.check("its output may still be read", &[]);
+    let mut case = Case::new(Current, Started);
+    case.orphans.push("0-42-e3-a2".into());
+    case.check(
         "an orphan is killed before its run is reported as vanished",
         &[Step::EndUnknown("0-42-e3-a2".into())],
     );
-    let mut scene = Scene::empty().without_permit();
-    scene.unknown.push("x".into());
-    scene.check("killing an orphan needs a permit", &[]);
+    let mut case = Case::empty().without_permit();
+    case.orphans.push("x".into());
+    case.check("killing an orphan needs a permit", &[]);
 }
 
 #[test]
 fn exit_is_not_reported_while_an_earlier_attempt_is_alive() {
     // A peer failed to prepare attempt 2 while attempt 1 still ran here, so the log takes this run for attempt 2.
-    for standing in [Waiting, Ending, Replaced] {
-        let passed_over = || Scene::new(standing, Started);
-        passed_over()
+    for status in [Waiting, Ending, Replaced] {
+        let skipped = || Case::new(status, Started);
+        skipped()
             .with(run(3, 1), running())
             .check("it is killed first", &[Step::Stop(run(3, 1), 0)]);
-        passed_over().with(run(3, 1), ending()).check("and waited for", &[]);
-        passed_over()
+        skipped().with(run(3, 1), ending()).check("and waited for", &[]);
+        skipped()
             .with(run(3, 1), ended())
             .check("then reported", &[Step::ReportExited(run(3, 2), Vanished)]);
     }
@@ -484,7 +484,7 @@ fn exit_is_not_reported_while_an_earlier_attempt_is_alive() {
 
 #[test]
 fn nothing_is_spawned_beside_an_older_run_of_its_lease() {
-    let moved_back = || Scene::new(Current, Accepted(ME));
+    let moved_back = || Case::new(Current, Accepted(ME));
     moved_back()
         .with(run(2, 1), frozen())
         .check("the older epoch is killed first", &[Step::Stop(run(2, 1), 0)]);
@@ -492,14 +492,14 @@ fn nothing_is_spawned_beside_an_older_run_of_its_lease() {
     moved_back()
         .with(run(2, 1), ended())
         .check("then the new run is spawned", &[Step::Spawn(run(3, 2))]);
-    let mut scene = moved_back();
-    scene.unknown.push("0-42-e2-a1".into());
-    scene.check(
+    let mut case = moved_back();
+    case.orphans.push("0-42-e2-a1".into());
+    case.check(
         "an orphan is killed first too",
         &[Step::EndUnknown("0-42-e2-a1".into())],
     );
-    let mut scene = moved_back();
-    scene.unknown.push("0-41-e2-a1".into());
+    let mut case = moved_back();
+    case.orphans.push("0-41-e2-a1".into());
     let steps = [Step::EndUnknown("0-41-e2-a1".into()), Step::Spawn(run(3, 2))];
-    scene.check("another lease's orphan does not block the spawn", &steps);
+    case.check("another lease's orphan does not block the spawn", &steps);
 }

@@ -6,7 +6,7 @@ use holdfast_storage::disk::memory::MemoryDisk;
 
 use super::*;
 
-const FOLDER: &str = "/executor";
+const DIR: &str = "/executor";
 
 fn run(index: u64) -> RunKey {
     RunKey {
@@ -21,7 +21,7 @@ fn disk(seed: u64) -> MemoryDisk {
 }
 
 fn open(disk: &MemoryDisk) -> Result<Journal, JournalError> {
-    Journal::open(Arc::new(disk.clone()), Path::new(FOLDER))
+    Journal::open(Arc::new(disk.clone()), Path::new(DIR))
 }
 
 #[test]
@@ -41,8 +41,8 @@ fn appends_are_read_back_and_replay_is_idempotent() {
         .unwrap();
     journal.append(&[Entry::Forgotten(run(3))]).unwrap();
     let expected = BTreeMap::from([
-        (run(1), Remembered::Spawned),
-        (run(2), Remembered::Ended(Exit::Code(7))),
+        (run(1), JournalState::Spawned),
+        (run(2), JournalState::Ended(Exit::Code(7))),
     ]);
     assert_eq!(journal.runs(), &expected);
     for _ in 0..3 {
@@ -70,17 +70,17 @@ fn an_acknowledged_append_survives_any_crash_and_a_torn_one_is_dropped() {
             acknowledged = index;
         }
         disk.crash();
-        let again = open(&disk).unwrap();
-        let last = again.runs().len() as u64;
+        let reopened = open(&disk).unwrap();
+        let last = reopened.runs().len() as u64;
         assert!(
             last == acknowledged || last == acknowledged + 1,
             "seed {seed}: {acknowledged} acknowledged, {last} read"
         );
         assert!(
-            again
+            reopened
                 .runs()
                 .values()
-                .all(|run| *run == Remembered::Ended(Exit::Code(0))),
+                .all(|run| *run == JournalState::Ended(Exit::Code(0))),
             "seed {seed}: partial append"
         );
     }
@@ -92,7 +92,7 @@ fn corruption_before_the_last_record_is_an_error() {
     let mut journal = open(&disk).unwrap();
     journal.append(&[Entry::Spawning(run(1))]).unwrap();
     journal.append(&[Entry::Spawning(run(2))]).unwrap();
-    let file = disk.open(&Path::new(FOLDER).join(FILE), Open::Write).unwrap();
+    let file = disk.open(&Path::new(DIR).join(FILE), Open::Write).unwrap();
     file.write_at(b"x", HEADER_BYTES as u64 + 3).unwrap();
     assert!(matches!(open(&disk), Err(JournalError::Damaged(_, 0))));
 }
@@ -129,7 +129,7 @@ fn compaction_bounds_the_file_size() {
     assert!(journal.end <= COMPACT_BYTES + RECORD_BYTES_MAX as u64);
     assert_eq!(
         open(&disk).unwrap().runs(),
-        &BTreeMap::from([(run(0), Remembered::Spawned)])
+        &BTreeMap::from([(run(0), JournalState::Spawned)])
     );
 }
 

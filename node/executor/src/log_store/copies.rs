@@ -10,7 +10,7 @@ use holdfast_proto::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{LOGS_DIR, RETIRED_DIR, bucket, bucket_key, era_of, file_time, is_log, list, runs_in};
-use crate::assignment::{FOLDER_PREFIX, RunKey};
+use crate::assignment::{RUN_DIR_PREFIX, RunKey};
 use crate::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
 
 /// The subdirectories of a log.
@@ -31,7 +31,7 @@ impl Log {
     /// Where a copy from `sender` is staged, and where it is stored. Both are in buckets, so an abandoned copy expires too.
     pub fn directories(&self, root: &Path, era: Era, sender: NodeId) -> (PathBuf, PathBuf) {
         let stored = bucket_of(root, era, self.origin, self.run.lease);
-        let name = format!("{FOLDER_PREFIX}{}", self.run);
+        let name = format!("{RUN_DIR_PREFIX}{}", self.run);
         (
             stored.with_extension(format!("from-{sender}")).join(&name),
             stored.join(name),

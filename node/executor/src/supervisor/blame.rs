@@ -16,7 +16,7 @@ pub(super) const EXIT_NOT_EXECUTABLE: i32 = 126;
 
 /// Describes a failed launch, with an exit code if the tenant is at fault. Without this distinction, a mistyped path
 /// would take one node after another out of service.
-pub(super) fn launch_fault(spec: &Spec, folder: &Path, errno: i32) -> (String, Option<i32>) {
+pub(super) fn launch_fault(spec: &Spec, dir: &Path, errno: i32) -> (String, Option<i32>) {
     let program = &spec.argv[0]; // A validated spec has one.
     let error = io::Error::from_raw_os_error(errno);
     if let Some(cwd) = spec.cwd.as_ref().filter(|cwd| !is_enterable(cwd)) {
@@ -26,7 +26,7 @@ pub(super) fn launch_fault(spec: &Spec, folder: &Path, errno: i32) -> (String, O
         );
         return (text, Some(EXIT_NOT_EXECUTABLE));
     }
-    let cwd = process::work_dir(spec, folder);
+    let cwd = process::work_dir(spec, dir);
     if !cwd.is_dir() {
         return (
             format!("the working directory {} no longer exists", cwd.display()),
@@ -47,7 +47,7 @@ pub(super) fn launch_fault(spec: &Spec, folder: &Path, errno: i32) -> (String, O
             let text = format!("command not found: {program} (searched in PATH={path})");
             (text, Some(EXIT_NOT_FOUND))
         }
-        _ if is_tenants(errno) => (
+        _ if is_tenant_error(errno) => (
             format!("command {program} may not be executed: {error}"),
             Some(EXIT_NOT_EXECUTABLE),
         ),
@@ -71,12 +71,12 @@ pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) 
     }
 }
 
-fn is_enterable(folder: &Path) -> bool {
-    folder.is_dir() && nix::unistd::access(folder, nix::unistd::AccessFlags::X_OK).is_ok()
+fn is_enterable(dir: &Path) -> bool {
+    dir.is_dir() && nix::unistd::access(dir, nix::unistd::AccessFlags::X_OK).is_ok()
 }
 
 /// Whether an error of `execve` is about the file, the arguments or the environment that the tenant named.
-fn is_tenants(errno: i32) -> bool {
+fn is_tenant_error(errno: i32) -> bool {
     use nix::errno::Errno;
     matches!(
         Errno::from_raw(errno),

@@ -19,11 +19,11 @@ use super::spec::Spec;
 pub(crate) const VARIABLE: &str = "HOLDFAST_CHECKPOINT_PATH";
 
 /// Runs in the guard. Problems are written to the workload's `output`.
-pub(super) fn attach(spec: &Spec, folder: &Path, mut output: impl Write) -> io::Result<()> {
+pub(super) fn attach(spec: &Spec, run_dir: &Path, mut output: impl Write) -> io::Result<()> {
     let (Some(path), Some(checkpoints)) = (spec.env.get(VARIABLE), spec.env.get("HOLDFAST_CHECKPOINT_DIR")) else {
         return Ok(());
     };
-    let work = process::work_dir(spec, folder);
+    let work = process::work_dir(spec, run_dir);
     let target: std::path::PathBuf = work.join(path).components().collect();
     let is_below = Path::new(path)
         .components()
@@ -49,9 +49,9 @@ pub(super) fn attach(spec: &Spec, folder: &Path, mut output: impl Write) -> io::
 }
 
 /// Bind-mounts a workspace at its fixed path. Runs in the guard.
-pub(super) fn attach_workspace(spec: &Spec, folder: &Path) -> io::Result<()> {
-    match spec.cwd.is_none() && process::work_dir(spec, folder) == Path::new(WORKSPACE_PATH) {
-        true => bind(&folder.join(WORK_DIR), WORKSPACE_PATH.as_ref(), folder).map(drop),
+pub(super) fn attach_workspace(spec: &Spec, run_dir: &Path) -> io::Result<()> {
+    match spec.cwd.is_none() && process::work_dir(spec, run_dir) == Path::new(WORKSPACE_PATH) {
+        true => bind(&run_dir.join(WORK_DIR), WORKSPACE_PATH.as_ref(), run_dir).map(drop),
         false => Ok(()),
     }
 }

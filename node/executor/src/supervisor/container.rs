@@ -30,8 +30,8 @@ const LOG_FILE: &str = "runc.log";
 const FULL_FILE: &str = "full";
 
 /// Prepares the bundle and becomes runc. Returns only on failure.
-pub(super) fn launch(container: &Container, spec: &Spec, folder: &Path, group: &Group) -> io::Error {
-    if let Err(error) = prepare(container, spec, folder, group) {
+pub(super) fn launch(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Error {
+    if let Err(error) = prepare(container, spec, run_dir, group) {
         if error.kind() == io::ErrorKind::QuotaExceeded {
             // Without it, the node is blamed.
             let _ = fs::write(FULL_FILE, "");
@@ -50,13 +50,13 @@ fn step(what: &'static str) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {what}: {error}"))
 }
 
-fn prepare(container: &Container, spec: &Spec, folder: &Path, group: &Group) -> io::Result<()> {
+fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Result<()> {
     let (extras, mut config) = (container.extras()?, container.config.clone());
-    enter_bundle(folder).map_err(step("mount the bundle"))?;
+    enter_bundle(run_dir).map_err(step("mount the bundle"))?;
     network::enter(container.slirp.as_deref(), &extras).map_err(step("set up the network"))?;
-    mounts::root(container.image.as_deref(), folder, &extras).map_err(step("mount the image"))?;
+    mounts::root(container.image.as_deref(), run_dir, &extras).map_err(step("mount the image"))?;
     if let Some(ids) = extras.ids {
-        mounts::stage(&mut config, folder, ids).map_err(step("mount"))?;
+        mounts::stage(&mut config, run_dir, ids).map_err(step("mount"))?;
     }
     share_streams()?;
     config["process"]["args"] = json!(spec.argv);
@@ -79,24 +79,24 @@ pub(crate) fn share_streams() -> io::Result<()> {
 /// Once runc has exited: the workload's pid, or the error number that describes why it did not start.
 ///
 /// An image can make any of runc's steps fail, and runc then logs why. Any other failure is the node's.
-pub(super) fn outcome(folder: &Path) -> Result<Pid, i32> {
-    let bundle = folder.join(BUNDLE_DIR);
+pub(super) fn outcome(run_dir: &Path) -> Result<Pid, i32> {
+    let bundle = run_dir.join(BUNDLE_DIR);
     let read = |name| fs::read_to_string(bundle.join(name)).unwrap_or_default();
     if let Ok(pid) = read(PID_FILE).trim().parse() {
         return Ok(Pid::from_raw(pid));
     }
     // The daemon has killed it for exceeding a limit.
-    if folder.join(NOTICE_FILE).exists() {
+    if run_dir.join(NOTICE_FILE).exists() {
         return Err(libc::EACCES);
     }
     // Without the file, the daemon accepts the exit code.
-    drop(fs::write(folder.join(NOT_STARTED_FILE), ""));
+    drop(fs::write(run_dir.join(NOT_STARTED_FILE), ""));
     Err(match read(LOG_FILE) {
         log if is_missing(&log) => libc::ENOENT,
         log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
         log if !is_about_hook(&log) => libc::EACCES,
         _ => {
-            drop(fs::write(folder.join(HOOK_FAILED_FILE), ""));
+            drop(fs::write(run_dir.join(HOOK_FAILED_FILE), ""));
             libc::EACCES
         }
     })
@@ -113,9 +113,9 @@ pub(crate) fn is_missing(log: &str) -> bool {
 }
 
 /// Mounts the bundle in the run's directory, and at [`STAGE`], which becomes the current directory.
-fn enter_bundle(folder: &Path) -> io::Result<()> {
+fn enter_bundle(run_dir: &Path) -> io::Result<()> {
     umask(Mode::from_bits_truncate(0o022));
-    let (bundle, options) = (folder.join(BUNDLE_DIR), Some("mode=755,size=64m"));
+    let (bundle, options) = (run_dir.join(BUNDLE_DIR), Some("mode=755,size=64m"));
     fs::create_dir(&bundle).and_then(|()| fs::create_dir_all(STAGE))?;
     mount(Some("tmpfs"), STAGE, Some("tmpfs"), MsFlags::MS_NOSUID, options)?;
     mount(Some(STAGE), &bundle, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;

@@ -11,24 +11,24 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle::{Order, OrderRefused, Phase};
+use super::lifecycle::{Phase, RunRejection, RunRequest};
 use super::record::SOCKET_FILE;
 
 /// Maximum request size in bytes.
 const REQUEST_MAX: usize = 4 << 10;
 /// Maximum response size in bytes.
-const ANSWER_MAX: u64 = 64 << 10;
+const RESPONSE_MAX: u64 = 64 << 10;
 /// Maximum open connections. The daemon needs one; the rest are for debugging tools.
 const CONNECTIONS_MAX: usize = 8;
 
 /// A request and the nonce that authenticates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Request {
+pub struct RequestEnvelope {
     /// From the identity record.
     pub nonce: String,
     /// The request, or `None` to query the status.
-    pub order: Option<Order>,
+    pub order: Option<RunRequest>,
 }
 
 /// A run's status, as reported by its supervisor.
@@ -54,11 +54,11 @@ pub struct Status {
 /// A supervisor's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Answer {
+pub enum RunResponse {
     /// The request or status query succeeded.
     Ok(Status),
     /// The request was rejected.
-    Refused(OrderRefused, Status),
+    Refused(RunRejection, Status),
     /// The request was malformed or had the wrong nonce.
     Invalid(String),
 }
@@ -81,8 +81,8 @@ struct Connection {
 
 impl ControlServer {
     /// Binds the socket in a run's directory, through `/proc/self/fd` because a socket path is limited to 107 bytes.
-    pub(super) fn bind(folder: &Path, nonce: String) -> io::Result<Self> {
-        let dir = std::fs::File::open(folder)?;
+    pub(super) fn bind(run_dir: &Path, nonce: String) -> io::Result<Self> {
+        let dir = std::fs::File::open(run_dir)?;
         let listener = UnixListener::bind(short_path(&dir))?;
         listener.set_nonblocking(true)?;
         Ok(Self {
@@ -101,7 +101,7 @@ impl ControlServer {
 
     /// Returns the complete requests received, each with its connection. A malformed or unauthenticated request gets an
     /// error response, and its connection is closed.
-    pub(super) fn requests(&mut self) -> Vec<(ConnectionId, Option<Order>)> {
+    pub(super) fn requests(&mut self) -> Vec<(ConnectionId, Option<RunRequest>)> {
         while let Ok((stream, _)) = self.listener.accept() {
             if stream.set_nonblocking(true).is_ok() {
                 if self.connections.len() == CONNECTIONS_MAX {
@@ -115,17 +115,17 @@ impl ControlServer {
                 });
             }
         }
-        let mut found = Vec::new();
+        let mut requests = Vec::new();
         let nonce = &self.nonce;
         self.connections
-            .retain_mut(|connection| connection.receive(nonce, &mut found));
-        found
+            .retain_mut(|connection| connection.receive(nonce, &mut requests));
+        requests
     }
 
     /// Sends a response. A client that does not read its responses is disconnected.
-    pub(super) fn answer(&mut self, to: ConnectionId, answer: &Answer) {
+    pub(super) fn respond(&mut self, to: ConnectionId, response: &RunResponse) {
         self.connections
-            .retain_mut(|connection| connection.id != to || connection.send(answer));
+            .retain_mut(|connection| connection.id != to || connection.send(response));
     }
 }
 
@@ -135,7 +135,7 @@ pub(super) struct ConnectionId(u64);
 
 impl Connection {
     /// Reads the available requests. Returns false if the connection should be closed.
-    fn receive(&mut self, nonce: &str, found: &mut Vec<(ConnectionId, Option<Order>)>) -> bool {
+    fn receive(&mut self, nonce: &str, requests: &mut Vec<(ConnectionId, Option<RunRequest>)>) -> bool {
         let mut buffer = [0; 1024];
         loop {
             match self.stream.read(&mut buffer) {
@@ -146,15 +146,15 @@ impl Connection {
             }
             while let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.received.drain(..=end).collect();
-                let reason = match serde_json::from_slice::<Request>(&line) {
+                let reason = match serde_json::from_slice::<RequestEnvelope>(&line) {
                     Ok(request) if request.nonce == nonce => {
-                        found.push((self.id, request.order));
+                        requests.push((self.id, request.order));
                         continue;
                     }
                     Ok(_) => "wrong nonce".to_owned(),
                     Err(error) => error.to_string(),
                 };
-                self.send(&Answer::Invalid(reason));
+                self.send(&RunResponse::Invalid(reason));
                 return false;
             }
             if self.received.len() > REQUEST_MAX {
@@ -163,8 +163,8 @@ impl Connection {
         }
     }
 
-    fn send(&mut self, answer: &Answer) -> bool {
-        let Ok(mut text) = serde_json::to_vec(answer) else {
+    fn send(&mut self, response: &RunResponse) -> bool {
+        let Ok(mut text) = serde_json::to_vec(response) else {
             return false;
         };
         text.push(b'\n');
@@ -190,7 +190,7 @@ pub enum ControlError {
     Exchange(#[source] io::Error),
     /// The supervisor rejected the request.
     #[error("the supervisor rejected the request: {0}")]
-    Refused(OrderRefused),
+    Refused(RunRejection),
     /// The request was malformed, or the nonce belongs to another supervisor.
     #[error("the supervisor did not accept the request: {0}")]
     Invalid(String),
@@ -198,9 +198,9 @@ pub enum ControlError {
 
 impl ControlClient {
     /// Connects to the socket in a run's directory.
-    pub fn connect(folder: &Path, nonce: &str, timeout: Duration) -> Result<Self, ControlError> {
+    pub fn connect(run_dir: &Path, nonce: &str, timeout: Duration) -> Result<Self, ControlError> {
         let open = || {
-            let dir = std::fs::File::open(folder)?;
+            let dir = std::fs::File::open(run_dir)?;
             let stream = UnixStream::connect(short_path(&dir))?;
             stream.set_read_timeout(Some(timeout))?;
             stream.set_write_timeout(Some(timeout))?;
@@ -214,16 +214,16 @@ impl ControlClient {
     }
 
     /// Sends a request, or a status query if given `None`, and returns the resulting status.
-    pub fn send(&mut self, order: Option<Order>) -> Result<Status, ControlError> {
+    pub fn send(&mut self, order: Option<RunRequest>) -> Result<Status, ControlError> {
         match self.exchange(order).map_err(ControlError::Exchange)? {
-            Answer::Ok(status) => Ok(status),
-            Answer::Refused(reason, _) => Err(ControlError::Refused(reason)),
-            Answer::Invalid(reason) => Err(ControlError::Invalid(reason)),
+            RunResponse::Ok(status) => Ok(status),
+            RunResponse::Refused(reason, _) => Err(ControlError::Refused(reason)),
+            RunResponse::Invalid(reason) => Err(ControlError::Invalid(reason)),
         }
     }
 
-    fn exchange(&mut self, order: Option<Order>) -> io::Result<Answer> {
-        let request = Request {
+    fn exchange(&mut self, order: Option<RunRequest>) -> io::Result<RunResponse> {
+        let request = RequestEnvelope {
             nonce: self.nonce.clone(),
             order,
         };
@@ -231,7 +231,7 @@ impl ControlClient {
         text.push(b'\n');
         self.stream.get_mut().write_all(&text)?;
         let mut line = String::new();
-        (&mut self.stream).take(ANSWER_MAX).read_line(&mut line)?;
+        (&mut self.stream).take(RESPONSE_MAX).read_line(&mut line)?;
         if line.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -242,3 +242,5 @@ impl ControlClient {
 fn short_path(dir: &impl AsRawFd) -> String {
     format!("/proc/self/fd/{}/{SOCKET_FILE}", dir.as_raw_fd())
 }
+
+released_names!(supervisor::control);

@@ -20,9 +20,9 @@ use nix::sys::signalfd::SignalFd;
 use nix::unistd::Pid;
 use rustix::process::{WaitOptions, wait, waitpid};
 
-use super::lifecycle::{Course, Phase};
-use super::process::Side;
-use super::process_tree::Reach;
+use super::lifecycle::{Lifecycle, Phase};
+use super::process::ForkSide;
+use super::process_tree::ProcessTree;
 use super::setup::{Container, PROCESS_NETWORK_FILE};
 use super::spec::{DeadlinePolicy, Spec};
 use super::{checkpoint_path, clock, container, process, record};
@@ -154,15 +154,15 @@ pub(super) fn drain_reports(pipe: &mut File) -> (Vec<FromGuard>, bool) {
 }
 
 /// Computes the guard's freeze and kill deadlines.
-pub(super) fn watch(course: &Course, spec: &Spec) -> ToGuard {
-    let bound = spec.policy != DeadlinePolicy::Keep;
-    let deadline = if bound { course.deadline_ms() } else { NEVER };
-    let run_until = course.run_until_ms().unwrap_or(NEVER);
-    let over = run_until.saturating_add(spec.grace_ms);
-    let (freeze_at, kill_at) = match course.phase() {
+pub(super) fn watch(lifecycle: &Lifecycle, spec: &Spec) -> ToGuard {
+    let is_fenced = spec.policy != DeadlinePolicy::Keep;
+    let deadline = if is_fenced { lifecycle.deadline_ms() } else { NEVER };
+    let run_until = lifecycle.run_until_ms().unwrap_or(NEVER);
+    let grace_end = run_until.saturating_add(spec.grace_ms);
+    let (freeze_at, kill_at) = match lifecycle.phase() {
         Phase::Launching | Phase::Running => match spec.policy {
-            DeadlinePolicy::Freeze => (deadline, over.min(deadline.saturating_add(spec.freeze_max_ms))),
-            DeadlinePolicy::Stop | DeadlinePolicy::Keep => (NEVER, over.min(deadline)),
+            DeadlinePolicy::Freeze => (deadline, grace_end.min(deadline.saturating_add(spec.freeze_max_ms))),
+            DeadlinePolicy::Stop | DeadlinePolicy::Keep => (NEVER, grace_end.min(deadline)),
         },
         Phase::Frozen { since_boot_ms } => (NEVER, run_until.min(since_boot_ms.saturating_add(spec.freeze_max_ms))),
         Phase::Stopping { kill_at_boot_ms, .. } => (NEVER, kill_at_boot_ms.min(deadline)),
@@ -178,11 +178,11 @@ pub(super) fn watch(course: &Course, spec: &Spec) -> ToGuard {
 /// The guard's inputs, which the supervisor sets up before the fork.
 pub(super) struct Guard<'a> {
     pub(super) spec: &'a Spec,
-    pub(super) folder: &'a Path,
+    pub(super) dir: &'a Path,
     pub(super) group: Group,
     /// Whether this process is the init of a new PID namespace.
     pub(super) is_init: bool,
-    pub(super) orders: File,
+    pub(super) requests: File,
     pub(super) reports: File,
     pub(super) container: Option<&'a Container>,
     /// Standard output and standard error.
@@ -225,7 +225,7 @@ impl Guard<'_> {
     pub(super) fn run(mut self) -> i32 {
         let _ = nix::sys::prctl::set_name(c"holdfast-guard");
         crate::priority::lock_code();
-        let own_mounts = self.is_init && own_proc();
+        let own_mounts = self.is_init && mount_proc();
         if !self.is_init {
             // Adopt the workload's orphans, which would otherwise go to the host's init.
             let _ = nix::sys::prctl::set_child_subreaper(true);
@@ -233,12 +233,12 @@ impl Guard<'_> {
         let Ok(timer) = clock::Timer::new() else { return 1 };
         let mut watch = Watch::new(self.container.is_some());
         loop {
-            let (orders, closed) = drain(&mut self.orders, ToGuard::decode);
+            let (requests, closed) = drain(&mut self.requests, ToGuard::decode);
             if closed {
-                return self.end(&mut watch);
+                return self.kill_all(&mut watch);
             }
-            for order in orders {
-                match order {
+            for request in requests {
+                match request {
                     ToGuard::Watch { freeze_at, kill_at } => {
                         (watch.freeze_at, watch.kill_at, watch.froze) = (freeze_at, kill_at, false);
                     }
@@ -269,7 +269,7 @@ impl Guard<'_> {
             let now = clock::boot_ms();
             if now >= watch.kill_at {
                 self.report(FromGuard::Killed);
-                return self.end(&mut watch);
+                return self.kill_all(&mut watch);
             }
             if now >= watch.freeze_at && !watch.froze {
                 self.freeze();
@@ -283,7 +283,7 @@ impl Guard<'_> {
             };
             timer.set(next.min(if lingers { now + EMPTY_CHECK_MS } else { watch.report_at }));
             process::wait_readable(
-                &[self.orders.as_fd(), self.signals.as_fd(), timer.as_fd()],
+                &[self.requests.as_fd(), self.signals.as_fd(), timer.as_fd()],
                 PollTimeout::NONE,
             );
             while matches!(self.signals.read_signal(), Ok(Some(_))) {}
@@ -297,13 +297,13 @@ impl Guard<'_> {
 
     fn start(&mut self, watch: &mut Watch, own_mounts: bool) -> io::Result<()> {
         // It waits for slirp4netns, so it comes before the deadline is checked. Nothing runs yet that the guard would have to stop.
-        if let Some(network) = record::read(self.folder, PROCESS_NETWORK_FILE)? {
+        if let Some(network) = record::read(self.dir, PROCESS_NETWORK_FILE)? {
             // Only the cgroup distinguishes the workload from slirp4netns.
             if !own_mounts || !self.group.can_freeze() {
                 return Err(nix::errno::Errno::ENOTSUP.into());
             }
             // The original error number could blame the tenant's command.
-            container::process_network::enter(&network, self.folder, &self.output[1])
+            container::process_network::enter(&network, self.dir, &self.output[1])
                 .map_err(|_| nix::errno::Errno::ENETDOWN)?;
             watch.has_helpers = true;
         }
@@ -321,16 +321,16 @@ impl Guard<'_> {
             return Err(nix::errno::Errno::EPERM.into());
         }
         let guard = nix::unistd::getpid();
-        let Side::Parent(launcher) = process::split()? else {
+        let ForkSide::Parent(launcher) = process::fork_self()? else {
             process::demotion(self.spec).into_helpers().apply();
             let [stdout, stderr] = &self.output;
             let redirected = nix::unistd::dup2_stdout(stdout).and(nix::unistd::dup2_stderr(stderr));
             // runc stays outside the cgroup, and puts the workload into it.
             let error = match redirected
                 .map_err(io::Error::from)
-                .and_then(|()| process::become_work(&[], guard, true))
+                .and_then(|()| process::prepare_exec(&[], guard, true))
             {
-                Ok(()) => container::launch(container, self.spec, self.folder, &self.group),
+                Ok(()) => container::launch(container, self.spec, self.dir, &self.group),
                 Err(error) => error,
             };
             eprintln!("holdfast: {error}");
@@ -345,7 +345,7 @@ impl Guard<'_> {
         let pid = rustix::process::Pid::from_raw(launcher.as_raw());
         let outcome = match waitpid(pid, WaitOptions::NOHANG) {
             Ok(None) => None,
-            _ => Some(container::outcome(self.folder)),
+            _ => Some(container::outcome(self.dir)),
         };
         watch.launcher = watch.launcher.filter(|_| outcome.is_none());
         match outcome {
@@ -368,23 +368,23 @@ impl Guard<'_> {
     }
 
     fn spawn(&self) -> io::Result<Pid> {
-        checkpoint_path::attach_workspace(self.spec, self.folder)?;
-        checkpoint_path::attach(self.spec, self.folder, &self.output[1])?;
-        let entrances = self.group.entrances()?;
+        checkpoint_path::attach_workspace(self.spec, self.dir)?;
+        checkpoint_path::attach(self.spec, self.dir, &self.output[1])?;
+        let join_files = self.group.open_join_files()?;
         let guard = nix::unistd::getpid();
         let mut command = Command::new(&self.spec.argv[0]); // A validated spec has a program.
         command
             .args(&self.spec.argv[1..])
             .env_clear()
             .envs(&self.spec.env)
-            .current_dir(process::work_dir(self.spec, self.folder))
+            .current_dir(process::work_dir(self.spec, self.dir))
             .stdout(self.output[0].try_clone()?)
             .stderr(self.output[1].try_clone()?);
         process::demotion(self.spec).before_exec(&mut command);
         // SAFETY: runs in the forked child before exec; the guard has one thread, so no lock can be held, and the
         // closure only makes system calls.
         unsafe {
-            command.pre_exec(move || process::become_work(&entrances, guard, false));
+            command.pre_exec(move || process::prepare_exec(&join_files, guard, false));
         }
         let child = command.spawn()?;
         Ok(Pid::from_raw(child.id().cast_signed()))
@@ -416,19 +416,19 @@ impl Guard<'_> {
             let all = || kill(Pid::from_raw(-1), Signal::SIGSTOP);
             all().and_then(|()| all()).is_ok()
         } else {
-            self.reach().freeze(self.spec.freeze_bound_ms).is_ok()
+            self.process_tree().freeze(self.spec.freeze_bound_ms).is_ok()
         };
         if !frozen {
             self.kill_round();
         }
     }
 
-    fn reach(&self) -> Reach {
-        Reach {
+    fn process_tree(&self) -> ProcessTree {
+        ProcessTree {
             namespaced: false,
             group: self.group.clone(),
             ancestor: nix::unistd::getpid().as_raw(),
-            spared: None,
+            excluded: None,
         }
     }
 
@@ -437,19 +437,19 @@ impl Guard<'_> {
             let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
             self.group.kill();
         } else {
-            self.reach().kill();
+            self.process_tree().kill();
         }
     }
 
     /// Kills the workload and removes its cgroup. Does not return until every process is dead.
-    fn end(&mut self, watch: &mut Watch) -> i32 {
+    fn kill_all(&mut self, watch: &mut Watch) -> i32 {
         loop {
             self.kill_round();
             if self.reap(watch) {
                 let empty = if self.is_init {
                     self.group.pids().is_empty()
                 } else {
-                    self.reach().is_empty()
+                    self.process_tree().is_empty()
                 };
                 if empty {
                     break;
@@ -464,7 +464,7 @@ impl Guard<'_> {
 
 /// Mounts a `/proc` for the PID namespace. Where that is not permitted, the workload sees the host's processes but
 /// cannot signal them. Returns whether the guard now has its own mount namespace.
-fn own_proc() -> bool {
+fn mount_proc() -> bool {
     if unshare(CloneFlags::CLONE_NEWNS).is_err() {
         return false;
     }

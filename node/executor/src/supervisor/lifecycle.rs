@@ -69,7 +69,7 @@ pub enum Phase {
 
 /// An action for the supervisor to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum Action {
     /// Freeze the workload within the freeze timeout.
     Freeze,
     /// Thaw the workload.
@@ -83,7 +83,7 @@ pub enum Act {
 /// A request from the daemon to a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "order", deny_unknown_fields)]
-pub enum Order {
+pub enum RunRequest {
     /// Extend the fencing deadline and update the lease's expiry. This never shortens the deadline.
     Deadline {
         /// The fencing deadline from the node lease.
@@ -115,7 +115,7 @@ pub enum Order {
 /// Why a control request was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
-pub enum OrderRefused {
+pub enum RunRejection {
     /// The thaw's deadline has already passed.
     #[error("cannot thaw: the node lease renewal has expired")]
     Lapsed,
@@ -129,7 +129,7 @@ pub enum OrderRefused {
 
 /// The state of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Course {
+pub struct Lifecycle {
     policy: DeadlinePolicy,
     freeze_max_ms: u64,
     grace_ms: u64,
@@ -140,7 +140,7 @@ pub struct Course {
     frozen_ms: u64,
 }
 
-impl Course {
+impl Lifecycle {
     /// Creates the lifecycle of a run that has not been launched yet.
     pub fn new(spec: &Spec) -> Self {
         Self {
@@ -195,7 +195,7 @@ impl Course {
     }
 
     /// Kills the remaining processes after the main process exited, failed to start or lost its guard.
-    pub fn main_ended(&mut self, cause: EndCause, now: u64) -> Option<Act> {
+    pub fn main_ended(&mut self, cause: EndCause, now: u64) -> Option<Action> {
         match self.phase {
             Phase::Killing { .. } | Phase::Ended { .. } => None,
             // An exit during the grace period keeps the stop's cause.
@@ -212,7 +212,7 @@ impl Course {
     }
 
     /// Escalates a failed freeze to a kill.
-    pub fn freeze_failed(&mut self, now: u64) -> Option<Act> {
+    pub fn freeze_failed(&mut self, now: u64) -> Option<Action> {
         self.kill(EndCause::FreezeFailed, now)
     }
 
@@ -224,9 +224,9 @@ impl Course {
     }
 
     /// Handles a request from the daemon.
-    pub fn order(&mut self, order: Order, now: u64) -> Result<Option<Act>, OrderRefused> {
-        match order {
-            Order::Deadline {
+    pub fn handle(&mut self, request: RunRequest, now: u64) -> Result<Option<Action>, RunRejection> {
+        match request {
+            RunRequest::Deadline {
                 until_boot_ms,
                 run_until_boot_ms,
             } => {
@@ -234,28 +234,28 @@ impl Course {
                 self.run_until_ms = run_until_boot_ms.or(self.run_until_ms);
                 Ok(None)
             }
-            Order::Bound { until_boot_ms } => {
+            RunRequest::Bound { until_boot_ms } => {
                 self.deadline_ms = self.deadline_ms.min(until_boot_ms);
                 Ok(None)
             }
-            Order::Freeze => match self.phase {
+            RunRequest::Freeze => match self.phase {
                 Phase::Running => Ok(Some(self.freeze(now))),
                 Phase::Frozen { .. } => Ok(None),
-                _ => Err(OrderRefused::NotRunning),
+                _ => Err(RunRejection::NotRunning),
             },
-            Order::Thaw { until_boot_ms } => self.thaw(until_boot_ms, now),
-            Order::Stop { grace_ms } => Ok(self.stop(EndCause::Stopped, grace_ms, now)),
-            Order::Kill => Ok(self.kill(EndCause::Killed, now)),
+            RunRequest::Thaw { until_boot_ms } => self.thaw(until_boot_ms, now),
+            RunRequest::Stop { grace_ms } => Ok(self.stop(EndCause::Stopped, grace_ms, now)),
+            RunRequest::Kill => Ok(self.kill(EndCause::Killed, now)),
         }
     }
 
     /// Stops the workload gracefully because the host is shutting down.
-    pub fn shutdown(&mut self, now: u64) -> Option<Act> {
+    pub fn shutdown(&mut self, now: u64) -> Option<Action> {
         self.stop(EndCause::Shutdown, self.grace_ms, now)
     }
 
     /// Enforces the deadlines that have passed by `now`.
-    pub fn tick(&mut self, now: u64) -> Option<Act> {
+    pub fn tick(&mut self, now: u64) -> Option<Action> {
         match self.phase {
             Phase::Launching | Phase::Running if self.run_until_ms.is_some_and(|until| now >= until) => {
                 self.stop(EndCause::RunUntil, self.grace_ms, now)
@@ -271,7 +271,7 @@ impl Course {
             Phase::Frozen { .. } if self.run_until_ms.is_some_and(|until| now >= until) => {
                 self.kill(EndCause::RunUntil, now)
             }
-            Phase::Stopping { cause, .. } if self.deadline_binds(now) => self.kill(cause, now),
+            Phase::Stopping { cause, .. } if self.is_fenced(now) => self.kill(cause, now),
             Phase::Stopping { kill_at_boot_ms, cause } if now >= kill_at_boot_ms => self.kill(cause, now),
             _ => None,
         }
@@ -294,19 +294,19 @@ impl Course {
 
     /// Whether the fencing deadline applies and has passed. It also cuts a grace period short, because a stopping
     /// workload still executes.
-    fn deadline_binds(&self, now: u64) -> bool {
+    fn is_fenced(&self, now: u64) -> bool {
         self.policy != DeadlinePolicy::Keep && now >= self.deadline_ms()
     }
 
-    fn freeze(&mut self, now: u64) -> Act {
+    fn freeze(&mut self, now: u64) -> Action {
         self.phase = Phase::Frozen { since_boot_ms: now };
-        Act::Freeze
+        Action::Freeze
     }
 
-    fn thaw(&mut self, until_ms: u64, now: u64) -> Result<Option<Act>, OrderRefused> {
+    fn thaw(&mut self, until_ms: u64, now: u64) -> Result<Option<Action>, RunRejection> {
         match self.phase {
-            Phase::Stopping { .. } | Phase::Killing { .. } | Phase::Ended { .. } => return Err(OrderRefused::Ending),
-            _ if until_ms <= now => return Err(OrderRefused::Lapsed),
+            Phase::Stopping { .. } | Phase::Killing { .. } | Phase::Ended { .. } => return Err(RunRejection::Ending),
+            _ if until_ms <= now => return Err(RunRejection::Lapsed),
             _ => self.deadline_ms = self.deadline_ms.max(until_ms),
         }
         let Phase::Frozen { since_boot_ms } = self.phase else {
@@ -314,15 +314,15 @@ impl Course {
         };
         self.frozen_ms += now.saturating_sub(since_boot_ms);
         self.phase = Phase::Running;
-        Ok(Some(Act::Thaw))
+        Ok(Some(Action::Thaw))
     }
 
-    fn stop(&mut self, cause: EndCause, grace_ms: u64, now: u64) -> Option<Act> {
+    fn stop(&mut self, cause: EndCause, grace_ms: u64, now: u64) -> Option<Action> {
         let kill_at_boot_ms = now.saturating_add(grace_ms);
         match self.phase {
-            Phase::Running if grace_ms > 0 && !self.deadline_binds(now) => {
+            Phase::Running if grace_ms > 0 && !self.is_fenced(now) => {
                 self.phase = Phase::Stopping { kill_at_boot_ms, cause };
-                Some(Act::Terminate)
+                Some(Action::Terminate)
             }
             // A second stop may shorten the grace, never lengthen it.
             Phase::Stopping {
@@ -340,15 +340,17 @@ impl Course {
         }
     }
 
-    fn kill(&mut self, cause: EndCause, now: u64) -> Option<Act> {
+    fn kill(&mut self, cause: EndCause, now: u64) -> Option<Action> {
         if matches!(self.phase, Phase::Killing { .. } | Phase::Ended { .. }) {
             return None;
         }
         self.frozen_ms = self.frozen_ms(now);
         self.phase = Phase::Killing { cause };
-        Some(Act::Kill)
+        Some(Action::Kill)
     }
 }
+
+released_names!(supervisor::lifecycle);
 
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,7 @@ const SUFFIX: &str = ".log";
 /// Writes the stream.
 #[derive(Debug)]
 pub struct OutputWriter {
-    folder: PathBuf,
+    dir: PathBuf,
     limits: OutputLimits,
     open: Option<File>,
     open_bytes: u64,
@@ -32,9 +32,9 @@ pub struct OutputWriter {
 
 impl OutputWriter {
     /// Creates a writer that starts at offset 0 in an empty directory.
-    pub fn new(folder: &Path, limits: OutputLimits) -> Self {
+    pub fn new(dir: &Path, limits: OutputLimits) -> Self {
         Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             limits,
             open: None,
             open_bytes: 0,
@@ -89,18 +89,18 @@ impl OutputWriter {
 
     fn next_segment(&mut self) -> io::Result<()> {
         // Delete old segments first, to make room on a full disk.
-        let segments = segments(&self.folder)?;
+        let segments = segments(&self.dir)?;
         let keep = (self.limits.segments.max(1) - 1) as usize;
         for (start, path) in segments.iter().take(segments.len().saturating_sub(keep)) {
             let _ = fs::remove_file(path);
-            let _ = fs::remove_file(times::path(&self.folder, *start));
+            let _ = fs::remove_file(times::path(&self.dir, *start));
         }
-        let path = self.folder.join(format!("{PREFIX}{:020}{SUFFIX}", self.end));
+        let path = self.dir.join(format!("{PREFIX}{:020}{SUFFIX}", self.end));
         self.open = Some(OpenOptions::new().create(true).append(true).open(path)?);
         self.open_bytes = 0;
         self.index = self
             .wall_ms
-            .and_then(|_| TimeIndex::create(times::path(&self.folder, self.end)).ok());
+            .and_then(|_| TimeIndex::create(times::path(&self.dir, self.end)).ok());
         Ok(())
     }
 }
@@ -115,8 +115,8 @@ pub struct OutputChunk {
 }
 
 /// Reads up to `max` bytes from `offset` on.
-pub fn read_output(folder: &Path, offset: u64, max: usize) -> io::Result<OutputChunk> {
-    let segments = segments(folder)?;
+pub fn read_output(dir: &Path, offset: u64, max: usize) -> io::Result<OutputChunk> {
+    let segments = segments(dir)?;
     let at = segments.iter().rposition(|(start, _)| *start <= offset).unwrap_or(0);
     for (start, path) in segments.iter().skip(at) {
         let Ok(mut file) = File::open(path) else { continue }; // Dropped since the listing.
@@ -138,16 +138,16 @@ pub fn read_output(folder: &Path, offset: u64, max: usize) -> io::Result<OutputC
 }
 
 /// Returns the offset just past the last stored byte.
-pub fn output_end(folder: &Path) -> io::Result<u64> {
-    match segments(folder)?.last() {
+pub fn output_end(dir: &Path) -> io::Result<u64> {
+    match segments(dir)?.last() {
         Some((start, path)) => Ok(start + fs::metadata(path)?.len()),
         None => Ok(0),
     }
 }
 
-fn segments(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+fn segments(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         let start = name
@@ -166,9 +166,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn writer(folder: &Path, segment_bytes: u64, segments: u32) -> OutputWriter {
+    fn writer(dir: &Path, segment_bytes: u64, segments: u32) -> OutputWriter {
         OutputWriter::new(
-            folder,
+            dir,
             OutputLimits {
                 segment_bytes,
                 segments,
@@ -178,62 +178,62 @@ mod tests {
 
     #[test]
     fn offsets_are_stable_across_rotation() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut output = writer(folder.path(), 10, 3);
+        let dir = tempfile::tempdir().unwrap();
+        let mut output = writer(dir.path(), 10, 3);
         for round in 0..10u8 {
             output.append(&[b'0' + round; 7]);
         }
-        assert_eq!(output_end(folder.path()).unwrap(), 70);
-        let first = read_output(folder.path(), 0, 100).unwrap();
+        assert_eq!(output_end(dir.path()).unwrap(), 70);
+        let first = read_output(dir.path(), 0, 100).unwrap();
         assert_eq!((first.offset, first.bytes.len()), (40, 10));
-        let inside = read_output(folder.path(), 65, 100).unwrap();
+        let inside = read_output(dir.path(), 65, 100).unwrap();
         assert_eq!((inside.offset, inside.bytes), (65, b"99999".to_vec()));
-        assert!(read_output(folder.path(), 70, 100).unwrap().bytes.is_empty());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
+        assert!(read_output(dir.path(), 70, 100).unwrap().bytes.is_empty());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
     }
 
     #[test]
     fn output_is_found_by_time_and_indexes_rotate_with_their_segments() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut output = writer(folder.path(), 10, 2);
+        let dir = tempfile::tempdir().unwrap();
+        let mut output = writer(dir.path(), 10, 2);
         for clock in [|| 1_000, || 2_000, || 3_000, || 4_000] {
             output = output.timed(clock);
             output.append(b"1234567");
         }
-        let found = [0, 2_500, 3_000, 3_010, 4_010].map(|since_ms| output_since(folder.path(), since_ms).unwrap());
+        let found = [0, 2_500, 3_000, 3_010, 4_010].map(|since_ms| output_since(dir.path(), since_ms).unwrap());
         assert_eq!(found, [Some(10), Some(14), Some(14), Some(21), None]);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 4);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 4);
     }
 
     #[test]
     fn output_without_an_index_is_found_by_modification_time() {
-        let folder = tempfile::tempdir().unwrap();
-        writer(folder.path(), 10, 2).append(b"0123456789abc");
-        let first = File::open(&segments(folder.path()).unwrap()[0].1).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        writer(dir.path(), 10, 2).append(b"0123456789abc");
+        let first = File::open(&segments(dir.path()).unwrap()[0].1).unwrap();
         first.set_modified(std::time::UNIX_EPOCH).unwrap();
-        let found = [0, 1, u64::MAX].map(|since_ms| output_since(folder.path(), since_ms).unwrap());
+        let found = [0, 1, u64::MAX].map(|since_ms| output_since(dir.path(), since_ms).unwrap());
         assert_eq!(found, [Some(0), Some(10), None]);
     }
 
     #[test]
     fn large_write_is_split_and_disk_use_stays_bounded() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut output = writer(folder.path(), 100, 2);
+        let dir = tempfile::tempdir().unwrap();
+        let mut output = writer(dir.path(), 100, 2);
         output.append(&vec![b'x'; 100_000]);
-        let used: u64 = fs::read_dir(folder.path())
+        let used: u64 = fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().metadata().unwrap().len())
             .sum();
         assert_eq!(
-            (used, output_end(folder.path()).unwrap(), output.lost()),
+            (used, output_end(dir.path()).unwrap(), output.lost()),
             (200, 100_000, 0)
         );
     }
 
     #[test]
     fn failed_write_is_counted_as_lost_and_advances_the_offset() {
-        let folder = tempfile::tempdir().unwrap();
-        let inner = folder.path().join("gone");
+        let dir = tempfile::tempdir().unwrap();
+        let inner = dir.path().join("gone");
         let mut output = writer(&inner, 10, 2);
         output.append(b"lost!");
         assert_eq!(output.lost(), 5);

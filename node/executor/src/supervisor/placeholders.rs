@@ -134,7 +134,7 @@ impl Gate {
         for event in group.read_events().unwrap_or_default() {
             let daemon = record::read(&self.run.join(DIR), DAEMON_FILE).ok().flatten();
             match event.fd().and_then(|fd| rustix::fs::fstat(fd).ok()) {
-                Some(_) if daemon.is_some() && daemon == identify(event.pid()) => answer(group, &event, true),
+                Some(_) if daemon.is_some() && daemon == identify(event.pid()) => respond(group, &event, true),
                 Some(found) => {
                     let paths = Paths::new(&self.run, found.st_ino);
                     if !is_filled(&paths)
@@ -144,7 +144,7 @@ impl Gate {
                     }
                     self.waiting.entry(found.st_ino).or_default().push(event);
                 }
-                None => answer(group, &event, false),
+                None => respond(group, &event, false),
             }
         }
         self.waiting.retain(|inode, events| {
@@ -159,7 +159,7 @@ impl Gate {
                 _ if is_requested => return true,
                 _ => report(&fs::read_to_string(&paths.error).unwrap_or_default()),
             }
-            events.iter().for_each(|event| answer(group, event, is_filled));
+            events.iter().for_each(|event| respond(group, event, is_filled));
             false
         });
     }
@@ -172,12 +172,12 @@ impl Drop for Gate {
             self.waiting
                 .values()
                 .flatten()
-                .for_each(|event| answer(group, event, false));
+                .for_each(|event| respond(group, event, false));
         }
     }
 }
 
-fn answer(group: &Fanotify, event: &FanotifyEvent, allow: bool) {
+fn respond(group: &Fanotify, event: &FanotifyEvent, allow: bool) {
     let response = if allow { Response::FAN_ALLOW } else { Response::FAN_DENY };
     // It fails if the process has been killed meanwhile.
     let _ = event

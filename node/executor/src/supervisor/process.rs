@@ -29,19 +29,19 @@ pub(super) fn pipe(flags: OFlag) -> io::Result<(File, File)> {
 }
 
 /// Which side of a fork this is.
-pub(super) enum Side {
+pub(super) enum ForkSide {
     /// The parent, with the child's pid.
     Parent(Pid),
     Child,
 }
 
 /// Forks this single-threaded process.
-pub(super) fn split() -> nix::Result<Side> {
+pub(super) fn fork_self() -> nix::Result<ForkSide> {
     // SAFETY: the supervisor and everything it forks has exactly one thread (it is dispatched at the top of `main`,
     // before any runtime starts), so the child may do anything that the parent may.
     match unsafe { fork() }? {
-        ForkResult::Parent { child } => Ok(Side::Parent(child)),
-        ForkResult::Child => Ok(Side::Child),
+        ForkResult::Parent { child } => Ok(ForkSide::Parent(child)),
+        ForkResult::Child => Ok(ForkSide::Child),
     }
 }
 
@@ -86,7 +86,7 @@ fn enter_user_namespace() -> io::Result<()> {
 
 /// Runs an irreversible step in a fork of this single-threaded process and returns its result.
 pub(crate) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    let Side::Parent(child) = split()? else {
+    let ForkSide::Parent(child) = fork_self()? else {
         let errno = step().err().map(|error| error.raw_os_error().unwrap_or(nix::libc::EIO));
         std::process::exit(errno.unwrap_or(0));
     };
@@ -98,12 +98,12 @@ pub(crate) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<
 }
 
 /// The workload's working directory.
-pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
+pub(crate) fn work_dir(spec: &Spec, run_dir: &Path) -> PathBuf {
     let workspace = spec.env.get(WORKSPACE_VARIABLE).filter(|path| *path == WORKSPACE_PATH);
     spec.cwd
         .clone()
         .or(workspace.map(PathBuf::from))
-        .unwrap_or_else(|| folder.join(WORK_DIR))
+        .unwrap_or_else(|| run_dir.join(WORK_DIR))
 }
 
 /// The priority demotion for a lease's processes. CPU-only leases are the OOM killer's first victims.
@@ -117,7 +117,7 @@ pub(crate) fn demotion(spec: &Spec) -> Demotion {
 /// Prepares a forked child to exec the workload: it starts a session, joins the cgroup and will die with its guard.
 ///
 /// A container's own configuration decides whether setuid programs work in it.
-pub(crate) fn become_work(entrances: &[File], guard: Pid, is_container: bool) -> io::Result<()> {
+pub(crate) fn prepare_exec(join_files: &[File], guard: Pid, is_container: bool) -> io::Result<()> {
     // `Command` keeps the signal mask, and the guard blocks the signals that it reads through its signalfd.
     SigSet::empty().thread_set_mask()?;
     // Ignored signals survive exec, and a daemon started with `nohup` or `&` ignores some.
@@ -126,8 +126,8 @@ pub(crate) fn become_work(entrances: &[File], guard: Pid, is_container: bool) ->
         unsafe { signal(each, SigHandler::SigDfl) }?;
     }
     setsid()?;
-    for mut entrance in entrances {
-        entrance.write_all(b"0")?;
+    for mut file in join_files {
+        file.write_all(b"0")?;
     }
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     if getppid() != guard {

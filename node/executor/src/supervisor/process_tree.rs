@@ -15,7 +15,7 @@ use crate::procfs::ProcessStat;
 
 /// All processes of one run.
 #[derive(Debug)]
-pub(super) struct Reach {
+pub(super) struct ProcessTree {
     /// Whether they are in the guard's PID namespace. They then die with the guard, and no scan is needed.
     pub(super) namespaced: bool,
     /// The cgroup; may be empty.
@@ -23,16 +23,16 @@ pub(super) struct Reach {
     /// The pid of their common ancestor.
     pub(super) ancestor: i32,
     /// A descendant that is not part of the workload: the guard.
-    pub(super) spared: Option<i32>,
+    pub(super) excluded: Option<i32>,
 }
 
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const SCAN_INTERVAL: Duration = Duration::from_millis(1);
 
-impl Reach {
+impl ProcessTree {
     /// Scans for the workload's live processes. Returns `None` if `/proc` is unreadable, in which case some may exist.
     fn members(&self) -> Option<BTreeMap<i32, ProcessStat>> {
         let mut found = procfs::descendants(self.ancestor).ok()?;
-        if let Some(spared) = self.spared {
+        if let Some(spared) = self.excluded {
             found.remove(&spared);
         }
         Some(found)
@@ -50,12 +50,12 @@ impl Reach {
     }
 
     /// Freezes all processes and waits until they have stopped.
-    pub(super) fn freeze(&self, bound_ms: u64) -> Result<(), FreezeError> {
+    pub(super) fn freeze(&self, timeout_ms: u64) -> Result<(), FreezeError> {
         if self.group.can_freeze() {
-            return self.group.freeze(bound_ms);
+            return self.group.freeze(timeout_ms);
         }
         let mut before: Option<Vec<i32>> = None;
-        for _ in 0..=bound_ms {
+        for _ in 0..=timeout_ms {
             let members = self.members().unwrap_or_default();
             let pids: Vec<i32> = members.keys().copied().collect();
             let stopped = members.values().all(|stat| matches!(stat.state, 'T' | 't'));
@@ -67,9 +67,9 @@ impl Reach {
             for (pid, stat) in members {
                 procfs::signal(pid, stat.start_ticks, Signal::STOP);
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(SCAN_INTERVAL);
         }
-        Err(FreezeError::Timeout(bound_ms))
+        Err(FreezeError::Timeout(timeout_ms))
     }
 
     /// Resumes all processes.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle::Course;
+use super::lifecycle::Lifecycle;
 use super::record;
 
 const FILE: &str = "progress.json";
@@ -23,11 +23,11 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(started_ms: u64, seen_ms: u64, course: &Course) -> Self {
+    pub(super) fn new(started_ms: u64, seen_ms: u64, lifecycle: &Lifecycle) -> Self {
         Self {
             started_ms,
             seen_ms,
-            frozen_ms: course.frozen_ms(seen_ms),
+            frozen_ms: lifecycle.frozen_ms(seen_ms),
         }
     }
 

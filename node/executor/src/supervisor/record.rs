@@ -22,7 +22,7 @@ pub const EXIT_FILE: &str = "exit.json";
 /// File name of the control socket.
 pub const SOCKET_FILE: &str = "control.sock";
 /// The daemon's last request during the launch. The supervisor reads it before it starts the program.
-pub(crate) const ORDER_FILE: &str = "order.json";
+pub(crate) const REQUEST_FILE: &str = "order.json";
 /// Created exclusively by the supervisor, so that a directory is claimed only once.
 pub const CLAIM_FILE: &str = "claimed";
 /// The default working directory of a workload.
@@ -91,34 +91,34 @@ pub struct ExitRecord {
 }
 
 /// Writes a record atomically, and fsyncs it, its directory and that directory's parent.
-pub fn write_durable<T: Serialize>(folder: &Path, name: &str, record: &T) -> io::Result<()> {
-    write_visible(folder, name, record, true)?;
-    File::open(folder)?.sync_all()?;
-    match folder.parent() {
+pub fn write_durable<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Result<()> {
+    write_and_rename(dir, name, record, true)?;
+    File::open(dir)?.sync_all()?;
+    match dir.parent() {
         Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
     }
 }
 
 /// Writes a record atomically but without fsync, for data that is meaningless after a power loss.
-pub fn write_atomic<T: Serialize>(folder: &Path, name: &str, record: &T) -> io::Result<()> {
-    write_visible(folder, name, record, false)
+pub fn write_atomic<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Result<()> {
+    write_and_rename(dir, name, record, false)
 }
 
-fn write_visible<T: Serialize>(folder: &Path, name: &str, record: &T, sync: bool) -> io::Result<()> {
-    let temporary = folder.join(format!("{name}.tmp"));
+fn write_and_rename<T: Serialize>(dir: &Path, name: &str, record: &T, sync: bool) -> io::Result<()> {
+    let temporary = dir.join(format!("{name}.tmp"));
     let mut file = File::create(&temporary)?;
     file.write_all(&serde_json::to_vec_pretty(record).map_err(io::Error::other)?)?;
     if sync {
         file.sync_all()?;
     }
     drop(file);
-    fs::rename(&temporary, folder.join(name))
+    fs::rename(&temporary, dir.join(name))
 }
 
 /// Reads a record. A missing file yields `None`, but a malformed one is an error.
-pub fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> io::Result<Option<T>> {
-    match fs::read(folder.join(name)) {
+pub fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<Option<T>> {
+    match fs::read(dir.join(name)) {
         Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),

@@ -223,11 +223,11 @@ impl Container {
 
 impl Setup {
     /// Reads a run's setup, and merges its variables and secrets into the spec.
-    pub fn load(folder: &Path, spec: &mut Spec) -> io::Result<Self> {
-        let setup: Self = record::read(folder, SETUP_FILE)?.unwrap_or_default();
-        let secrets: BTreeMap<String, String> = record::read(folder, SECRETS_FILE)?.unwrap_or_default();
+    pub fn load(run_dir: &Path, spec: &mut Spec) -> io::Result<Self> {
+        let setup: Self = record::read(run_dir, SETUP_FILE)?.unwrap_or_default();
+        let secrets: BTreeMap<String, String> = record::read(run_dir, SECRETS_FILE)?.unwrap_or_default();
         let layers = [
-            record::read(folder, DEFAULTS_FILE)?.unwrap_or_default(),
+            record::read(run_dir, DEFAULTS_FILE)?.unwrap_or_default(),
             setup.defaults.clone(),
             secrets,
             std::mem::take(&mut spec.env),
@@ -268,23 +268,23 @@ mod tests {
 
     #[test]
     fn variables_are_layered_and_gpus_renumbered_in_a_container() {
-        let folder = tempfile::tempdir().unwrap();
+        let run_dir = tempfile::tempdir().unwrap();
         let setup = Setup {
             defaults: map(&[("A", "image"), ("B", "image")]),
             overrides: map(&[("HOME", "/workspace")]),
             container: Some(Container::default()),
             ..Setup::default()
         };
-        record::write_atomic(folder.path(), SETUP_FILE, &setup).unwrap();
+        record::write_atomic(run_dir.path(), SETUP_FILE, &setup).unwrap();
         let secrets = map(&[("B", "secret"), ("HOLDFAST_LEASE", "forged")]);
-        record::write_atomic(folder.path(), SECRETS_FILE, &secrets).unwrap();
+        record::write_atomic(run_dir.path(), SECRETS_FILE, &secrets).unwrap();
         let mut spec = Spec::new("run", "root", vec!["true".to_owned()], 0);
         spec.env = map(&[
             ("HOME", "/host"),
             ("HOLDFAST_LEASE", "lease-1"),
             ("CUDA_VISIBLE_DEVICES", "6,7"),
         ]);
-        Setup::load(folder.path(), &mut spec).unwrap();
+        Setup::load(run_dir.path(), &mut spec).unwrap();
         let expected = [
             ("A", "image"),
             ("B", "secret"),

@@ -36,12 +36,12 @@ pub(super) struct Streams {
 
 impl Streams {
     /// Also returns the workload's standard output and standard error. Its standard input becomes this process's.
-    pub(super) fn open(folder: &Path, limits: OutputLimits, setup: &Setup) -> io::Result<(Self, File, File)> {
+    pub(super) fn open(run_dir: &Path, limits: OutputLimits, setup: &Setup) -> io::Result<(Self, File, File)> {
         let stream = |name: &str| {
             let (pipe, input) = process::pipe(OFlag::empty())?;
             fcntl(&pipe, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
             let (directory, limits) = (
-                folder.join(name),
+                run_dir.join(name),
                 OutputLimits {
                     segments: SPLIT_SEGMENTS,
                     ..limits
@@ -58,7 +58,7 @@ impl Streams {
         };
         let mut streams = Self {
             streams: [first].into_iter().chain(second).collect(),
-            merged: OutputWriter::new(folder, limits).timed(clock::wall_ms),
+            merged: OutputWriter::new(run_dir, limits).timed(clock::wall_ms),
             stdin: None,
             offer: None,
         };
@@ -66,7 +66,7 @@ impl Streams {
             let (read, write) = process::pipe(OFlag::empty())?;
             nix::unistd::dup2_stdin(read)?;
             if setup.stdin == Stdin::Client {
-                let link = folder.join(STDIN_LINK);
+                let link = run_dir.join(STDIN_LINK);
                 std::os::unix::fs::symlink(format!("/proc/{}/fd/{}", std::process::id(), write.as_raw_fd()), &link)?;
                 streams.offer = Some((link, clock::boot_ms() + STDIN_WAIT_MS));
             }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::core::PrepareRequest;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{Container, SECRETS_FILE, SETUP_FILE, Setup};
 use holdfast_storage::machine::State;
@@ -21,7 +21,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const DIRECTORIES_MAX: usize = 256;
 
 /// Whether NCCL's built-in verbs transport is the only way for a prepared run to use RDMA.
-pub(super) fn relies_on_verbs(state: &State, order: &PrepareOrder) -> io::Result<bool> {
+pub(super) fn relies_on_verbs(state: &State, order: &PrepareRequest) -> io::Result<bool> {
     let fabric = state.fabric_of(order.work.allocation.node);
     let mut ports = fabric.iter().flat_map(|fabric| &fabric.ports);
     // That transport skips other link layers, such as EFA's.

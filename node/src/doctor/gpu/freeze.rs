@@ -10,7 +10,7 @@ use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::node::GpuView;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::cgroup::Group;
-use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_executor::supervisor::record::{self, IDENTITY_FILE, Identity};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId};
 use holdfast_proto::limits::STOP_BOUND_MS;
@@ -77,7 +77,7 @@ fn cgroup(data: &Path, lease: &LeaseView, gpu: &GpuView) -> Result<Group, Failur
     let directory = data.join(format!("executor/lease-{run}"));
     let identity = record::read::<Identity>(&directory, IDENTITY_FILE).ok().flatten();
     // The data directory of another cluster could have a lease with the same ID.
-    let root = Outfit::group_root_of(gpu.node);
+    let root = LaunchConfig::group_root_of(gpu.node);
     let is_own = |group: &Group| {
         group
             .seats

@@ -8,14 +8,14 @@ trap 'touch $DIR/signalled; until [ -e $DIR/go ]; do sleep 0.02; done; echo save
 touch $DIR/up
 while :; do sleep 0.02; done";
 
-fn start(bench: &Bench, spec: &Spec) -> Box<Attached> {
+fn start(bench: &Bench, spec: &Spec) -> Box<SupervisorHandle> {
     fs::write(bench.file("train"), TRAINER).unwrap();
     let attached = bench.launch(spec);
     bench.wait_for("up");
     attached
 }
 
-fn saves(bench: &Bench, spec: &Spec, attached: &mut Attached) -> ExitRecord {
+fn saves(bench: &Bench, spec: &Spec, attached: &mut SupervisorHandle) -> ExitRecord {
     bench.wait_for("signalled");
     assert!(matches!(attached.send(None).unwrap().phase, Phase::Stopping { .. }));
     fs::write(bench.file("go"), "").unwrap();
@@ -41,7 +41,7 @@ fn a_trainer_behind_a_shell_saves_within_the_grace_period() {
         println!("script: {script}");
         in_every_way("1-1-e1-a1", script, |bench, spec| {
             let mut attached = start(bench, &spec);
-            attached.send(Some(Order::Stop { grace_ms: FAR_MS })).unwrap();
+            attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
             assert_eq!(saves(bench, &spec, &mut attached).cause, EndCause::Stopped);
         });
     }
@@ -54,7 +54,7 @@ fn a_process_that_handles_sigterm_keeps_its_workers_while_it_saves() {
     let spec = bench.spec("1-1-e1-a1", &script);
     let mut attached = start(&bench, &spec);
     bench.wait_for("ticks");
-    attached.send(Some(Order::Stop { grace_ms: FAR_MS })).unwrap();
+    attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
     wait_until("the worker runs on", || grows(&bench.file("ticks")).then_some(()));
     saves(&bench, &spec, &mut attached);
 }

@@ -18,13 +18,15 @@ fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
             bench.launcher.launch(&spec).unwrap()
         });
         let frozen = launches.find_map(|found| match found {
-            Found::Running(attached, status) => matches!(status.phase, Phase::Frozen { .. }).then_some(attached),
+            AttachOutcome::Running(attached, status) => {
+                matches!(status.phase, Phase::Frozen { .. }).then_some(attached)
+            }
             _ => None,
         });
         assert!(!bench.file("ticks").exists());
         let until_boot_ms = boot_ms() + FAR_MS;
         let mut attached = frozen.unwrap();
-        let status = attached.send(Some(Order::Thaw { until_boot_ms })).unwrap();
+        let status = attached.send(Some(RunRequest::Thaw { until_boot_ms })).unwrap();
         assert!(!matches!(status.phase, Phase::Frozen { .. }));
         bench.wait_for("ticks");
     });

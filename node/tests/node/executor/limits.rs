@@ -7,7 +7,7 @@ fn output_under(prefix: &str, script: &str) -> String {
     let bench = Bench::new();
     let mut spec = bench.spec("1-1-e1-a1", script);
     spec.group = GroupChoice::Off;
-    let folder = bench.launcher.folder_of(&spec.run);
+    let folder = bench.launcher.run_dir(&spec.run);
     fs::create_dir(&folder).unwrap();
     record::write_atomic(&folder, record::SPEC_FILE, &spec).unwrap();
     let line = format!(r#"{prefix} "$0" supervise "$1""#);

@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 
-use holdfast_executor::processes::{Observed, Processes};
+use holdfast_executor::processes::{ObservedState, Processes};
 use holdfast_executor::procfs;
-use holdfast_executor::supervisor::lifecycle::Order;
+use holdfast_executor::supervisor::lifecycle::RunRequest;
 use holdfast_executor::supervisor::record::{self, Identity};
 use holdfast_executor::supervisor::setup::{DEFAULTS_FILE, NOTICE_FILE};
 use rustix::process::Signal;
@@ -79,7 +79,7 @@ fn a_blocked_launch_or_clean_up_holds_up_neither_launches_nor_renewals() {
         });
         let deadline_ms = node.renew();
         wait_until("the renewal", || match attach(&node.folder_of(other)).unwrap() {
-            Found::Running(_, status) => (status.deadline_boot_ms == deadline_ms).then_some(()),
+            AttachOutcome::Running(_, status) => (status.deadline_boot_ms == deadline_ms).then_some(()),
             _ => None,
         });
         assert!(
@@ -109,7 +109,7 @@ fn a_launch_outlasts_its_first_deadline_only_if_renewals_had_no_gap() {
 #[test]
 fn a_stop_during_the_launch_keeps_the_program_from_starting() {
     let (node, writer) = Node::blocked("cancel", DEFAULTS_FILE, TTL_MS);
-    node.change(|duty| duty.standing = Standing::Ending);
+    node.change(|duty| duty.standing = PlacementStatus::Ending);
     node.wait_turn();
     node.renew();
     drop(writer);
@@ -120,7 +120,7 @@ fn a_stop_during_the_launch_keeps_the_program_from_starting() {
 #[test]
 fn a_stop_kills_a_launch_that_never_returns() {
     let (node, _writer) = Node::blocked("hung", DEFAULTS_FILE, TTL_MS);
-    node.change(|duty| duty.standing = Standing::Ending);
+    node.change(|duty| duty.standing = PlacementStatus::Ending);
     assert_eq!(node.wait_exit().1, Exit::NotStarted);
     assert_eq!(node.strays(), 0);
 }
@@ -128,7 +128,7 @@ fn a_stop_kills_a_launch_that_never_returns() {
 #[test]
 fn a_stop_during_the_clean_up_keeps_the_exit_code() {
     let (node, writer) = Node::blocked("late", NOTICE_FILE, TTL_MS);
-    node.change(|duty| duty.standing = Standing::Ending);
+    node.change(|duty| duty.standing = PlacementStatus::Ending);
     node.wait_turn();
     node.wait_turn();
     drop(writer);
@@ -157,16 +157,16 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
     let identity: Identity = record::read(&folder, record::IDENTITY_FILE).unwrap().unwrap();
     procfs::signal(identity.pid, identity.start_ticks, Signal::STOP);
     let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.folder.path()).unwrap();
-    let mut restarted = Supervised::new(launcher, node.root.clone());
-    assert_eq!(restarted.recover()[&first()], Observed::Silent);
+    let mut restarted = SupervisedProcesses::new(launcher, node.root.clone());
+    assert_eq!(restarted.recover()[&first()], ObservedState::Silent);
 
     let until_boot_ms = OsClock.boot_ms() + TTL_MS / 2;
-    let bound = Order::Bound { until_boot_ms };
-    let long = Order::Deadline {
+    let bound = RunRequest::Bound { until_boot_ms };
+    let long = RunRequest::Deadline {
         until_boot_ms: until_boot_ms + TTL_MS,
         run_until_boot_ms: None,
     };
-    for (left, expected) in [(long, bound), (Order::Kill, Order::Kill)] {
+    for (left, expected) in [(long, bound), (RunRequest::Kill, RunRequest::Kill)] {
         record::write_atomic(&folder, "order.json", &left).unwrap();
         restarted.order(first(), bound);
         assert_eq!(record::read(&folder, "order.json").unwrap(), Some(expected));
@@ -177,10 +177,10 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
         restarted
             .poll(OsClock.boot_ms())
             .pop()
-            .filter(|(_, found)| *found != Observed::Silent)
+            .filter(|(_, found)| *found != ObservedState::Silent)
     });
     let deadline_ms = wait_until("its status", || match attach(&folder).unwrap() {
-        Found::Running(_, status) => Some(status.deadline_boot_ms),
+        AttachOutcome::Running(_, status) => Some(status.deadline_boot_ms),
         _ => None,
     });
     assert_eq!(deadline_ms, until_boot_ms);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use holdfast_base::env::OsClock;
 use holdfast_executor::cgroup;
 use holdfast_executor::cgroup::spec::GroupChoice;
-use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_executor::supervisor::output::read_output;
 use serde_json::{Value, json};
 
@@ -204,7 +204,7 @@ impl Attempt {
         let folder = node.data.join("executor").join(format!("lease-{run}"));
         Ok(Self {
             folder,
-            group_root: Outfit::group_root_of(id),
+            group_root: LaunchConfig::group_root_of(id),
             run,
         })
     }
@@ -230,7 +230,7 @@ impl Attempt {
 
     /// Whether the attempt's cgroup is frozen or has no processes left.
     fn is_frozen_or_gone(&self) -> bool {
-        let groups = cgroup::inhabited(GroupChoice::Auto, &self.group_root);
+        let groups = cgroup::list_groups(GroupChoice::Auto, &self.group_root);
         groups.get(&self.run).is_none_or(|group| group.is_frozen())
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use holdfast_base::identity::data_dir::NodeFile;
 use holdfast_executor::cgroup::Group;
 use holdfast_executor::cgroup::spec::GroupChoice;
-use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_executor::{cgroup, procfs};
 use rustix::process::Signal;
 
@@ -35,7 +35,7 @@ pub(super) fn send(pid: i32, signal: Signal) {
 pub(super) fn end_cluster(scratch: &Path) {
     for root in cgroup_roots(scratch) {
         // A frozen workload holds SIGKILL back until it is thawed, which killing its group does.
-        cgroup::inhabited(GroupChoice::Auto, &root)
+        cgroup::list_groups(GroupChoice::Auto, &root)
             .values()
             .for_each(Group::kill);
     }
@@ -51,7 +51,12 @@ fn cgroup_roots(scratch: &Path) -> Vec<String> {
     directories
         .filter_map(|entry| fs::read_to_string(entry.path().join("node.toml")).ok())
         .filter_map(|text| toml::from_str::<NodeFile>(&text).ok())
-        .flat_map(|file| [Outfit::group_root_of(file.node), Outfit::trial_root_of(file.node)])
+        .flat_map(|file| {
+            [
+                LaunchConfig::group_root_of(file.node),
+                LaunchConfig::trial_root_of(file.node),
+            ]
+        })
         .collect()
 }
 

@@ -20,22 +20,22 @@ use nix::sys::wait::waitpid;
 use rustix::fs::{OFlags, ResolveFlags};
 use serde_json::{Value, json};
 
-use crate::supervisor::process::{self, Side};
+use crate::supervisor::process::{self, ForkSide};
 use crate::supervisor::record::WORK_DIR;
 use crate::supervisor::setup::{Extras, IdMap, LAYER_DIR, ROOT_MOUNT, STAGE, UPPER_DIR, WORKSPACE_MOUNT};
 
 /// Opens a new user namespace with this mapping.
 fn user_namespace(ids: IdMap) -> io::Result<File> {
-    let (mut entered, tell) = io::pipe()?;
-    let Side::Parent(child) = process::split()? else {
+    let (mut entered, notify) = io::pipe()?;
+    let ForkSide::Parent(child) = process::fork_self()? else {
         // The parent's write fails if this did.
         let _ = unshare(CloneFlags::CLONE_NEWUSER);
-        drop(tell);
+        drop(notify);
         loop {
             nix::unistd::pause();
         }
     };
-    drop(tell);
+    drop(notify);
     let lines = ids
         .ranges()
         .map(|(inside, host, count)| format!("{inside} {host} {count}\n"));
@@ -109,7 +109,7 @@ fn overlay(lower: &str, upper: &str, work: &str, target: &str) -> io::Result<()>
 }
 
 /// Mounts the image below a writable layer. Without an image, the root is empty but for its mounts.
-pub(super) fn root(image: Option<&Path>, folder: &Path, extras: &Extras) -> io::Result<()> {
+pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras) -> io::Result<()> {
     let owner = extras.ids.map(|ids| ids.root);
     let Some(image) = image else {
         return fs::create_dir(ROOT_MOUNT).and_then(|()| chown(ROOT_MOUNT, owner, owner));
@@ -118,7 +118,7 @@ pub(super) fn root(image: Option<&Path>, folder: &Path, extras: &Extras) -> io::
         Some(ids) => bind(image, "image".as_ref(), 0, Some(&user_namespace(ids)?))?,
         None => symlink(image, "image")?,
     }
-    symlink(folder, "run")?;
+    symlink(run_dir, "run")?;
     let upper = format!("run/{LAYER_DIR}/{UPPER_DIR}");
     // These cover whatever the image has there: runc would follow a symlink such as one to /proc/1/root.
     for name in ["", "dev", "holdfast", "proc", "sys", "workspace"] {
@@ -142,9 +142,9 @@ pub(super) fn root(image: Option<&Path>, folder: &Path, extras: &Extras) -> io::
 }
 
 /// Opens what a bind mounts. No symlink in the working directory is followed: the tenant can copy one there at any time.
-fn open_source(source: &Path, folder: &Path) -> io::Result<OwnedFd> {
+fn open_source(source: &Path, run_dir: &Path) -> io::Result<OwnedFd> {
     let (work, flags, mode) = (
-        folder.join(WORK_DIR),
+        run_dir.join(WORK_DIR),
         OFlags::PATH | OFlags::CLOEXEC,
         rustix::fs::Mode::empty(),
     );
@@ -167,7 +167,7 @@ fn staged(name: &str, destination: &Value) -> Value {
 ///
 /// In the user namespace, runc can neither enter the data directory, nor make device nodes, nor mount `/proc` and `/sys` of
 /// namespaces that the host owns. The kernel also locks the restrictions that are set here.
-pub(super) fn stage(config: &mut Value, folder: &Path, ids: IdMap) -> io::Result<()> {
+pub(super) fn stage(config: &mut Value, run_dir: &Path, ids: IdMap) -> io::Result<()> {
     let mut mounts: Vec<Value> = serde_json::from_value(config["mounts"].take())?;
     for (index, entry) in mounts.iter_mut().enumerate() {
         let (name, options) = (
@@ -196,7 +196,7 @@ pub(super) fn stage(config: &mut Value, folder: &Path, ids: IdMap) -> io::Result
                     .map(|(_, flag)| flag)
                     .sum();
                 let source = Path::new(entry["source"].as_str().unwrap_or_default());
-                let bound = open_source(source, folder).and_then(|source| {
+                let bound = open_source(source, run_dir).and_then(|source| {
                     let opened = format!("/proc/self/fd/{}", source.as_raw_fd());
                     bind(opened.as_ref(), name.as_ref(), restrictions, None)
                 });

@@ -90,8 +90,8 @@ fn hold_filter(filter: &Filter) -> io::Result<()> {
 
 /// slirp4netns ends with the PID namespace.
 fn start_slirp(slirp: &Path, extras: &Extras) -> io::Result<()> {
-    let (mut ready, tell_ready) = io::pipe()?;
-    fcntl(&tell_ready, FcntlArg::F_SETFD(FdFlag::empty()))?;
+    let (mut ready, ready_pipe) = io::pipe()?;
+    fcntl(&ready_pipe, FcntlArg::F_SETFD(FdFlag::empty()))?;
     let mut command = Command::new(slirp);
     // SAFETY: this process has one thread. A shutdown signals every process, and the workload needs its network in the grace period.
     unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
@@ -99,14 +99,14 @@ fn start_slirp(slirp: &Path, extras: &Extras) -> io::Result<()> {
         .args(["--configure", "--mtu=65520", "--cidr", SUBNET])
         .args((!extras.trusted_network).then_some("--disable-host-loopback"))
         .args(["--enable-sandbox", "--enable-seccomp"])
-        .arg(format!("--ready-fd={}", tell_ready.as_raw_fd()))
+        .arg(format!("--ready-fd={}", ready_pipe.as_raw_fd()))
         .args(["--netns-type=path", NETWORK_FILE, "tap0"])
         .env_clear()
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(File::create("slirp.log")?)
         .spawn()?;
-    drop(tell_ready);
+    drop(ready_pipe);
     ready
         .read_exact(&mut [0])
         .map_err(|_| io::Error::other(fs::read_to_string("slirp.log").unwrap_or_default()))

@@ -2,18 +2,18 @@
 
 use super::*;
 
-fn course(policy: DeadlinePolicy) -> Course {
+fn lifecycle(policy: DeadlinePolicy) -> Lifecycle {
     let mut spec = Spec::new("r", "root", vec!["true".into()], 1_000);
     spec.policy = policy;
     spec.freeze_max_ms = 500;
     spec.grace_ms = 100;
-    let mut course = Course::new(&spec);
-    course.launched();
-    course
+    let mut lifecycle = Lifecycle::new(&spec);
+    lifecycle.launched();
+    lifecycle
 }
 
-fn cause(course: &Course) -> Option<EndCause> {
-    match course.phase() {
+fn cause(lifecycle: &Lifecycle) -> Option<EndCause> {
+    match lifecycle.phase() {
         Phase::Killing { cause } | Phase::Ended { cause } | Phase::Stopping { cause, .. } => Some(cause),
         _ => None,
     }
@@ -21,42 +21,42 @@ fn cause(course: &Course) -> Option<EndCause> {
 
 #[test]
 fn policy_selects_the_action_at_the_deadline() {
-    let check = |policy, expected| assert_eq!(course(policy).tick(1_000), expected, "{policy:?}");
-    check(DeadlinePolicy::Freeze, Some(Act::Freeze));
-    check(DeadlinePolicy::Stop, Some(Act::Kill));
+    let check = |policy, expected| assert_eq!(lifecycle(policy).tick(1_000), expected, "{policy:?}");
+    check(DeadlinePolicy::Freeze, Some(Action::Freeze));
+    check(DeadlinePolicy::Stop, Some(Action::Kill));
     check(DeadlinePolicy::Keep, None);
-    assert_eq!(course(DeadlinePolicy::Freeze).tick(999), None);
+    assert_eq!(lifecycle(DeadlinePolicy::Freeze).tick(999), None);
 }
 
 #[test]
 fn renewal_only_extends_the_deadline() {
-    let mut course = course(DeadlinePolicy::Freeze);
-    let renew = |until_boot_ms| Order::Deadline {
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
+    let renew = |until_boot_ms| RunRequest::Deadline {
         until_boot_ms,
         run_until_boot_ms: None,
     };
-    assert_eq!(course.order(renew(2_000), 500), Ok(None));
-    assert_eq!(course.order(renew(1_500), 600), Ok(None));
+    assert_eq!(course.handle(renew(2_000), 500), Ok(None));
+    assert_eq!(course.handle(renew(1_500), 600), Ok(None));
     assert_eq!((course.next_wake(), course.tick(1_999)), (Some(2_000), None));
-    assert_eq!(course.tick(2_000), Some(Act::Freeze));
+    assert_eq!(course.tick(2_000), Some(Action::Freeze));
 }
 
 #[test]
 fn bound_only_shortens_the_deadline() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     for (until_boot_ms, wakes_ms) in [(1_500, 1_000), (700, 700)] {
-        assert_eq!(course.order(Order::Bound { until_boot_ms }, 500), Ok(None));
+        assert_eq!(course.handle(RunRequest::Bound { until_boot_ms }, 500), Ok(None));
         assert_eq!(course.next_wake(), Some(wakes_ms));
     }
 }
 
 #[test]
 fn renewal_does_not_thaw_and_expired_thaw_is_rejected() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     course.tick(1_000);
     course
-        .order(
-            Order::Deadline {
+        .handle(
+            RunRequest::Deadline {
                 until_boot_ms: 3_000,
                 run_until_boot_ms: None,
             },
@@ -65,22 +65,22 @@ fn renewal_does_not_thaw_and_expired_thaw_is_rejected() {
         .expect("renewal is accepted");
     assert_eq!(course.phase(), Phase::Frozen { since_boot_ms: 1_000 });
     assert_eq!(
-        course.order(Order::Thaw { until_boot_ms: 1_200 }, 1_200),
-        Err(OrderRefused::Lapsed)
+        course.handle(RunRequest::Thaw { until_boot_ms: 1_200 }, 1_200),
+        Err(RunRejection::Lapsed)
     );
     assert_eq!(
-        course.order(Order::Thaw { until_boot_ms: 3_000 }, 1_200),
-        Ok(Some(Act::Thaw))
+        course.handle(RunRequest::Thaw { until_boot_ms: 3_000 }, 1_200),
+        Ok(Some(Action::Thaw))
     );
     assert_eq!((course.phase(), course.frozen_ms(9_000)), (Phase::Running, 200));
 }
 
 #[test]
 fn workload_is_killed_after_freeze_max() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     course.tick(1_000);
     assert_eq!(course.next_wake(), Some(1_500));
-    assert_eq!((course.tick(1_499), course.tick(1_500)), (None, Some(Act::Kill)));
+    assert_eq!((course.tick(1_499), course.tick(1_500)), (None, Some(Action::Kill)));
     assert_eq!(
         (cause(&course), course.frozen_ms(2_000)),
         (Some(EndCause::FreezeMax), 500)
@@ -89,48 +89,48 @@ fn workload_is_killed_after_freeze_max() {
 
 #[test]
 fn stop_escalates_to_kill_after_grace_or_at_the_deadline() {
-    let mut in_time = course(DeadlinePolicy::Freeze);
+    let mut in_time = lifecycle(DeadlinePolicy::Freeze);
     assert_eq!(
-        in_time.order(Order::Stop { grace_ms: 200 }, 100),
-        Ok(Some(Act::Terminate))
+        in_time.handle(RunRequest::Stop { grace_ms: 200 }, 100),
+        Ok(Some(Action::Terminate))
     );
-    assert_eq!((in_time.tick(299), in_time.tick(300)), (None, Some(Act::Kill)));
+    assert_eq!((in_time.tick(299), in_time.tick(300)), (None, Some(Action::Kill)));
     assert_eq!(cause(&in_time), Some(EndCause::Stopped));
 
-    let mut late = course(DeadlinePolicy::Freeze);
+    let mut late = lifecycle(DeadlinePolicy::Freeze);
     assert_eq!(
-        late.order(Order::Stop { grace_ms: 5_000 }, 900),
-        Ok(Some(Act::Terminate))
+        late.handle(RunRequest::Stop { grace_ms: 5_000 }, 900),
+        Ok(Some(Action::Terminate))
     );
-    assert_eq!((late.next_wake(), late.tick(1_000)), (Some(1_000), Some(Act::Kill)));
+    assert_eq!((late.next_wake(), late.tick(1_000)), (Some(1_000), Some(Action::Kill)));
 }
 
 #[test]
 fn second_stop_only_shortens_the_grace_period() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     course
-        .order(Order::Stop { grace_ms: 300 }, 0)
+        .handle(RunRequest::Stop { grace_ms: 300 }, 0)
         .expect("stop is accepted");
-    assert_eq!(course.order(Order::Stop { grace_ms: 900 }, 10), Ok(None));
+    assert_eq!(course.handle(RunRequest::Stop { grace_ms: 900 }, 10), Ok(None));
     assert_eq!(course.next_wake(), Some(300));
     course
-        .order(Order::Stop { grace_ms: 50 }, 20)
+        .handle(RunRequest::Stop { grace_ms: 50 }, 20)
         .expect("stop is accepted");
     assert_eq!(course.next_wake(), Some(70));
 }
 
 #[test]
 fn stopping_a_frozen_workload_kills_it() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     course.tick(1_000);
     assert_eq!(
-        course.order(Order::Stop { grace_ms: 9_000 }, 1_100),
-        Ok(Some(Act::Kill))
+        course.handle(RunRequest::Stop { grace_ms: 9_000 }, 1_100),
+        Ok(Some(Action::Kill))
     );
     assert_eq!(cause(&course), Some(EndCause::Stopped));
     assert_eq!(
-        course.order(Order::Thaw { until_boot_ms: 9_000 }, 1_200),
-        Err(OrderRefused::Ending)
+        course.handle(RunRequest::Thaw { until_boot_ms: 9_000 }, 1_200),
+        Err(RunRejection::Ending)
     );
 }
 
@@ -138,30 +138,30 @@ fn stopping_a_frozen_workload_kills_it() {
 #[test]
 fn expiry_applies_under_every_policy() {
     for policy in [DeadlinePolicy::Freeze, DeadlinePolicy::Stop, DeadlinePolicy::Keep] {
-        let mut course = course(policy);
-        let renewal = Order::Deadline {
+        let mut course = lifecycle(policy);
+        let renewal = RunRequest::Deadline {
             until_boot_ms: 9_000,
             run_until_boot_ms: Some(700),
         };
-        course.order(renewal, 100).expect("renewal is accepted");
+        course.handle(renewal, 100).expect("renewal is accepted");
         assert_eq!(
             (course.tick(699), course.tick(700)),
-            (None, Some(Act::Terminate)),
+            (None, Some(Action::Terminate)),
             "{policy:?}"
         );
         assert_eq!(
             (cause(&course), course.tick(800)),
-            (Some(EndCause::RunUntil), Some(Act::Kill))
+            (Some(EndCause::RunUntil), Some(Action::Kill))
         );
     }
 }
 
 #[test]
 fn expiry_kills_a_frozen_workload_immediately() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     course
-        .order(
-            Order::Deadline {
+        .handle(
+            RunRequest::Deadline {
                 until_boot_ms: 0,
                 run_until_boot_ms: Some(1_200),
             },
@@ -169,15 +169,18 @@ fn expiry_kills_a_frozen_workload_immediately() {
         )
         .expect("renewal is accepted");
     course.tick(1_000);
-    assert_eq!((course.next_wake(), course.tick(1_200)), (Some(1_200), Some(Act::Kill)));
+    assert_eq!(
+        (course.next_wake(), course.tick(1_200)),
+        (Some(1_200), Some(Action::Kill))
+    );
 }
 
 #[test]
 fn exit_kills_remaining_processes_and_keeps_the_first_cause() {
-    let mut exited = course(DeadlinePolicy::Freeze);
-    assert_eq!(exited.main_ended(EndCause::Exited, 5), Some(Act::Kill));
+    let mut exited = lifecycle(DeadlinePolicy::Freeze);
+    assert_eq!(exited.main_ended(EndCause::Exited, 5), Some(Action::Kill));
     assert_eq!(exited.main_ended(EndCause::GuardLost, 6), None);
-    assert_eq!(exited.order(Order::Kill, 7), Ok(None));
+    assert_eq!(exited.handle(RunRequest::Kill, 7), Ok(None));
     exited.emptied();
     assert_eq!(
         exited.phase(),
@@ -186,9 +189,9 @@ fn exit_kills_remaining_processes_and_keeps_the_first_cause() {
         }
     );
 
-    let mut stopped = course(DeadlinePolicy::Freeze);
+    let mut stopped = lifecycle(DeadlinePolicy::Freeze);
     stopped
-        .order(Order::Stop { grace_ms: 300 }, 0)
+        .handle(RunRequest::Stop { grace_ms: 300 }, 0)
         .expect("stop is accepted");
     stopped.main_ended(EndCause::Exited, 10);
     assert_eq!(cause(&stopped), Some(EndCause::Stopped));
@@ -197,18 +200,18 @@ fn exit_kills_remaining_processes_and_keeps_the_first_cause() {
 #[test]
 fn launch_is_denied_after_the_deadline() {
     let mut spec = Spec::new("r", "root", vec!["true".into()], 1_000);
-    assert!(Course::new(&spec).may_launch(999));
-    assert!(!Course::new(&spec).may_launch(1_000));
+    assert!(Lifecycle::new(&spec).may_launch(999));
+    assert!(!Lifecycle::new(&spec).may_launch(1_000));
     spec.policy = DeadlinePolicy::Keep;
-    assert!(Course::new(&spec).may_launch(1_000));
+    assert!(Lifecycle::new(&spec).may_launch(1_000));
     spec.run_until_boot_ms = Some(900);
-    assert!(!Course::new(&spec).may_launch(1_000));
+    assert!(!Lifecycle::new(&spec).may_launch(1_000));
 }
 
 #[test]
 fn failed_freeze_escalates_to_kill() {
-    let mut course = course(DeadlinePolicy::Freeze);
+    let mut course = lifecycle(DeadlinePolicy::Freeze);
     course.tick(1_000);
-    assert_eq!(course.freeze_failed(1_250), Some(Act::Kill));
+    assert_eq!(course.freeze_failed(1_250), Some(Action::Kill));
     assert_eq!(cause(&course), Some(EndCause::FreezeFailed));
 }

@@ -1,6 +1,6 @@
 //! Optional lease fields: a fixed node count, default limits and rendezvous ports.
 
-use holdfast_executor::assigned::duties;
+use holdfast_executor::assigned::assignments;
 use holdfast_proto::placement::master_port;
 use serde_json::json;
 
@@ -71,7 +71,10 @@ fn only_the_limit_left_open_grows_to_the_gpus_share_of_the_node() {
     let node = cluster.state().nodes.get(&reserved.node).unwrap();
     let quarter = node.inventory.as_ref().unwrap().memory_mib / 4;
     assert!(quarter > reserved.memory_mib);
-    let (_, assignment) = duties(cluster.state(), reserved.node, &[]).members.pop_first().unwrap();
+    let (_, assignment) = assignments(cluster.state(), reserved.node, &[])
+        .members
+        .pop_first()
+        .unwrap();
     let limits = &assignment.work.allocation;
     assert_eq!((limits.cpu_milli, limits.memory_mib), (reserved.cpu_milli, quarter));
 }
@@ -92,7 +95,7 @@ fn leases_with_the_same_default_port_get_different_ones_on_one_node() {
         leases.map(|lease| state.master_port(lease, node)),
         [default, default + 1, default + 2]
     );
-    let (_, assignment) = duties(&state, node, &[]).members.pop_last().unwrap();
+    let (_, assignment) = assignments(&state, node, &[]).members.pop_last().unwrap();
     assert_eq!(
         assignment.work.requested.workload.environment,
         [("MASTER_PORT".to_owned(), (default + 2).to_string())]
@@ -137,7 +140,7 @@ fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
             .unwrap()
             .starts_with("on the largest RDMA fabric, ")
     );
-    let assignment = duties(cluster.state(), NodeId(3), &[])
+    let assignment = assignments(cluster.state(), NodeId(3), &[])
         .members
         .into_values()
         .next()
