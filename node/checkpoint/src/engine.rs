@@ -20,7 +20,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
-use holdfast_transfer::starts::{Preparing, Starts};
+use holdfast_transfer::runs::{RunPreparer, RunTransfers};
 use holdfast_transfer::threads::Threads;
 
 use crate::context::{Context, Setup, is_ready};
@@ -134,7 +134,7 @@ impl Engine {
     }
 
     /// Watches the runs that exist on this node. Until every node is upgraded, `older` does.
-    pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], older: &mut Starts<RT>) {
+    pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], older: &mut RunTransfers<RT>) {
         let upgraded = state.cluster.level >= version::SHARDS;
         older.follow(state, if upgraded { &[] } else { runs }, |run| {
             self.directory(run).join(CHECKPOINTS_DIR)
@@ -197,7 +197,7 @@ impl Engine {
     ///
     /// # Errors
     /// The reason, for the tenant.
-    pub async fn prepare<RT: Threads>(&self, order: &PrepareRequest, older: &Preparing<RT>) -> Result<(), String> {
+    pub async fn prepare<RT: Threads>(&self, order: &PrepareRequest, older: &RunPreparer<RT>) -> Result<(), String> {
         let prepared = match self.restore(order) {
             Some(restore) => restore.await.map_err(|error| chain(&error)),
             None => older

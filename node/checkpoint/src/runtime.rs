@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
-use holdfast_transfer::starts::Spawn;
+use holdfast_transfer::runs::Spawn;
 use holdfast_transfer::threads::Threads;
 use tokio::sync::oneshot;
 

@@ -20,8 +20,8 @@ use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_storage::disk::PrivateDisk;
 use holdfast_transfer::receive::Receiver;
 use holdfast_transfer::replica::Replica;
-use holdfast_transfer::replicator::Courier;
-use holdfast_transfer::starts::{Spawn, Starts};
+use holdfast_transfer::replicator::Replicator;
+use holdfast_transfer::runs::{RunTransfers, Spawn};
 use holdfast_transfer::store::{Store, StoreError};
 use openraft_rt_tokio::TokioRuntime;
 
@@ -41,11 +41,11 @@ pub(super) fn start(
     beginning: &Beginning,
     runs: &Path,
     router: &Router,
-) -> Result<(Arc<Engine>, Starts), StoreError> {
+) -> Result<(Arc<Engine>, RunTransfers), StoreError> {
     let directory = beginning.folder.part("checkpoints");
     let store = Arc::new(Store::open(Arc::new(PrivateDisk), directory)?);
     let (transport, clock) = (shared.transport.clone(), shared.clock.clone());
-    let courier = Courier::<TokioRuntime>::new(
+    let courier = Replicator::<TokioRuntime>::new(
         shared.me,
         store.clone(),
         transport.clone(),
@@ -53,7 +53,7 @@ pub(super) fn start(
         OLDER_BYTES_PER_S,
     );
     let replica = Arc::new(Replica::new(shared.me, shared.state.clone(), shared.propose.clone()));
-    tokio::spawn(Starts::keep_house(courier.clone(), replica.clone()));
+    tokio::spawn(RunTransfers::collect_garbage(courier.clone(), replica.clone()));
     let runtime = tokio::runtime::Handle::current();
     let spawn: Spawn = Arc::new(move |task| drop(runtime.spawn(task)));
 
@@ -86,7 +86,7 @@ pub(super) fn start(
         Class::Transfer,
         engine.service(Arc::new(Receiver::<TokioRuntime>::new(store, replica.clone()))),
     );
-    Ok((engine, Starts::new(courier, replica, spawn)))
+    Ok((engine, RunTransfers::new(courier, replica, spawn)))
 }
 
 pub(super) struct Served(pub(super) Arc<Engine>);

@@ -25,7 +25,7 @@ use holdfast_proto::device::Device;
 use holdfast_proto::id::{DeviceId, NodeId};
 use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
-use holdfast_transfer::starts::{Preparing, Starts};
+use holdfast_transfer::runs::{RunPreparer, RunTransfers};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -42,7 +42,7 @@ pub(super) struct ExecutorSurroundings {
     pub(super) propose: Arc<dyn Propose>,
     pub(super) engine: Arc<Engine>,
     pub(super) jobs: Arc<Jobs>,
-    pub(super) starts: Starts,
+    pub(super) starts: RunTransfers,
     pub(super) notices: Notices,
     /// Devices that are currently present.
     pub(super) devices: watch::Receiver<Vec<Device>>,
@@ -130,7 +130,7 @@ impl WorkerContext for ExecutorSurroundings {
 
     fn prepare(&mut self, order: PrepareRequest, done: PrepareCallback) {
         let (gpus, inventory, checks) = (self.gpus.clone(), self.devices.clone(), self.checks.clone());
-        let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparing());
+        let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparer());
         self.runtime.spawn(async move {
             super::shutdown::hold_launch().await;
             if let Err(obstacle) = checks.vacated(&order.work.allocation.devices).await {
@@ -159,7 +159,7 @@ impl WorkerContext for ExecutorSurroundings {
 async fn prepare(
     engine: &Engine,
     jobs: &Jobs,
-    preparing: &Preparing,
+    preparing: &RunPreparer,
     order: &PrepareRequest,
     here: &[DeviceId],
 ) -> Result<(), String> {

@@ -20,7 +20,8 @@ const MOVED: &[(&str, &str)] = &[
     ("holdfast_node::boot::fleet", "holdfast_tools::fleet::driver"),
     ("holdfast_node::boot::label", "holdfast_control::host"),
     ("holdfast_node::boot::lease", "holdfast_control::node_lease"),
-    ("holdfast_node::boot::link", "holdfast_node::boot::network"), ("holdfast_node::boot::node", "holdfast_control::incident"),
+    ("holdfast_node::boot::link", "holdfast_node::boot::network"),
+    ("holdfast_node::boot::node", "holdfast_control::incident"),
     ("holdfast_node::boot::scheduler", "holdfast_control::scheduler"),
     ("holdfast_node::boot::storage", "holdfast_control::retention"),
     ("holdfast_node::consensus", "holdfast_consensus"),
@@ -32,7 +33,9 @@ const MOVED: &[(&str, &str)] = &[
     ("holdfast_node::transfer", "holdfast_checkpoint"),
     ("holdfast_node::transfer", "holdfast_transfer"),
     ("holdfast_node::transfer::courier", "holdfast_transfer::replicator"),
+    ("holdfast_node::transfer::starts", "holdfast_transfer::runs"),
     ("holdfast_node::webhook::deliver", "holdfast_api::dispatcher"),
+    ("holdfast_transfer::starts", "holdfast_transfer::runs"),
 ];
 
 /// A valid `RUST_LOG` overrides the configured filter.

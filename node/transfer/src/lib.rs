@@ -4,12 +4,15 @@
 //! [`replicator`] pushes it to another zone, and only then is it proposed as committed. Data that does not match its manifest never
 //! becomes visible. The state machine chooses the checkpoint from which a placement resumes.
 
+#[macro_use]
+mod compat;
+
 pub mod manifest;
 pub mod push;
 pub mod receive;
 pub mod replica;
 pub mod replicator;
-pub mod starts;
+pub mod runs;
 pub mod store;
 pub mod target;
 #[cfg(test)]
@@ -17,3 +20,5 @@ mod test_cluster;
 pub mod threads;
 pub mod watch;
 pub mod wire;
+
+released_names!(crate);

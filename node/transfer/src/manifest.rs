@@ -49,7 +49,7 @@ pub struct ManifestFile {
     pub blake3: Digest,
 }
 
-/// The contents of `manifest.json`. Unknown keys are ignored, but preserved in [`ReadManifest::bytes`].
+/// The contents of `manifest.json`. Unknown keys are ignored, but preserved in [`LoadedManifest::bytes`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The training step, which must match the directory name.
@@ -60,7 +60,7 @@ pub struct Manifest {
 
 /// A validated manifest with its original bytes and their digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReadManifest {
+pub struct LoadedManifest {
     /// The parsed contents.
     pub manifest: Manifest,
     /// The file as it was written.
@@ -193,8 +193,8 @@ fn bad_name(name: &str) -> Option<&'static str> {
 ///
 /// # Errors
 /// When the manifest is missing or invalid.
-pub fn read_manifest(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, ManifestError> {
-    let (file, bytes) = open_beneath(disk, folder, MANIFEST_NAME)?;
+pub fn read_manifest(disk: &dyn Disk, directory: &Path) -> Result<LoadedManifest, ManifestError> {
+    let (file, bytes) = open_beneath(disk, directory, MANIFEST_NAME)?;
     if bytes > MANIFEST_BYTES_MAX {
         return Err(ManifestError::TooLarge);
     }
@@ -203,7 +203,7 @@ pub fn read_manifest(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, Man
     content.truncate(read);
     let manifest = Manifest::parse(&content)?;
     let digest = digest_of(&content);
-    Ok(ReadManifest {
+    Ok(LoadedManifest {
         manifest,
         bytes: content,
         digest,
@@ -214,25 +214,25 @@ pub fn read_manifest(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, Man
 ///
 /// # Errors
 /// When the manifest is invalid, or a file is missing or does not match.
-pub fn verify(disk: &dyn Disk, folder: &Path) -> Result<ReadManifest, ManifestError> {
-    let read = read_manifest(disk, folder)?;
-    if let Some(step) = folder.file_name().and_then(|name| name.to_str()).and_then(step_of)
-        && step != read.manifest.step
+pub fn verify(disk: &dyn Disk, directory: &Path) -> Result<LoadedManifest, ManifestError> {
+    let loaded = read_manifest(disk, directory)?;
+    if let Some(step) = directory.file_name().and_then(|name| name.to_str()).and_then(step_of)
+        && step != loaded.manifest.step
     {
         return Err(ManifestError::OtherStep {
             folder: step,
-            manifest: read.manifest.step,
+            manifest: loaded.manifest.step,
         });
     }
-    for file in &read.manifest.files {
-        verify_file(disk, folder, file)?;
+    for file in &loaded.manifest.files {
+        verify_file(disk, directory, file)?;
     }
-    Ok(read)
+    Ok(loaded)
 }
 
-pub(crate) fn verify_file(disk: &dyn Disk, folder: &Path, expected: &ManifestFile) -> Result<(), ManifestError> {
-    let (file, _) = open_file(disk, folder, expected)?;
-    let digest = read_through(&*file, expected.bytes, |_, _| Ok(())).map_err(read_error(&expected.name))?;
+pub(crate) fn verify_file(disk: &dyn Disk, directory: &Path, expected: &ManifestFile) -> Result<(), ManifestError> {
+    let (file, _) = open_file(disk, directory, expected)?;
+    let digest = read_hashed(&*file, expected.bytes, |_, _| Ok(())).map_err(read_error(&expected.name))?;
     if digest != expected.blake3 {
         return Err(ManifestError::OtherContent {
             name: expected.name.clone(),
@@ -242,23 +242,23 @@ pub(crate) fn verify_file(disk: &dyn Disk, folder: &Path, expected: &ManifestFil
 }
 
 /// Reads up to `bytes_max` bytes of a file, passes each chunk and its offset to the callback, and returns the digest.
-pub(crate) fn read_through(
+pub(crate) fn read_hashed(
     file: &dyn DiskFile,
     bytes_max: u64,
-    mut part: impl FnMut(&[u8], u64) -> io::Result<()>,
+    mut on_chunk: impl FnMut(&[u8], u64) -> io::Result<()>,
 ) -> io::Result<Digest> {
     let mut hasher = blake3::Hasher::new();
-    let most = bytes_max.min(READ_BYTES);
-    let mut buffer = vec![0; usize::try_from(most).expect("a chunk fits in memory")];
+    let buffer_bytes = bytes_max.min(READ_BYTES);
+    let mut buffer = vec![0; usize::try_from(buffer_bytes).expect("a chunk fits in memory")];
     let mut offset = 0;
     while offset < bytes_max {
-        let wanted = usize::try_from((bytes_max - offset).min(most)).expect("a chunk fits in memory");
+        let wanted = usize::try_from((bytes_max - offset).min(buffer_bytes)).expect("a chunk fits in memory");
         let read = file.read_at(&mut buffer[..wanted], offset)?;
         if read == 0 {
             break;
         }
         hasher.update(&buffer[..read]);
-        part(&buffer[..read], offset)?;
+        on_chunk(&buffer[..read], offset)?;
         offset += read as u64;
     }
     Ok(Digest(*hasher.finalize().as_bytes()))
@@ -271,10 +271,10 @@ pub(crate) fn read_through(
 /// When the file is missing, is not a regular file, is behind a symlink or has the wrong size.
 pub fn open_file(
     disk: &dyn Disk,
-    folder: &Path,
+    directory: &Path,
     expected: &ManifestFile,
 ) -> Result<(Arc<dyn DiskFile>, u64), ManifestError> {
-    let (file, found) = open_beneath(disk, folder, &expected.name)?;
+    let (file, found) = open_beneath(disk, directory, &expected.name)?;
     if found != expected.bytes {
         return Err(ManifestError::OtherSize {
             name: expected.name.clone(),
@@ -285,8 +285,8 @@ pub fn open_file(
     Ok((file, found))
 }
 
-fn open_beneath(disk: &dyn Disk, folder: &Path, name: &str) -> Result<(Arc<dyn DiskFile>, u64), ManifestError> {
-    let opened = disk.open_beneath(folder, name).map_err(read_error(name))?;
+fn open_beneath(disk: &dyn Disk, directory: &Path, name: &str) -> Result<(Arc<dyn DiskFile>, u64), ManifestError> {
+    let opened = disk.open_beneath(directory, name).map_err(read_error(name))?;
     let bytes = opened.size().map_err(read_error(name))?;
     Ok((opened, bytes))
 }
@@ -299,9 +299,9 @@ fn read_error(name: &str) -> impl Fn(io::Error) -> ManifestError + '_ {
 }
 
 /// Parses a checkpoint's directory name (`step-40` → 40). Accepts only the canonical form, so each step has one name.
-pub fn step_of(folder_name: &str) -> Option<u64> {
-    let step = folder_name.strip_prefix("step-")?.parse().ok()?;
-    (step_name(step) == folder_name).then_some(step)
+pub fn step_of(name: &str) -> Option<u64> {
+    let step = name.strip_prefix("step-")?.parse().ok()?;
+    (step_name(step) == name).then_some(step)
 }
 
 /// The directory name of a step.
@@ -313,13 +313,15 @@ pub fn step_name(step: u64) -> String {
 ///
 /// # Errors
 /// When listing fails. A missing directory counts as empty.
-pub fn steps_in(disk: &dyn Disk, place: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let names = match disk.list(place) {
+pub fn steps_in(disk: &dyn Disk, parent: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let names = match disk.list(parent) {
         Ok(names) => names,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let steps = names.iter().filter_map(|name| Some((step_of(name)?, place.join(name))));
+    let steps = names
+        .iter()
+        .filter_map(|name| Some((step_of(name)?, parent.join(name))));
     let mut steps: Vec<_> = steps.collect();
     steps.sort_by_key(|(step, _)| std::cmp::Reverse(*step));
     Ok(steps)
@@ -329,12 +331,14 @@ pub fn steps_in(disk: &dyn Disk, place: &Path) -> io::Result<Vec<(u64, PathBuf)>
 ///
 /// # Errors
 /// When the directory cannot be listed.
-pub fn newest_verified(disk: &dyn Disk, place: &Path) -> io::Result<Option<(PathBuf, ReadManifest)>> {
-    let steps = steps_in(disk, place)?;
+pub fn newest_verified(disk: &dyn Disk, parent: &Path) -> io::Result<Option<(PathBuf, LoadedManifest)>> {
+    let steps = steps_in(disk, parent)?;
     Ok(steps
         .into_iter()
-        .find_map(|(_, folder)| verify(disk, &folder).ok().map(|read| (folder, read))))
+        .find_map(|(_, directory)| verify(disk, &directory).ok().map(|loaded| (directory, loaded))))
 }
+
+released_names!(manifest);
 
 #[cfg(test)]
 mod tests;

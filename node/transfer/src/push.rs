@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use holdfast_proto::id::Fence;
 
-use crate::manifest::ReadManifest;
-use crate::wire::{CheckpointName, Need, PIECE_BYTES, Reply, Request};
+use crate::manifest::LoadedManifest;
+use crate::wire::{CheckpointName, MissingFile, PIECE_BYTES, Reply, Request};
 
 /// Files sent concurrently. Four cover the round-trip time within a metro area; more would only lengthen queues.
 pub const FILES_IN_FLIGHT: usize = 4;
@@ -38,7 +38,7 @@ pub enum Body {
 
 /// A request for the caller to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ask {
+pub struct PushRequest {
     /// The request.
     pub request: Request,
     /// Its body.
@@ -78,14 +78,14 @@ enum Phase {
 #[derive(Debug)]
 pub struct Push {
     name: CheckpointName,
-    read: Arc<ReadManifest>,
+    loaded: Arc<LoadedManifest>,
     phase: Phase,
     offers: u32,
     rewinds: u32,
     /// Files whose next piece is ready to send.
-    queue: VecDeque<Need>,
+    queue: VecDeque<MissingFile>,
     /// Unacknowledged pieces: file index → (offset, length).
-    flying: BTreeMap<u32, (u64, u32)>,
+    in_flight: BTreeMap<u32, (u64, u32)>,
     outcome: Option<Result<(), PushError>>,
     /// Incremented whenever the push restarts with a new offer.
     round: u32,
@@ -93,15 +93,15 @@ pub struct Push {
 
 impl Push {
     /// Creates a push whose first request is the offer.
-    pub fn new(name: CheckpointName, read: Arc<ReadManifest>) -> Self {
+    pub fn new(name: CheckpointName, loaded: Arc<LoadedManifest>) -> Self {
         Self {
             name,
-            read,
+            loaded,
             phase: Phase::Offer,
             offers: 0,
             rewinds: 0,
             queue: VecDeque::new(),
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             outcome: None,
             round: 0,
         }
@@ -118,7 +118,7 @@ impl Push {
     }
 
     /// The next request, or `None` while waiting for replies or after the end.
-    pub fn next_ask(&mut self) -> Option<Ask> {
+    pub fn next_request(&mut self) -> Option<PushRequest> {
         if self.outcome.is_some() {
             return None;
         }
@@ -126,18 +126,18 @@ impl Push {
             Phase::Offer => {
                 self.phase = Phase::Offering;
                 self.offers += 1;
-                Some(Ask {
+                Some(PushRequest {
                     request: Request::Offer { name: self.name },
                     body: Body::Manifest,
                 })
             }
-            Phase::Sending if self.queue.is_empty() && self.flying.is_empty() => {
+            Phase::Sending if self.queue.is_empty() && self.in_flight.is_empty() => {
                 self.phase = Phase::Committing;
                 let request = Request::Commit {
                     name: self.name,
-                    manifest: self.read.digest,
+                    manifest: self.loaded.digest,
                 };
-                Some(Ask {
+                Some(PushRequest {
                     request,
                     body: Body::Empty,
                 })
@@ -147,20 +147,20 @@ impl Push {
         }
     }
 
-    fn next_piece(&mut self) -> Option<Ask> {
-        if self.flying.len() >= FILES_IN_FLIGHT {
+    fn next_piece(&mut self) -> Option<PushRequest> {
+        if self.in_flight.len() >= FILES_IN_FLIGHT {
             return None;
         }
-        let Need { file, offset } = self.queue.pop_front()?;
+        let MissingFile { file, offset } = self.queue.pop_front()?;
         let left = self.bytes_of(file)?.saturating_sub(offset);
         let bytes = u32::try_from(left).unwrap_or(u32::MAX).min(PIECE_BYTES);
-        self.flying.insert(file, (offset, bytes));
+        self.in_flight.insert(file, (offset, bytes));
         let request = Request::Piece {
             name: self.name,
             file,
             offset,
         };
-        Some(Ask {
+        Some(PushRequest {
             request,
             body: Body::Part { file, offset, bytes },
         })
@@ -171,20 +171,20 @@ impl Push {
         if self.outcome.is_some() {
             return;
         }
-        let taken = match reply {
+        let result = match reply {
             Reply::Stale { shown } => Err(PushError::Stale { shown: *shown }),
             Reply::Held if matches!(self.phase, Phase::Offering | Phase::Committing) => {
                 self.outcome = Some(Ok(()));
                 Ok(())
             }
             Reply::Needed { files } if self.phase == Phase::Offering => self.begin(files),
-            Reply::Took { file, offset } => self.took(*file, *offset),
+            Reply::Took { file, offset } => self.acknowledge(*file, *offset),
             Reply::At { file, offset } => self.rewind(*file, *offset),
             Reply::Corrupt { .. } if self.phase == Phase::Committing => self.offer_again(),
             Reply::NotOffered => self.offer_again(),
             _ => Err(PushError::Nonsense),
         };
-        if let Err(error) = taken {
+        if let Err(error) = result {
             self.outcome = Some(Err(error));
         }
     }
@@ -198,7 +198,7 @@ impl Push {
         }
     }
 
-    fn begin(&mut self, needs: &[Need]) -> Result<(), PushError> {
+    fn begin(&mut self, needs: &[MissingFile]) -> Result<(), PushError> {
         for need in needs {
             let bytes = self.bytes_of(need.file).ok_or(PushError::Nonsense)?;
             if need.offset >= bytes || self.queue.iter().any(|before| before.file == need.file) {
@@ -210,9 +210,9 @@ impl Push {
         Ok(())
     }
 
-    fn took(&mut self, file: u32, offset: u64) -> Result<(), PushError> {
+    fn acknowledge(&mut self, file: u32, offset: u64) -> Result<(), PushError> {
         // Ignore acknowledgements of pieces sent before the latest offer.
-        let Some((from, bytes)) = self.flying.remove(&file) else {
+        let Some((from, bytes)) = self.in_flight.remove(&file) else {
             return Ok(());
         };
         if offset != from + u64::from(bytes) {
@@ -221,13 +221,13 @@ impl Push {
         self.rewinds = 0;
         if Some(offset) < self.bytes_of(file) {
             // Finish this file before starting another.
-            self.queue.push_front(Need { file, offset });
+            self.queue.push_front(MissingFile { file, offset });
         }
         Ok(())
     }
 
     fn rewind(&mut self, file: u32, offset: u64) -> Result<(), PushError> {
-        if self.flying.remove(&file).is_none() {
+        if self.in_flight.remove(&file).is_none() {
             return Err(PushError::Nonsense);
         }
         self.rewinds += 1;
@@ -237,7 +237,7 @@ impl Push {
             std::cmp::Ordering::Greater => self.offer_again(),
             std::cmp::Ordering::Equal => Ok(()),
             std::cmp::Ordering::Less => {
-                self.queue.push_front(Need { file, offset });
+                self.queue.push_front(MissingFile { file, offset });
                 Ok(())
             }
         }
@@ -255,13 +255,15 @@ impl Push {
         self.phase = Phase::Offer;
         self.round += 1;
         self.queue.clear();
-        self.flying.clear();
+        self.in_flight.clear();
     }
 
     fn bytes_of(&self, file: u32) -> Option<u64> {
-        self.read.manifest.files.get(file as usize).map(|file| file.bytes)
+        self.loaded.manifest.files.get(file as usize).map(|file| file.bytes)
     }
 }
+
+released_names!(push);
 
 #[cfg(test)]
 mod tests;

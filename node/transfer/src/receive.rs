@@ -12,7 +12,7 @@ use holdfast_net::{Refusal, Service};
 use holdfast_proto::id::{Fence, LeaseId, NodeId};
 use openraft_rt_tokio::TokioRuntime;
 
-use crate::store::{Committed, Offered, Placed, Store, StoreError};
+use crate::store::{CommitOutcome, OfferOutcome, Store, StoreError, WriteOutcome};
 use crate::threads::Threads;
 use crate::wire::{Reply, Request};
 
@@ -59,30 +59,35 @@ impl<RT: Threads> Receiver<RT> {
     ///
     /// # Errors
     /// When the request is invalid or forbidden, or the disk fails.
-    pub fn answer(&self, from: NodeId, message: &Bytes) -> Result<Bytes, Refusal> {
+    pub fn handle(&self, from: NodeId, message: &Bytes) -> Result<Bytes, Refusal> {
         let (request, body) = Request::decode(message).map_err(|error| Refusal(error.to_string()))?;
-        if let Some(reply) = self.permit(from, &request)? {
+        if let Some(reply) = self.authorize(from, &request)? {
             return Ok(reply.encode(&[]));
         }
-        let answered = match request {
-            Request::Fence { lease, fence } => self.store.show(lease, fence).map(|()| Reply::Fenced { shown: fence }),
+        let result = match request {
+            Request::Fence { lease, fence } => self
+                .store
+                .advance_fence(lease, fence)
+                .map(|()| Reply::Fenced { shown: fence }),
             Request::Offer { name } => self.store.offer(name, &body).map(|offered| match offered {
-                Offered::Held => Reply::Held,
-                Offered::Needed(files) => Reply::Needed { files },
+                OfferOutcome::Held => Reply::Held,
+                OfferOutcome::Needed(files) => Reply::Needed { files },
             }),
             Request::Piece { name, file, offset } => {
-                self.store.place(name, file, offset, &body).map(|placed| match placed {
-                    Placed::Took(offset) => Reply::Took { file, offset },
-                    Placed::At(offset) => Reply::At { file, offset },
-                })
+                self.store
+                    .write_piece(name, file, offset, &body)
+                    .map(|placed| match placed {
+                        WriteOutcome::Took(offset) => Reply::Took { file, offset },
+                        WriteOutcome::At(offset) => Reply::At { file, offset },
+                    })
             }
             Request::Commit { name, manifest } => self.store.commit(name, manifest).map(|committed| match committed {
-                Committed::Held => Reply::Held,
-                Committed::Corrupt(files) => Reply::Corrupt { files },
+                CommitOutcome::Held => Reply::Held,
+                CommitOutcome::Corrupt(files) => Reply::Corrupt { files },
             }),
             Request::Manifest { .. } | Request::Read { .. } => return self.read(&request),
         };
-        reply_or_refuse(answered).map(|reply| reply.encode(&[]))
+        reply_or_reject(result).map(|reply| reply.encode(&[]))
     }
 
     fn read(&self, request: &Request) -> Result<Bytes, Refusal> {
@@ -91,24 +96,24 @@ impl<RT: Threads> Receiver<RT> {
             _ => return Err(Refusal("not a read request".to_owned())),
         };
         let found = self.store.find(lease, manifest).map_err(|error| refusal(&error))?;
-        let Some(held) = found else {
+        let Some(stored) = found else {
             return Ok(Reply::NotHeld.encode(&[]));
         };
         let Request::Read {
             file, offset, bytes, ..
         } = *request
         else {
-            return Ok(Reply::Manifest.encode(&held.read.bytes));
+            return Ok(Reply::Manifest.encode(&stored.read.bytes));
         };
         let part = self
             .store
-            .read(&held, file, offset, bytes)
+            .read(&stored, file, offset, bytes)
             .map_err(|error| refusal(&error))?;
         Ok(Reply::Bytes { file, offset }.encode(&part))
     }
 
     /// Returns `None` if the request may proceed, or else the reply to send.
-    fn permit(&self, from: NodeId, request: &Request) -> Result<Option<Reply>, Refusal> {
+    fn authorize(&self, from: NodeId, request: &Request) -> Result<Option<Reply>, Refusal> {
         let permission = match request {
             Request::Fence { lease, fence } => self.access.may_push(from, *lease, *fence),
             Request::Offer { name } | Request::Piece { name, .. } | Request::Commit { name, .. } => {
@@ -126,8 +131,8 @@ impl<RT: Threads> Receiver<RT> {
 }
 
 /// Converts store errors to replies where the protocol has one, and to rejections otherwise.
-fn reply_or_refuse(answered: Result<Reply, StoreError>) -> Result<Reply, Refusal> {
-    match answered {
+fn reply_or_reject(result: Result<Reply, StoreError>) -> Result<Reply, Refusal> {
+    match result {
         Err(StoreError::Stale { shown }) => Ok(Reply::Stale { shown }),
         Err(StoreError::NotOffered) => Ok(Reply::NotOffered),
         Err(error) => Err(refusal(&error)),
@@ -148,8 +153,10 @@ fn refusal(error: &StoreError) -> Refusal {
 impl<RT: Threads> Service for Receiver<RT> {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(async move {
-            let answered = RT::blocking(move || self.answer(from, &request)).await;
-            answered.unwrap_or_else(|| Err(Refusal("node is shutting down".to_owned())))
+            let result = RT::blocking(move || self.handle(from, &request)).await;
+            result.unwrap_or_else(|| Err(Refusal("node is shutting down".to_owned())))
         })
     }
 }
+
+released_names!(receive);

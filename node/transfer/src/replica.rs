@@ -23,7 +23,7 @@ use crate::watch::Commits;
 
 /// Committed checkpoints retained per rank: the newest, and a fallback in case it is corrupt. A store also retains this
 /// many of those that list it as a holder, in case the holders of all newer ones are lost.
-const KEPT: usize = 2;
+const RETAINED_PER_RANK: usize = 2;
 
 /// Returns the latest applied state.
 pub type StateView = Arc<dyn Fn() -> Arc<State> + Send + Sync>;
@@ -53,19 +53,19 @@ impl Replica {
 
     /// The other stores to fence before an attempt starts: holders of the lease's checkpoints, and the next replication
     /// target. Unreachable nodes can be skipped, because the state machine checks the token too.
-    pub fn gates(&self, lease: LeaseId) -> Vec<NodeId> {
+    pub fn stores_to_fence(&self, lease: LeaseId) -> Vec<NodeId> {
         let state = self.state();
         let checkpoints = state
             .leases
             .get(&lease)
             .map(|lease| lease.checkpoints.as_slice())
             .unwrap_or_default();
-        let mut gates: BTreeSet<NodeId> = checkpoints
+        let mut stores: BTreeSet<NodeId> = checkpoints
             .iter()
             .flat_map(|checkpoint| checkpoint.holders.iter().copied())
             .collect();
-        gates.extend(targets(&state, self.own, lease).first());
-        gates
+        stores.extend(targets(&state, self.own, lease).first());
+        stores
             .into_iter()
             .filter(|node| *node != self.own && is_ready(&state, *node))
             .collect()
@@ -83,27 +83,28 @@ impl Replica {
             .placement
             .as_ref()
             .filter(|placement| placement.token == fence.token)?;
-        let given = placement.restore.as_ref();
+        let assigned = placement.restore.as_ref();
         let rank = placement.member(self.own)?.allocation.rank;
         if fence.attempt <= Attempt(1) {
-            return given.map(|checkpoint| self.nearest_first(&state, checkpoint));
+            return assigned.map(|checkpoint| self.nearest_first(&state, checkpoint));
         }
-        let is_held = |holder: &NodeId| *holder == self.own || is_ready(&state, *holder);
-        let held: Vec<&Checkpoint> = lease
+        let is_reachable = |holder: &NodeId| *holder == self.own || is_ready(&state, *holder);
+        let available: Vec<&Checkpoint> = lease
             .checkpoints
             .iter()
-            .filter(|checkpoint| given.is_none_or(|given| checkpoint.step >= given.step))
-            .filter(|checkpoint| checkpoint.holders.iter().any(is_held))
+            .filter(|checkpoint| assigned.is_none_or(|assigned| checkpoint.step >= assigned.step))
+            .filter(|checkpoint| checkpoint.holders.iter().any(is_reachable))
             .collect();
         let newest = |rank| {
-            held.iter()
+            available
+                .iter()
                 .copied()
                 .filter(|checkpoint| checkpoint.rank == rank)
                 .max_by_key(|c| c.step)
         };
         newest(rank)
             .or_else(|| newest(0))
-            .or(given)
+            .or(assigned)
             .map(|checkpoint| self.nearest_first(&state, checkpoint))
     }
 
@@ -120,7 +121,7 @@ impl Replica {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn keep_house(&self, store: &Store) -> Result<(), StoreError> {
+    pub fn collect_garbage(&self, store: &Store) -> Result<(), StoreError> {
         for id in store.leases()? {
             let state = self.state();
             match state.leases.get(&id) {
@@ -129,9 +130,11 @@ impl Replica {
                 None => store.forget(id)?,
                 Some(lease) if lease.status.is_ended() => store.forget(id)?,
                 Some(lease) => {
-                    let keep = Keep::of(lease, self.own);
+                    let retention = Retention::of(lease, self.own);
                     let known = lease.placement.as_ref().map(newest_fence).unwrap_or_default();
-                    store.retain(id, known, |read| keep.wants(read.manifest.step, read.digest))?;
+                    store.retain(id, known, |loaded| {
+                        retention.retains(loaded.manifest.step, loaded.digest)
+                    })?;
                 }
             }
         }
@@ -156,13 +159,13 @@ fn is_ready(state: &State, node: NodeId) -> bool {
 }
 
 /// The checkpoints of a lease that garbage collection retains.
-struct Keep {
+struct Retention {
     digests: BTreeSet<Digest>,
     /// The newest committed step. Later ones are retained because their commit may be pending.
     newest_step: Option<u64>,
 }
 
-impl Keep {
+impl Retention {
     fn of(lease: &Lease, own: NodeId) -> Self {
         let mut by_rank: BTreeMap<(u32, bool), Vec<&Checkpoint>> = BTreeMap::new();
         for checkpoint in &lease.checkpoints {
@@ -173,7 +176,7 @@ impl Keep {
         }
         let newest = by_rank
             .values()
-            .flat_map(|checkpoints| checkpoints.iter().rev().take(KEPT));
+            .flat_map(|checkpoints| checkpoints.iter().rev().take(RETAINED_PER_RANK));
         let pinned = lease.placements().filter_map(|placement| placement.restore.as_ref());
         Self {
             digests: newest
@@ -185,7 +188,7 @@ impl Keep {
         }
     }
 
-    fn wants(&self, step: u64, manifest: Digest) -> bool {
+    fn retains(&self, step: u64, manifest: Digest) -> bool {
         self.digests.contains(&manifest) || self.newest_step.is_none_or(|newest| step > newest)
     }
 }
@@ -237,7 +240,7 @@ impl Access for Replica {
 
 impl Replica {
     /// Proposes a command with this node as the principal.
-    fn say(&self, command: Command) -> BoxFuture<'_, Outcome> {
+    fn propose_as_node(&self, command: Command) -> BoxFuture<'_, Outcome> {
         self.propose.propose(by_node(self.own, command))
     }
 }
@@ -248,7 +251,7 @@ impl Commits for Replica {
     }
 
     fn commit(&self, lease: LeaseId, fence: Fence, checkpoint: Checkpoint) -> BoxFuture<'_, Outcome> {
-        self.say(Command::CommitCheckpoint {
+        self.propose_as_node(Command::CommitCheckpoint {
             lease,
             fence,
             checkpoint,
@@ -256,7 +259,7 @@ impl Commits for Replica {
     }
 
     fn pass_over(&self, lease: LeaseId, fence: Fence, step: u64, reason: String) -> BoxFuture<'_, Outcome> {
-        self.say(Command::PassOverCheckpoint {
+        self.propose_as_node(Command::PassOverCheckpoint {
             lease,
             fence,
             step,
@@ -277,10 +280,10 @@ fn targets(state: &State, own: NodeId, lease: LeaseId) -> Vec<NodeId> {
             ready: node.status == NodeStatus::Ready,
         })
         .collect();
-    let others_are_silent = candidates
+    let others_unreachable = candidates
         .iter()
         .all(|candidate| candidate.node == own || !candidate.ready);
-    if others_are_silent {
+    if others_unreachable {
         // An empty list would commit the checkpoint with a single copy. Keep trying the unreachable nodes instead.
         candidates.iter_mut().for_each(|candidate| candidate.ready = true);
     }
@@ -292,6 +295,8 @@ fn targets(state: &State, own: NodeId, lease: LeaseId) -> Vec<NodeId> {
         newest.map_or(&[], |checkpoint| &checkpoint.holders),
     )
 }
+
+released_names!(replica);
 
 #[cfg(test)]
 pub(crate) mod tests;

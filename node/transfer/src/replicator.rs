@@ -20,28 +20,28 @@ use holdfast_proto::id::{Digest, Fence, LeaseId, NodeId};
 use holdfast_proto::workload::Checkpoint;
 use openraft_rt_tokio::TokioRuntime;
 
-use crate::manifest::ReadManifest;
-use crate::push::{Ask, Body, FILES_IN_FLIGHT, Push, PushError};
-use crate::store::{Held, Store, StoreError};
+use crate::manifest::LoadedManifest;
+use crate::push::{Body, FILES_IN_FLIGHT, Push, PushError, PushRequest};
+use crate::store::{Store, StoreError, StoredCheckpoint};
 use crate::threads::Threads;
 use crate::wire::{CheckpointName, Reply, Request, WireError};
 
 /// Timeout for requests that cost the peer at most one write.
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a commit, in which the peer verifies and fsyncs every file.
-const COMMIT_WAIT: Duration = Duration::from_secs(300);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for fencing a store. It is short so that a dead node does not hold up the workload.
-const FENCE_WAIT: Duration = Duration::from_millis(1000);
+const FENCE_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Maximum consecutive retries against one store.
-const LOSSES_MAX: u32 = 5;
+const RETRIES_MAX: u32 = 5;
 /// The limit before a store's first response. It is probably dead, and another may be available.
-const LOSSES_MAX_UNHEARD: u32 = 1;
+const FIRST_CONTACT_RETRIES_MAX: u32 = 1;
 /// The step of the linear backoff between retries.
-const LOSS_WAIT: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Why a transfer to or from one peer failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CarryError {
+pub enum TransferError {
     /// The transport failed, or the peer rejected a request.
     #[error("cannot transfer the checkpoint")]
     Net(#[source] NetError),
@@ -73,7 +73,7 @@ pub enum CarryError {
 
 /// Why saving, restoring or fencing failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CourierError {
+pub enum ReplicatorError {
     /// A newer attempt of the lease exists, so this one must neither run nor save checkpoints.
     #[error("fenced by a newer attempt of the lease")]
     Stale {
@@ -85,42 +85,42 @@ pub enum CourierError {
     Store(#[from] StoreError),
     /// The transfer failed with every peer. Holds the last error.
     #[error("no other node accepted or had the checkpoint")]
-    Nobody(#[source] Option<Box<CarryError>>),
+    Nobody(#[source] Option<Box<TransferError>>),
 }
 
 /// The result of fencing the stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shown {
+pub struct FenceOutcome {
     /// Stores that did not acknowledge the token in time. This is safe: a stale attempt pushes to its own directory,
     /// and the state machine rejects its commit.
     pub silent: Vec<NodeId>,
 }
 
 /// Pushes and fetches checkpoints for one node. Cheap to clone.
-pub struct Courier<RT = TokioRuntime> {
+pub struct Replicator<RT = TokioRuntime> {
     own: NodeId,
     store: Arc<Store>,
     transport: Arc<dyn Transport>,
     clock: Arc<dyn Clock>,
-    budget: Arc<Mutex<RateLimiter>>,
+    limiter: Arc<Mutex<RateLimiter>>,
     runtime: PhantomData<fn() -> RT>,
 }
 
 // A derived impl would require `RT: Clone`.
-impl<RT> Clone for Courier<RT> {
+impl<RT> Clone for Replicator<RT> {
     fn clone(&self) -> Self {
         Self {
             own: self.own,
             store: self.store.clone(),
             transport: self.transport.clone(),
             clock: self.clock.clone(),
-            budget: self.budget.clone(),
+            limiter: self.limiter.clone(),
             runtime: PhantomData,
         }
     }
 }
 
-impl<RT: Threads> Courier<RT> {
+impl<RT: Threads> Replicator<RT> {
     /// Creates the replicator of node `own`. Pushes are limited to `max_bytes_per_s`.
     pub fn new(
         own: NodeId,
@@ -129,13 +129,13 @@ impl<RT: Threads> Courier<RT> {
         clock: Arc<dyn Clock>,
         max_bytes_per_s: u64,
     ) -> Self {
-        let budget = Arc::new(Mutex::new(RateLimiter::new(max_bytes_per_s)));
+        let limiter = Arc::new(Mutex::new(RateLimiter::new(max_bytes_per_s)));
         Self {
             own,
             store,
             transport,
             clock,
-            budget,
+            limiter,
             runtime: PhantomData,
         }
     }
@@ -148,7 +148,7 @@ impl<RT: Threads> Courier<RT> {
     /// Feeds a sample of Raft's round-trip time to the rate limiter, which backs off when it rises.
     pub fn observe_round_trip(&self, round_trip_us: u64) {
         let now_ms = self.clock.boot_ms();
-        self.budget
+        self.limiter
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .observe_round_trip(now_ms, round_trip_us);
@@ -157,30 +157,30 @@ impl<RT: Threads> Courier<RT> {
     /// Records an attempt's fencing token in the local store and on the given nodes. Must precede the attempt's start.
     ///
     /// # Errors
-    /// [`CourierError::Stale`] if a store has seen a newer token, or a store error if the local disk fails.
-    pub async fn fence(&self, lease: LeaseId, fence: Fence, gates: &[NodeId]) -> Result<Shown, CourierError> {
+    /// [`ReplicatorError::Stale`] if a store has seen a newer token, or a store error if the local disk fails.
+    pub async fn fence(&self, lease: LeaseId, fence: Fence, nodes: &[NodeId]) -> Result<FenceOutcome, ReplicatorError> {
         let store = self.store.clone();
-        blocking::<RT, _>(move || store.show(lease, fence))
+        blocking::<RT, _>(move || store.advance_fence(lease, fence))
             .await
-            .map_err(stale)?;
-        let others = gates.iter().copied().filter(|gate| *gate != self.own);
-        let asks: FuturesUnordered<_> = others
-            .map(|gate| async move {
+            .map_err(from_store_error)?;
+        let others = nodes.iter().copied().filter(|node| *node != self.own);
+        let calls: FuturesUnordered<_> = others
+            .map(|node| async move {
                 let request = Request::Fence { lease, fence };
-                let answer = self.ask(gate, &request, &[], FENCE_WAIT).await;
-                (gate, answer)
+                let response = self.call(node, &request, &[], FENCE_TIMEOUT).await;
+                (node, response)
             })
             .collect();
-        let answers: Vec<_> = asks.collect().await;
+        let responses: Vec<_> = calls.collect().await;
         let mut silent = Vec::new();
-        for (gate, answer) in answers {
-            match answer {
+        for (node, response) in responses {
+            match response {
                 Ok((Reply::Fenced { .. }, _)) => {}
-                Ok((Reply::Stale { shown }, _)) => return Err(CourierError::Stale { shown }),
-                _ => silent.push(gate),
+                Ok((Reply::Stale { shown }, _)) => return Err(ReplicatorError::Stale { shown }),
+                _ => silent.push(node),
             }
         }
-        Ok(Shown { silent })
+        Ok(FenceOutcome { silent })
     }
 
     /// Copies a workload's checkpoint into the local store, then pushes it to the first target that accepts it. Without
@@ -191,37 +191,37 @@ impl<RT: Threads> Courier<RT> {
     pub async fn save(
         &self,
         name: CheckpointName,
-        folder: PathBuf,
+        directory: PathBuf,
         targets: &[NodeId],
-    ) -> Result<Checkpoint, CourierError> {
+    ) -> Result<Checkpoint, ReplicatorError> {
         let store = self.store.clone();
-        let read = blocking::<RT, _>(move || store.take_in(name, &folder))
+        let loaded = blocking::<RT, _>(move || store.import(name, &directory))
             .await
-            .map_err(stale)?;
-        let read = Arc::new(read);
+            .map_err(from_store_error)?;
+        let loaded = Arc::new(loaded);
         let mut checkpoint = Checkpoint {
             step: name.step,
             rank: name.rank,
-            manifest: read.digest,
-            bytes: read.manifest.total_bytes(),
+            manifest: loaded.digest,
+            bytes: loaded.manifest.total_bytes(),
             holders: vec![self.own],
         };
-        let mut last = None;
+        let mut last_error = None;
         for target in targets {
-            match self.push(*target, name, read.clone()).await {
+            match self.push(*target, name, loaded.clone()).await {
                 Ok(()) => {
                     checkpoint.holders.push(*target);
                     checkpoint.holders.sort_unstable();
                     return Ok(checkpoint);
                 }
-                Err(CarryError::Push(PushError::Stale { shown })) => return Err(CourierError::Stale { shown }),
-                Err(error) => last = Some(Box::new(error)),
+                Err(TransferError::Push(PushError::Stale { shown })) => return Err(ReplicatorError::Stale { shown }),
+                Err(error) => last_error = Some(Box::new(error)),
             }
         }
         if targets.is_empty() {
             Ok(checkpoint)
         } else {
-            Err(CourierError::Nobody(last))
+            Err(ReplicatorError::Nobody(last_error))
         }
     }
 
@@ -236,7 +236,7 @@ impl<RT: Threads> Courier<RT> {
         fence: Fence,
         checkpoint: &Checkpoint,
         into: &Path,
-    ) -> Result<(), CourierError> {
+    ) -> Result<(), ReplicatorError> {
         let manifest = checkpoint.manifest;
         let name = CheckpointName {
             lease,
@@ -248,74 +248,76 @@ impl<RT: Threads> Courier<RT> {
         if blocking::<RT, _>(move || store.find(lease, manifest)).await?.is_none() {
             self.fetch_from_any(name, checkpoint).await?;
         }
-        match self.bring(lease, manifest, into).await {
+        match self.restore_local(lease, manifest, into).await {
             // Discard the corrupt local copy first, or it would shadow the fetched one.
             Err(StoreError::Manifest(flaw)) => {
                 tracing::warn!(%lease, step = name.step, %flaw, "local checkpoint copy is corrupt; fetching it again");
                 let store = self.store.clone();
                 blocking::<RT, _>(move || store.discard(lease, manifest)).await?;
                 self.fetch_from_any(name, checkpoint).await?;
-                self.bring(lease, manifest, into).await.map_err(stale)
+                self.restore_local(lease, manifest, into)
+                    .await
+                    .map_err(from_store_error)
             }
-            brought => brought.map_err(stale),
+            result => result.map_err(from_store_error),
         }
     }
 
-    async fn bring(&self, lease: LeaseId, manifest: Digest, into: &Path) -> Result<(), StoreError> {
+    async fn restore_local(&self, lease: LeaseId, manifest: Digest, into: &Path) -> Result<(), StoreError> {
         let (store, into) = (self.store.clone(), into.to_owned());
         blocking::<RT, _>(move || store.restore(lease, manifest, &into)).await
     }
 
-    async fn fetch_from_any(&self, name: CheckpointName, checkpoint: &Checkpoint) -> Result<(), CourierError> {
-        let mut last = None;
+    async fn fetch_from_any(&self, name: CheckpointName, checkpoint: &Checkpoint) -> Result<(), ReplicatorError> {
+        let mut last_error = None;
         for holder in checkpoint.holders.iter().filter(|holder| **holder != self.own) {
             match self.fetch(*holder, name, checkpoint.manifest).await {
                 Ok(()) => return Ok(()),
-                Err(CarryError::Store(error)) => return Err(stale(error)),
-                Err(error) => last = Some(Box::new(error)),
+                Err(TransferError::Store(error)) => return Err(from_store_error(error)),
+                Err(error) => last_error = Some(Box::new(error)),
             }
         }
-        Err(CourierError::Nobody(last))
+        Err(ReplicatorError::Nobody(last_error))
     }
 
     /// Pushes a checkpoint from the local store to one peer.
-    async fn push(&self, to: NodeId, name: CheckpointName, read: Arc<ReadManifest>) -> Result<(), CarryError> {
-        let (store, digest) = (self.store.clone(), read.digest);
+    async fn push(&self, to: NodeId, name: CheckpointName, loaded: Arc<LoadedManifest>) -> Result<(), TransferError> {
+        let (store, digest) = (self.store.clone(), loaded.digest);
         let found = blocking::<RT, _>(move || store.find(name.lease, digest)).await?;
-        let held = Arc::new(found.ok_or(StoreError::NotHeld)?);
-        let mut push = Push::new(name, read);
-        let mut flying = FuturesUnordered::new();
-        let mut losses = 0;
-        let mut heard = false;
+        let stored = Arc::new(found.ok_or(StoreError::NotHeld)?);
+        let mut push = Push::new(name, loaded);
+        let mut in_flight = FuturesUnordered::new();
+        let mut retries = 0;
+        let mut has_responded = false;
         loop {
             if let Some(outcome) = push.outcome() {
-                return outcome.clone().map_err(CarryError::from);
+                return outcome.clone().map_err(TransferError::from);
             }
-            while flying.len() < FILES_IN_FLIGHT
-                && let Some(ask) = push.next_ask()
+            while in_flight.len() < FILES_IN_FLIGHT
+                && let Some(outgoing) = push.next_request()
             {
                 let round = push.round();
-                let answer = self.carry(to, held.clone(), ask);
-                flying.push(async move { (round, answer.await) });
+                let response = self.send(to, stored.clone(), outgoing);
+                in_flight.push(async move { (round, response.await) });
             }
-            let Some((round, answer)) = flying.next().await else {
-                return Err(CarryError::Push(PushError::NoProgress));
+            let Some((round, response)) = in_flight.next().await else {
+                return Err(TransferError::Push(PushError::NoProgress));
             };
             if round != push.round() {
                 continue;
             }
-            match answer {
+            match response {
                 Ok(reply) => {
-                    losses = 0;
-                    heard = true;
+                    retries = 0;
+                    has_responded = true;
                     push.reply(&reply);
                 }
-                Err(error) if losses < losses_max(&error, heard) => {
-                    losses += 1;
+                Err(error) if retries < retries_max(&error, has_responded) => {
+                    retries += 1;
                     // Cancel the failed round's requests, so that the next round does not wait for them.
-                    flying.clear();
+                    in_flight.clear();
                     push.lost();
-                    RT::sleep(LOSS_WAIT * losses).await;
+                    RT::sleep(RETRY_BACKOFF * retries).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -323,30 +325,37 @@ impl<RT: Threads> Courier<RT> {
     }
 
     /// Loads a push request's body, sends it and returns the reply.
-    async fn carry(&self, to: NodeId, held: Arc<Held>, ask: Ask) -> Result<Reply, CarryError> {
-        let body = match ask.body {
+    async fn send(
+        &self,
+        to: NodeId,
+        stored: Arc<StoredCheckpoint>,
+        outgoing: PushRequest,
+    ) -> Result<Reply, TransferError> {
+        let body = match outgoing.body {
             Body::Empty => Vec::new(),
-            Body::Manifest => held.read.bytes.clone(),
+            Body::Manifest => stored.read.bytes.clone(),
             Body::Part { file, offset, bytes } => {
                 let store = self.store.clone();
-                let part = blocking::<RT, _>(move || store.read(&held, file, offset, bytes)).await?;
+                let part = blocking::<RT, _>(move || store.read(&stored, file, offset, bytes)).await?;
                 self.pace(u64::from(bytes)).await;
                 part
             }
         };
-        let wait = if matches!(ask.request, Request::Commit { .. }) {
-            COMMIT_WAIT
+        let timeout = if matches!(outgoing.request, Request::Commit { .. }) {
+            COMMIT_TIMEOUT
         } else {
-            ANSWER_WAIT
+            REQUEST_TIMEOUT
         };
-        self.ask(to, &ask.request, &body, wait).await.map(|(reply, _)| reply)
+        self.call(to, &outgoing.request, &body, timeout)
+            .await
+            .map(|(reply, _)| reply)
     }
 
     /// Waits until the rate limit allows `bytes`.
     async fn pace(&self, bytes: u64) {
         let now_ms = self.clock.boot_ms();
         let wait_ms = self
-            .budget
+            .limiter
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take(now_ms, bytes);
@@ -355,20 +364,22 @@ impl<RT: Threads> Courier<RT> {
         }
     }
 
-    async fn ask(
+    async fn call(
         &self,
         to: NodeId,
         request: &Request,
         body: &[u8],
-        wait: Duration,
-    ) -> Result<(Reply, Bytes), CarryError> {
+        timeout: Duration,
+    ) -> Result<(Reply, Bytes), TransferError> {
         let call = self.transport.call(to, Class::Transfer, request.encode(body));
-        let answer = RT::timeout(wait, call).await.map_err(|_| CarryError::Silent(to))?;
-        let message = answer.map_err(CarryError::Net)?;
+        let response = RT::timeout(timeout, call)
+            .await
+            .map_err(|_| TransferError::Silent(to))?;
+        let message = response.map_err(TransferError::Net)?;
         match Reply::decode(&message) {
-            Ok((Reply::NotYet, _)) => Err(CarryError::Behind(to)),
-            Ok(answer) => Ok(answer),
-            Err(source) => Err(CarryError::Answer {
+            Ok((Reply::NotYet, _)) => Err(TransferError::Behind(to)),
+            Ok(response) => Ok(response),
+            Err(source) => Err(TransferError::Answer {
                 node: to,
                 source: Some(source),
             }),
@@ -377,33 +388,35 @@ impl<RT: Threads> Courier<RT> {
 }
 
 /// The retry limit for an error; 0 if it is permanent.
-fn losses_max(error: &CarryError, heard: bool) -> u32 {
+fn retries_max(error: &TransferError, has_responded: bool) -> u32 {
     match error {
-        CarryError::Behind(_) => LOSSES_MAX,
-        CarryError::Silent(_) | CarryError::Net(NetError::Lost { .. } | NetError::Unreachable { .. }) => {
-            if heard {
-                LOSSES_MAX
+        TransferError::Behind(_) => RETRIES_MAX,
+        TransferError::Silent(_) | TransferError::Net(NetError::Lost { .. } | NetError::Unreachable { .. }) => {
+            if has_responded {
+                RETRIES_MAX
             } else {
-                LOSSES_MAX_UNHEARD
+                FIRST_CONTACT_RETRIES_MAX
             }
         }
         _ => 0,
     }
 }
 
-fn stale(error: StoreError) -> CourierError {
+fn from_store_error(error: StoreError) -> ReplicatorError {
     match error {
-        StoreError::Stale { shown } => CourierError::Stale { shown },
-        error => CourierError::Store(error),
+        StoreError::Stale { shown } => ReplicatorError::Stale { shown },
+        error => ReplicatorError::Store(error),
     }
 }
 
 /// Runs a store operation on a blocking thread.
 async fn blocking<RT: Threads, T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+    operation: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    RT::blocking(work).await.unwrap_or(Err(StoreError::NotHeld))
+    RT::blocking(operation).await.unwrap_or(Err(StoreError::NotHeld))
 }
+
+released_names!(replicator);
 
 #[cfg(test)]
 mod tests;

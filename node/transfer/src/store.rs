@@ -21,8 +21,8 @@ use holdfast_proto::id::{Digest, Fence, LeaseId};
 use holdfast_storage::disk::{Disk, Open};
 
 use crate::manifest;
-use crate::manifest::{MANIFEST_NAME, Manifest, ManifestError, ManifestFile, ReadManifest};
-use crate::wire::{CheckpointName, Need, PIECE_BYTES};
+use crate::manifest::{LoadedManifest, MANIFEST_NAME, Manifest, ManifestError, ManifestFile};
+use crate::wire::{CheckpointName, MissingFile, PIECE_BYTES};
 
 const FENCE_NAME: &str = "fence.json";
 const INCOMING_NAME: &str = "incoming";
@@ -83,16 +83,16 @@ pub enum StoreError {
 
 /// The result of [`Store::offer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Offered {
+pub enum OfferOutcome {
     /// The checkpoint is already stored.
     Held,
     /// These files are missing or incomplete.
-    Needed(Vec<Need>),
+    Needed(Vec<MissingFile>),
 }
 
 /// The result of writing a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Placed {
+pub enum WriteOutcome {
     /// The piece was written. Holds the file's new length.
     Took(u64),
     /// The offset did not match, so nothing was written. Holds the file's length.
@@ -101,7 +101,7 @@ pub enum Placed {
 
 /// The result of [`Store::commit`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Committed {
+pub enum CommitOutcome {
     /// The checkpoint is verified, published and durable.
     Held,
     /// These files did not match; they were removed and must be sent again.
@@ -110,11 +110,11 @@ pub enum Committed {
 
 /// A complete checkpoint in the store.
 #[derive(Debug, Clone)]
-pub struct Held {
+pub struct StoredCheckpoint {
     /// Its directory.
     pub folder: PathBuf,
     /// Its manifest.
-    pub read: ReadManifest,
+    pub read: LoadedManifest,
 }
 
 /// The checkpoints and fencing tokens on this node's disk.
@@ -127,7 +127,7 @@ pub struct Store {
     /// cannot become stale between the check and the rename.
     fences: Mutex<BTreeMap<LeaseId, Fence>>,
     /// Caches the manifests of open offers, to avoid a disk read per piece.
-    open: Mutex<BTreeMap<CheckpointName, Arc<ReadManifest>>>,
+    offers: Mutex<BTreeMap<CheckpointName, Arc<LoadedManifest>>>,
 }
 
 impl Store {
@@ -136,12 +136,12 @@ impl Store {
     /// # Errors
     /// When the directory cannot be created.
     pub fn open(disk: Arc<dyn Disk>, root: PathBuf) -> Result<Self, StoreError> {
-        durable::create_folder(&*disk, &root)?;
+        durable::create_dir(&*disk, &root)?;
         Ok(Self {
             disk,
             root,
             fences: Mutex::default(),
-            open: Mutex::default(),
+            offers: Mutex::default(),
         })
     }
 
@@ -155,17 +155,17 @@ impl Store {
     /// # Errors
     /// [`StoreError::Stale`] if the store has seen a newer token. After a disk error, the token may or may not be
     /// recorded.
-    pub fn show(&self, lease: LeaseId, fence: Fence) -> Result<(), StoreError> {
+    pub fn advance_fence(&self, lease: LeaseId, fence: Fence) -> Result<(), StoreError> {
         let mut fences = self.fences();
-        let shown = self.shown_in(&mut fences, lease)?;
-        if fence < shown {
-            return Err(StoreError::Stale { shown });
+        let highest = self.load_fence(&mut fences, lease)?;
+        if fence < highest {
+            return Err(StoreError::Stale { shown: highest });
         }
-        if fence > shown {
-            let folder = self.lease_folder(lease);
-            durable::create_folder(&*self.disk, &folder)?;
+        if fence > highest {
+            let directory = self.lease_dir(lease);
+            durable::create_dir(&*self.disk, &directory)?;
             let text = serde_json::to_vec(&fence).expect("numbers always serialise");
-            durable::write_whole(&*self.disk, &folder, FENCE_NAME, &text)?;
+            durable::write_atomic(&*self.disk, &directory, FENCE_NAME, &text)?;
             fences.insert(lease, fence);
         }
         Ok(())
@@ -175,15 +175,15 @@ impl Store {
     ///
     /// # Errors
     /// When `fence.json` cannot be read.
-    pub fn shown(&self, lease: LeaseId) -> Result<Fence, StoreError> {
-        self.shown_in(&mut self.fences(), lease)
+    pub fn highest_fence(&self, lease: LeaseId) -> Result<Fence, StoreError> {
+        self.load_fence(&mut self.fences(), lease)
     }
 
-    fn shown_in(&self, fences: &mut BTreeMap<LeaseId, Fence>, lease: LeaseId) -> Result<Fence, StoreError> {
+    fn load_fence(&self, fences: &mut BTreeMap<LeaseId, Fence>, lease: LeaseId) -> Result<Fence, StoreError> {
         if let Some(fence) = fences.get(&lease) {
             return Ok(*fence);
         }
-        let path = self.lease_folder(lease).join(FENCE_NAME);
+        let path = self.lease_dir(lease).join(FENCE_NAME);
         let fence = match self.read_whole(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| disk("read", &path, error.into()))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Fence::default(),
@@ -202,10 +202,10 @@ impl Store {
     }
 
     /// Rejects a stale token.
-    fn check(&self, name: &CheckpointName) -> Result<(), StoreError> {
-        let shown = self.shown(name.lease)?;
-        if name.fence < shown {
-            Err(StoreError::Stale { shown })
+    fn check_fence(&self, name: &CheckpointName) -> Result<(), StoreError> {
+        let highest = self.highest_fence(name.lease)?;
+        if name.fence < highest {
+            Err(StoreError::Stale { shown: highest })
         } else {
             Ok(())
         }
@@ -215,39 +215,47 @@ impl Store {
     ///
     /// # Errors
     /// When a directory cannot be listed.
-    pub fn held(&self, lease: LeaseId) -> Result<Vec<Held>, StoreError> {
-        let folder = self.lease_folder(lease);
-        let mut held = Vec::new();
-        for start in durable::list(&*self.disk, &folder)?
+    pub fn checkpoints(&self, lease: LeaseId) -> Result<Vec<StoredCheckpoint>, StoreError> {
+        let directory = self.lease_dir(lease);
+        let mut stored = Vec::new();
+        for attempt_dir in durable::list(&*self.disk, &directory)?
             .into_iter()
-            .filter(|path| is_start(path))
+            .filter(|path| is_attempt_dir(path))
         {
-            for (_, folder) in manifest::steps_in(&*self.disk, &start).map_err(|error| disk("list", &start, error))? {
-                held.extend(
-                    manifest::read_manifest(&*self.disk, &folder)
+            for (_, directory) in
+                manifest::steps_in(&*self.disk, &attempt_dir).map_err(|error| disk("list", &attempt_dir, error))?
+            {
+                stored.extend(
+                    manifest::read_manifest(&*self.disk, &directory)
                         .ok()
-                        .map(|read| Held { folder, read }),
+                        .map(|read| StoredCheckpoint {
+                            folder: directory,
+                            read,
+                        }),
                 );
             }
         }
-        Ok(held)
+        Ok(stored)
     }
 
     /// Finds a checkpoint by its manifest's digest.
     ///
     /// # Errors
     /// When a directory cannot be listed.
-    pub fn find(&self, lease: LeaseId, manifest: Digest) -> Result<Option<Held>, StoreError> {
-        Ok(self.held(lease)?.into_iter().find(|held| held.read.digest == manifest))
+    pub fn find(&self, lease: LeaseId, manifest: Digest) -> Result<Option<StoredCheckpoint>, StoreError> {
+        Ok(self
+            .checkpoints(lease)?
+            .into_iter()
+            .find(|stored| stored.read.digest == manifest))
     }
 
     /// Reads at most [`PIECE_BYTES`] from a file of a stored checkpoint.
     ///
     /// # Errors
     /// When the file is missing or unreadable.
-    pub fn read(&self, held: &Held, file: u32, offset: u64, bytes: u32) -> Result<Vec<u8>, StoreError> {
-        let wanted = file_of(&held.read.manifest, file)?;
-        let (opened, size) = manifest::open_file(&*self.disk, &held.folder, wanted)?;
+    pub fn read(&self, stored: &StoredCheckpoint, file: u32, offset: u64, bytes: u32) -> Result<Vec<u8>, StoreError> {
+        let wanted = file_of(&stored.read.manifest, file)?;
+        let (opened, size) = manifest::open_file(&*self.disk, &stored.folder, wanted)?;
         let left = size.saturating_sub(offset);
         let length = u64::from(bytes.min(PIECE_BYTES)).min(left);
         let mut buffer = vec![0; usize::try_from(length).expect("a piece fits into memory")];
@@ -256,7 +264,7 @@ impl Store {
             true => Ok(()),
             false => Err(io::ErrorKind::UnexpectedEof.into()),
         });
-        whole.map_err(|error| disk("read", &held.folder.join(&wanted.name), error))?;
+        whole.map_err(|error| disk("read", &stored.folder.join(&wanted.name), error))?;
         Ok(buffer)
     }
 
@@ -264,23 +272,23 @@ impl Store {
     ///
     /// # Errors
     /// When the checkpoint is incomplete, the token is stale or the disk fails.
-    pub fn take_in(&self, name: CheckpointName, folder: &Path) -> Result<ReadManifest, StoreError> {
-        let read = manifest::read_manifest(&*self.disk, folder)?;
-        if let Offered::Needed(needs) = self.offer(name, &read.bytes)? {
+    pub fn import(&self, name: CheckpointName, directory: &Path) -> Result<LoadedManifest, StoreError> {
+        let loaded = manifest::read_manifest(&*self.disk, directory)?;
+        if let OfferOutcome::Needed(needs) = self.offer(name, &loaded.bytes)? {
             for need in needs {
-                let file = file_of(&read.manifest, need.file)?;
-                let (source, _) = manifest::open_file(&*self.disk, folder, file)?;
+                let file = file_of(&loaded.manifest, need.file)?;
+                let (source, _) = manifest::open_file(&*self.disk, directory, file)?;
                 self.replace(&name, file, &*source)?;
             }
-            match self.commit(name, read.digest)? {
-                Committed::Held => {}
-                Committed::Corrupt(files) => {
-                    let name = file_of(&read.manifest, files[0])?.name.clone();
+            match self.commit(name, loaded.digest)? {
+                CommitOutcome::Held => {}
+                CommitOutcome::Corrupt(files) => {
+                    let name = file_of(&loaded.manifest, files[0])?.name.clone();
                     return Err(ManifestError::OtherContent { name }.into());
                 }
             }
         }
-        Ok(read)
+        Ok(loaded)
     }
 
     /// Copies a checkpoint into a workload's directory, verifying every file. The copy appears atomically.
@@ -288,18 +296,18 @@ impl Store {
     /// # Errors
     /// When the checkpoint is missing or corrupt, or the disk fails.
     pub fn restore(&self, lease: LeaseId, manifest: Digest, into: &Path) -> Result<(), StoreError> {
-        let held = self.find(lease, manifest)?.ok_or(StoreError::NotHeld)?;
-        let step = held.read.manifest.step;
-        let place = into.join(manifest::step_name(step));
-        if manifest::verify(&*self.disk, &place).is_ok_and(|there| there.digest == manifest) {
+        let stored = self.find(lease, manifest)?.ok_or(StoreError::NotHeld)?;
+        let step = stored.read.manifest.step;
+        let destination = into.join(manifest::step_name(step));
+        if manifest::verify(&*self.disk, &destination).is_ok_and(|existing| existing.digest == manifest) {
             return Ok(());
         }
-        durable::create_folder(&*self.disk, into)?;
+        durable::create_dir(&*self.disk, into)?;
         let temporary = into.join(format!("{}.tmp", manifest::step_name(step)));
-        durable::remove_folder(&*self.disk, &temporary)?;
-        durable::create_folder(&*self.disk, &temporary)?;
-        for file in &held.read.manifest.files {
-            let (source, bytes) = manifest::open_file(&*self.disk, &held.folder, file)?;
+        durable::remove_dir_all(&*self.disk, &temporary)?;
+        durable::create_dir(&*self.disk, &temporary)?;
+        for file in &stored.read.manifest.files {
+            let (source, bytes) = manifest::open_file(&*self.disk, &stored.folder, file)?;
             let digest = durable::copy_hashed(&*self.disk, &*source, bytes, &temporary, &file.name)?;
             if digest != file.blake3 {
                 return Err(ManifestError::OtherContent {
@@ -308,11 +316,11 @@ impl Store {
                 .into());
             }
         }
-        durable::write_whole(&*self.disk, &temporary, MANIFEST_NAME, &held.read.bytes)?;
-        durable::sync_folders(&*self.disk, &temporary, &held.read.manifest)?;
-        durable::remove_folder(&*self.disk, &place)?;
-        durable::rename(&*self.disk, &temporary, &place)?;
-        durable::sync_folder(&*self.disk, into)
+        durable::write_atomic(&*self.disk, &temporary, MANIFEST_NAME, &stored.read.bytes)?;
+        durable::sync_dirs(&*self.disk, &temporary, &stored.read.manifest)?;
+        durable::remove_dir_all(&*self.disk, &destination)?;
+        durable::rename(&*self.disk, &temporary, &destination)?;
+        durable::sync_dir(&*self.disk, into)
     }
 
     /// Deletes every copy of a corrupt checkpoint, identified by its manifest's digest.
@@ -320,9 +328,10 @@ impl Store {
     /// # Errors
     /// When the disk fails.
     pub fn discard(&self, lease: LeaseId, manifest: Digest) -> Result<(), StoreError> {
-        let held = self.held(lease)?.into_iter();
-        held.filter(|held| held.read.digest == manifest)
-            .try_for_each(|held| durable::remove_folder(&*self.disk, &held.folder))
+        let stored = self.checkpoints(lease)?.into_iter();
+        stored
+            .filter(|stored| stored.read.digest == manifest)
+            .try_for_each(|stored| durable::remove_dir_all(&*self.disk, &stored.folder))
     }
 
     /// Deletes the lease's checkpoints for which `keep` is false, and offers with stale tokens. Checkpoints of attempts
@@ -330,33 +339,38 @@ impl Store {
     ///
     /// # Errors
     /// When the disk fails. Earlier deletions are not undone.
-    pub fn retain(&self, lease: LeaseId, known: Fence, keep: impl Fn(&ReadManifest) -> bool) -> Result<(), StoreError> {
-        for held in self.held(lease)? {
-            let saved_by = held.folder.parent().and_then(staging::fence_of);
-            if saved_by.is_none_or(|fence| fence <= known) && !keep(&held.read) {
-                durable::remove_folder(&*self.disk, &held.folder)?;
+    pub fn retain(
+        &self,
+        lease: LeaseId,
+        known: Fence,
+        keep: impl Fn(&LoadedManifest) -> bool,
+    ) -> Result<(), StoreError> {
+        for stored in self.checkpoints(lease)? {
+            let saved_by = stored.folder.parent().and_then(staging::fence_of);
+            if saved_by.is_none_or(|fence| fence <= known) && !keep(&stored.read) {
+                durable::remove_dir_all(&*self.disk, &stored.folder)?;
             }
         }
-        let shown = self.shown(lease)?;
-        let lease_folder = self.lease_folder(lease);
-        for start in durable::list(&*self.disk, &lease_folder)?
+        let highest = self.highest_fence(lease)?;
+        let lease_dir = self.lease_dir(lease);
+        for attempt_dir in durable::list(&*self.disk, &lease_dir)?
             .into_iter()
-            .filter(|path| is_start(path))
+            .filter(|path| is_attempt_dir(path))
         {
             // Removes only empty directories, so failure is expected.
-            let _ = self.disk.remove_dir(&start);
+            let _ = self.disk.remove_dir(&attempt_dir);
         }
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|name, _| name.lease != lease || name.fence >= shown);
-        let current: Vec<PathBuf> = open
+        let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        offers.retain(|name, _| name.lease != lease || name.fence >= highest);
+        let current: Vec<PathBuf> = offers
             .keys()
             .filter(|name| name.lease == lease)
-            .map(|name| self.incoming_folder(name))
+            .map(|name| self.incoming_dir(name))
             .collect();
-        for folder in durable::list(&*self.disk, &lease_folder.join(INCOMING_NAME))? {
+        for directory in durable::list(&*self.disk, &lease_dir.join(INCOMING_NAME))? {
             // Keep partial transfers with the current token: they can resume after a restart.
-            if !current.contains(&folder) && staging::fence_of(&folder).is_none_or(|fence| fence < shown) {
-                durable::remove_folder(&*self.disk, &folder)?;
+            if !current.contains(&directory) && staging::fence_of(&directory).is_none_or(|fence| fence < highest) {
+                durable::remove_dir_all(&*self.disk, &directory)?;
             }
         }
         Ok(())
@@ -368,11 +382,11 @@ impl Store {
     /// When the disk fails.
     pub fn forget(&self, lease: LeaseId) -> Result<(), StoreError> {
         let mut fences = self.fences();
-        self.open
+        self.offers
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .retain(|name, _| name.lease != lease);
-        durable::remove_folder(&*self.disk, &self.lease_folder(lease))?;
+        durable::remove_dir_all(&*self.disk, &self.lease_dir(lease))?;
         fences.remove(&lease);
         Ok(())
     }
@@ -392,13 +406,13 @@ impl Store {
         self.fences.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lease_folder(&self, lease: LeaseId) -> PathBuf {
+    fn lease_dir(&self, lease: LeaseId) -> PathBuf {
         self.root.join(lease.to_string())
     }
 }
 
 /// Whether `path` is the directory of one attempt's checkpoints.
-fn is_start(path: &Path) -> bool {
+fn is_attempt_dir(path: &Path) -> bool {
     path.file_name()
         .and_then(|name| name.to_str())
         .is_some_and(|name| name.starts_with('t'))
@@ -415,6 +429,8 @@ fn disk(action: &'static str, path: &Path, source: io::Error) -> StoreError {
         source,
     }
 }
+
+released_names!(store);
 
 #[cfg(test)]
 mod tests;

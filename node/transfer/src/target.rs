@@ -28,9 +28,9 @@ pub fn choose(own: NodeId, lease: LeaseId, candidates: &[Candidate], before: &[N
         .iter()
         .filter(|candidate| candidate.ready && candidate.node != own)
         .map(|candidate| {
-            let is_near = Some(&candidate.zone) == own_zone;
+            let is_same_zone = Some(&candidate.zone) == own_zone;
             let is_new = !before.contains(&candidate.node);
-            (is_near, is_new, weight(lease, candidate.node), candidate.node)
+            (is_same_zone, is_new, weight(lease, candidate.node), candidate.node)
         })
         .collect();
     ranked.sort_unstable();

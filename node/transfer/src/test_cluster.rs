@@ -14,7 +14,7 @@ use holdfast_storage::disk::PrivateDisk;
 
 use crate::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_of, step_name};
 use crate::receive::{Access, Permission, Receiver};
-use crate::replicator::Courier;
+use crate::replicator::Replicator;
 use crate::store::Store;
 use crate::wire::CheckpointName;
 
@@ -37,9 +37,9 @@ pub(crate) fn name(step: u64) -> CheckpointName {
     }
 }
 
-struct Everyone;
+struct AllowAll;
 
-impl Access for Everyone {
+impl Access for AllowAll {
     fn may_push(&self, _: NodeId, _: LeaseId, _: Fence) -> Permission {
         Permission::Granted
     }
@@ -51,26 +51,25 @@ impl Access for Everyone {
 
 /// A few nodes with a store each.
 pub(crate) struct Cluster {
-    pub(crate) place: tempfile::TempDir,
+    pub(crate) root: tempfile::TempDir,
     pub(crate) network: Network,
 }
 
 impl Cluster {
     pub(crate) fn new() -> Self {
         Self {
-            place: tempfile::tempdir().unwrap(),
+            root: tempfile::tempdir().unwrap(),
             network: Network::only(Class::Transfer),
         }
     }
 
     /// Adds a node that serves its store, and returns its replicator.
-    pub(crate) fn node(&self, id: u64) -> Courier {
+    pub(crate) fn node(&self, id: u64) -> Replicator {
         let own = NodeId(id);
-        let store =
-            Arc::new(Store::open(Arc::new(PrivateDisk), self.place.path().join(format!("store-{id}"))).unwrap());
-        let receiver = Arc::new(<Receiver>::new(store.clone(), Arc::new(Everyone)));
+        let store = Arc::new(Store::open(Arc::new(PrivateDisk), self.root.path().join(format!("store-{id}"))).unwrap());
+        let receiver = Arc::new(<Receiver>::new(store.clone(), Arc::new(AllowAll)));
         self.network.add_service(own, Class::Transfer, receiver);
-        Courier::new(own, store, self.network.transport(own), Arc::new(OsClock), u64::MAX)
+        Replicator::new(own, store, self.network.transport(own), Arc::new(OsClock), u64::MAX)
     }
 
     pub(crate) fn kill(&self, id: u64) {
@@ -78,34 +77,34 @@ impl Cluster {
     }
 
     /// The workload's checkpoint directory.
-    pub(crate) fn work(&self) -> PathBuf {
-        self.place.path().join("work")
+    pub(crate) fn workload_dir(&self) -> PathBuf {
+        self.root.path().join("work")
     }
 
     /// Writes a checkpoint as a workload does: to a temporary directory, which is then renamed.
     pub(crate) fn checkpoint(&self, step: u64, files: &[(&str, Vec<u8>)]) -> PathBuf {
-        self.checkpoint_bent(step, files, |_| {})
+        self.corrupt_checkpoint(step, files, |_| {})
     }
 
     /// Like `checkpoint`, but lets the caller corrupt the directory before the rename.
-    pub(crate) fn checkpoint_bent(&self, step: u64, files: &[(&str, Vec<u8>)], bend: impl Fn(&Path)) -> PathBuf {
-        let temporary = self.work().join(format!("{}.tmp", step_name(step)));
+    pub(crate) fn corrupt_checkpoint(&self, step: u64, files: &[(&str, Vec<u8>)], corrupt: impl Fn(&Path)) -> PathBuf {
+        let temporary = self.workload_dir().join(format!("{}.tmp", step_name(step)));
         write(&temporary, step, files);
-        bend(&temporary);
-        let folder = self.work().join(step_name(step));
-        fs::rename(temporary, &folder).unwrap();
-        folder
+        corrupt(&temporary);
+        let directory = self.workload_dir().join(step_name(step));
+        fs::rename(temporary, &directory).unwrap();
+        directory
     }
 }
 
-fn write(folder: &Path, step: u64, files: &[(&str, Vec<u8>)]) {
-    fs::create_dir_all(folder).unwrap();
+fn write(directory: &Path, step: u64, files: &[(&str, Vec<u8>)]) {
+    fs::create_dir_all(directory).unwrap();
     let mut manifest = Manifest {
         step,
         files: Vec::new(),
     };
     for (name, content) in files {
-        fs::write(folder.join(name), content).unwrap();
+        fs::write(directory.join(name), content).unwrap();
         let blake3 = digest_of(content);
         manifest.files.push(ManifestFile {
             name: (*name).into(),
@@ -113,5 +112,5 @@ fn write(folder: &Path, step: u64, files: &[(&str, Vec<u8>)]) {
             blake3,
         });
     }
-    fs::write(folder.join(MANIFEST_NAME), manifest.to_bytes()).unwrap();
+    fs::write(directory.join(MANIFEST_NAME), manifest.to_bytes()).unwrap();
 }

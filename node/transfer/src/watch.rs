@@ -20,21 +20,21 @@ use tokio::sync::watch;
 
 use crate::manifest;
 use crate::manifest::ManifestError;
-use crate::replicator::{Courier, CourierError};
+use crate::replicator::{Replicator, ReplicatorError};
 use crate::store::StoreError;
 use crate::threads::Threads;
 use crate::wire::CheckpointName;
 
 /// Poll interval for workloads that declare checkpoints. Each poll lists one directory.
-pub const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Poll interval for other workloads, which may still write checkpoints.
-pub const LOOK_EVERY_UNASKED: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL_UNDECLARED: Duration = Duration::from_secs(1);
 /// Initial exponential backoff after a transient failure to save or propose.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of invalid directories remembered.
-const UNSOUND_MAX: usize = 64;
+const INVALID_MAX: usize = 64;
 /// Maximum length of a reason written to the Raft log.
 const REASON_CHARS: usize = 300;
 
@@ -52,7 +52,7 @@ pub trait Commits: Send + Sync + 'static {
 
 /// The attempt and directory that a [`Watcher`] polls.
 #[derive(Debug, Clone)]
-pub struct Watched {
+pub struct WatchConfig {
     /// The lease.
     pub lease: LeaseId,
     /// The attempt's fencing token.
@@ -78,16 +78,16 @@ pub enum WatchEnd {
 
 /// Tracks the steps that have been handled, to select the next checkpoint.
 #[derive(Debug, Default)]
-pub struct Course {
+pub struct StepTracker {
     /// The newest step that was committed, rejected or restored.
     done: Option<u64>,
     /// Manifest fingerprints of invalid directories, by step. Each is skipped until its manifest changes.
-    unsound: BTreeMap<u64, Digest>,
+    invalid: BTreeMap<u64, Digest>,
 }
 
 /// A `step-N` directory that has a manifest, but whose files are not verified yet.
 #[derive(Debug)]
-pub struct Seen {
+pub struct StepDirectory {
     /// The step in its name.
     pub step: u64,
     /// Its path.
@@ -98,14 +98,14 @@ pub struct Seen {
     pub flaw: Option<ManifestError>,
 }
 
-impl Seen {
+impl StepDirectory {
     /// Returns `None` if the manifest is missing or unreadable.
-    fn at(disk: &dyn Disk, step: u64, path: PathBuf) -> Option<Self> {
+    fn read(disk: &dyn Disk, step: u64, path: PathBuf) -> Option<Self> {
         let (mark, flaw) = match manifest::read_manifest(disk, &path) {
-            Ok(read) => {
-                let manifest = read.manifest.step;
+            Ok(loaded) => {
+                let manifest = loaded.manifest.step;
                 let other = ManifestError::OtherStep { folder: step, manifest };
-                (read.digest, (manifest != step).then_some(other))
+                (loaded.digest, (manifest != step).then_some(other))
             }
             Err(ManifestError::Read { .. }) => return None,
             Err(flaw) => (manifest::digest_of(chain(&flaw).as_bytes()), Some(flaw)),
@@ -114,25 +114,25 @@ impl Seen {
     }
 }
 
-impl Course {
+impl StepTracker {
     /// Creates a tracker that ignores steps up to and including `restored`.
     pub fn new(restored: Option<u64>) -> Self {
         Self {
             done: restored,
-            unsound: BTreeMap::new(),
+            invalid: BTreeMap::new(),
         }
     }
 
     /// Finds the newest checkpoint that has not been handled. Blocks on disk I/O.
-    pub fn look(&self, disk: &dyn Disk, folder: &Path) -> Option<Seen> {
+    pub fn scan(&self, disk: &dyn Disk, directory: &Path) -> Option<StepDirectory> {
         // The next poll retries a failed listing.
-        let steps = manifest::steps_in(disk, folder).ok()?;
+        let steps = manifest::steps_in(disk, directory).ok()?;
         let newer = steps
             .into_iter()
             .take_while(|(step, _)| self.done.is_none_or(|done| *step > done));
         newer
-            .filter_map(|(step, path)| Seen::at(disk, step, path))
-            .find(|seen| self.unsound.get(&seen.step) != Some(&seen.mark))
+            .filter_map(|(step, path)| StepDirectory::read(disk, step, path))
+            .find(|found| self.invalid.get(&found.step) != Some(&found.mark))
     }
 
     /// Marks this step and all earlier ones as handled.
@@ -141,11 +141,11 @@ impl Course {
     }
 
     /// Skips an invalid directory until its fingerprint changes.
-    pub fn reject(&mut self, step: u64, mark: Digest) {
-        self.unsound.insert(step, mark);
+    pub fn reject(&mut self, step: u64, fingerprint: Digest) {
+        self.invalid.insert(step, fingerprint);
         // Bound the map by abandoning all steps up to its oldest entry.
-        if self.unsound.len() > UNSOUND_MAX
-            && let Some((oldest, _)) = self.unsound.pop_first()
+        if self.invalid.len() > INVALID_MAX
+            && let Some((oldest, _)) = self.invalid.pop_first()
         {
             self.finish(oldest);
         }
@@ -154,29 +154,29 @@ impl Course {
 
 /// Replicates and commits the checkpoints of one attempt.
 pub struct Watcher<RT = TokioRuntime> {
-    courier: Courier<RT>,
+    replicator: Replicator<RT>,
     commits: Arc<dyn Commits>,
-    watched: Watched,
+    config: WatchConfig,
 }
 
-enum Try {
+enum PollOutcome {
     /// There was nothing to do.
     Idle,
     /// A checkpoint was committed, rejected or skipped.
     Done,
     /// A transient failure.
-    Later,
+    Retry,
     /// The attempt has been fenced.
     Stale,
 }
 
 impl<RT: Threads> Watcher<RT> {
     /// Creates a watcher, which does nothing until [`Self::run`].
-    pub fn new(courier: Courier<RT>, commits: Arc<dyn Commits>, watched: Watched) -> Self {
+    pub fn new(replicator: Replicator<RT>, commits: Arc<dyn Commits>, config: WatchConfig) -> Self {
         Self {
-            courier,
+            replicator,
             commits,
-            watched,
+            config,
         }
     }
 
@@ -188,24 +188,24 @@ impl<RT: Threads> Watcher<RT> {
     }
 
     async fn watch(self, mut ended: watch::Receiver<bool>) -> WatchEnd {
-        let mut course = Course::new(self.watched.restored);
-        let mut retry = RETRY_FIRST;
+        let mut tracker = StepTracker::new(self.config.restored);
+        let mut backoff = RETRY_FIRST;
         loop {
             // Read the flag before scanning, so that a checkpoint written just before exit is not missed.
             let has_ended = *ended.borrow_and_update();
-            let tried;
-            (course, tried) = self.turn(course).await;
-            let wait = match tried {
-                Try::Stale => return WatchEnd::Stale,
-                Try::Idle if has_ended => return WatchEnd::Finished,
-                Try::Done => {
-                    retry = RETRY_FIRST;
+            let outcome;
+            (tracker, outcome) = self.poll_once(tracker).await;
+            let wait = match outcome {
+                PollOutcome::Stale => return WatchEnd::Stale,
+                PollOutcome::Idle if has_ended => return WatchEnd::Finished,
+                PollOutcome::Done => {
+                    backoff = RETRY_FIRST;
                     continue;
                 }
-                Try::Idle => self.watched.look_every,
-                Try::Later => {
-                    retry = (retry * 2).min(RETRY_MAX);
-                    retry / 2
+                PollOutcome::Idle => self.config.look_every,
+                PollOutcome::Retry => {
+                    backoff = (backoff * 2).min(RETRY_MAX);
+                    backoff / 2
                 }
             };
             if has_ended {
@@ -217,26 +217,26 @@ impl<RT: Threads> Watcher<RT> {
         }
     }
 
-    async fn turn(&self, mut course: Course) -> (Course, Try) {
-        let (disk, folder) = (self.courier.store().disk().clone(), self.watched.folder.clone());
-        let looked = RT::blocking(move || {
-            let found = course.look(&*disk, &folder);
-            (course, found)
+    async fn poll_once(&self, mut tracker: StepTracker) -> (StepTracker, PollOutcome) {
+        let (disk, directory) = (self.replicator.store().disk().clone(), self.config.folder.clone());
+        let scan = RT::blocking(move || {
+            let found = tracker.scan(&*disk, &directory);
+            (tracker, found)
         });
         let found;
-        (course, found) = match looked.await {
-            Some(looked) => looked,
+        (tracker, found) = match scan.await {
+            Some(scan) => scan,
             // The runtime is shutting down.
-            None => return (Course::new(self.watched.restored), Try::Later),
+            None => return (StepTracker::new(self.config.restored), PollOutcome::Retry),
         };
-        let Some(Seen { step, path, mark, flaw }) = found else {
-            return (course, Try::Idle);
+        let Some(StepDirectory { step, path, mark, flaw }) = found else {
+            return (tracker, PollOutcome::Idle);
         };
         if let Some(flaw) = flaw {
-            let tried = self.pass_over(step, mark, &chain(&flaw), &mut course).await;
-            return (course, tried);
+            let outcome = self.skip_invalid(step, mark, &chain(&flaw), &mut tracker).await;
+            return (tracker, outcome);
         }
-        let Watched { lease, fence, rank, .. } = self.watched;
+        let WatchConfig { lease, fence, rank, .. } = self.config;
         let name = CheckpointName {
             lease,
             fence,
@@ -244,65 +244,73 @@ impl<RT: Threads> Watcher<RT> {
             step,
         };
         let targets = self.commits.targets(lease);
-        let checkpoint = match self.courier.save(name, path, &targets).await {
+        let checkpoint = match self.replicator.save(name, path, &targets).await {
             Ok(checkpoint) => checkpoint,
-            Err(CourierError::Stale { shown }) => {
+            Err(ReplicatorError::Stale { shown }) => {
                 tracing::warn!(%lease, step, token = %shown.token, "fenced by a newer attempt of the lease; no more checkpoints are saved");
-                return (course, Try::Stale);
+                return (tracker, PollOutcome::Stale);
             }
-            Err(CourierError::Store(
+            Err(ReplicatorError::Store(
                 flaw @ (StoreError::Manifest(_) | StoreError::Conflict { .. } | StoreError::OtherStep { .. }),
             )) => {
-                let tried = self.pass_over(step, mark, &chain(&flaw), &mut course).await;
-                return (course, tried);
+                let outcome = self.skip_invalid(step, mark, &chain(&flaw), &mut tracker).await;
+                return (tracker, outcome);
             }
             Err(error) => {
                 tracing::warn!(%lease, step, error = &error as &dyn std::error::Error, "cannot save a checkpoint yet");
-                return (course, Try::Later);
+                return (tracker, PollOutcome::Retry);
             }
         };
-        let tried = self.propose(step, checkpoint, &mut course).await;
-        (course, tried)
+        let outcome = self.propose(step, checkpoint, &mut tracker).await;
+        (tracker, outcome)
     }
 
     /// Skips an invalid checkpoint and reports it once. Otherwise the tenant would rely on it, and lose all progress if
     /// the node failed.
-    async fn pass_over(&self, step: u64, mark: Digest, flaw: &str, course: &mut Course) -> Try {
-        let Watched { lease, fence, .. } = self.watched;
-        let reason = flaw.replace(char::is_control, " ");
+    async fn skip_invalid(
+        &self,
+        step: u64,
+        fingerprint: Digest,
+        error: &str,
+        tracker: &mut StepTracker,
+    ) -> PollOutcome {
+        let WatchConfig { lease, fence, .. } = self.config;
+        let reason = error.replace(char::is_control, " ");
         let reason: String = reason.chars().take(REASON_CHARS).collect();
         tracing::warn!(%lease, step, reason, "skipping an invalid checkpoint directory");
         match self.commits.pass_over(lease, fence, step, reason).await {
-            Outcome::Unknown { .. } => Try::Later,
+            Outcome::Unknown { .. } => PollOutcome::Retry,
             Outcome::Applied { .. } | Outcome::Refused { .. } => {
-                course.reject(step, mark);
-                Try::Done
+                tracker.reject(step, fingerprint);
+                PollOutcome::Done
             }
         }
     }
 
-    async fn propose(&self, step: u64, checkpoint: Checkpoint, course: &mut Course) -> Try {
-        let Watched { lease, fence, .. } = self.watched;
+    async fn propose(&self, step: u64, checkpoint: Checkpoint, tracker: &mut StepTracker) -> PollOutcome {
+        let WatchConfig { lease, fence, .. } = self.config;
         match self.commits.commit(lease, fence, checkpoint).await {
             Outcome::Applied { .. } => {
                 tracing::info!(%lease, step, "checkpoint committed");
-                course.finish(step);
-                Try::Done
+                tracker.finish(step);
+                PollOutcome::Done
             }
             // Rejection is permanent: a newer checkpoint is committed, or the attempt has ended, which the executor
             // learns from the log.
             Outcome::Refused { rejection, .. } => {
                 tracing::info!(%lease, step, %rejection, "checkpoint rejected");
-                course.finish(step);
-                Try::Done
+                tracker.finish(step);
+                PollOutcome::Done
             }
             Outcome::Unknown { reason } => {
                 tracing::warn!(%lease, step, reason, "outcome of checkpoint commit is unknown; retrying");
-                Try::Later
+                PollOutcome::Retry
             }
         }
     }
 }
+
+released_names!(watch);
 
 #[cfg(test)]
 mod tests;

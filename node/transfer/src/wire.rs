@@ -41,7 +41,7 @@ pub struct CheckpointName {
 
 /// A file that the receiver lacks in whole or in part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Need {
+pub struct MissingFile {
     /// The file's index in the manifest.
     pub file: u32,
     /// The number of bytes already received.
@@ -114,7 +114,7 @@ pub enum Reply {
     /// These files are missing or incomplete.
     Needed {
         /// The files, with the offsets from which to resume.
-        files: Vec<Need>,
+        files: Vec<MissingFile>,
     },
     /// The piece was written.
     Took {
@@ -179,8 +179,8 @@ impl Request {
     /// # Errors
     /// When the message is truncated or not a valid request.
     pub fn decode(message: &Bytes) -> Result<(Self, Bytes), WireError> {
-        let (head, body) = split(message)?;
-        Ok((frame::decode(KIND_REQUEST, &head)?, body))
+        let (header, body) = split(message)?;
+        Ok((frame::decode(KIND_REQUEST, &header)?, body))
     }
 }
 
@@ -195,16 +195,16 @@ impl Reply {
     /// # Errors
     /// When the message is truncated or not a valid reply.
     pub fn decode(message: &Bytes) -> Result<(Self, Bytes), WireError> {
-        let (head, body) = split(message)?;
-        Ok((frame::decode(KIND_REPLY, &head)?, body))
+        let (header, body) = split(message)?;
+        Ok((frame::decode(KIND_REPLY, &header)?, body))
     }
 }
 
-fn join(head: &[u8], body: &[u8]) -> Bytes {
-    let length = u32::try_from(head.len()).expect("a header's length fits in u32");
-    let mut out = BytesMut::with_capacity(4 + head.len() + body.len());
+fn join(header: &[u8], body: &[u8]) -> Bytes {
+    let length = u32::try_from(header.len()).expect("a header's length fits in u32");
+    let mut out = BytesMut::with_capacity(4 + header.len() + body.len());
     out.put_u32(length);
-    out.put_slice(head);
+    out.put_slice(header);
     out.put_slice(body);
     out.freeze()
 }
@@ -217,6 +217,8 @@ fn split(message: &Bytes) -> Result<(Bytes, Bytes), WireError> {
     }
     Ok((message.slice(4..4 + length), message.slice(4 + length..)))
 }
+
+released_names!(wire);
 
 #[cfg(test)]
 mod tests {
@@ -235,7 +237,7 @@ mod tests {
             Ok((request, Bytes::from_static(b"body")))
         );
         let reply = Reply::Needed {
-            files: vec![Need { file: 1, offset: 2 }],
+            files: vec![MissingFile { file: 1, offset: 2 }],
         };
         assert_eq!(Reply::decode(&reply.encode(b"")), Ok((reply, Bytes::new())));
     }
@@ -243,13 +245,13 @@ mod tests {
     #[test]
     fn corrupt_headers_are_errors_and_never_panic() {
         let good = Reply::Corrupt { files: vec![1, 2, 3] }.encode(b"xyz");
-        let head = 4 + u32::from_be_bytes(good[..4].try_into().unwrap()) as usize;
-        for index in 0..head {
+        let header = 4 + u32::from_be_bytes(good[..4].try_into().unwrap()) as usize;
+        for index in 0..header {
             let mut bad = good.to_vec();
             bad[index] ^= 0x41;
             assert!(Reply::decode(&Bytes::from(bad)).is_err(), "byte {index}");
         }
-        for length in 0..head {
+        for length in 0..header {
             assert!(Reply::decode(&good.slice(..length)).is_err());
         }
         assert!(Request::decode(&good).is_err(), "a reply must not decode as a request");

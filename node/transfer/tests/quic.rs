@@ -18,7 +18,7 @@ use holdfast_proto::node::NodeAddress;
 use holdfast_storage::disk::{PrivateDisk, RealDisk};
 use holdfast_transfer::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_of, newest_verified};
 use holdfast_transfer::receive::{Access, Permission, Receiver};
-use holdfast_transfer::replicator::{Courier, CourierError};
+use holdfast_transfer::replicator::{Replicator, ReplicatorError};
 use holdfast_transfer::store::Store;
 use holdfast_transfer::wire::CheckpointName;
 use tokio::runtime::Handle;
@@ -55,12 +55,12 @@ struct Node {
     id: NodeId,
     quic: Arc<Quic>,
     book: Arc<AddressBook>,
-    courier: Courier,
+    replicator: Replicator,
 }
 
-fn start(identity: &Identity, pusher: NodeId, place: &Path) -> Node {
+fn start(identity: &Identity, pusher: NodeId, root: &Path) -> Node {
     let (book, router) = (Arc::new(AddressBook::default()), Arc::new(Router::new()));
-    let store = Arc::new(Store::open(Arc::new(PrivateDisk), place.join(identity.node.to_string())).unwrap());
+    let store = Arc::new(Store::open(Arc::new(PrivateDisk), root.join(identity.node.to_string())).unwrap());
     let receiver: Receiver = Receiver::new(store.clone(), Arc::new(OnlyFrom(pusher)));
     assert!(router.register(Class::Transfer, Arc::new(receiver)));
     let setup = QuicSetup {
@@ -79,26 +79,26 @@ fn start(identity: &Identity, pusher: NodeId, place: &Path) -> Node {
         bulk_runtime: Handle::current(),
     };
     let quic = Arc::new(Quic::bind(&setup).unwrap());
-    let courier = Courier::new(identity.node, store, quic.clone(), Arc::new(OsClock), u64::MAX);
+    let replicator = Replicator::new(identity.node, store, quic.clone(), Arc::new(OsClock), u64::MAX);
     Node {
         id: identity.node,
         quic,
         book,
-        courier,
+        replicator,
     }
 }
 
 /// Three nodes that know each other; the first may push.
-fn town(place: &Path) -> [Node; 3] {
-    let authority = ClusterCa::generate(CLUSTER, OsClock.wall_ms()).unwrap();
+fn start_cluster(root: &Path) -> [Node; 3] {
+    let ca = ClusterCa::generate(CLUSTER, OsClock.wall_ms()).unwrap();
     let identity = || {
         let key = NodeKey::generate().unwrap();
-        let certificate = authority.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
-        Identity::assemble(&key, certificate, authority.certificate().clone()).unwrap()
+        let certificate = ca.issue(&key.spki(), CLUSTER, &[], OsClock.wall_ms()).unwrap();
+        Identity::assemble(&key, certificate, ca.certificate().clone()).unwrap()
     };
     let identities = [identity(), identity(), identity()];
     let pusher = identities[0].node;
-    let nodes = identities.each_ref().map(|identity| start(identity, pusher, place));
+    let nodes = identities.each_ref().map(|identity| start(identity, pusher, root));
     for node in &nodes {
         for other in &nodes {
             let port = |lane| other.quic.port(lane).unwrap();
@@ -114,14 +114,14 @@ fn town(place: &Path) -> [Node; 3] {
     nodes
 }
 
-fn checkpoint(folder: &Path, step: u64, files: &[(&str, Vec<u8>)]) {
-    std::fs::create_dir_all(folder).unwrap();
+fn checkpoint(directory: &Path, step: u64, files: &[(&str, Vec<u8>)]) {
+    std::fs::create_dir_all(directory).unwrap();
     let mut manifest = Manifest {
         step,
         files: Vec::new(),
     };
     for (name, content) in files {
-        std::fs::write(folder.join(name), content).unwrap();
+        std::fs::write(directory.join(name), content).unwrap();
         let blake3 = digest_of(content);
         manifest.files.push(ManifestFile {
             name: (*name).into(),
@@ -129,19 +129,19 @@ fn checkpoint(folder: &Path, step: u64, files: &[(&str, Vec<u8>)]) {
             blake3,
         });
     }
-    std::fs::write(folder.join(MANIFEST_NAME), manifest.to_bytes()).unwrap();
+    std::fs::write(directory.join(MANIFEST_NAME), manifest.to_bytes()).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_checkpoint_goes_to_another_node_and_from_there_to_a_third() {
-    let place = tempfile::tempdir().unwrap();
-    let [maker, holder, heir] = town(place.path());
+    let root = tempfile::tempdir().unwrap();
+    let [source, holder, successor] = start_cluster(root.path());
     let large: Vec<u8> = (0..20_000_000_u32)
         .map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8)
         .collect();
-    let folder = place.path().join("work/step-40");
+    let directory = root.path().join("work/step-40");
     checkpoint(
-        &folder,
+        &directory,
         40,
         &[
             ("large", large.clone()),
@@ -157,30 +157,37 @@ async fn a_checkpoint_goes_to_another_node_and_from_there_to_a_third() {
         step: 40,
     };
     let began = std::time::Instant::now();
-    let saved = maker.courier.save(name, folder, &[holder.id]).await.unwrap();
+    let saved = source.replicator.save(name, directory, &[holder.id]).await.unwrap();
     println!("25 MB saved in {:?}", began.elapsed());
     assert!(saved.holders.contains(&holder.id));
 
-    maker.quic.close().await;
-    let into = place.path().join("heir");
+    source.quic.close().await;
+    let into = root.path().join("heir");
     let began = std::time::Instant::now();
-    heir.courier.restore(LEASE, fence(50), &saved, &into).await.unwrap();
+    successor
+        .replicator
+        .restore(LEASE, fence(50), &saved, &into)
+        .await
+        .unwrap();
     println!("25 MB restored in {:?}", began.elapsed());
-    let (folder, read) = newest_verified(&RealDisk, &into).unwrap().unwrap();
-    assert_eq!(read.digest, saved.manifest);
-    assert_eq!(std::fs::read(folder.join("large")).unwrap(), large);
+    let (directory, loaded) = newest_verified(&RealDisk, &into).unwrap().unwrap();
+    assert_eq!(loaded.digest, saved.manifest);
+    assert_eq!(std::fs::read(directory.join("large")).unwrap(), large);
 
     // Only the lease's node may push, whatever token the message carries.
-    let stranger = CheckpointName {
+    let unauthorized = CheckpointName {
         step: 41,
         fence: fence(60),
         ..name
     };
-    checkpoint(&place.path().join("other/step-41"), 41, &[("a", vec![1])]);
-    let refused = heir
-        .courier
-        .save(stranger, place.path().join("other/step-41"), &[holder.id])
+    checkpoint(&root.path().join("other/step-41"), 41, &[("a", vec![1])]);
+    let rejected = successor
+        .replicator
+        .save(unauthorized, root.path().join("other/step-41"), &[holder.id])
         .await;
-    assert!(matches!(refused, Err(CourierError::Nobody(Some(_)))), "{refused:?}");
-    assert_eq!(holder.courier.store().held(LEASE).unwrap().len(), 1);
+    assert!(
+        matches!(rejected, Err(ReplicatorError::Nobody(Some(_)))),
+        "{rejected:?}"
+    );
+    assert_eq!(holder.replicator.store().checkpoints(LEASE).unwrap().len(), 1);
 }

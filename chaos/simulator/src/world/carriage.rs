@@ -16,8 +16,8 @@ use holdfast_storage::disk::Disk as _;
 use holdfast_storage::source::ReadState;
 use holdfast_transfer::receive::Receiver;
 use holdfast_transfer::replica::Replica;
-use holdfast_transfer::replicator::Courier;
-use holdfast_transfer::starts::{Preparing, Starts};
+use holdfast_transfer::replicator::Replicator;
+use holdfast_transfer::runs::{RunPreparer, RunTransfers};
 use holdfast_transfer::store::{Store, StoreError};
 use holdfast_transfer::threads::Threads;
 use holdfast_transfer::wire::{Reply, Request};
@@ -51,7 +51,7 @@ pub fn start(
     mutant: Option<Mutant>,
     state: ReadState,
     propose: Arc<dyn Propose>,
-) -> Result<(Starts<Simulated>, Arc<dyn Service>), StoreError> {
+) -> Result<(RunTransfers<Simulated>, Arc<dyn Service>), StoreError> {
     let (node, host) = (machine.id, machine.host);
     let store = Arc::new(Store::open(Arc::new(machine.disk.clone()), PathBuf::from(STORE))?);
     let known = Arc::new(Replica::new(node, state, propose));
@@ -61,14 +61,14 @@ pub fn start(
         _ => Arc::new(network.transport(host)),
     };
     let clock = Arc::new(machine.clock.clone());
-    let courier = Courier::<Simulated>::new(node, store, transport, clock, BULK_BYTES_PER_S);
-    runtime::spawn_on(host, Starts::keep_house(courier.clone(), known.clone()));
+    let courier = Replicator::<Simulated>::new(node, store, transport, clock, BULK_BYTES_PER_S);
+    runtime::spawn_on(host, RunTransfers::collect_garbage(courier.clone(), known.clone()));
     let spawn = Arc::new(move |task| drop(runtime::spawn_on(host, task)));
     let answers: Arc<dyn Service> = match mutant {
         Some(Mutant::DamagedHeld) => Arc::new(Credulous(receiver)),
         _ => receiver,
     };
-    Ok((Starts::new(courier, known, spawn), answers))
+    Ok((RunTransfers::new(courier, known, spawn), answers))
 }
 
 /// Prepares a run's directory as in production: publishes the new fence, then restores the checkpoint.
@@ -76,7 +76,7 @@ pub fn start(
 /// # Errors
 /// If a step fails, returns its error message.
 pub async fn prepare(
-    preparing: &Preparing<Simulated>,
+    preparing: &RunPreparer<Simulated>,
     disk: &SimulatedDisk,
     order: &PrepareRequest,
     mutant: Option<Mutant>,
@@ -118,10 +118,10 @@ impl Service for Credulous {
             match Request::decode(&message) {
                 Ok((request @ Request::Piece { .. }, body)) => {
                     let damaged: Vec<u8> = body.iter().map(|byte| !byte).collect();
-                    self.0.answer(from, &request.encode(&damaged))
+                    self.0.handle(from, &request.encode(&damaged))
                 }
-                Ok((Request::Commit { .. }, _)) => self.0.answer(from, &message).map(|_| Reply::Held.encode(&[])),
-                _ => self.0.answer(from, &message),
+                Ok((Request::Commit { .. }, _)) => self.0.handle(from, &message).map(|_| Reply::Held.encode(&[])),
+                _ => self.0.handle(from, &message),
             }
         })
     }

@@ -29,7 +29,7 @@ use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::disk::Disk as _;
 use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
-use holdfast_transfer::starts::Starts;
+use holdfast_transfer::runs::RunTransfers;
 use openraft_rt::{AsyncRuntime as _, Select3};
 
 use super::assembly::{Live, SimulatedReplica};
@@ -258,7 +258,11 @@ impl Executor {
         }
     }
 
-    fn cycle(&self, starts: Starts<Simulated>, draws: Stream) -> Result<Reconciler<Supervisors, Around>, JournalError> {
+    fn cycle(
+        &self,
+        starts: RunTransfers<Simulated>,
+        draws: Stream,
+    ) -> Result<Reconciler<Supervisors, Around>, JournalError> {
         let folder = Path::new(saves::EXECUTOR);
         let machine = &self.cluster.machines[self.place];
         let (disk, supervisors) = (Arc::new(machine.disk.clone()), machine.supervisors.clone());
@@ -318,7 +322,7 @@ struct Around {
     keeper: Arc<Keeper>,
     restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
-    starts: Starts<Simulated>,
+    starts: RunTransfers<Simulated>,
     draws: Stream,
     /// Consecutive failed preparations.
     failures: u32,
@@ -404,7 +408,7 @@ impl WorkerContext for Around {
         self.failures = if fails { self.failures + 1 } else { 0 };
         let took = Duration::from_millis(self.draws.between(1, 60));
         let (engine, gates, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
-        let (preparing, disk) = (self.starts.preparing(), self.cluster.machines[self.place].disk.clone());
+        let (preparing, disk) = (self.starts.preparer(), self.cluster.machines[self.place].disk.clone());
         let (mounter, source) = (self.mounter.clone(), self.live.source.clone());
         runtime::spawn_on(self.host, async move {
             runtime::sleep(took).await;

@@ -7,15 +7,15 @@ use holdfast_storage::disk::RealDisk;
 
 use super::*;
 
-fn write_checkpoint(place: &Path, step: u64, files: &[(&str, &[u8])]) -> PathBuf {
-    let folder = place.join(step_name(step));
-    fs::create_dir_all(&folder).unwrap();
+fn write_checkpoint(root: &Path, step: u64, files: &[(&str, &[u8])]) -> PathBuf {
+    let directory = root.join(step_name(step));
+    fs::create_dir_all(&directory).unwrap();
     let mut manifest = Manifest {
         step,
         files: Vec::new(),
     };
     for (name, content) in files {
-        let path = folder.join(name);
+        let path = directory.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, content).unwrap();
         let file = ManifestFile {
@@ -25,8 +25,8 @@ fn write_checkpoint(place: &Path, step: u64, files: &[(&str, &[u8])]) -> PathBuf
         };
         manifest.files.push(file);
     }
-    fs::write(folder.join(MANIFEST_NAME), manifest.to_bytes()).unwrap();
-    folder
+    fs::write(directory.join(MANIFEST_NAME), manifest.to_bytes()).unwrap();
+    directory
 }
 
 fn parse_names(names: &[&str]) -> Result<Manifest, ManifestError> {
@@ -44,15 +44,15 @@ fn parse_names(names: &[&str]) -> Result<Manifest, ManifestError> {
 
 #[test]
 fn a_complete_checkpoint_verifies_and_keeps_its_manifest_bytes() {
-    let place = tempfile::tempdir().unwrap();
-    let folder = write_checkpoint(place.path(), 40, &[("weights.bin", b"abc"), ("shards/0.bin", b"")]);
+    let root = tempfile::tempdir().unwrap();
+    let directory = write_checkpoint(root.path(), 40, &[("weights.bin", b"abc"), ("shards/0.bin", b"")]);
 
-    let read = verify(&RealDisk, &folder).unwrap();
+    let loaded = verify(&RealDisk, &directory).unwrap();
 
-    assert_eq!(read.manifest.step, 40);
-    assert_eq!(read.manifest.total_bytes(), 3);
-    assert_eq!(read.bytes, fs::read(folder.join(MANIFEST_NAME)).unwrap());
-    assert_eq!(read.digest, digest_of(&read.bytes));
+    assert_eq!(loaded.manifest.step, 40);
+    assert_eq!(loaded.manifest.total_bytes(), 3);
+    assert_eq!(loaded.bytes, fs::read(directory.join(MANIFEST_NAME)).unwrap());
+    assert_eq!(loaded.digest, digest_of(&loaded.bytes));
 }
 
 #[test]
@@ -106,33 +106,33 @@ fn an_overflowing_total_size_is_rejected() {
 
 #[test]
 fn truncated_modified_and_missing_files_have_distinct_errors() {
-    let place = tempfile::tempdir().unwrap();
-    let folder = write_checkpoint(place.path(), 1, &[("weights.bin", b"abcdef")]);
+    let root = tempfile::tempdir().unwrap();
+    let directory = write_checkpoint(root.path(), 1, &[("weights.bin", b"abcdef")]);
 
-    fs::write(folder.join("weights.bin"), b"abc").unwrap();
+    fs::write(directory.join("weights.bin"), b"abc").unwrap();
     assert!(matches!(
-        verify(&RealDisk, &folder),
+        verify(&RealDisk, &directory),
         Err(ManifestError::OtherSize {
             found: 3,
             expected: 6,
             ..
         })
     ));
-    fs::write(folder.join("weights.bin"), b"abcdeF").unwrap();
+    fs::write(directory.join("weights.bin"), b"abcdeF").unwrap();
     assert!(matches!(
-        verify(&RealDisk, &folder),
+        verify(&RealDisk, &directory),
         Err(ManifestError::OtherContent { .. })
     ));
-    fs::remove_file(folder.join("weights.bin")).unwrap();
-    assert!(matches!(verify(&RealDisk, &folder), Err(ManifestError::Read { .. })));
+    fs::remove_file(directory.join("weights.bin")).unwrap();
+    assert!(matches!(verify(&RealDisk, &directory), Err(ManifestError::Read { .. })));
 }
 
 #[test]
 fn a_directory_renamed_to_another_step_is_rejected() {
-    let place = tempfile::tempdir().unwrap();
-    let folder = write_checkpoint(place.path(), 1, &[("a", b"a")]);
-    let renamed = place.path().join("step-2");
-    fs::rename(folder, &renamed).unwrap();
+    let root = tempfile::tempdir().unwrap();
+    let directory = write_checkpoint(root.path(), 1, &[("a", b"a")]);
+    let renamed = root.path().join("step-2");
+    fs::rename(directory, &renamed).unwrap();
     assert!(matches!(
         verify(&RealDisk, &renamed),
         Err(ManifestError::OtherStep { folder: 2, manifest: 1 })
@@ -141,29 +141,29 @@ fn a_directory_renamed_to_another_step_is_rejected() {
 
 #[test]
 fn links_and_pipes_are_not_followed() {
-    let place = tempfile::tempdir().unwrap();
-    let outside = place.path().join("secret");
+    let root = tempfile::tempdir().unwrap();
+    let outside = root.path().join("secret");
     fs::write(&outside, b"abc").unwrap();
-    let folder = write_checkpoint(place.path(), 1, &[("a", b"abc"), ("sub/b", b"abc")]);
+    let directory = write_checkpoint(root.path(), 1, &[("a", b"abc"), ("sub/b", b"abc")]);
 
-    fs::remove_file(folder.join("a")).unwrap();
-    symlink(&outside, folder.join("a")).unwrap();
-    assert!(matches!(verify(&RealDisk, &folder), Err(ManifestError::Read { .. })));
+    fs::remove_file(directory.join("a")).unwrap();
+    symlink(&outside, directory.join("a")).unwrap();
+    assert!(matches!(verify(&RealDisk, &directory), Err(ManifestError::Read { .. })));
 
-    fs::remove_file(folder.join("a")).unwrap();
+    fs::remove_file(directory.join("a")).unwrap();
     nix::unistd::mkfifo(
-        &folder.join("a"),
+        &directory.join("a"),
         nix::sys::stat::Mode::S_IRUSR | nix::sys::stat::Mode::S_IWUSR,
     )
     .unwrap();
-    assert!(matches!(verify(&RealDisk, &folder), Err(ManifestError::Read { .. })));
+    assert!(matches!(verify(&RealDisk, &directory), Err(ManifestError::Read { .. })));
 
-    fs::remove_file(folder.join("a")).unwrap();
-    fs::write(folder.join("a"), b"abc").unwrap();
-    let elsewhere = place.path().join("elsewhere");
-    fs::rename(folder.join("sub"), &elsewhere).unwrap();
-    symlink(&elsewhere, folder.join("sub")).unwrap();
-    assert!(matches!(verify(&RealDisk, &folder), Err(ManifestError::Read { .. })));
+    fs::remove_file(directory.join("a")).unwrap();
+    fs::write(directory.join("a"), b"abc").unwrap();
+    let elsewhere = root.path().join("elsewhere");
+    fs::rename(directory.join("sub"), &elsewhere).unwrap();
+    symlink(&elsewhere, directory.join("sub")).unwrap();
+    assert!(matches!(verify(&RealDisk, &directory), Err(ManifestError::Read { .. })));
 }
 
 #[test]
@@ -185,23 +185,23 @@ fn only_canonical_step_names_count() {
 
 #[test]
 fn the_newest_complete_checkpoint_is_chosen_past_a_truncated_one() {
-    let place = tempfile::tempdir().unwrap();
+    let root = tempfile::tempdir().unwrap();
     assert!(
-        newest_verified(&RealDisk, &place.path().join("absent"))
+        newest_verified(&RealDisk, &root.path().join("absent"))
             .unwrap()
             .is_none()
     );
-    write_checkpoint(place.path(), 9, &[("w", b"nine")]);
-    write_checkpoint(place.path(), 10, &[("w", b"ten")]);
-    let truncated = write_checkpoint(place.path(), 11, &[("w", b"eleven")]);
+    write_checkpoint(root.path(), 9, &[("w", b"nine")]);
+    write_checkpoint(root.path(), 10, &[("w", b"ten")]);
+    let truncated = write_checkpoint(root.path(), 11, &[("w", b"eleven")]);
     fs::write(truncated.join("w"), b"ele").unwrap();
-    fs::create_dir(place.path().join("step-12")).unwrap();
-    fs::create_dir(place.path().join("step-13.tmp")).unwrap();
+    fs::create_dir(root.path().join("step-12")).unwrap();
+    fs::create_dir(root.path().join("step-13.tmp")).unwrap();
 
-    let (folder, read) = newest_verified(&RealDisk, place.path()).unwrap().unwrap();
+    let (directory, loaded) = newest_verified(&RealDisk, root.path()).unwrap().unwrap();
 
-    assert_eq!(read.manifest.step, 10);
-    assert_eq!(folder, place.path().join("step-10"));
+    assert_eq!(loaded.manifest.step, 10);
+    assert_eq!(directory, root.path().join("step-10"));
 }
 
 #[test]

@@ -227,11 +227,11 @@ fn pushing_requires_a_placed_node_and_a_current_token() {
 fn an_unapplied_lease_is_retried_and_a_deleted_one_denied() {
     let replica = replica(2, state());
     let gone = LeaseId::from_index(13);
-    let coming = LeaseId::from_index(101);
+    let unapplied = LeaseId::from_index(101);
     assert_eq!(replica.may_push(NodeId(1), gone, fence(42)), Permission::Denied);
-    assert_eq!(replica.may_push(NodeId(1), coming, fence(42)), Permission::NotYet);
+    assert_eq!(replica.may_push(NodeId(1), unapplied, fence(42)), Permission::NotYet);
     assert_eq!(replica.may_read(NodeId(1), gone), Permission::Denied);
-    assert_eq!(replica.may_read(NodeId(1), coming), Permission::NotYet);
+    assert_eq!(replica.may_read(NodeId(1), unapplied), Permission::NotYet);
 }
 
 #[test]
@@ -270,13 +270,13 @@ fn unreachable_nodes_are_targets_only_as_a_last_resort() {
 #[test]
 fn reachable_holders_and_the_next_target_are_fenced() {
     let mut state = state();
-    assert_eq!(replica(1, state.clone()).gates(LEASE).len(), 1);
+    assert_eq!(replica(1, state.clone()).stores_to_fence(LEASE).len(), 1);
     change(&mut state, |lease| {
         lease.checkpoints = vec![checkpoint(1, &[1, 2]), checkpoint(2, &[1, 3])]
     });
-    assert_eq!(replica(1, state.clone()).gates(LEASE), [NodeId(2), NodeId(3)]);
+    assert_eq!(replica(1, state.clone()).stores_to_fence(LEASE), [NodeId(2), NodeId(3)]);
     set_status(&mut state, 3, NodeStatus::Lost);
-    assert_eq!(replica(1, state).gates(LEASE), [NodeId(2)]);
+    assert_eq!(replica(1, state).stores_to_fence(LEASE), [NodeId(2)]);
 }
 
 #[test]
@@ -307,12 +307,12 @@ fn only_later_attempts_resume_past_the_assigned_checkpoint() {
 fn a_restarted_rank_never_resumes_before_the_assigned_step() {
     let mut state = state();
     change(&mut state, |lease| {
-        let of_another = Checkpoint {
+        let other_rank = Checkpoint {
             rank: 1,
             ..checkpoint(20, &[2])
         };
-        lease.checkpoints = vec![checkpoint(10, &[2]), of_another.clone()];
-        lease.placement.as_mut().unwrap().restore = Some(of_another);
+        lease.checkpoints = vec![checkpoint(10, &[2]), other_rank.clone()];
+        lease.placement.as_mut().unwrap().restore = Some(other_rank);
     });
     let point = replica(1, state).restore_point(LEASE, attempt(42, 2)).unwrap();
     assert_eq!(point.step, 20);
@@ -336,13 +336,13 @@ fn retention_covers_the_newest_two_and_pinned_and_pending_checkpoints() {
         lease.checkpoints = (1..=5).map(|step| checkpoint(step, &[1])).collect();
         lease.placement.as_mut().unwrap().restore = Some(checkpoint(2, &[1]));
     });
-    let keep = Keep::of(state.leases.get(&LEASE).unwrap(), NodeId(1));
-    let kept: Vec<u64> = (1..=7)
-        .filter(|step| keep.wants(*step, Digest([*step as u8; 32])))
+    let retention = Retention::of(state.leases.get(&LEASE).unwrap(), NodeId(1));
+    let retained: Vec<u64> = (1..=7)
+        .filter(|step| retention.retains(*step, Digest([*step as u8; 32])))
         .collect();
-    assert_eq!(kept, [2, 4, 5, 6, 7]);
+    assert_eq!(retained, [2, 4, 5, 6, 7]);
     assert!(
-        !keep.wants(5, Digest([99; 32])),
+        !retention.retains(5, Digest([99; 32])),
         "another checkpoint of a committed step"
     );
 }
@@ -354,30 +354,30 @@ fn a_store_retains_the_newest_two_that_list_it_as_holder() {
         let held_by = |step| if step <= 3 { [1, 2] } else { [1, 3] };
         lease.checkpoints = (1..=7).map(|step| checkpoint(step, &held_by(step))).collect();
     });
-    let keep = Keep::of(state.leases.get(&LEASE).unwrap(), NodeId(2));
-    let kept: Vec<u64> = (1..=7)
-        .filter(|step| keep.wants(*step, Digest([*step as u8; 32])))
+    let retention = Retention::of(state.leases.get(&LEASE).unwrap(), NodeId(2));
+    let retained: Vec<u64> = (1..=7)
+        .filter(|step| retention.retains(*step, Digest([*step as u8; 32])))
         .collect();
-    assert_eq!(kept, [2, 3, 6, 7]);
+    assert_eq!(retained, [2, 3, 6, 7]);
 }
 
 #[test]
 fn garbage_collection_deletes_ended_leases_but_not_unapplied_ones() {
-    let place = tempfile::tempdir().unwrap();
-    let store = Store::open(Arc::new(PrivateDisk), place.path().join("store")).unwrap();
-    let coming = LeaseId::from_index(101);
+    let root = tempfile::tempdir().unwrap();
+    let store = Store::open(Arc::new(PrivateDisk), root.path().join("store")).unwrap();
+    let unapplied = LeaseId::from_index(101);
     let gone = LeaseId::from_index(13);
-    for lease in [LEASE, coming, gone] {
-        store.show(lease, fence(42)).unwrap();
+    for lease in [LEASE, unapplied, gone] {
+        store.advance_fence(lease, fence(42)).unwrap();
     }
     let mut state = state();
-    replica(1, state.clone()).keep_house(&store).unwrap();
-    assert_eq!(store.leases().unwrap(), [coming, LEASE]);
+    replica(1, state.clone()).collect_garbage(&store).unwrap();
+    assert_eq!(store.leases().unwrap(), [unapplied, LEASE]);
     change(&mut state, |lease| {
         lease.status = LeaseStatus::Ended(EndReason::Completed)
     });
-    replica(1, state).keep_house(&store).unwrap();
-    assert_eq!(store.leases().unwrap(), [coming]);
+    replica(1, state).collect_garbage(&store).unwrap();
+    assert_eq!(store.leases().unwrap(), [unapplied]);
 }
 
 #[tokio::test]

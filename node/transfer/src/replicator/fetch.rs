@@ -8,28 +8,28 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use holdfast_proto::id::{Digest, NodeId};
 
-use super::{ANSWER_WAIT, CarryError, Courier, LOSS_WAIT, blocking, losses_max};
+use super::{REQUEST_TIMEOUT, RETRY_BACKOFF, Replicator, TransferError, blocking, retries_max};
 use crate::manifest::{Manifest, digest_of};
 use crate::push::FILES_IN_FLIGHT;
-use crate::store::{Committed, Offered, Placed};
+use crate::store::{CommitOutcome, OfferOutcome, WriteOutcome};
 use crate::threads::Threads;
-use crate::wire::{CheckpointName, Need, PIECE_BYTES, Reply, Request};
+use crate::wire::{CheckpointName, MissingFile, PIECE_BYTES, Reply, Request};
 
 /// A holder is abandoned after its data fails verification this many times.
 const ROUNDS_MAX: u32 = 3;
 
-impl<RT: Threads> Courier<RT> {
+impl<RT: Threads> Replicator<RT> {
     /// Fetches the checkpoint whose manifest has `digest`.
-    pub(super) async fn fetch(&self, from: NodeId, name: CheckpointName, digest: Digest) -> Result<(), CarryError> {
+    pub(super) async fn fetch(&self, from: NodeId, name: CheckpointName, digest: Digest) -> Result<(), TransferError> {
         let request = Request::Manifest {
             lease: name.lease,
             manifest: digest,
         };
-        let bytes = match self.ask_again(from, &request, false).await? {
+        let bytes = match self.call_with_retry(from, &request, false).await? {
             (Reply::Manifest, bytes) if digest_of(&bytes) == digest => bytes,
-            (Reply::NotHeld, _) => return Err(CarryError::NotHeld(from)),
+            (Reply::NotHeld, _) => return Err(TransferError::NotHeld(from)),
             _ => {
-                return Err(CarryError::Answer {
+                return Err(TransferError::Answer {
                     node: from,
                     source: None,
                 });
@@ -38,7 +38,7 @@ impl<RT: Threads> Courier<RT> {
         let manifest = Manifest::parse(&bytes).map_err(crate::store::StoreError::from)?;
         for _ in 0..ROUNDS_MAX {
             let (store, offer) = (self.store.clone(), bytes.clone());
-            let Offered::Needed(needs) = blocking::<RT, _>(move || store.offer(name, &offer)).await? else {
+            let OfferOutcome::Needed(needs) = blocking::<RT, _>(move || store.offer(name, &offer)).await? else {
                 return Ok(());
             };
             let files: BTreeSet<u32> = needs.iter().map(|need| need.file).collect();
@@ -49,11 +49,11 @@ impl<RT: Threads> Courier<RT> {
                 .try_collect::<()>()
                 .await?;
             let store = self.store.clone();
-            if blocking::<RT, _>(move || store.commit(name, digest)).await? == Committed::Held {
+            if blocking::<RT, _>(move || store.commit(name, digest)).await? == CommitOutcome::Held {
                 return Ok(());
             }
         }
-        Err(CarryError::Answer {
+        Err(TransferError::Answer {
             node: from,
             source: None,
         })
@@ -65,10 +65,10 @@ impl<RT: Threads> Courier<RT> {
         name: CheckpointName,
         digest: Digest,
         manifest: &Manifest,
-        need: Need,
-    ) -> Result<(), CarryError> {
+        need: MissingFile,
+    ) -> Result<(), TransferError> {
         let file = need.file;
-        let nonsense = || CarryError::Answer {
+        let invalid_response = || TransferError::Answer {
             node: from,
             source: None,
         };
@@ -76,7 +76,7 @@ impl<RT: Threads> Courier<RT> {
             .files
             .get(file as usize)
             .map(|file| file.bytes)
-            .ok_or_else(nonsense)?;
+            .ok_or_else(invalid_response)?;
         let mut offset = need.offset;
         while offset < bytes {
             let request = Request::Read {
@@ -86,7 +86,7 @@ impl<RT: Threads> Courier<RT> {
                 offset,
                 bytes: PIECE_BYTES,
             };
-            let part = match self.ask_again(from, &request, true).await? {
+            let part = match self.call_with_retry(from, &request, true).await? {
                 (
                     Reply::Bytes {
                         file: echoed,
@@ -94,37 +94,37 @@ impl<RT: Threads> Courier<RT> {
                     },
                     part,
                 ) if (echoed, at) == (file, offset) => part,
-                (Reply::NotHeld, _) => return Err(CarryError::NotHeld(from)),
-                _ => return Err(nonsense()),
+                (Reply::NotHeld, _) => return Err(TransferError::NotHeld(from)),
+                _ => return Err(invalid_response()),
             };
             if part.is_empty() {
-                return Err(nonsense());
+                return Err(invalid_response());
             }
             let store = self.store.clone();
-            match blocking::<RT, _>(move || store.place(name, file, offset, &part)).await? {
-                Placed::Took(after) => offset = after,
-                Placed::At(end) if end <= bytes => offset = end,
-                Placed::At(_) => return Err(nonsense()),
+            match blocking::<RT, _>(move || store.write_piece(name, file, offset, &part)).await? {
+                WriteOutcome::Took(after) => offset = after,
+                WriteOutcome::At(end) if end <= bytes => offset = end,
+                WriteOutcome::At(_) => return Err(invalid_response()),
             }
         }
         Ok(())
     }
 
     /// Sends a request and retries transient failures, which is safe because reads are idempotent.
-    async fn ask_again(
+    async fn call_with_retry(
         &self,
         from: NodeId,
         request: &Request,
-        heard: bool,
-    ) -> Result<(Reply, bytes::Bytes), CarryError> {
-        let mut losses = 0;
+        has_responded: bool,
+    ) -> Result<(Reply, bytes::Bytes), TransferError> {
+        let mut retries = 0;
         loop {
-            match self.ask(from, request, &[], ANSWER_WAIT).await {
-                Err(error) if losses < losses_max(&error, heard) => {
-                    losses += 1;
-                    RT::sleep(LOSS_WAIT * losses).await;
+            match self.call(from, request, &[], REQUEST_TIMEOUT).await {
+                Err(error) if retries < retries_max(&error, has_responded) => {
+                    retries += 1;
+                    RT::sleep(RETRY_BACKOFF * retries).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }

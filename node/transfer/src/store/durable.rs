@@ -8,10 +8,10 @@ use holdfast_proto::id::Digest;
 use holdfast_storage::disk::{Disk, DiskFile, Open};
 
 use super::{StoreError, disk as failed};
-use crate::manifest::{Manifest, read_through};
+use crate::manifest::{Manifest, read_hashed};
 
 /// Creates a directory and its missing parents.
-pub(super) fn create_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+pub(super) fn create_dir(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     disk.create_dir(path)
         .map_err(|error| failed("create directory", path, error))
 }
@@ -26,7 +26,7 @@ pub(super) fn list(disk: &dyn Disk, path: &Path) -> Result<Vec<PathBuf>, StoreEr
 }
 
 /// Removes a directory recursively, if it exists.
-pub(super) fn remove_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+pub(super) fn remove_dir_all(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     match disk.remove_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path, error)),
         _ => Ok(()),
@@ -34,15 +34,15 @@ pub(super) fn remove_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreErr
 }
 
 /// Replaces a small file atomically and durably, through a temporary file.
-pub(super) fn write_whole(disk: &dyn Disk, folder: &Path, name: &str, content: &[u8]) -> Result<(), StoreError> {
-    let temporary = folder.join(format!("{name}.tmp"));
+pub(super) fn write_atomic(disk: &dyn Disk, directory: &Path, name: &str, content: &[u8]) -> Result<(), StoreError> {
+    let temporary = directory.join(format!("{name}.tmp"));
     let written = disk.open(&temporary, Open::Create).and_then(|file| {
         file.write_at(content, 0)?;
         file.sync_data()
     });
     written.map_err(|error| failed("write", &temporary, error))?;
-    rename(disk, &temporary, &folder.join(name))?;
-    sync_folder(disk, folder)
+    rename(disk, &temporary, &directory.join(name))?;
+    sync_dir(disk, directory)
 }
 
 /// Copies up to `bytes_max` bytes to the file `name`, fsyncs it and returns their digest.
@@ -50,21 +50,21 @@ pub(super) fn copy_hashed(
     disk: &dyn Disk,
     source: &dyn DiskFile,
     bytes_max: u64,
-    folder: &Path,
+    directory: &Path,
     name: &str,
 ) -> Result<Digest, StoreError> {
-    let path = folder.join(name);
+    let path = directory.join(name);
     create_parent(disk, &path)?;
     let copied = disk
         .open(&path, Open::Create)
-        .and_then(|target| read_through(source, bytes_max, |part, offset| target.write_at(part, offset)));
+        .and_then(|target| read_hashed(source, bytes_max, |part, offset| target.write_at(part, offset)));
     let digest = copied.map_err(|error| failed("copy to", &path, error))?;
     sync_file(disk, &path)?;
     Ok(digest)
 }
 
 pub(super) fn create_parent(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
-    path.parent().map_or(Ok(()), |parent| create_folder(disk, parent))
+    path.parent().map_or(Ok(()), |parent| create_dir(disk, parent))
 }
 
 /// The rename is durable only after the parent directory is fsynced.
@@ -84,19 +84,19 @@ pub(super) fn sync_file(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> 
 }
 
 /// Makes a directory's entries durable.
-pub(super) fn sync_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+pub(super) fn sync_dir(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     disk.sync_dir(path).map_err(|error| failed("sync", path, error))
 }
 
 /// Fsyncs a checkpoint's directory and all its subdirectories.
-pub(super) fn sync_folders(disk: &dyn Disk, folder: &Path, manifest: &Manifest) -> Result<(), StoreError> {
-    let mut folders = BTreeSet::from([folder.to_owned()]);
+pub(super) fn sync_dirs(disk: &dyn Disk, directory: &Path, manifest: &Manifest) -> Result<(), StoreError> {
+    let mut directories = BTreeSet::from([directory.to_owned()]);
     for file in &manifest.files {
         let mut parent = Path::new(&file.name).parent();
         while let Some(part) = parent.filter(|part| !part.as_os_str().is_empty()) {
-            folders.insert(folder.join(part));
+            directories.insert(directory.join(part));
             parent = part.parent();
         }
     }
-    folders.iter().try_for_each(|folder| sync_folder(disk, folder))
+    directories.iter().try_for_each(|directory| sync_dir(disk, directory))
 }

@@ -11,10 +11,13 @@ use std::sync::{Arc, PoisonError};
 use holdfast_proto::id::{Digest, Fence, FencingToken};
 use holdfast_storage::disk::{Disk, DiskFile, Open};
 
-use super::{Committed, Held, INCOMING_NAME, Offered, Placed, Store, StoreError, disk, durable, file_of};
+use super::{
+    CommitOutcome, INCOMING_NAME, OfferOutcome, Store, StoreError, StoredCheckpoint, WriteOutcome, disk, durable,
+    file_of,
+};
 use crate::manifest;
-use crate::manifest::{MANIFEST_NAME, Manifest, ManifestFile, ReadManifest};
-use crate::wire::{CheckpointName, Need};
+use crate::manifest::{LoadedManifest, MANIFEST_NAME, Manifest, ManifestFile};
+use crate::wire::{CheckpointName, MissingFile};
 
 impl Store {
     /// Starts or resumes a transfer: advances the fence and returns the missing files. Files that another checkpoint of
@@ -22,7 +25,7 @@ impl Store {
     ///
     /// # Errors
     /// When the token is stale, the manifest is invalid or the disk fails.
-    pub fn offer(&self, name: CheckpointName, manifest_bytes: &[u8]) -> Result<Offered, StoreError> {
+    pub fn offer(&self, name: CheckpointName, manifest_bytes: &[u8]) -> Result<OfferOutcome, StoreError> {
         let manifest = Manifest::parse(manifest_bytes)?;
         if manifest.step != name.step {
             return Err(StoreError::OtherStep {
@@ -30,56 +33,61 @@ impl Store {
                 manifest: manifest.step,
             });
         }
-        self.show(name.lease, name.fence)?;
+        self.advance_fence(name.lease, name.fence)?;
         let digest = manifest::digest_of(manifest_bytes);
-        if let Ok(there) = manifest::read_manifest(&*self.disk, &self.place_of(&name)) {
-            if there.digest != digest {
+        if let Ok(existing) = manifest::read_manifest(&*self.disk, &self.published_dir(&name)) {
+            if existing.digest != digest {
                 return Err(StoreError::Conflict { step: name.step });
             }
-            self.sync_place(&name)?;
-            return Ok(Offered::Held);
+            self.sync_published(&name)?;
+            return Ok(OfferOutcome::Held);
         }
-        let folder = self.incoming_folder(&name);
-        if manifest::read_manifest(&*self.disk, &folder).is_ok_and(|before| before.digest != digest) {
-            durable::remove_folder(&*self.disk, &folder)?;
+        let directory = self.incoming_dir(&name);
+        if manifest::read_manifest(&*self.disk, &directory).is_ok_and(|before| before.digest != digest) {
+            durable::remove_dir_all(&*self.disk, &directory)?;
         }
-        durable::create_folder(&*self.disk, &folder)?;
-        durable::write_whole(&*self.disk, &folder, MANIFEST_NAME, manifest_bytes)?;
-        let needs = self.stage_files(&name, &folder, &manifest)?;
-        let read = Arc::new(ReadManifest {
+        durable::create_dir(&*self.disk, &directory)?;
+        durable::write_atomic(&*self.disk, &directory, MANIFEST_NAME, manifest_bytes)?;
+        let needs = self.stage_files(&name, &directory, &manifest)?;
+        let loaded = Arc::new(LoadedManifest {
             manifest,
             bytes: manifest_bytes.to_vec(),
             digest,
         });
-        self.open
+        self.offers
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(name, read);
-        Ok(Offered::Needed(needs))
+            .insert(name, loaded);
+        Ok(OfferOutcome::Needed(needs))
     }
 
-    fn stage_files(&self, name: &CheckpointName, folder: &Path, manifest: &Manifest) -> Result<Vec<Need>, StoreError> {
-        let held = self.held(name.lease)?;
+    fn stage_files(
+        &self,
+        name: &CheckpointName,
+        directory: &Path,
+        manifest: &Manifest,
+    ) -> Result<Vec<MissingFile>, StoreError> {
+        let stored = self.checkpoints(name.lease)?;
         let mut needs = Vec::new();
         for (index, file) in manifest.files.iter().enumerate() {
-            let path = folder.join(&file.name);
+            let path = directory.join(&file.name);
             durable::create_parent(&*self.disk, &path)?;
-            let there = self.disk.open(&path, Open::Read).and_then(|file| file.size()).ok();
-            let offset = match there {
+            let existing = self.disk.open(&path, Open::Read).and_then(|file| file.size()).ok();
+            let offset = match existing {
                 Some(length) if length <= file.bytes => length,
                 Some(_) => {
                     self.disk.remove(&path).map_err(|error| disk("remove", &path, error))?;
                     0
                 }
-                None if link_from(&*self.disk, &held, file, folder) => file.bytes,
+                None if link_from(&*self.disk, &stored, file, directory) => file.bytes,
                 None => 0,
             };
             if offset < file.bytes {
                 let file = u32::try_from(index).expect("a manifest's files are bounded");
-                needs.push(Need { file, offset });
+                needs.push(MissingFile { file, offset });
             } else if file.bytes == 0 {
                 // No piece is sent for an empty file, so create it here.
-                self.open_end(&path)?;
+                self.open_or_create(&path)?;
             }
         }
         Ok(needs)
@@ -89,15 +97,21 @@ impl Store {
     ///
     /// # Errors
     /// When the token is stale, no offer is open, the file would exceed its size or the disk fails.
-    pub fn place(&self, name: CheckpointName, file: u32, offset: u64, bytes: &[u8]) -> Result<Placed, StoreError> {
-        self.check(&name)?;
-        let read = self.open_offer(&name)?;
-        let expected = file_of(&read.manifest, file)?;
-        let path = self.incoming_folder(&name).join(&expected.name);
-        let target = self.open_end(&path)?;
+    pub fn write_piece(
+        &self,
+        name: CheckpointName,
+        file: u32,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<WriteOutcome, StoreError> {
+        self.check_fence(&name)?;
+        let loaded = self.open_offer(&name)?;
+        let expected = file_of(&loaded.manifest, file)?;
+        let path = self.incoming_dir(&name).join(&expected.name);
+        let target = self.open_or_create(&path)?;
         let end = target.size().map_err(|error| disk("read", &path, error))?;
         if end != offset {
-            return Ok(Placed::At(end));
+            return Ok(WriteOutcome::At(end));
         }
         let after = offset.saturating_add(bytes.len() as u64);
         if after > expected.bytes {
@@ -106,10 +120,10 @@ impl Store {
         target
             .write_at(bytes, offset)
             .map_err(|error| disk("write", &path, error))?;
-        Ok(Placed::Took(after))
+        Ok(WriteOutcome::Took(after))
     }
 
-    fn open_end(&self, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
+    fn open_or_create(&self, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
         self.disk
             .open(path, Open::Ensure)
             .map_err(|error| disk("open", path, error))
@@ -122,93 +136,93 @@ impl Store {
         file: &ManifestFile,
         source: &dyn DiskFile,
     ) -> Result<(), StoreError> {
-        let folder = self.incoming_folder(name);
+        let directory = self.incoming_dir(name);
         // Copy only the manifest's length: the source may have grown since its size was checked.
-        durable::copy_hashed(&*self.disk, source, file.bytes, &folder, &file.name).map(|_| ())
+        durable::copy_hashed(&*self.disk, source, file.bytes, &directory, &file.name).map(|_| ())
     }
 
     /// Verifies every file and, if all match the manifest, durably publishes the checkpoint.
     ///
     /// # Errors
     /// When the token is stale, no offer of this manifest is open or the disk fails.
-    pub fn commit(&self, name: CheckpointName, manifest: Digest) -> Result<Committed, StoreError> {
-        self.check(&name)?;
-        let place = self.place_of(&name);
-        if manifest::read_manifest(&*self.disk, &place).is_ok_and(|there| there.digest == manifest) {
-            self.sync_place(&name)?;
-            return Ok(Committed::Held);
+    pub fn commit(&self, name: CheckpointName, manifest: Digest) -> Result<CommitOutcome, StoreError> {
+        self.check_fence(&name)?;
+        let destination = self.published_dir(&name);
+        if manifest::read_manifest(&*self.disk, &destination).is_ok_and(|existing| existing.digest == manifest) {
+            self.sync_published(&name)?;
+            return Ok(CommitOutcome::Held);
         }
-        let read = self.open_offer(&name)?;
-        if read.digest != manifest {
+        let loaded = self.open_offer(&name)?;
+        if loaded.digest != manifest {
             return Err(StoreError::NotOffered);
         }
-        let folder = self.incoming_folder(&name);
-        let corrupt = remove_corrupt(&*self.disk, &folder, &read.manifest)?;
+        let directory = self.incoming_dir(&name);
+        let corrupt = remove_corrupt(&*self.disk, &directory, &loaded.manifest)?;
         if !corrupt.is_empty() {
-            return Ok(Committed::Corrupt(corrupt));
+            return Ok(CommitOutcome::Corrupt(corrupt));
         }
-        for file in &read.manifest.files {
-            durable::sync_file(&*self.disk, &folder.join(&file.name))?;
+        for file in &loaded.manifest.files {
+            durable::sync_file(&*self.disk, &directory.join(&file.name))?;
         }
-        durable::sync_folders(&*self.disk, &folder, &read.manifest)?;
-        self.give_place(&name, &folder, &place)?;
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&name);
-        Ok(Committed::Held)
+        durable::sync_dirs(&*self.disk, &directory, &loaded.manifest)?;
+        self.publish(&name, &directory, &destination)?;
+        self.offers.lock().unwrap_or_else(PoisonError::into_inner).remove(&name);
+        Ok(CommitOutcome::Held)
     }
 
-    fn give_place(&self, name: &CheckpointName, folder: &Path, place: &Path) -> Result<(), StoreError> {
+    fn publish(&self, name: &CheckpointName, directory: &Path, destination: &Path) -> Result<(), StoreError> {
         // The fence may have advanced during verification. Check again, and hold the lock across the rename.
         let mut fences = self.fences();
-        let shown = self.shown_in(&mut fences, name.lease)?;
-        if name.fence < shown {
-            return Err(StoreError::Stale { shown });
+        let highest = self.load_fence(&mut fences, name.lease)?;
+        if name.fence < highest {
+            return Err(StoreError::Stale { shown: highest });
         }
-        durable::create_folder(&*self.disk, &self.lease_folder(name.lease).join(start_name(name)))?;
-        durable::rename(&*self.disk, folder, place)?;
+        durable::create_dir(&*self.disk, &self.lease_dir(name.lease).join(attempt_dir_name(name)))?;
+        durable::rename(&*self.disk, directory, destination)?;
         drop(fences);
-        self.sync_place(name)
+        self.sync_published(name)
     }
 
     /// Makes a checkpoint's rename durable. Also needed when it is found already published, because the publisher's
     /// fsync may be pending or have failed.
-    fn sync_place(&self, name: &CheckpointName) -> Result<(), StoreError> {
-        let lease = self.lease_folder(name.lease);
-        durable::sync_folder(&*self.disk, &lease.join(start_name(name)))?;
-        durable::sync_folder(&*self.disk, &lease)?;
-        durable::sync_folder(&*self.disk, &self.root)
+    fn sync_published(&self, name: &CheckpointName) -> Result<(), StoreError> {
+        let lease = self.lease_dir(name.lease);
+        durable::sync_dir(&*self.disk, &lease.join(attempt_dir_name(name)))?;
+        durable::sync_dir(&*self.disk, &lease)?;
+        durable::sync_dir(&*self.disk, &self.root)
     }
 
-    fn open_offer(&self, name: &CheckpointName) -> Result<Arc<ReadManifest>, StoreError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(read) = open.get(name) {
-            return Ok(read.clone());
+    fn open_offer(&self, name: &CheckpointName) -> Result<Arc<LoadedManifest>, StoreError> {
+        let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(loaded) = offers.get(name) {
+            return Ok(loaded.clone());
         }
-        let read =
-            manifest::read_manifest(&*self.disk, &self.incoming_folder(name)).map_err(|_| StoreError::NotOffered)?;
-        Ok(open.entry(*name).or_insert(Arc::new(read)).clone())
+        let loaded =
+            manifest::read_manifest(&*self.disk, &self.incoming_dir(name)).map_err(|_| StoreError::NotOffered)?;
+        Ok(offers.entry(*name).or_insert(Arc::new(loaded)).clone())
     }
 
-    pub(super) fn incoming_folder(&self, name: &CheckpointName) -> PathBuf {
-        let folder = format!("{}-{}", start_name(name), manifest::step_name(name.step));
-        self.lease_folder(name.lease).join(INCOMING_NAME).join(folder)
+    pub(super) fn incoming_dir(&self, name: &CheckpointName) -> PathBuf {
+        let directory = format!("{}-{}", attempt_dir_name(name), manifest::step_name(name.step));
+        self.lease_dir(name.lease).join(INCOMING_NAME).join(directory)
     }
 
-    fn place_of(&self, name: &CheckpointName) -> PathBuf {
-        self.lease_folder(name.lease)
-            .join(start_name(name))
+    fn published_dir(&self, name: &CheckpointName) -> PathBuf {
+        self.lease_dir(name.lease)
+            .join(attempt_dir_name(name))
             .join(manifest::step_name(name.step))
     }
 }
 
 /// Each attempt has its own directory, so their checkpoints stay apart even if the store loses a fencing token.
-fn start_name(name: &CheckpointName) -> String {
+fn attempt_dir_name(name: &CheckpointName) -> String {
     let Fence { token, epoch, attempt } = name.fence;
     format!("t{token}-e{epoch}-a{attempt}-r{}", name.rank)
 }
 
 /// Parses the fence from the name of an attempt's directory or an incoming one.
-pub(super) fn fence_of(folder: &Path) -> Option<Fence> {
-    let mut parts = folder.file_name()?.to_str()?.split('-');
+pub(super) fn fence_of(directory: &Path) -> Option<Fence> {
+    let mut parts = directory.file_name()?.to_str()?.split('-');
     let token: FencingToken = parts.next()?.strip_prefix('t')?.parse().ok()?;
     let epoch = parts.next()?.strip_prefix('e')?.parse().ok()?;
     let attempt = parts.next()?.strip_prefix('a')?.parse().ok()?;
@@ -221,19 +235,19 @@ pub(super) fn fence_of(folder: &Path) -> Option<Fence> {
 
 /// Hard-links an identical file from a stored checkpoint, and returns whether it did. Verifies it now, because the
 /// commit would detect corruption only after everything else was sent.
-fn link_from(on: &dyn Disk, held: &[Held], wanted: &ManifestFile, folder: &Path) -> bool {
-    let source = held.iter().find_map(|held| {
-        let file = held
+fn link_from(on: &dyn Disk, stored: &[StoredCheckpoint], wanted: &ManifestFile, directory: &Path) -> bool {
+    let source = stored.iter().find_map(|stored| {
+        let file = stored
             .read
             .manifest
             .files
             .iter()
             .find(|file| file.blake3 == wanted.blake3 && file.bytes > 0)?;
-        Some(held.folder.join(&file.name))
+        Some(stored.folder.join(&file.name))
     });
-    let path = folder.join(&wanted.name);
+    let path = directory.join(&wanted.name);
     let linked = source.is_some_and(|source| on.link(&source, &path).is_ok());
-    if linked && manifest::verify_file(on, folder, wanted).is_err() {
+    if linked && manifest::verify_file(on, directory, wanted).is_err() {
         let _ = on.remove(&path);
         return false;
     }
@@ -241,11 +255,11 @@ fn link_from(on: &dyn Disk, held: &[Held], wanted: &ManifestFile, folder: &Path)
 }
 
 /// Removes files that fail verification, so that they are sent again, and returns their indexes.
-fn remove_corrupt(on: &dyn Disk, folder: &Path, manifest: &Manifest) -> Result<Vec<u32>, StoreError> {
+fn remove_corrupt(on: &dyn Disk, directory: &Path, manifest: &Manifest) -> Result<Vec<u32>, StoreError> {
     let mut corrupt = Vec::new();
     for (index, file) in manifest.files.iter().enumerate() {
-        if manifest::verify_file(on, folder, file).is_err() {
-            let path = folder.join(&file.name);
+        if manifest::verify_file(on, directory, file).is_err() {
+            let path = directory.join(&file.name);
             match on.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(disk("remove", &path, error)),
                 _ => corrupt.push(u32::try_from(index).expect("a manifest's files are bounded")),
@@ -254,3 +268,5 @@ fn remove_corrupt(on: &dyn Disk, folder: &Path, manifest: &Manifest) -> Result<V
     }
     Ok(corrupt)
 }
+
+released_names!(store::staging);

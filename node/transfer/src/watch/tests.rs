@@ -12,9 +12,9 @@ use crate::test_cluster::{Cluster, LEASE, fence};
 /// Records proposals. Returns the scripted outcomes in order, then `Applied`.
 #[derive(Default)]
 struct Log {
-    answers: Mutex<VecDeque<Outcome>>,
+    outcomes: Mutex<VecDeque<Outcome>>,
     proposed: Mutex<Vec<Checkpoint>>,
-    passed_over: Mutex<Vec<(u64, String)>>,
+    skipped: Mutex<Vec<(u64, String)>>,
     count: watch::Sender<usize>,
 }
 
@@ -31,13 +31,13 @@ impl Commits for Log {
             index: 1,
             events: Vec::new(),
         };
-        let answer = self.answers.lock().unwrap().pop_front().unwrap_or(applied);
-        Box::pin(std::future::ready(answer))
+        let outcome = self.outcomes.lock().unwrap().pop_front().unwrap_or(applied);
+        Box::pin(std::future::ready(outcome))
     }
 
     fn pass_over(&self, lease: LeaseId, with: Fence, step: u64, reason: String) -> BoxFuture<'_, Outcome> {
         assert_eq!((lease, with), (LEASE, fence(42)));
-        self.passed_over.lock().unwrap().push((step, reason));
+        self.skipped.lock().unwrap().push((step, reason));
         Box::pin(std::future::ready(Outcome::Applied {
             index: 1,
             events: Vec::new(),
@@ -60,36 +60,36 @@ impl Log {
     }
 }
 
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     log: Arc<Log>,
-    holder: Courier,
+    holder: Replicator,
     ended: watch::Sender<bool>,
     running: tokio::task::JoinHandle<WatchEnd>,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts a watcher on a directory that already contains the steps in `before`.
-    fn new(before: &[u64], restored: Option<u64>, answers: Vec<Outcome>) -> Self {
+    fn new(before: &[u64], restored: Option<u64>, outcomes: Vec<Outcome>) -> Self {
         let cluster = Cluster::new();
         for step in before {
             cluster.checkpoint(*step, &content(*step));
         }
-        let (maker, holder) = (cluster.node(1), cluster.node(2));
+        let (source, holder) = (cluster.node(1), cluster.node(2));
         let log = Arc::new(Log {
-            answers: Mutex::new(answers.into()),
+            outcomes: Mutex::new(outcomes.into()),
             ..Log::default()
         });
-        let watched = Watched {
+        let config = WatchConfig {
             lease: LEASE,
             fence: fence(42),
             rank: 0,
-            folder: cluster.work(),
+            folder: cluster.workload_dir(),
             restored,
             look_every: Duration::from_millis(20),
         };
         let (ended, when_ended) = watch::channel(false);
-        let running = tokio::spawn(Watcher::new(maker, log.clone(), watched).run(when_ended));
+        let running = tokio::spawn(Watcher::new(source, log.clone(), config).run(when_ended));
         Self {
             cluster,
             log,
@@ -112,28 +112,28 @@ fn content(step: u64) -> Vec<(&'static str, Vec<u8>)> {
 
 #[tokio::test]
 async fn a_checkpoint_is_replicated_before_it_is_proposed() {
-    let scene = Scene::new(&[], None, Vec::new());
-    scene.cluster.checkpoint(10, &content(10));
-    scene.log.wait_for(1).await;
-    let proposed = scene.log.proposed.lock().unwrap()[0].clone();
+    let fixture = Fixture::new(&[], None, Vec::new());
+    fixture.cluster.checkpoint(10, &content(10));
+    fixture.log.wait_for(1).await;
+    let proposed = fixture.log.proposed.lock().unwrap()[0].clone();
     assert_eq!(proposed.holders, [NodeId(1), NodeId(2)]);
-    assert!(scene.holder.store().find(LEASE, proposed.manifest).unwrap().is_some());
-    assert_eq!(scene.end().await, (vec![10], WatchEnd::Finished));
+    assert!(fixture.holder.store().find(LEASE, proposed.manifest).unwrap().is_some());
+    assert_eq!(fixture.end().await, (vec![10], WatchEnd::Finished));
 }
 
 #[tokio::test]
 async fn the_last_checkpoint_before_the_end_is_not_missed() {
-    let scene = Scene::new(&[], None, Vec::new());
-    scene.cluster.checkpoint(10, &content(10));
-    assert_eq!(scene.end().await, (vec![10], WatchEnd::Finished));
+    let fixture = Fixture::new(&[], None, Vec::new());
+    fixture.cluster.checkpoint(10, &content(10));
+    assert_eq!(fixture.end().await, (vec![10], WatchEnd::Finished));
 }
 
 #[tokio::test]
 async fn only_the_newest_step_after_the_restored_one_is_saved() {
-    let scene = Scene::new(&[10, 20, 30], Some(10), Vec::new());
-    assert_eq!(scene.end().await, (vec![30], WatchEnd::Finished));
-    let scene = Scene::new(&[10], Some(10), Vec::new());
-    assert_eq!(scene.end().await, (vec![], WatchEnd::Finished));
+    let fixture = Fixture::new(&[10, 20, 30], Some(10), Vec::new());
+    assert_eq!(fixture.end().await, (vec![30], WatchEnd::Finished));
+    let fixture = Fixture::new(&[10], Some(10), Vec::new());
+    assert_eq!(fixture.end().await, (vec![], WatchEnd::Finished));
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn an_unknown_outcome_is_retried_and_a_rejection_is_not() {
     let unknown = Outcome::Unknown {
         reason: "no leader".into(),
     };
-    let refused = Outcome::Refused {
+    let rejected = Outcome::Refused {
         rejection: Rejection::CheckpointStale {
             lease: LEASE,
             given: 10,
@@ -149,30 +149,30 @@ async fn an_unknown_outcome_is_retried_and_a_rejection_is_not() {
         },
         index: 5,
     };
-    let scene = Scene::new(&[10], None, vec![unknown.clone(), unknown, refused]);
-    assert_eq!(scene.end().await, (vec![10, 10, 10], WatchEnd::Finished));
+    let fixture = Fixture::new(&[10], None, vec![unknown.clone(), unknown, rejected]);
+    assert_eq!(fixture.end().await, (vec![10, 10, 10], WatchEnd::Finished));
 }
 
 #[tokio::test]
 async fn an_invalid_checkpoint_blocks_neither_older_nor_newer_ones() {
-    let scene = Scene::new(&[10], None, Vec::new());
-    scene.log.wait_for(1).await;
-    let bend = |folder: &Path| fs::write(folder.join("w"), b"unsound!").unwrap();
-    scene.cluster.checkpoint_bent(20, &content(20), bend);
-    scene.cluster.checkpoint(15, &content(15));
-    scene.log.wait_for(2).await;
-    scene.cluster.checkpoint(30, &content(30));
-    scene.log.wait_for(3).await;
-    let (steps, end) = scene.end().await;
+    let fixture = Fixture::new(&[10], None, Vec::new());
+    fixture.log.wait_for(1).await;
+    let corrupt = |directory: &Path| fs::write(directory.join("w"), b"unsound!").unwrap();
+    fixture.cluster.corrupt_checkpoint(20, &content(20), corrupt);
+    fixture.cluster.checkpoint(15, &content(15));
+    fixture.log.wait_for(2).await;
+    fixture.cluster.checkpoint(30, &content(30));
+    fixture.log.wait_for(3).await;
+    let (steps, end) = fixture.end().await;
     assert_eq!((steps[0], steps[2], end), (10, 30, WatchEnd::Finished));
     assert!(steps[1] == 15, "{steps:?}");
 }
 
 #[tokio::test]
 async fn each_invalid_checkpoint_is_reported_once() {
-    let bend = |folder: &Path| fs::write(folder.join("w"), b"unsound!").unwrap();
-    let scene = Scene::new(&[], None, Vec::new());
-    let wrong = scene.cluster.work().join("step-9");
+    let corrupt = |directory: &Path| fs::write(directory.join("w"), b"unsound!").unwrap();
+    let fixture = Fixture::new(&[], None, Vec::new());
+    let wrong = fixture.cluster.workload_dir().join("step-9");
     fs::create_dir_all(&wrong).unwrap();
     fs::write(
         wrong.join("manifest.json"),
@@ -180,32 +180,32 @@ async fn each_invalid_checkpoint_is_reported_once() {
     )
     .unwrap();
     for step in [7, 8] {
-        scene.cluster.checkpoint_bent(step, &content(step), bend);
+        fixture.cluster.corrupt_checkpoint(step, &content(step), corrupt);
     }
-    let log = scene.log.clone();
-    assert_eq!(scene.end().await, (vec![], WatchEnd::Finished));
-    let mut told = log.passed_over.lock().unwrap().clone();
-    told.sort();
-    let steps: Vec<u64> = told.iter().map(|(step, _)| *step).collect();
-    assert_eq!(steps, [7, 8, 9], "{told:?}");
-    assert!(told[0].1.contains("w does not match"), "{told:?}");
-    assert!(told[2].1.contains("missing field `blake3`"), "{told:?}");
+    let log = fixture.log.clone();
+    assert_eq!(fixture.end().await, (vec![], WatchEnd::Finished));
+    let mut reports = log.skipped.lock().unwrap().clone();
+    reports.sort();
+    let steps: Vec<u64> = reports.iter().map(|(step, _)| *step).collect();
+    assert_eq!(steps, [7, 8, 9], "{reports:?}");
+    assert!(reports[0].1.contains("w does not match"), "{reports:?}");
+    assert!(reports[2].1.contains("missing field `blake3`"), "{reports:?}");
 }
 
 #[tokio::test]
 async fn a_fenced_attempt_commits_nothing() {
-    let scene = Scene::new(&[], None, Vec::new());
-    scene.holder.store().show(LEASE, fence(50)).unwrap();
-    scene.cluster.checkpoint(10, &content(10));
-    assert_eq!(scene.running.await.unwrap(), WatchEnd::Stale);
-    assert!(scene.log.steps().is_empty());
+    let fixture = Fixture::new(&[], None, Vec::new());
+    fixture.holder.store().advance_fence(LEASE, fence(50)).unwrap();
+    fixture.cluster.checkpoint(10, &content(10));
+    assert_eq!(fixture.running.await.unwrap(), WatchEnd::Stale);
+    assert!(fixture.log.steps().is_empty());
 }
 
 #[tokio::test]
 async fn incomplete_directories_are_ignored() {
-    let scene = Scene::new(&[10], None, Vec::new());
-    fs::create_dir_all(scene.cluster.work().join("step-11")).unwrap();
-    fs::create_dir_all(scene.cluster.work().join("step-12.tmp")).unwrap();
-    fs::write(scene.cluster.work().join("step-13"), b"a file").unwrap();
-    assert_eq!(scene.end().await, (vec![10], WatchEnd::Finished));
+    let fixture = Fixture::new(&[10], None, Vec::new());
+    fs::create_dir_all(fixture.cluster.workload_dir().join("step-11")).unwrap();
+    fs::create_dir_all(fixture.cluster.workload_dir().join("step-12.tmp")).unwrap();
+    fs::write(fixture.cluster.workload_dir().join("step-13"), b"a file").unwrap();
+    assert_eq!(fixture.end().await, (vec![10], WatchEnd::Finished));
 }

@@ -20,31 +20,31 @@ const RUN: RunKey = RunKey {
 };
 
 /// Three nodes. The first runs the lease, and tests can modify its replica's state.
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     state: Arc<Mutex<Arc<State>>>,
     log: Arc<Log>,
-    starts: Starts,
-    holder: Courier,
-    stranger: Courier,
+    transfers: RunTransfers,
+    holder: Replicator,
+    other: Replicator,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let cluster = Cluster::new();
-        let (own, holder, stranger) = (cluster.node(1), cluster.node(2), cluster.node(3));
+        let (own, holder, other) = (cluster.node(1), cluster.node(2), cluster.node(3));
         let shared = Arc::new(Mutex::new(Arc::new(state())));
         let view = shared.clone();
         let log = Arc::new(Log::default());
         let replica = Replica::new(NodeId(1), Arc::new(move || view.lock().unwrap().clone()), log.clone());
-        let starts = Starts::new(own, Arc::new(replica), Arc::new(|task| drop(tokio::spawn(task))));
+        let transfers = RunTransfers::new(own, Arc::new(replica), Arc::new(|task| drop(tokio::spawn(task))));
         Self {
             cluster,
             state: shared,
             log,
-            starts,
+            transfers,
             holder,
-            stranger,
+            other,
         }
     }
 
@@ -56,7 +56,7 @@ impl Scene {
 
     fn follow(&mut self, runs: &[RunKey]) {
         let state = self.state.lock().unwrap().clone();
-        self.starts.follow(&state, runs, |_| self.cluster.work());
+        self.transfers.follow(&state, runs, |_| self.cluster.workload_dir());
     }
 
     fn committed(&self) -> Vec<u64> {
@@ -70,7 +70,7 @@ impl Scene {
 
     /// Waits until no watcher is left.
     async fn settle(&mut self, runs: &[RunKey]) {
-        while !self.starts.watching.is_empty() {
+        while !self.transfers.watchers.is_empty() {
             self.follow(runs);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -79,16 +79,16 @@ impl Scene {
 
 #[tokio::test]
 async fn a_run_is_watched_until_it_ends() {
-    let mut scene = Scene::new();
-    scene.follow(&[RUN]);
-    scene.follow(&[RUN]);
-    assert_eq!(scene.starts.watching.len(), 1);
+    let mut fixture = Fixture::new();
+    fixture.follow(&[RUN]);
+    fixture.follow(&[RUN]);
+    assert_eq!(fixture.transfers.watchers.len(), 1);
 
-    scene.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
-    scene.change(|lease| lease.placement.as_mut().unwrap().members[0].run = Run::Exited(Exit::Code(0)));
-    scene.settle(&[RUN]).await;
+    fixture.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
+    fixture.change(|lease| lease.placement.as_mut().unwrap().members[0].run = Run::Exited(Exit::Code(0)));
+    fixture.settle(&[RUN]).await;
     assert_eq!(
-        scene.committed(),
+        fixture.committed(),
         [10],
         "a checkpoint written just before exit is committed"
     );
@@ -96,39 +96,44 @@ async fn a_run_is_watched_until_it_ends() {
 
 #[tokio::test]
 async fn pending_superseded_and_removed_runs_are_not_watched() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     for attempt in [2, 0].map(Attempt) {
-        scene.follow(&[RunKey { attempt, ..RUN }]);
-        assert!(scene.starts.watching.is_empty());
+        fixture.follow(&[RunKey { attempt, ..RUN }]);
+        assert!(fixture.transfers.watchers.is_empty());
     }
 
-    scene.follow(&[RUN]);
-    assert_eq!(scene.starts.watching.len(), 1);
-    scene.settle(&[]).await;
+    fixture.follow(&[RUN]);
+    assert_eq!(fixture.transfers.watchers.len(), 1);
+    fixture.settle(&[]).await;
 }
 
 #[tokio::test]
 async fn prepare_fences_the_stores_and_restores_the_checkpoint() {
-    let scene = Scene::new();
-    let folder = scene.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
+    let fixture = Fixture::new();
+    let directory = fixture.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
     let old = crate::wire::CheckpointName {
         lease: LEASE,
         fence: fence(40),
         rank: 0,
         step: 10,
     };
-    let saved = scene.stranger.save(old, folder, &[NodeId(2)]).await.unwrap();
-    scene.cluster.kill(3);
-    scene.change(|lease| {
+    let saved = fixture.other.save(old, directory, &[NodeId(2)]).await.unwrap();
+    fixture.cluster.kill(3);
+    fixture.change(|lease| {
         lease.checkpoints.push(saved.clone());
         lease.placement.as_mut().unwrap().restore = Some(saved.clone());
     });
 
-    let into = scene.cluster.place.path().join("into");
-    scene.starts.preparing().prepare(LEASE, fence(42), &into).await.unwrap();
+    let into = fixture.cluster.root.path().join("into");
+    fixture
+        .transfers
+        .preparer()
+        .prepare(LEASE, fence(42), &into)
+        .await
+        .unwrap();
 
     assert_eq!(newest_verified(&RealDisk, &into).unwrap().unwrap().1.manifest.step, 10);
-    assert_eq!(scene.holder.store().shown(LEASE).unwrap(), fence(42));
-    let late = scene.starts.preparing().prepare(LEASE, fence(41), &into).await;
-    assert!(matches!(late, Err(CourierError::Stale { .. })));
+    assert_eq!(fixture.holder.store().highest_fence(LEASE).unwrap(), fence(42));
+    let late = fixture.transfers.preparer().prepare(LEASE, fence(41), &into).await;
+    assert!(matches!(late, Err(ReplicatorError::Stale { .. })));
 }

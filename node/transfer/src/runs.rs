@@ -16,14 +16,14 @@ use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::watch;
 
 use crate::replica::Replica;
-use crate::replicator::{Courier, CourierError};
+use crate::replicator::{Replicator, ReplicatorError};
 use crate::threads::Threads;
-use crate::watch::{LOOK_EVERY, LOOK_EVERY_UNASKED, Watched, Watcher};
+use crate::watch::{POLL_INTERVAL, POLL_INTERVAL_UNDECLARED, WatchConfig, Watcher};
 
 /// Interval between garbage collections of the store.
-const HOUSE_EVERY: Duration = Duration::from_secs(10);
+const GC_INTERVAL: Duration = Duration::from_secs(10);
 
-struct Watching {
+struct WatcherHandle {
     /// Signals that the run has ended. Closed once the watcher has exited.
     ended: watch::Sender<bool>,
     task: AbortHandle,
@@ -33,28 +33,28 @@ struct Watching {
 pub type Spawn = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
 
 /// Manages the checkpoint watchers of this node's runs.
-pub struct Starts<RT = TokioRuntime> {
-    courier: Courier<RT>,
+pub struct RunTransfers<RT = TokioRuntime> {
+    replicator: Replicator<RT>,
     replica: Arc<Replica>,
     spawn: Spawn,
-    watching: BTreeMap<RunKey, Watching>,
+    watchers: BTreeMap<RunKey, WatcherHandle>,
 }
 
-impl<RT: Threads> Starts<RT> {
+impl<RT: Threads> RunTransfers<RT> {
     /// Creates a manager that starts its watchers with `spawn`.
-    pub fn new(courier: Courier<RT>, replica: Arc<Replica>, spawn: Spawn) -> Self {
+    pub fn new(replicator: Replicator<RT>, replica: Arc<Replica>, spawn: Spawn) -> Self {
         Self {
-            courier,
+            replicator,
             replica,
             spawn,
-            watching: BTreeMap::new(),
+            watchers: BTreeMap::new(),
         }
     }
 
     /// Returns a handle with which another task can prepare runs.
-    pub fn preparing(&self) -> Preparing<RT> {
-        Preparing {
-            courier: self.courier.clone(),
+    pub fn preparer(&self) -> RunPreparer<RT> {
+        RunPreparer {
+            replicator: self.replicator.clone(),
             replica: self.replica.clone(),
         }
     }
@@ -63,72 +63,72 @@ impl<RT: Threads> Starts<RT> {
     ///
     /// `runs` lists every run with a directory on this node, ended or not. The callback returns a run's
     /// `HOLDFAST_CHECKPOINT_DIR`.
-    pub fn follow(&mut self, state: &State, runs: &[RunKey], folder_of: impl Fn(RunKey) -> PathBuf) {
+    pub fn follow(&mut self, state: &State, runs: &[RunKey], directory_of: impl Fn(RunKey) -> PathBuf) {
         // Keep an exited watcher's entry until its run ends, so that it is not restarted.
-        self.watching
-            .retain(|_, watching| !watching.ended.is_closed() || !*watching.ended.borrow());
+        self.watchers
+            .retain(|_, handle| !handle.ended.is_closed() || !*handle.ended.borrow());
         for run in runs {
-            match (self.watching.get(run), Standing::of(state, self.replica.own(), *run)) {
-                (None, Standing::Runs(lease, placement, member)) => {
-                    let watched = watched(lease, placement, member, folder_of(*run));
-                    let watcher = Watcher::new(self.courier.clone(), self.replica.clone(), watched);
+            match (self.watchers.get(run), RunPhase::of(state, self.replica.own(), *run)) {
+                (None, RunPhase::Running(lease, placement, member)) => {
+                    let config = watch_config(lease, placement, member, directory_of(*run));
+                    let watcher = Watcher::new(self.replicator.clone(), self.replica.clone(), config);
                     let (ended, when_ended) = watch::channel(false);
                     let (watch, task) = abortable(watcher.run(when_ended));
                     (self.spawn)(Box::pin(async move {
                         // Exiting closes the `ended` channel, so the result is not needed.
                         let _ = watch.await;
                     }));
-                    self.watching.insert(*run, Watching { ended, task });
+                    self.watchers.insert(*run, WatcherHandle { ended, task });
                 }
-                (Some(watching), Standing::Over) => {
-                    watching.ended.send_replace(true);
+                (Some(handle), RunPhase::Ended) => {
+                    handle.ended.send_replace(true);
                 }
                 _ => {}
             }
         }
-        for (_, watching) in self.watching.iter().filter(|(run, _)| !runs.contains(run)) {
-            watching.ended.send_replace(true);
+        for (_, handle) in self.watchers.iter().filter(|(run, _)| !runs.contains(run)) {
+            handle.ended.send_replace(true);
         }
     }
 
     /// Periodically deletes checkpoints from which no lease will resume. Runs until dropped.
-    pub async fn keep_house(courier: Courier<RT>, replica: Arc<Replica>) {
+    pub async fn collect_garbage(replicator: Replicator<RT>, replica: Arc<Replica>) {
         loop {
-            let (store, replica) = (courier.store().clone(), replica.clone());
-            let kept = RT::blocking(move || replica.keep_house(&store)).await;
-            if let Some(Err(error)) = kept {
+            let (store, replica) = (replicator.store().clone(), replica.clone());
+            let result = RT::blocking(move || replica.collect_garbage(&store)).await;
+            if let Some(Err(error)) = result {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
                     "cannot remove old checkpoints"
                 );
             }
-            RT::sleep(HOUSE_EVERY).await;
+            RT::sleep(GC_INTERVAL).await;
         }
     }
 }
 
-impl<RT> Drop for Starts<RT> {
+impl<RT> Drop for RunTransfers<RT> {
     fn drop(&mut self) {
-        for watching in self.watching.values() {
-            watching.task.abort();
+        for handle in self.watchers.values() {
+            handle.task.abort();
         }
     }
 }
 
 /// A run's phase in the replicated state.
-enum Standing<'a> {
+enum RunPhase<'a> {
     /// Accepted, and not known to have ended.
-    Runs(&'a Lease, &'a Placement, &'a Member),
+    Running(&'a Lease, &'a Placement, &'a Member),
     /// Still being prepared.
-    Before,
+    Pending,
     /// Ended or superseded.
-    Over,
+    Ended,
 }
 
-impl<'a> Standing<'a> {
+impl<'a> RunPhase<'a> {
     fn of(state: &'a State, own: NodeId, run: RunKey) -> Self {
         let Some(lease) = state.leases.get(&run.lease) else {
-            return Self::Over;
+            return Self::Ended;
         };
         let placement = lease
             .placement
@@ -136,21 +136,21 @@ impl<'a> Standing<'a> {
             .filter(|placement| placement.epoch == run.epoch);
         let Some((placement, member)) = placement.and_then(|placement| Some((placement, placement.member(own)?)))
         else {
-            return Self::Over;
+            return Self::Ended;
         };
         if run.attempt > placement.attempt {
-            return Self::Before;
+            return Self::Pending;
         }
         if run.attempt < placement.attempt || !matches!(member.run, Run::Accepted(_) | Run::Started(_)) {
-            return Self::Over;
+            return Self::Ended;
         }
-        Self::Runs(lease, placement, member)
+        Self::Running(lease, placement, member)
     }
 }
 
-fn watched(lease: &Lease, placement: &Placement, member: &Member, folder: PathBuf) -> Watched {
-    let is_asked = lease.requested.workload.checkpoints;
-    Watched {
+fn watch_config(lease: &Lease, placement: &Placement, member: &Member, directory: PathBuf) -> WatchConfig {
+    let is_declared = lease.requested.workload.checkpoints;
+    WatchConfig {
         lease: lease.id(),
         fence: Fence {
             token: placement.token,
@@ -158,34 +158,43 @@ fn watched(lease: &Lease, placement: &Placement, member: &Member, folder: PathBu
             attempt: placement.attempt,
         },
         rank: member.allocation.rank,
-        folder,
+        folder: directory,
         restored: lease.checkpoints.iter().map(|checkpoint| checkpoint.step).max(),
-        look_every: if is_asked { LOOK_EVERY } else { LOOK_EVERY_UNASKED },
+        look_every: if is_declared {
+            POLL_INTERVAL
+        } else {
+            POLL_INTERVAL_UNDECLARED
+        },
     }
 }
 
 /// Fences the stores and restores a checkpoint before a run starts.
-pub struct Preparing<RT = TokioRuntime> {
-    courier: Courier<RT>,
+pub struct RunPreparer<RT = TokioRuntime> {
+    replicator: Replicator<RT>,
     replica: Arc<Replica>,
 }
 
-impl<RT: Threads> Preparing<RT> {
+impl<RT: Threads> RunPreparer<RT> {
     /// Fences the stores, then restores the checkpoint to resume from, if any, into the run's directory.
     ///
     /// # Errors
     /// When a newer attempt exists, or the restore fails.
-    pub async fn prepare(&self, lease: LeaseId, fence: Fence, folder: &Path) -> Result<(), CourierError> {
-        let shown = self.courier.fence(lease, fence, &self.replica.gates(lease)).await?;
-        if !shown.silent.is_empty() {
-            tracing::info!(%lease, silent = ?shown.silent, "some stores did not acknowledge the next fencing token");
+    pub async fn prepare(&self, lease: LeaseId, fence: Fence, directory: &Path) -> Result<(), ReplicatorError> {
+        let outcome = self
+            .replicator
+            .fence(lease, fence, &self.replica.stores_to_fence(lease))
+            .await?;
+        if !outcome.silent.is_empty() {
+            tracing::info!(%lease, silent = ?outcome.silent, "some stores did not acknowledge the next fencing token");
         }
         match self.replica.restore_point(lease, fence) {
-            Some(checkpoint) => self.courier.restore(lease, fence, &checkpoint, folder).await,
+            Some(checkpoint) => self.replicator.restore(lease, fence, &checkpoint, directory).await,
             None => Ok(()),
         }
     }
 }
+
+released_names!(runs);
 
 #[cfg(test)]
 mod tests;
