@@ -49,9 +49,9 @@ type Copied = Vec<(usize, Chunk)>;
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
 
 /// The files and metadata that a capture opens up front, before the job can replace them.
-pub(crate) struct Opened(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
+pub(crate) struct CaptureInputs(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
 
-impl Opened {
+impl CaptureInputs {
     /// Gives the entries that the job has deleted since the scan the mode and owner that they had.
     pub(crate) fn recall_access(&mut self, scanned: impl Fn(&str) -> Option<Access>) {
         for row in self.1.iter_mut().flat_map(|metadata| &mut metadata.rows) {
@@ -79,7 +79,7 @@ pub(crate) struct Capture {
     pub(crate) stage: Option<stage::Sender>,
 }
 
-pub(crate) struct Stored {
+pub(crate) struct StoredShard {
     pub(crate) root: Chunk,
     pub(crate) files: Files,
     /// Of its files, symlinks and directories.
@@ -89,20 +89,28 @@ pub(crate) struct Stored {
 }
 
 impl Capture {
-    pub(crate) async fn run(self) -> Result<Stored> {
+    pub(crate) async fn run(self) -> Result<StoredShard> {
         let (held, this) = self.open_files().await;
         this.run_with(held).await
     }
 
-    pub(crate) async fn open_files(self) -> (Opened, Self) {
+    pub(crate) async fn open_files(self) -> (CaptureInputs, Self) {
         self.context
             .runtime
             .clone()
-            .blocking(move || (Opened(self.hold().into(), self.metadata(), self.placeholders()), self))
+            .blocking(move || {
+                (
+                    CaptureInputs(self.hold().into(), self.metadata(), self.placeholders()),
+                    self,
+                )
+            })
             .await
     }
 
-    pub(crate) async fn run_with(mut self, Opened(held, metadata, placeholders): Opened) -> Result<Stored> {
+    pub(crate) async fn run_with(
+        mut self,
+        CaptureInputs(held, metadata, placeholders): CaptureInputs,
+    ) -> Result<StoredShard> {
         if self
             .entries
             .iter()
@@ -376,7 +384,7 @@ impl Capture {
         Ok((chunks, fresh))
     }
 
-    fn finish(&self, mut files: Files, copied: Copied, held: &Held, metadata: Option<Metadata>) -> Result<Stored> {
+    fn finish(&self, mut files: Files, copied: Copied, held: &Held, metadata: Option<Metadata>) -> Result<StoredShard> {
         let mut chunks = vec![Vec::new(); self.entries.len()];
         for (entry, chunk) in copied {
             chunks[entry].push(chunk);
@@ -432,7 +440,7 @@ impl Capture {
             .chain(others.map(|stat| (stat.path.clone(), stat.stamp)))
             .collect();
         let root = self.store_list(&files, metadata)?;
-        Ok(Stored {
+        Ok(StoredShard {
             root,
             files,
             stamps,

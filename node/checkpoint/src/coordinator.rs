@@ -200,7 +200,7 @@ impl Coordinator {
     async fn scan(&mut self, round: Round) -> Result<()> {
         let scans = (0..)
             .zip(&self.digests)
-            .map(|(rank, known)| self.member.ask(rank, MemberRequest::Scan(round, *known)));
+            .map(|(rank, known)| self.member.call(rank, MemberRequest::Scan(round, *known)));
         let mut result = Ok(());
         for (rank, reply) in join_all(scans).await.into_iter().enumerate() {
             match reply {
@@ -211,7 +211,7 @@ impl Coordinator {
                 Err(error) => {
                     result = Err(error);
                     // A rank whose directory cannot be listed must still be released when it ends.
-                    if let Ok(Reply::Status(status)) = self.member.ask(rank as u32, MemberRequest::Status).await {
+                    if let Ok(Reply::Status(status)) = self.member.call(rank as u32, MemberRequest::Status).await {
                         (Arc::make_mut(&mut self.listings)[rank].end, self.digests[rank]) =
                             (status.map(|(end, _)| end), None);
                     }
@@ -226,7 +226,7 @@ impl Coordinator {
         let captures = plan
             .files
             .iter()
-            .map(|(rank, files)| member.ask(*rank, MemberRequest::Capture(round, files.clone())));
+            .map(|(rank, files)| member.call(*rank, MemberRequest::Capture(round, files.clone())));
         let replies = join_all(captures).await.into_iter().zip(plan.files.keys());
         let captured: Result<_> = replies
             .map(|(reply, rank)| match reply? {
@@ -290,7 +290,7 @@ impl Coordinator {
         let notices = (0..)
             .zip(self.listings.iter())
             .filter(|(rank, listing)| plan.files.contains_key(rank) || has_deleted(listing))
-            .map(|(rank, _)| member.ask(rank, MemberRequest::Committed(round)));
+            .map(|(rank, _)| member.call(rank, MemberRequest::Committed(round)));
         join_all(notices)
             .await
             .into_iter()

@@ -19,11 +19,11 @@ use crate::wire::{MemberRequest, Reply};
 /// Longest wait for the last checkpoint, beyond the other ranks' grace period. The lease keeps its GPUs meanwhile.
 const FLUSH_MS: u64 = 15 * 60_000;
 /// How long another rank's daemon may be unreachable while its node is still marked ready. Covers a leader election.
-const SILENCE_MS: u64 = 10_000;
+const PEER_TIMEOUT_MS: u64 = 10_000;
 
 /// Elections and failure detection take longer in proportion to the node lease.
-fn silence_ms(timing: LeaseTiming) -> u64 {
-    SILENCE_MS * timing.ttl_ms() / NODE_TTL_MS
+fn peer_timeout_ms(timing: LeaseTiming) -> u64 {
+    PEER_TIMEOUT_MS * timing.ttl_ms() / NODE_TTL_MS
 }
 
 /// Returns when the exit may be reported.
@@ -86,17 +86,17 @@ async fn flush(member: &Arc<Member>) {
         .leases
         .get(&member.lease)
         .map_or(0, |lease| lease.requested.terms.grace.0);
-    let ask = async {
+    let flushing = async {
         let mut failed_ms = None;
-        while member.ask(0, MemberRequest::Flush(member.rank)).await.is_err() {
+        while member.call(0, MemberRequest::Flush(member.rank)).await.is_err() {
             let now_ms = context.clock.boot_ms();
-            if now_ms >= *failed_ms.get_or_insert(now_ms) + silence_ms(context.state().lease_timing()) {
+            if now_ms >= *failed_ms.get_or_insert(now_ms) + peer_timeout_ms(context.state().lease_timing()) {
                 return;
             }
             context.runtime.sleep(CHECK_MS).await;
         }
     };
-    if context.runtime.timeout(FLUSH_MS + grace_ms, ask).await.is_none() {
+    if context.runtime.timeout(FLUSH_MS + grace_ms, flushing).await.is_none() {
         let text = format!(
             "the last checkpoint was not replicated within {} minutes",
             FLUSH_MS / 60_000
@@ -118,12 +118,12 @@ async fn flush(member: &Arc<Member>) {
 /// every peer has responded, and none of them vanished or failed first.
 async fn await_peers(member: &Arc<Member>) {
     let context = &member.context;
-    let mut deadline_ms = context.clock.boot_ms() + silence_ms(context.state().lease_timing());
+    let mut deadline_ms = context.clock.boot_ms() + peer_timeout_ms(context.state().lease_timing());
     while context.clock.boot_ms() < deadline_ms {
         // A dying node's daemon may outlive its workload by a moment.
         context.runtime.sleep(CHECK_MS).await;
         let ranks = 0..member.nodes.len() as u32;
-        let replies = join_all(ranks.map(|rank| member.ask(rank, MemberRequest::Status))).await;
+        let replies = join_all(ranks.map(|rank| member.call(rank, MemberRequest::Status))).await;
         let own_ms = member.end().map_or(0, |(_, ago_ms)| ago_ms);
         let is_blameless = |reply: &Reply| match reply {
             Reply::Status(None | Some((End::Clean, _))) => true,
@@ -137,7 +137,7 @@ async fn await_peers(member: &Arc<Member>) {
         let state = context.state();
         let mut peers = member.nodes.iter().filter_map(|node| state.nodes.get(node));
         if peers.any(|node| node.quiet_until > Some(state.applied.stamp)) {
-            deadline_ms = context.clock.boot_ms() + silence_ms(state.lease_timing());
+            deadline_ms = context.clock.boot_ms() + peer_timeout_ms(state.lease_timing());
         }
     }
 }
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn the_wait_for_peers_outlasts_an_election_and_a_node_lease() {
-        assert_eq!(silence_ms(LeaseTiming::Metro), 10_000);
-        assert!(silence_ms(LeaseTiming::Wan) >= 2 * LeaseTiming::Wan.ttl_ms());
+        assert_eq!(peer_timeout_ms(LeaseTiming::Metro), 10_000);
+        assert!(peer_timeout_ms(LeaseTiming::Wan) >= 2 * LeaseTiming::Wan.ttl_ms());
     }
 }

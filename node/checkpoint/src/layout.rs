@@ -13,7 +13,7 @@ use crate::metadata::{self, Metadata, Row};
 use crate::names::{INCOMPLETE, is_within};
 use crate::rdma::READ_BYTES;
 use crate::store::{batches, total};
-use crate::tree::{self, File, Merged};
+use crate::tree::{self, File, MergedFile};
 
 /// A chunk and where it belongs.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ impl Batch {
 }
 
 pub(crate) struct Layout {
-    pub(crate) files: Vec<Merged>,
+    pub(crate) files: Vec<MergedFile>,
     /// By path, with the shard that supplies it. Shards of earlier releases have none.
     pub(crate) rows: BTreeMap<String, (u32, Row)>,
     pub(crate) owner: Option<u32>,
@@ -184,7 +184,7 @@ impl Layout {
     /// Returns each further name of a file, after its first.
     pub(crate) fn hard_links(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut first = BTreeMap::new();
-        self.files.iter().filter_map(move |Merged { file, .. }| {
+        self.files.iter().filter_map(move |MergedFile { file, .. }| {
             let (rank, row) = self.rows.get(&file.path)?;
             let original = *first
                 .entry((rank, row.hard_link?, &file.chunks))

@@ -141,7 +141,7 @@ impl Member {
     }
 
     /// Sends a request to any rank of the gang, this one included.
-    pub(crate) fn ask(self: &Arc<Self>, rank: u32, request: MemberRequest) -> BoxFuture<'_, Result<Reply>> {
+    pub(crate) fn call(self: &Arc<Self>, rank: u32, request: MemberRequest) -> BoxFuture<'_, Result<Reply>> {
         match rank == self.rank {
             true => Box::pin(self.handle(request)),
             false => Box::pin(self.context.call(

@@ -75,12 +75,12 @@ impl Pacer {
     async fn ping(&self, transport: &dyn Transport, voter: NodeId) -> Option<(NodeId, u64)> {
         let sent_ms = self.clock.boot_ms();
         let call = transport.call(voter, Class::Control, frame::encode(PING, &()));
-        let answered_or_late = self
+        let responded_or_late = self
             .runtime
             .timeout(PING_TIMEOUT_MS, call)
             .await
             .is_none_or(|reply| reply.is_ok());
-        answered_or_late.then(|| (voter, self.clock.boot_ms() - sent_ms))
+        responded_or_late.then(|| (voter, self.clock.boot_ms() - sent_ms))
     }
 
     /// Never returns.

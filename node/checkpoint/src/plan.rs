@@ -30,7 +30,7 @@ pub(crate) use self::remainder::Older;
 use self::remainder::{Remainder, leads_to};
 use self::rotation::Rotation;
 use self::series::{Gang, Series};
-use self::undecided::{Ruling, Undecided};
+use self::undecided::{Ruling, UndecidedSaves};
 pub(crate) use self::warning::Warning;
 use self::warning::{Patience, Warnings};
 use crate::names;
@@ -74,7 +74,7 @@ impl Plan {
     }
 }
 
-struct Judged<'a> {
+struct GroupStatus<'a> {
     key: Key,
     group: Group<'a>,
     /// Why it is not complete.
@@ -85,7 +85,7 @@ struct Judged<'a> {
     ruling: Option<(Ruling, String)>,
 }
 
-impl Judged<'_> {
+impl GroupStatus<'_> {
     fn is_unfinished(&self) -> bool {
         self.problem.is_some() && !self.superseded
     }
@@ -116,7 +116,7 @@ pub(crate) struct Planner {
     /// Something other than text has been committed.
     had_state: bool,
     warnings: Warnings,
-    undecided: Undecided,
+    undecided: UndecidedSaves,
     rotation: Rotation,
     pub(crate) dates: Dates,
     /// The directories that the last checkpoint has set aside.
@@ -158,7 +158,7 @@ impl Planner {
         let items = group::distinct(listings);
         let links: Vec<_> = items.iter().filter(|item| item.stat.kind == Kind::Link).collect();
         // Without the step that a link has moved on to, the job would find no checkpoint through it.
-        let is_awaited = |step: &Judged<'_>| {
+        let is_awaited = |step: &GroupStatus<'_>| {
             step.is_unfinished()
                 && !is_in_use(step, &judged)
                 && links.iter().any(|link| {
@@ -176,7 +176,7 @@ impl Planner {
         if let Some(text) = self.omission(listings, clash) {
             problems.insert("~".to_owned(), (Patience::None, Warning { step: 0, text }));
         }
-        let is_dropped = |step: &Judged<'_>| step.superseded && self.series[&step.key.series].marked;
+        let is_dropped = |step: &GroupStatus<'_>| step.superseded && self.series[&step.key.series].marked;
         if self.older.is_none() && judged.iter().any(is_dropped) {
             let text = "older steps are not protected until every node is upgraded".to_owned();
             problems.insert("~~".to_owned(), (Patience::Idle, Warning { step: 0, text }));
@@ -228,7 +228,7 @@ impl Planner {
     }
 
     /// Returns the groups by series, newest step first.
-    fn judge<'a>(&mut self, groups: BTreeMap<Key, Group<'a>>, gang: Gang) -> Vec<Judged<'a>> {
+    fn judge<'a>(&mut self, groups: BTreeMap<Key, Group<'a>>, gang: Gang) -> Vec<GroupStatus<'a>> {
         let seen = groups
             .iter()
             .map(|(key, group)| (key.clone(), group.summary()))
@@ -261,7 +261,7 @@ impl Planner {
                         .judge(&key, &group, proof, gang)
                 }),
             };
-            judged.push(Judged {
+            judged.push(GroupStatus {
                 key,
                 group,
                 problem: verdict.err(),
@@ -280,9 +280,9 @@ impl Planner {
     }
 
     /// Whether a checkpoint without this group would be worse than the last one.
-    fn blocks(&self, step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
+    fn blocks(&self, step: &GroupStatus<'_>, all: &[GroupStatus<'_>]) -> bool {
         let has = |test: fn(&Item<'_>) -> bool| step.group.files.iter().any(test);
-        let is_declared = |other: &Judged<'_>| {
+        let is_declared = |other: &GroupStatus<'_>| {
             other.problem.is_none() && other.group.is_new() && other.group.files.iter().any(declares)
         };
         match step.problem {
@@ -305,7 +305,7 @@ impl Planner {
     }
 
     /// Whether a series' last committed step is gone, with no later one complete. Some jobs delete before they write.
-    fn is_deleted(&self, series: &str, all: &[Judged<'_>]) -> bool {
+    fn is_deleted(&self, series: &str, all: &[GroupStatus<'_>]) -> bool {
         let saved = self.series[series].saved;
         saved.is_some()
             && !all
@@ -313,12 +313,12 @@ impl Planner {
                 .any(|step| step.key.series == series && step.problem.is_none() && step.key.order() >= saved)
     }
 
-    fn files_of(&self, selected: &[&Judged<'_>], all: &[Judged<'_>]) -> Files {
+    fn files_of(&self, selected: &[&GroupStatus<'_>], all: &[GroupStatus<'_>]) -> Files {
         let unfinished = all
             .iter()
             .find(|step| step.key.is_loose() && step.problem.is_some() && self.automatic);
         let mut files: BTreeMap<u32, Vec<Entry>> = BTreeMap::new();
-        for Judged { group, problem, .. } in selected.iter().copied().chain(unfinished) {
+        for GroupStatus { group, problem, .. } in selected.iter().copied().chain(unfinished) {
             let kept = group
                 .files
                 .iter()
@@ -341,8 +341,8 @@ impl Planner {
 
     fn assemble(
         &mut self,
-        selected: &[&Judged<'_>],
-        all: &[Judged<'_>],
+        selected: &[&GroupStatus<'_>],
+        all: &[GroupStatus<'_>],
         items: &[Item<'_>],
         gang: Gang,
         sets_aside: bool,
@@ -355,7 +355,7 @@ impl Planner {
         self.had_state |= has_state;
         // Once the job has deleted its weights, a new log or metrics file must not displace the checkpoint that has them.
         let emptied = (self.had_state && !has_state) || self.series.keys().any(|series| self.is_deleted(series, all));
-        let is_new = |Judged { key, group, .. }: &Judged<'_>| match emptied {
+        let is_new = |GroupStatus { key, group, .. }: &GroupStatus<'_>| match emptied {
             true => group
                 .files
                 .iter()
@@ -370,7 +370,7 @@ impl Planner {
         let may_amend = !emptied
             && selected.iter().any(|step| !step.group.files.is_empty())
             && self.older.is_some_and(|older| older != Older::Omitted)
-            && !all.iter().any(Judged::is_unfinished)
+            && !all.iter().any(GroupStatus::is_unfinished)
             && (self.is_partial || items.iter().any(|item| item.is_new() && !item.incidental));
         let sets_aside = sets_aside && !emptied;
         let mut files = (newest.is_some() || may_amend || sets_aside).then(|| self.files_of(selected, all))?;
@@ -408,7 +408,7 @@ impl Planner {
         })
     }
 
-    fn select<'a, 'b>(&self, judged: &'b [Judged<'a>], links: &[&Item<'_>]) -> Vec<&'b Judged<'a>> {
+    fn select<'a, 'b>(&self, judged: &'b [GroupStatus<'a>], links: &[&Item<'_>]) -> Vec<&'b GroupStatus<'a>> {
         let complete = || judged.iter().filter(|step| step.problem.is_none());
         // Trainer loads its best checkpoint at the end.
         let newest = complete()
@@ -418,7 +418,7 @@ impl Planner {
             .chain(links.iter().copied())
             .filter_map(|file| file.entry.refers_to.as_deref());
         let referred: BTreeSet<_> = targets.flat_map(|target| target.split('/')).collect();
-        let is_referred = |step: &Judged<'_>| {
+        let is_referred = |step: &GroupStatus<'_>| {
             step.key
                 .parent_and_name()
                 .is_some_and(|(_, name)| referred.contains(name))
@@ -431,8 +431,8 @@ impl Planner {
     /// The newest problem of each series that is making no progress.
     fn problems(
         &self,
-        judged: &[Judged<'_>],
-        selected: &[&Judged<'_>],
+        judged: &[GroupStatus<'_>],
+        selected: &[&GroupStatus<'_>],
         gang: Gang,
     ) -> BTreeMap<String, (Patience, Warning)> {
         let advancing: BTreeSet<_> = selected
@@ -484,7 +484,7 @@ impl Planner {
     }
 }
 
-fn supersede(judged: &mut [Judged<'_>]) {
+fn supersede(judged: &mut [GroupStatus<'_>]) {
     for series in judged.chunk_by_mut(|a, b| a.key.series == b.key.series) {
         let (mut any, mut written) = (None, None);
         for step in series {
@@ -498,18 +498,18 @@ fn supersede(judged: &mut [Judged<'_>]) {
     }
 }
 
-fn set_aside<'a, 'b>(all: &'b [Judged<'a>]) -> impl Iterator<Item = &'b Judged<'a>> {
+fn set_aside<'a, 'b>(all: &'b [GroupStatus<'a>]) -> impl Iterator<Item = &'b GroupStatus<'a>> {
     all.iter()
         .filter(|step| !step.superseded && matches!(step.ruling, Some((Ruling::SetAside, _))))
         .take(INCOMPLETE_MAX)
 }
 
-fn incomplete(all: &[Judged<'_>]) -> Vec<String> {
+fn incomplete(all: &[GroupStatus<'_>]) -> Vec<String> {
     set_aside(all).filter_map(|step| step.key.directory.clone()).collect()
 }
 
 /// The warnings for saves that are stored without proof that they are complete.
-fn doubts(all: &[Judged<'_>]) -> impl Iterator<Item = (String, (Patience, Warning))> {
+fn doubts(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (Patience, Warning))> {
     let complete = all.iter().filter(|step| !step.superseded && step.problem.is_none());
     complete.chain(set_aside(all)).filter_map(|step| {
         let (subject, text) = match step.ruling.as_ref()? {
@@ -532,7 +532,7 @@ fn doubts(all: &[Judged<'_>]) -> impl Iterator<Item = (String, (Patience, Warnin
 }
 
 /// Whether the job works in this step's directory, and so never finishes it before the last one waits to be committed.
-fn is_in_use(step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
+fn is_in_use(step: &GroupStatus<'_>, all: &[GroupStatus<'_>]) -> bool {
     step.group
         .files
         .iter()
@@ -541,7 +541,7 @@ fn is_in_use(step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
 }
 
 /// Whether another step of its series is complete, and waits to be committed.
-fn follows_uncommitted(step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
+fn follows_uncommitted(step: &GroupStatus<'_>, all: &[GroupStatus<'_>]) -> bool {
     all.iter()
         .any(|other| other.key.series == step.key.series && other.problem.is_none() && other.group.is_new())
 }

@@ -26,7 +26,7 @@ use crate::layout::Layout;
 use crate::placeholder::fill;
 use crate::record::{Origin, Record};
 use crate::store::Store;
-use crate::tree::Merged;
+use crate::tree::MergedFile;
 
 /// Tries, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
 const TRIES: u32 = 15;
@@ -155,7 +155,7 @@ fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout, b
 
 fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: Option<u32>) -> Result<()> {
     let platform = &context.platform;
-    for Merged { file, .. } in &layout.files {
+    for MergedFile { file, .. } in &layout.files {
         let path = directory.join(&file.path);
         platform
             .set_modified(&path, file.modified_ns)

@@ -83,7 +83,7 @@ pub struct Listing {
     pub(crate) end: Option<End>,
 }
 
-struct Tracked {
+struct TrackedFile {
     entry: Entry,
     /// When it last changed or was closed.
     changed_ms: u64,
@@ -97,7 +97,7 @@ struct Tracked {
     writer: Option<Writer>,
 }
 
-impl Tracked {
+impl TrackedFile {
     fn new(stat: &Stat, now_ms: u64) -> Self {
         let entry = Entry {
             stat: stat.clone(),
@@ -256,12 +256,12 @@ fn notice(kind: Kind) -> Entry {
         modified_ns: 0,
         stamp: 0,
     };
-    Tracked::new(&stat, 0).entry
+    TrackedFile::new(&stat, 0).entry
 }
 
 #[derive(Default)]
 pub(crate) struct Scanner {
-    tracked: BTreeMap<String, Tracked>,
+    tracked: BTreeMap<String, TrackedFile>,
     /// The scan after the workload's end has happened, and ages are final.
     ended: bool,
     /// When the last scan was. Before the first, when watching began.
@@ -311,7 +311,7 @@ impl Scanner {
             if known.is_none() && is_file && self.whole_tree && !self.record.restored.contains_key(&stat.path) {
                 self.steps.add(&stat.path, now_ms);
             }
-            let mut file = known.unwrap_or_else(|| Tracked::new(&stat, now_ms));
+            let mut file = known.unwrap_or_else(|| TrackedFile::new(&stat, now_ms));
             let change = changed.then(|| stat.bytes.cmp(&file.entry.stat.bytes));
             if changed {
                 let found = self.whole_tree.then(|| platform.access(root, &stat.path));

@@ -75,7 +75,7 @@ async fn staged_chunks_survive_a_collection_and_travel_once() {
         };
         let call = async |request: wire::Request| {
             let done = wire::Reply::Done.encode();
-            while receiver.clone().answer(NodeId(1), request.encode()).await.unwrap() != done {}
+            while receiver.clone().handle(NodeId(1), request.encode()).await.unwrap() != done {}
         };
         call(wire::Request::Stage(staging, pack.extents)).await;
         receiver.maintenance.collect(&receiver.context);

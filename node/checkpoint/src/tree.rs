@@ -96,7 +96,7 @@ pub fn verify_shard(disk: Arc<dyn Disk>, directory: &Path, tenant: &TenantId, ro
 }
 
 /// A file of the union of all shards.
-pub(crate) struct Merged {
+pub(crate) struct MergedFile {
     pub(crate) file: File,
     /// The shard that supplies it.
     pub(crate) rank: u32,
@@ -105,14 +105,14 @@ pub(crate) struct Merged {
 }
 
 /// Merges shards, given in rank order. Where paths collide, `own` gets its own file, or else the lowest rank's.
-pub(crate) fn union(shards: Vec<(u32, Vec<File>)>, own: u32) -> Vec<Merged> {
-    let mut merged: BTreeMap<String, Merged> = BTreeMap::new();
+pub(crate) fn union(shards: Vec<(u32, Vec<File>)>, own: u32) -> Vec<MergedFile> {
+    let mut merged: BTreeMap<String, MergedFile> = BTreeMap::new();
     for (rank, files) in shards {
         for file in files {
             match merged.get_mut(&file.path) {
                 Some(first) if first.file.chunks == file.chunks => {}
                 Some(first) if rank == own => {
-                    *first = Merged {
+                    *first = MergedFile {
                         file,
                         rank,
                         differs: true,
@@ -121,7 +121,7 @@ pub(crate) fn union(shards: Vec<(u32, Vec<File>)>, own: u32) -> Vec<Merged> {
                 Some(first) => first.differs = true,
                 None => drop(merged.insert(
                     file.path.clone(),
-                    Merged {
+                    MergedFile {
                         file,
                         rank,
                         differs: false,

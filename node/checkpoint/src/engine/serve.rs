@@ -19,7 +19,7 @@ use crate::store::total;
 use crate::wire::{MemberRequest, PREFIX, Reply, Request};
 use crate::{replicate, stage};
 
-fn refuse(error: impl std::error::Error) -> Refusal {
+fn reject(error: impl std::error::Error) -> Refusal {
     Refusal(chain(&error))
 }
 
@@ -43,7 +43,7 @@ struct Server {
 impl Service for Server {
     fn call(self: Arc<Self>, from: NodeId, message: Bytes) -> BoxFuture<'static, Response> {
         match message.starts_with(PREFIX) {
-            true => Box::pin(self.engine.clone().answer(from, message)),
+            true => Box::pin(self.engine.clone().handle(from, message)),
             false => self.older.clone().call(from, message),
         }
     }
@@ -58,16 +58,16 @@ impl Engine {
         })
     }
 
-    pub(crate) async fn answer(self: Arc<Self>, from: NodeId, message: Bytes) -> Response {
+    pub(crate) async fn handle(self: Arc<Self>, from: NodeId, message: Bytes) -> Response {
         let (context, engine) = (&self.context, self.clone());
-        let job: BoxFuture<'static, Result<Reply>> = match Request::decode(&message).map_err(refuse)? {
+        let job: BoxFuture<'static, Result<Reply>> = match Request::decode(&message).map_err(reject)? {
             Request::Read { chunks, .. } | Request::Verify { chunks, .. } if total(&chunks) > READ_BYTES => {
                 return Err(Refusal(format!("more than {READ_BYTES} bytes requested")));
             }
             Request::Read { tenant, chunks, link } => return engine.read(from, tenant, chunks, link).await,
             Request::Verify { tenant, chunks } => {
                 let verified = context.blocking(move |context| context.open_store(&tenant)?.read_verified(&chunks));
-                return verified.await.map(|_| Reply::Done.encode()).map_err(refuse);
+                return verified.await.map(|_| Reply::Done.encode()).map_err(reject);
             }
             Request::Connect(address) => return context.runtime.blocking(move || engine.connect(from, address)).await,
             Request::Transfers => return Ok(Reply::Transfers(self.local_transfers()).encode()),
@@ -96,7 +96,7 @@ impl Engine {
             }),
             Request::Member(lease, fence, request) => Box::pin(engine.for_member(from, lease, fence, request)),
         };
-        let job = Box::pin(async { job.await.map(|reply| reply.encode()).map_err(refuse) });
+        let job = Box::pin(async { job.await.map(|reply| reply.encode()).map_err(reject) });
         self.jobs
             .poll(&context.runtime, &[&from.0.to_le_bytes(), &message[..]].concat(), job)
             .await
@@ -126,19 +126,19 @@ impl Engine {
 
     async fn read(self: Arc<Self>, from: NodeId, tenant: TenantId, chunks: Vec<Chunk>, link: Option<u64>) -> Response {
         let context = self.context.clone();
-        let slot = context.sending.clone().acquire_owned().await.map_err(refuse)?;
+        let slot = context.sending.clone().acquire_owned().await.map_err(reject)?;
         context.pacer.admit(total(&chunks)).await;
         let read = context.blocking(move |context| {
             let data = context
                 .store_with(&tenant, &chunks)
                 .and_then(|store| store.read_to_send(&chunks))
-                .map_err(refuse)?;
+                .map_err(reject)?;
             match link {
                 Some(link) => self
                     .links
                     .write(from, link, &data, context.clock.boot_ms())
                     .map(|()| Bytes::new())
-                    .map_err(refuse),
+                    .map_err(reject),
                 None => Ok(Bytes::from_owner(Outgoing { data, _slot: slot })),
             }
         });
@@ -150,8 +150,8 @@ impl Engine {
             .context
             .rdma_with(from)
             .ok_or_else(|| Refusal("no trusted RDMA fabric in common".to_owned()))?;
-        let mut pair = verbs.open(&port).map_err(refuse)?;
-        pair.connect(peer).map_err(refuse)?;
+        let mut pair = verbs.open(&port).map_err(reject)?;
+        pair.connect(peer).map_err(reject)?;
         let address = pair.address();
         let link = u64::from(address.queue_pair) << 32 | u64::from(peer.queue_pair);
         self.links.put(from, link, pair, self.context.clock.boot_ms());

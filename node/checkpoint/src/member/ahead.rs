@@ -6,7 +6,7 @@ use std::sync::Arc;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 
 use super::Member;
-use crate::capture::{Capture, Files, Stored};
+use crate::capture::{Capture, Files, StoredShard};
 use crate::error::Result;
 use crate::platform::Kind;
 use crate::scan::{Age, Entry, Listing, Saved};
@@ -109,7 +109,7 @@ impl Member {
     }
 
     /// Runs a checkpoint's capture on top of what was stored ahead, and waits for its packs to be sent.
-    pub(super) async fn complete(&self, capture: Capture) -> Result<Stored> {
+    pub(super) async fn complete(&self, capture: Capture) -> Result<StoredShard> {
         // Before any waiting, during which the job may replace them.
         let (mut held, mut capture) = capture.open_files().await;
         held.recall_access(|path| lock(&self.scanner).as_ref()?.access(path));

@@ -67,7 +67,7 @@ async fn serve(context: Arc<Context>, run: PathBuf) {
                     return;
                 }
                 // A request that is left is served again.
-                let _ = placeholder.io(&context, |this| this.answer(filled)).await;
+                let _ = placeholder.io(&context, |this| this.respond(filled)).await;
                 lock(&serving).remove(&inode);
             });
         }
@@ -109,7 +109,7 @@ impl Placeholder {
             .map_err(Error::at(&self.paths.link))
     }
 
-    fn answer(&self, filled: Result<()>) -> io::Result<()> {
+    fn respond(&self, filled: Result<()>) -> io::Result<()> {
         if let Err(error) = filled {
             let path = self.description().map(|found| found.path).unwrap_or_default();
             let text = format!("holdfast: cannot fetch {path:?} of the checkpoint: {}\n", chain(&error));

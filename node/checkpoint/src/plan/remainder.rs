@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::group::Item;
 use super::series::Gang;
-use super::{Files, Judged};
+use super::{Files, GroupStatus};
 use crate::names;
 use crate::platform::Kind;
 use crate::scan::{Age, Entry, Saved};
@@ -21,7 +21,7 @@ pub(crate) enum Older {
 }
 
 /// Whether a symlink leads to a step's directory or to one of its files.
-pub(super) fn leads_to(link: &Item<'_>, step: &Judged<'_>) -> bool {
+pub(super) fn leads_to(link: &Item<'_>, step: &GroupStatus<'_>) -> bool {
     let target = link.refers_to.as_deref().unwrap_or_default();
     let may_reach = target.starts_with(['/', '.']) || step.key.series.starts_with(names::split(link.path()).0);
     let mut names = target.rsplit('/');
@@ -40,8 +40,8 @@ fn ancestors(path: &str) -> impl Iterator<Item = &str> {
 }
 
 pub(super) struct Remainder<'a, 'b> {
-    pub(super) all: &'b [Judged<'a>],
-    pub(super) selected: &'b [&'b Judged<'a>],
+    pub(super) all: &'b [GroupStatus<'a>],
+    pub(super) selected: &'b [&'b GroupStatus<'a>],
     pub(super) items: &'b [Item<'a>],
     pub(super) gang: Gang,
     pub(super) older: Older,
@@ -66,7 +66,7 @@ impl Remainder<'_, '_> {
 
     fn add_older(&self, files: &mut Files) -> bool {
         let selected: BTreeSet<_> = self.selected.iter().map(|step| &step.key).collect();
-        let is_on_first = |step: &&Judged<'_>| step.group.files.iter().any(|file| file.rank == 0);
+        let is_on_first = |step: &&GroupStatus<'_>| step.group.files.iter().any(|file| file.rank == 0);
         let led: BTreeSet<_> = self
             .all
             .iter()
@@ -82,7 +82,7 @@ impl Remainder<'_, '_> {
         // After the workload's end, a file that is merely stable may have been cut short.
         let rested = if self.gang.ended { Age::Settled } else { Age::Stable };
         let mut is_new = false;
-        for Judged { group, problem, .. } in older {
+        for GroupStatus { group, problem, .. } in older {
             let closed = group.files.iter().filter(|file| {
                 problem.is_none() || !file.is_new() || (file.age >= rested && file.whole != Some(false))
             });

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Judged;
+use super::GroupStatus;
 use super::group::Key;
 use super::problem::Problem;
 use crate::scan::SETTLED_MS;
@@ -32,8 +32,8 @@ impl Rotation {
     }
 
     /// Whether this scan's plan must wait.
-    pub(super) fn holds(&mut self, all: &[Judged<'_>], has_plan: bool, now_ms: u64) -> bool {
-        let is_turning = |step: &Judged<'_>| {
+    pub(super) fn holds(&mut self, all: &[GroupStatus<'_>], has_plan: bool, now_ms: u64) -> bool {
+        let is_turning = |step: &GroupStatus<'_>| {
             let is_changing = match step.problem {
                 Some(Problem::Shrinking) => true,
                 Some(Problem::Unsettled(_)) => !step.superseded,

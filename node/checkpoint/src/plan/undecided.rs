@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Judged;
+use super::GroupStatus;
 use super::framework::{self, declares};
 use super::group::{Group, Item, Key};
 use super::series::Gang;
@@ -100,7 +100,7 @@ fn is_at_rest(key: &Key, group: &Group<'_>) -> bool {
 }
 
 /// When the job began its last complete step.
-pub(super) fn last_save_ns(judged: &[Judged<'_>]) -> Option<u64> {
+pub(super) fn last_save_ns(judged: &[GroupStatus<'_>]) -> Option<u64> {
     let steps = judged
         .iter()
         .filter(|step| step.problem.is_none() && step.key.step.is_some());
@@ -127,7 +127,7 @@ fn can_set_aside(key: &Key, group: &Group<'_>) -> bool {
 }
 
 #[derive(Default)]
-pub(super) struct Undecided {
+pub(super) struct UndecidedSaves {
     saves: BTreeMap<Key, Save>,
     /// By series, since when it has had only undecided saves.
     stalled_ms: BTreeMap<String, u64>,
@@ -136,9 +136,9 @@ pub(super) struct Undecided {
     scanned_ms: u64,
 }
 
-impl Undecided {
+impl UndecidedSaves {
     /// Takes the groups by series, newest step first. Without room for older steps, nothing is set aside.
-    pub(super) fn review(&mut self, judged: &mut [Judged<'_>], gang: Gang, has_room: bool) {
+    pub(super) fn review(&mut self, judged: &mut [GroupStatus<'_>], gang: Gang, has_room: bool) {
         self.watched_ms += gang.now_ms.saturating_sub(self.scanned_ms).min(GAP_MS_MAX);
         self.scanned_ms = gang.now_ms;
         self.forget_deleted(judged);
@@ -186,7 +186,7 @@ impl Undecided {
     }
 
     /// Keeps the highest deleted step of each series, with which the next one is compared.
-    fn forget_deleted(&mut self, judged: &[Judged<'_>]) {
+    fn forget_deleted(&mut self, judged: &[GroupStatus<'_>]) {
         let is_deleted = |key: &Key| judged.binary_search_by(|step| key.cmp(&step.key)).is_err();
         let deleted = self
             .saves

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use crate::layout::Layout;
 use crate::names;
 use crate::store::total;
-use crate::tree::{LARGE_FILE_BYTES, Merged};
+use crate::tree::{LARGE_FILE_BYTES, MergedFile};
 
-pub(super) fn is_large(merged: &Merged) -> bool {
+pub(super) fn is_large(merged: &MergedFile) -> bool {
     total(&merged.file.chunks) >= LARGE_FILE_BYTES
 }
 
 /// Whether this rank wrote the file, or takes over from the one that did.
-pub(super) fn is_own(layout: &Layout, merged: &Merged, (rank, ranks): (u32, u32)) -> bool {
+pub(super) fn is_own(layout: &Layout, merged: &MergedFile, (rank, ranks): (u32, u32)) -> bool {
     merged.rank % ranks == rank
         || layout
             .rows
@@ -22,7 +22,7 @@ pub(super) fn is_own(layout: &Layout, merged: &Merged, (rank, ranks): (u32, u32)
 
 /// Returns the large files of older steps, and of other ranks' shards.
 pub(super) fn choose(layout: &Layout, place: (u32, u32)) -> BTreeSet<String> {
-    let step = |merged: &Merged| merged.file.path.rsplit('/').find_map(|name| names::step(name, false));
+    let step = |merged: &MergedFile| merged.file.path.rsplit('/').find_map(|name| names::step(name, false));
     // Checkpoints of earlier releases do not say who else wrote a file. A placeholder has one name.
     let large: Vec<_> = layout
         .files
@@ -39,7 +39,7 @@ pub(super) fn choose(layout: &Layout, place: (u32, u32)) -> BTreeSet<String> {
         .iter()
         .max_by_key(|merged| (step(merged).is_some(), merged.file.modified_ns))
         .and_then(|merged| step(merged));
-    let is_older = |merged: &Merged| {
+    let is_older = |merged: &MergedFile| {
         layout.rows[&merged.file.path].1.superseded || (step(merged).is_some() && step(merged) < last)
     };
     // All ranks load a save that a single rank wrote, and a fetch before the start is not billed.

@@ -14,7 +14,7 @@ use crate::fetch::Fetcher;
 use crate::layout::Layout;
 use crate::placeholder::{Description, Placeholder};
 use crate::store::{Store, total};
-use crate::tree::Merged;
+use crate::tree::MergedFile;
 
 enum Shortcut {
     Defer,
@@ -71,7 +71,7 @@ impl Shortcuts {
         found
     }
 
-    pub(super) fn covers(&self, merged: &Merged) -> bool {
+    pub(super) fn covers(&self, merged: &MergedFile) -> bool {
         self.0.contains_key(&merged.file.path)
     }
 
@@ -99,7 +99,7 @@ impl Shortcuts {
 
     /// Applies them to a run's empty files. One that cannot be kept is left to be written. Blocks.
     pub(super) fn take(&mut self, layout: &Layout, run: &Path) -> io::Result<()> {
-        for Merged { file, .. } in &layout.files {
+        for MergedFile { file, .. } in &layout.files {
             let target = run.join(CHECKPOINTS_DIR).join(&file.path);
             match self.0.get(&file.path) {
                 Some((Shortcut::Defer, description)) => {

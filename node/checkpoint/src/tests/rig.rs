@@ -46,7 +46,7 @@ impl Transport for ToSender {
         let (wire, sender) = (self.0.clone(), lock(&self.0.sender).clone().unwrap());
         Box::pin(async move {
             let response = sender
-                .answer(NodeId(2), request)
+                .handle(NodeId(2), request)
                 .await
                 .map_err(|why| NetError::Refused { node, why: why.0 })?;
             Ok(match &mut *lock(&wire.tamper) {
