@@ -218,7 +218,7 @@ async fn strike(seat: &Seat, term: u64, clients: &Clients) -> Result<Option<Back
     seat.client.command::<Applied>(Method::POST, "/v1/notes", &note).await?;
     let drill = seat
         .client
-        .ask::<Drill>("/v1/drills/leader-kill", &DrillOrder { term })
+        .query::<Drill>("/v1/drills/leader-kill", &DrillOrder { term })
         .await?
         .body;
     let struck_ns = OsClock.boot_ns() + drill.in_ms * 1_000_000;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use holdfast_base::env::OsClock;
-use holdfast_client::event::{Item, Told};
+use holdfast_client::event::{Item, ReceivedEvent};
 use holdfast_client::wire::cluster::{Applied, NoteOrder};
 use holdfast_client::wire::token::{TenantList, TenantOrder};
 use holdfast_client::{Client, ClientError};
@@ -157,7 +157,7 @@ impl Clients {
             askers.spawn(set_quotas(door.client(addresses(0))?, load.pause, shared.clone()));
             for seat in seats {
                 // Pin a reader to each node, to catch a partitioned node that serves stale reads.
-                let client = door.client(vec![seat.address.clone()])?.with_these_alone();
+                let client = door.client(vec![seat.address.clone()])?.without_discovery();
                 askers.spawn(read_quotas(client, shared.clone()));
             }
         }
@@ -302,7 +302,7 @@ pub fn received(subscriber: usize, record: &EventRecord) -> Observation {
 }
 
 /// Converts a delivered event to its log record. Subscribers do not see a request's principal, so it is always zero.
-pub fn record(told: Told) -> EventRecord {
+pub fn record(told: ReceivedEvent) -> EventRecord {
     EventRecord {
         cursor: told.id,
         at: told.at,
@@ -317,7 +317,7 @@ fn key(id: RequestId) -> RequestKey {
 
 /// Sends a command and records its outcome as the client sees it.
 async fn issue(client: &Client, method: Method, path: &str, order: &impl Serialize, shared: &Shared) -> Knowledge {
-    let request = client.draw_request();
+    let request = client.new_request_id();
     let knowledge = match client.command_as::<Applied>(request, method, path, order).await {
         Ok(answer) => Knowledge::Acknowledged(answer.body.index),
         // Definitely not applied: a node rejected it, or it was never sent.

@@ -92,7 +92,7 @@ impl Door {
             Ok(Seat {
                 node: node.id,
                 label: node.label.to_string(),
-                client: self.client(vec![node.address.clone()])?.with_these_alone(),
+                client: self.client(vec![node.address.clone()])?.without_discovery(),
                 address: node.address,
             })
         };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use holdfast_client::wire::deliver::{Note, Noted, Subscribe, kind, take};
+use holdfast_client::wire::deliver::{Note, NoteFrame, Subscribe, kind, take};
 use holdfast_net::memory::duplex;
 use holdfast_net::router::ClientService;
 use holdfast_proto::frame;
@@ -101,7 +101,7 @@ impl Place {
                     }
                 }
                 Ok((kind::NOTED, payload)) => {
-                    let Ok(noted) = frame::decode_payload::<Noted>(payload) else {
+                    let Ok(noted) = frame::decode_payload::<NoteFrame>(payload) else {
                         return;
                     };
                     if !self.goes_on(noted) {
@@ -114,7 +114,7 @@ impl Place {
         }
     }
 
-    fn goes_on(&mut self, Noted { note, next }: Noted) -> bool {
+    fn goes_on(&mut self, NoteFrame { note, next }: NoteFrame) -> bool {
         match note {
             Note::Bookmark => self.after = self.after.max(next),
             Note::Compacted | Note::Reset => {

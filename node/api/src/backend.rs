@@ -28,7 +28,9 @@ use openraft_rt_tokio::TokioRuntime;
 use crate::delivery::SigningSecret;
 
 #[doc(hidden)]
-pub use holdfast_client::job_backend::{Archive, FromNodes, JobError, JobFuture, Jobs, MirrorCopy, Pinned, VolumePath};
+pub use holdfast_client::job_backend::{
+    Archive, FromNodes, JobError, JobFuture, Jobs, MirrorCopy, PinnedImage, VolumePath,
+};
 
 /// Committed state and history of this replica.
 pub trait Committed: Send + Sync + 'static {

@@ -23,7 +23,7 @@ use self::catalog::Request;
 use crate::Api;
 use crate::admission::require_active;
 use crate::auth::Caller;
-use crate::backend::{JobError, Pinned};
+use crate::backend::{JobError, PinnedImage};
 use crate::body::{Named, Posted};
 use crate::command::issue;
 use crate::order::{conditions, resources};
@@ -126,7 +126,7 @@ pub(crate) async fn admit_in(
     let Some(mut image) = order.job.image.take() else {
         return Ok((fields, None));
     };
-    let mut pinned = Pinned::default();
+    let mut pinned = PinnedImage::default();
     if let Some(root) = fields.mounts.iter().flatten().find(|mount| mount.is_root()) {
         pinned.require_cuda = Defaults::of(volume::find(state, &root.of(tenant))?.record).require_cuda;
     } else if image.archive.is_some() {
@@ -220,7 +220,7 @@ fn repository(reference: &str) -> &str {
         .map_or(named, |(repository, _)| repository)
 }
 
-async fn resolve(api: &Api, tenant: &TenantId, user: Option<String>, image: &Image) -> Result<Pinned, Failure> {
+async fn resolve(api: &Api, tenant: &TenantId, user: Option<String>, image: &Image) -> Result<PinnedImage, Failure> {
     let reference = image.variant.as_ref().map_or(&image.name, |variant| &variant.reference);
     let resolved = api
         .jobs()?
@@ -238,7 +238,7 @@ async fn steer(
     tenant: &TenantId,
     request: Request<'_>,
     order: &LeaseOrder,
-    pinned: Pinned,
+    pinned: PinnedImage,
 ) -> Result<Fields, Failure> {
     let (state, mut fields) = (request.state, Fields::default());
     let check = |fields: &Fields| Request { fields, ..request }.check(&order.job);

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_base::join::{JoinRequest, PROBE_HEADER};
 use holdfast_client::wire::FORWARDED;
-use holdfast_client::wire::cluster::Joined;
+use holdfast_client::wire::cluster::JoinResponse;
 use holdfast_client::wire::problem::code;
 
 use crate::backend::AdmitError;
@@ -36,7 +36,7 @@ pub async fn join(
     match api.parts().admit.admit(order.clone()).await {
         Ok(answer) => {
             let warnings = Vec::from_iter(cluster::too_few_nodes(&api.parts().committed.state()));
-            Ok(Json(Joined { answer, warnings }).into_response())
+            Ok(Json(JoinResponse { answer, warnings }).into_response())
         }
         Err(AdmitError::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
         Err(AdmitError::Malformed { reason }) => Err(Failure::bad_request(reason)),

@@ -12,7 +12,9 @@ use futures_util::future::BoxFuture;
 use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::deliver;
 use holdfast_client::wire::deliver::Subscribe;
-use holdfast_client::wire::lane::{Answered, Ask, Asked, End, Hello, Outcome, Refused, Told, kind};
+use holdfast_client::wire::lane::{
+    CommandBatch, CommandRequest, CommandResult, ErrorResponse, Hello, HelloResponse, Outcome, ResultBatch, kind,
+};
 use holdfast_client::wire::problem::code;
 use holdfast_net::router::{ClientService, Offload};
 use holdfast_net::{Channel, FrameSink, FrameSource};
@@ -105,12 +107,12 @@ impl LaneService {
 
     fn welcome(&self) -> bytes::Bytes {
         let parts = self.api.parts();
-        let welcome = Answered::Welcome {
+        let welcome = HelloResponse::Welcome {
             node: parts.node,
             leader: self.leader_elsewhere(),
             nodes: voters(&parts.committed.state()).collect(),
         };
-        frame::encode(kind::ANSWERED, &welcome)
+        frame::encode(kind::HELLO_RESPONSE, &welcome)
     }
 
     /// Returns the leader's address, unless this node is the leader.
@@ -141,11 +143,16 @@ impl LaneService {
         }
     }
 
-    async fn read(&self, bearer: &BearerToken, mut source: Box<dyn FrameSource>, tell: mpsc::Sender<Vec<End>>) {
+    async fn read(
+        &self,
+        bearer: &BearerToken,
+        mut source: Box<dyn FrameSource>,
+        tell: mpsc::Sender<Vec<CommandResult>>,
+    ) {
         let places = Arc::new(Semaphore::new(GROUPS_MAX));
         while let Ok(place) = places.clone().acquire_owned().await {
             let Ok(Some(bytes)) = source.next().await else { return };
-            let asked: Asked = match frame::decode(kind::ASKED, &bytes) {
+            let asked: CommandBatch = match frame::decode(kind::COMMANDS, &bytes) {
                 Ok(asked) => asked,
                 Err(error) => {
                     tracing::debug!(%error, "client sent an invalid frame");
@@ -170,9 +177,9 @@ impl LaneService {
     fn answer(
         self,
         caller: Result<Caller, Failure>,
-        asks: Vec<Ask>,
+        asks: Vec<CommandRequest>,
         bytes: usize,
-    ) -> impl Future<Output = Vec<End>> + Send {
+    ) -> impl Future<Output = Vec<CommandResult>> + Send {
         let admitted = caller.and_then(|caller| {
             let slot = self.api.admit_requests(&caller.party(), asks.len())?;
             Ok((caller, slot))
@@ -193,7 +200,7 @@ impl LaneService {
             ends.resize_with(numbers.len(), || Err(busy()));
             self.count(&ends);
             let told = numbers.into_iter().zip(ends);
-            told.map(|((number, events), end)| End {
+            told.map(|((number, events), end)| CommandResult {
                 number,
                 outcome: outcome(end, events),
             })
@@ -213,16 +220,16 @@ impl LaneService {
     }
 
     /// Writes outcomes, coalescing all that are ready into one frame.
-    async fn write(&self, mut sink: Box<dyn FrameSink>, mut told: mpsc::Receiver<Vec<End>>) {
+    async fn write(&self, mut sink: Box<dyn FrameSink>, mut told: mpsc::Receiver<Vec<CommandResult>>) {
         while let Some(mut ends) = told.recv().await {
             while let Ok(more) = told.try_recv() {
                 ends.extend(more);
             }
-            let told = Told {
+            let told = ResultBatch {
                 leader: self.leader_elsewhere(),
                 ends,
             };
-            if sink.send(frame::encode(kind::TOLD, &told)).await.is_err() {
+            if sink.send(frame::encode(kind::RESULTS, &told)).await.is_err() {
                 return;
             }
         }
@@ -262,9 +269,14 @@ async fn greeted(source: &mut dyn FrameSource) -> Option<Result<Greeting, Failur
 }
 
 async fn turn_away(channel: &mut Channel, failure: &Failure) {
-    let refused = Answered::Refused(Refused::from(failure.problem()));
+    let refused = HelloResponse::Refused(ErrorResponse::from(failure.problem()));
     // Best effort: the client may have disconnected.
-    if channel.sink.send(frame::encode(kind::ANSWERED, &refused)).await.is_ok() {
+    if channel
+        .sink
+        .send(frame::encode(kind::HELLO_RESPONSE, &refused))
+        .await
+        .is_ok()
+    {
         let _ = channel.sink.finish().await;
     }
 }

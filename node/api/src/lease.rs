@@ -440,7 +440,7 @@ fn member(state: &Machine, lease: LeaseId, member: &Member) -> MemberView {
         zone: text(&|node| node.spec.zone.to_string()),
         devices: member.allocation.devices.clone(),
         state: match (&member.run, member.lost, member.prepared) {
-            (Run::Exited(exit), _, _) => holdfast_client::history::ended_how(exit),
+            (Run::Exited(exit), _, _) => holdfast_client::history::describe_exit(exit),
             (_, Some(_), _) => "lost".to_owned(),
             (Run::Started(_), None, _) => "running".to_owned(),
             (Run::Accepted(_), None, _) => "starting".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use holdfast_client::job_backend::listing::{Listed, Provenance, Selection, Version, short_hash};
+pub use holdfast_client::job_backend::listing::{ListingEntry, Provenance, Selection, Version, short_hash};
 
 #[derive(Clone, Copy)]
 struct Choice {
@@ -21,8 +21,8 @@ pub(crate) struct Merge {
 }
 
 impl Merge {
-    pub(crate) fn add(&mut self, rank: u32, listed: Listed) {
-        let Listed {
+    pub(crate) fn add(&mut self, rank: u32, listed: ListingEntry) {
+        let ListingEntry {
             path,
             is_directory,
             version,
@@ -79,8 +79,8 @@ mod tests {
     use super::Provenance::{Given, Restored, Written};
     use super::*;
 
-    fn listed(path: &str, (provenance, digest): (Provenance, Option<u64>)) -> Listed {
-        Listed {
+    fn listed(path: &str, (provenance, digest): (Provenance, Option<u64>)) -> ListingEntry {
+        ListingEntry {
             path: path.trim_end_matches('/').to_owned(),
             is_directory: path.ends_with('/'),
             version: Version {

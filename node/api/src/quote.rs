@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use holdfast_client::history::conditioned;
+use holdfast_client::history::describe_condition;
 use holdfast_client::wire::lease::{BilledShare, CPU_MODEL, LeaseOrder, Offer, Quote};
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::pricing::Fees;
@@ -186,7 +186,7 @@ fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
         }),
     ];
     let conditions = conditions.iter().filter_map(|condition| {
-        let name = conditioned(condition);
+        let name = describe_condition(condition);
         Some(match condition {
             Condition::Only(_) => Limit {
                 name,

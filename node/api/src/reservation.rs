@@ -6,7 +6,7 @@
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use holdfast_client::history::conditioned;
+use holdfast_client::history::describe_condition;
 use holdfast_client::wire::reservation::{
     ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
 };
@@ -251,7 +251,11 @@ fn view(state: &Machine, one: &ReservationRecord, now: Timestamp) -> Reservation
         label: made.label.clone(),
         devices: made.request.devices_min,
         models: made.request.models.clone(),
-        conditions: state.reserved_with(made.reservation).iter().map(conditioned).collect(),
+        conditions: state
+            .reserved_with(made.reservation)
+            .iter()
+            .map(describe_condition)
+            .collect(),
         from_ms: made.window.from.0,
         until_ms: made.window.until.0,
         members: parts.iter().filter_map(|part| member(state, part)).collect(),

@@ -10,9 +10,9 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use crate::stream::SILENCE_MAX;
+use crate::stream::IDLE_TIMEOUT;
 use crate::wire::job::{Control, Frame};
-use crate::{Call, Client, ClientError, Timed};
+use crate::{Call, Client, ClientError, TimeoutScope};
 
 type Socket = WebSocketStream<reqwest::Upgraded>;
 
@@ -39,7 +39,7 @@ impl Receiver {
     /// When the connection breaks, or the node's pings stop.
     pub async fn next(&mut self) -> Result<Frame, ClientError> {
         loop {
-            let frame = match tokio::time::timeout(SILENCE_MAX, self.socket.next()).await {
+            let frame = match tokio::time::timeout(IDLE_TIMEOUT, self.socket.next()).await {
                 Ok(Some(Ok(Message::Binary(data)))) => Frame::decode(data, false),
                 Ok(Some(Ok(Message::Text(text)))) => Frame::decode(text.into(), true),
                 Ok(Some(Ok(_))) => None,
@@ -77,14 +77,16 @@ impl Client {
         address: &str,
         call: &Call<'_>,
         limit: Duration,
-        timed: Timed,
-    ) -> Option<crate::Try> {
-        match timed {
-            Timed::Whole => Some(self.attempt(address, call, Some(limit), timed).await),
-            Timed::Bulk => Some(self.attempt(address, call, Some(BULK_TIMEOUT), timed).await),
-            Timed::Headers | Timed::Upgrade => tokio::time::timeout(limit, self.attempt(address, call, None, timed))
-                .await
-                .ok(),
+        scope: TimeoutScope,
+    ) -> Option<crate::Attempt> {
+        match scope {
+            TimeoutScope::Whole => Some(self.attempt(address, call, Some(limit), scope).await),
+            TimeoutScope::Bulk => Some(self.attempt(address, call, Some(BULK_TIMEOUT), scope).await),
+            TimeoutScope::Headers | TimeoutScope::Upgrade => {
+                tokio::time::timeout(limit, self.attempt(address, call, None, scope))
+                    .await
+                    .ok()
+            }
         }
     }
 
@@ -109,7 +111,7 @@ impl Client {
             body: None,
             request: None,
         };
-        let (address, response) = self.send_timed(&call, Timed::Upgrade).await?;
+        let (address, response) = self.send_timed(&call, TimeoutScope::Upgrade).await?;
         upgrade(address, response).await
     }
 
@@ -129,7 +131,7 @@ impl Client {
             body: Some(body),
             request: None,
         };
-        let (address, response) = self.send_timed(&call, Timed::Bulk).await?;
+        let (address, response) = self.send_timed(&call, TimeoutScope::Bulk).await?;
         response.json().await.map_err(|error| ClientError::Garbled {
             address,
             reason: error.to_string(),

@@ -147,26 +147,26 @@ impl Credentials {
     /// # Errors
     /// If a source is unreadable or invalid, or the CA or the addresses are missing.
     pub fn find(path: &Path, overrides: &Overrides) -> Result<Self, CredentialsError> {
-        let mut found = match (Self::read(path)?, &overrides.authority, &overrides.address) {
+        let mut merged = match (Self::read(path)?, &overrides.authority, &overrides.address) {
             (Some(file), _, _) => file,
-            (None, Some(authority), Some(_)) => Self::trusting(authority)?,
+            (None, Some(authority), Some(_)) => Self::from_ca(authority)?,
             (None, _, _) => return Err(CredentialsError::Absent),
         };
         if let Some(authority) = &overrides.authority {
-            let given = Self::trusting(authority)?;
-            (found.authority, found.cluster) = (given.authority, given.cluster);
+            let given = Self::from_ca(authority)?;
+            (merged.authority, merged.cluster) = (given.authority, given.cluster);
         }
         if let Some(given) = &overrides.address {
             let addresses = given.split(',').map(|address| address.trim().to_owned());
-            found.addresses = addresses.filter(|address| !address.is_empty()).collect();
+            merged.addresses = addresses.filter(|address| !address.is_empty()).collect();
         }
         if let Some(text) = &overrides.token {
-            found.bearer = Some(text.expose().parse()?);
+            merged.bearer = Some(text.expose().parse()?);
         }
-        if found.addresses.is_empty() {
+        if merged.addresses.is_empty() {
             return Err(CredentialsError::Absent);
         }
-        Ok(found)
+        Ok(merged)
     }
 
     /// Reads the file. Returns `None` if it does not exist.
@@ -234,23 +234,25 @@ impl Credentials {
             path: path.to_owned(),
             source,
         };
-        let text = Secret::new(rendered(self));
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder).map_err(failed)?;
+        let text = Secret::new(to_toml(self));
+        if let Some(directory) = path.parent() {
+            std::fs::create_dir_all(directory).map_err(failed)?;
         }
-        let draft = path.with_extension(format!("toml.{}", std::process::id()));
+        let temporary = path.with_extension(format!("toml.{}", std::process::id()));
         let opened = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
-            .open(&draft);
+            .open(&temporary);
         let written = opened.and_then(|mut out| out.write_all(text.expose().as_bytes()).and_then(|()| out.sync_all()));
-        written.and_then(|()| std::fs::rename(&draft, path)).map_err(|error| {
-            // The temporary file may contain the token.
-            let _ = std::fs::remove_file(&draft);
-            failed(error)
-        })
+        written
+            .and_then(|()| std::fs::rename(&temporary, path))
+            .map_err(|error| {
+                // The temporary file may contain the token.
+                let _ = std::fs::remove_file(&temporary);
+                failed(error)
+            })
     }
 
     /// Builds a TLS configuration that trusts only this cluster's CA.
@@ -262,8 +264,8 @@ impl Credentials {
     }
 
     /// Builds credentials with only a CA, given as a path or inline PEM.
-    fn trusting(given: &str) -> Result<Self, CredentialsError> {
-        let wrong = |from: &str| CredentialsError::Authority { from: from.to_owned() };
+    fn from_ca(given: &str) -> Result<Self, CredentialsError> {
+        let invalid = |from: &str| CredentialsError::Authority { from: from.to_owned() };
         let (from, text) = match given.contains("-----BEGIN") {
             true => ("HOLDFAST_CA", given.as_bytes().to_vec()),
             false => {
@@ -277,8 +279,8 @@ impl Credentials {
                 )
             }
         };
-        let authority = CertificateDer::from_pem_slice(&text).map_err(|_| wrong(from))?;
-        let cluster = cluster_of_ca(&authority).map_err(|_| wrong(from))?;
+        let authority = CertificateDer::from_pem_slice(&text).map_err(|_| invalid(from))?;
+        let cluster = cluster_of_ca(&authority).map_err(|_| invalid(from))?;
         Ok(Self {
             addresses: Vec::new(),
             bearer: None,
@@ -289,7 +291,7 @@ impl Credentials {
 }
 
 /// Formats the file. Hexadecimal, `host:port` and PEM values need no TOML serializer.
-fn rendered(file: &Credentials) -> String {
+fn to_toml(file: &Credentials) -> String {
     let addresses: Vec<String> = file.addresses.iter().map(|address| format!("{address:?}")).collect();
     let token = file
         .bearer

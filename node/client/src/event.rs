@@ -15,8 +15,8 @@ use holdfast_proto::version::LATEST;
 use serde::Deserialize;
 
 pub(crate) use self::frames::{Frames, Part};
-use self::lane::Unserved;
-use crate::stream::{Broken, Lines, PAUSE};
+use self::lane::SubscribeError;
+use crate::stream::{Lines, RECONNECT_DELAY, StreamError};
 use crate::wire::deliver::Note;
 use crate::wire::event::CloudEvent;
 use crate::wire::problem::code;
@@ -26,7 +26,7 @@ use crate::{Client, ClientError};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Item {
     /// An event.
-    Event(Box<Told>),
+    Event(Box<ReceivedEvent>),
     /// No further events match the filter up to this cursor.
     Bookmark(Cursor),
     /// Events up to this cursor are no longer available. The stream resumes after it.
@@ -35,7 +35,7 @@ pub enum Item {
 
 /// An event with its log metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct ReceivedEvent {
     /// The source cluster.
     pub cluster: Option<ClusterId>,
     /// Its position in the log.
@@ -48,8 +48,8 @@ pub struct Told {
     pub data: Event,
 }
 
-impl Told {
-    fn of(cluster: ClusterId, record: EventRecord) -> Self {
+impl ReceivedEvent {
+    fn from_record(cluster: ClusterId, record: EventRecord) -> Self {
         Self {
             cluster: Some(cluster),
             id: record.cursor,
@@ -60,7 +60,7 @@ impl Told {
     }
 }
 
-impl From<CloudEvent> for Told {
+impl From<CloudEvent> for ReceivedEvent {
     fn from(event: CloudEvent) -> Self {
         Self {
             cluster: event.cluster(),
@@ -72,19 +72,19 @@ impl From<CloudEvent> for Told {
     }
 }
 
-impl From<Told> for CloudEvent {
-    fn from(told: Told) -> Self {
-        Self::from_parts(told.cluster, told.id, told.at, told.request, told.data)
+impl From<ReceivedEvent> for CloudEvent {
+    fn from(event: ReceivedEvent) -> Self {
+        Self::from_parts(event.cluster, event.id, event.at, event.request, event.data)
     }
 }
 
 /// The current connection: NDJSON over HTTPS, or frames over QUIC.
-enum Carrier {
+enum Transport {
     Lines(Lines),
     Frames(Frames),
 }
 
-impl Carrier {
+impl Transport {
     fn address(&self) -> &str {
         match self {
             Self::Lines(lines) => &lines.address,
@@ -98,11 +98,11 @@ impl Carrier {
     clippy::large_enum_variant,
     reason = "it is destructured immediately, and boxing would allocate for every event"
 )]
-enum Said {
-    Event(Told),
+enum Message {
+    Event(ReceivedEvent),
     Note(Note, Cursor),
     /// A note that only newer versions understand.
-    Nothing,
+    Unknown,
 }
 
 /// An endless stream of the events after a cursor.
@@ -110,11 +110,11 @@ pub struct EventStream<'a> {
     client: &'a Client,
     query: String,
     after: Option<Cursor>,
-    carrier: Option<Carrier>,
+    transport: Option<Transport>,
     /// A connection attempt in progress, stored here so that it survives a cancelled `next`.
-    connecting: Option<BoxFuture<'a, Result<Carrier, ClientError>>>,
+    connecting: Option<BoxFuture<'a, Result<Transport, ClientError>>>,
     /// Set once HTTPS has worked where QUIC did not.
-    no_lane: bool,
+    https_only: bool,
     /// Consecutive nodes that lacked the next events because they had installed a snapshot.
     resets: usize,
 }
@@ -133,9 +133,9 @@ impl Client {
             client: self,
             query: query.to_owned(),
             after,
-            carrier: None,
+            transport: None,
             connecting: None,
-            no_lane: false,
+            https_only: false,
             resets: 0,
         }
     }
@@ -149,7 +149,7 @@ impl EventStream<'_> {
 
     /// Whether the current connection uses QUIC.
     pub fn on_lane(&self) -> bool {
-        matches!(self.carrier, Some(Carrier::Frames(_)))
+        matches!(self.transport, Some(Transport::Frames(_)))
     }
 
     /// Returns the next item. Cancel-safe.
@@ -158,47 +158,47 @@ impl EventStream<'_> {
     /// If the request is rejected, or reconnection attempts are exhausted.
     pub async fn next(&mut self) -> Result<Item, ClientError> {
         loop {
-            if self.carrier.is_none() {
-                let (client, query, no_lane) = (self.client, self.query(), self.no_lane);
+            if self.transport.is_none() {
+                let (client, query, https_only) = (self.client, self.query(), self.https_only);
                 let connecting = self
                     .connecting
-                    .get_or_insert_with(|| Box::pin(connect(client, query, no_lane)));
+                    .get_or_insert_with(|| Box::pin(connect(client, query, https_only)));
                 let connected = connecting.await;
                 self.connecting = None;
-                let carrier = connected?;
+                let transport = connected?;
                 // If only HTTPS worked, UDP is probably blocked, so skip QUIC when reconnecting.
-                self.no_lane = matches!(carrier, Carrier::Lines(_));
-                self.carrier = Some(carrier);
+                self.https_only = matches!(transport, Transport::Lines(_));
+                self.transport = Some(transport);
             }
-            let Some(carrier) = &mut self.carrier else { continue };
-            let said = match carrier {
-                Carrier::Frames(frames) => next_frame(frames, self.client).await,
-                Carrier::Lines(lines) => match lines.next().await {
+            let Some(transport) = &mut self.transport else { continue };
+            let message = match transport {
+                Transport::Frames(frames) => next_frame(frames, self.client).await,
+                Transport::Lines(lines) => match lines.next().await {
                     Ok(Some(line)) => Ok(Some(self.read_line(&line)?)),
                     Ok(None) => Ok(None),
-                    Err(broken) => Err(broken),
+                    Err(error) => Err(error),
                 },
             };
-            match said {
-                Ok(Some(said)) => {
-                    if let Some(item) = self.take(said) {
+            match message {
+                Ok(Some(message)) => {
+                    if let Some(item) = self.handle(message) {
                         return Ok(item);
                     }
                     continue;
                 }
                 // A closed TCP connection shows that the node is not hung. QUIC cannot distinguish a hang from an exit.
-                Ok(None) | Err(Broken::Cut) if !self.on_lane() => {}
-                Ok(None) | Err(_) => self.doubt(),
+                Ok(None) | Err(StreamError::Cut) if !self.on_lane() => {}
+                Ok(None) | Err(_) => self.deprioritize(),
             }
-            self.carrier = None;
-            tokio::time::sleep(PAUSE).await;
+            self.transport = None;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
     /// Moves the current node to the end of the address list.
-    fn doubt(&self) {
-        if let Some(carrier) = &self.carrier {
-            self.client.doubt(carrier.address());
+    fn deprioritize(&self) {
+        if let Some(transport) = &self.transport {
+            self.client.deprioritize(transport.address());
         }
     }
 
@@ -209,39 +209,39 @@ impl EventStream<'_> {
         query.trim_start_matches('&').to_owned()
     }
 
-    fn read_line(&self, line: &[u8]) -> Result<Said, ClientError> {
+    fn read_line(&self, line: &[u8]) -> Result<Message, ClientError> {
         if let Ok(NoteLine { note, next }) = serde_json::from_slice(line) {
             let known = Note::ALL.into_iter().find(|known| known.word() == note);
-            return Ok(known.map_or(Said::Nothing, |note| Said::Note(note, next)));
+            return Ok(known.map_or(Message::Unknown, |note| Message::Note(note, next)));
         }
         let event: CloudEvent = serde_json::from_slice(line).map_err(|error| ClientError::Garbled {
             address: self.client.addresses().join(", "),
             reason: error.to_string(),
         })?;
-        Ok(Said::Event(event.into()))
+        Ok(Message::Event(event.into()))
     }
 
     /// Advances the cursor and returns the item to deliver, if any.
-    fn take(&mut self, said: Said) -> Option<Item> {
-        match said {
-            Said::Nothing => None,
+    fn handle(&mut self, message: Message) -> Option<Item> {
+        match message {
+            Message::Unknown => None,
             // A duplicate from a node that started before the requested cursor.
-            Said::Event(told) if self.after.is_some_and(|after| told.id <= after) => None,
-            Said::Event(told) => {
-                self.after = Some(told.id);
+            Message::Event(event) if self.after.is_some_and(|after| event.id <= after) => None,
+            Message::Event(event) => {
+                self.after = Some(event.id);
                 self.resets = 0;
-                Some(Item::Event(Box::new(told)))
+                Some(Item::Event(Box::new(event)))
             }
-            Said::Note(note, next) => self.noted(note, next),
+            Message::Note(note, next) => self.handle_note(note, next),
         }
     }
 
-    fn noted(&mut self, note: Note, next: Cursor) -> Option<Item> {
+    fn handle_note(&mut self, note: Note, next: Cursor) -> Option<Item> {
         if note == Note::Reset && self.resets < self.client.addresses().len() {
             // Another node may still have the events that this one skipped.
             self.resets += 1;
-            self.doubt();
-            self.carrier = None;
+            self.deprioritize();
+            self.transport = None;
             return None;
         }
         // A lagging node must not move the cursor back.
@@ -250,7 +250,7 @@ impl EventStream<'_> {
         match note {
             Note::Bookmark => Some(Item::Bookmark(next)),
             Note::Compacted | Note::Reset => {
-                self.carrier = None;
+                self.transport = None;
                 Some(Item::Compacted(next))
             }
             // The node closes the stream. If the token is no longer valid, reconnecting reports the error.
@@ -260,17 +260,17 @@ impl EventStream<'_> {
 }
 
 /// Connects to the first node that accepts the subscription, trying QUIC before HTTPS.
-async fn connect(client: &Client, query: String, no_lane: bool) -> Result<Carrier, ClientError> {
-    let lane = client.lane.as_ref().filter(|_| !no_lane);
+async fn connect(client: &Client, query: String, https_only: bool) -> Result<Transport, ClientError> {
+    let lane = client.lane.as_ref().filter(|_| !https_only);
     let addresses = lane.map(|_| client.addresses()).unwrap_or_default();
     for (lane, address) in lane.into_iter().cycle().zip(addresses) {
         match lane.subscribe(&address, &query).await {
             Ok((frames, nodes)) => {
-                client.meet(&address, nodes.into_iter());
-                return Ok(Carrier::Frames(frames));
+                client.merge_addresses(&address, nodes.into_iter());
+                return Ok(Transport::Frames(frames));
             }
-            Err(Unserved::Unreached) => {}
-            Err(Unserved::Refused(refused)) => match refused.code.as_str() {
+            Err(SubscribeError::Unreachable) => {}
+            Err(SubscribeError::Refused(refused)) => match refused.code.as_str() {
                 code::BUSY | code::NOT_FRESH | code::NOT_HERE => {}
                 _ => {
                     let problem = Box::new(refused.into());
@@ -279,13 +279,17 @@ async fn connect(client: &Client, query: String, no_lane: bool) -> Result<Carrie
             },
         }
     }
-    Ok(Carrier::Lines(client.open(&format!("/v1/events?{query}"), true).await?))
+    Ok(Transport::Lines(
+        client.open(&format!("/v1/events?{query}"), true).await?,
+    ))
 }
 
-async fn next_frame(frames: &mut Frames, client: &Client) -> Result<Option<Said>, Broken> {
+async fn next_frame(frames: &mut Frames, client: &Client) -> Result<Option<Message>, StreamError> {
     let cluster = client.lane.as_ref().map(|lane| lane.cluster).unwrap_or_default();
     Ok(frames.next().await?.map(|part| match part {
-        Part::Event(record) => Said::Event(Told::of(cluster, record)),
-        Part::Note(noted) => Said::Note(noted.note, noted.next),
+        Part::Event(record) => Message::Event(ReceivedEvent::from_record(cluster, record)),
+        Part::Note(noted) => Message::Note(noted.note, noted.next),
     }))
 }
+
+released_names!(event);

@@ -50,15 +50,15 @@ pub fn sentence_naming(event: &Event, label: NodeLabel<'_>, currency: &str, chec
     lease_sentence(event, &named, currency)
         .or_else(|| placement_sentence(event, &named, currency, checkpoint))
         .or_else(|| reservation_sentence(event, &named, currency))
-        .or_else(|| billing::told(event, currency))
+        .or_else(|| billing::describe(event, currency))
         .or_else(|| service::sentence(event))
         .or_else(|| node_sentence(event, &named))
         .unwrap_or_else(|| cluster_sentence(event, &named, currency))
 }
 
-type Named<'a> = &'a dyn Fn(NodeId) -> String;
+type NodeName<'a> = &'a dyn Fn(NodeId) -> String;
 
-fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<String> {
+fn lease_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Option<String> {
     Some(match event {
         Event::LeaseRequested(requested) => {
             let request = &requested.request;
@@ -78,7 +78,9 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
                 plan_word(requested.terms.plan)
             )
         }
-        Event::LeaseConditioned { conditions, .. } => conditions.iter().map(conditioned).collect::<Vec<_>>().join("; "),
+        Event::LeaseConditioned { conditions, .. } => {
+            conditions.iter().map(describe_condition).collect::<Vec<_>>().join("; ")
+        }
         Event::PlacementDeferred { reason, .. } => format!("waiting: {reason}"),
         Event::LeaseActivated { attempt, .. } if attempt.0 > 1 => "running again; billing resumed".to_owned(),
         Event::LeaseActivated { .. } => "running; billing started".to_owned(),
@@ -130,7 +132,7 @@ fn meter_suffix(meter: &str) -> &'static str {
 }
 
 /// Describes a constraint of a lease or reservation.
-pub fn conditioned(condition: &Condition) -> String {
+pub fn describe_condition(condition: &Condition) -> String {
     match condition {
         Condition::Share(share) => format!(
             "fractional GPU: {}.{} %; the rest is available to other leases",
@@ -143,7 +145,7 @@ pub fn conditioned(condition: &Condition) -> String {
             format!("preferred: {}", weights.collect::<Vec<_>>().join(", "))
         }
         Condition::Claim(claim) => format!("uses the devices of {}", claim.reservation),
-        Condition::Only(only) => demanded(only),
+        Condition::Only(only) => device_constraints(only),
         Condition::StartBy(start) => format!("cancelled unless started by {}", start.at),
         Condition::Labelled(labelled) => format!("only on nodes with {}", labels(&labelled.labels)),
     }
@@ -156,7 +158,7 @@ fn labels(labels: &[Label]) -> String {
     }
 }
 
-fn demanded(only: &Only) -> String {
+fn device_constraints(only: &Only) -> String {
     let capability = only.compute_capability_min;
     let parts = [
         only.kind.map(|kind| format!("of kind {kind:?}").to_lowercase()),
@@ -174,7 +176,7 @@ fn demanded(only: &Only) -> String {
     )
 }
 
-fn reservation_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<String> {
+fn reservation_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Option<String> {
     let places = |members: &[Allocation]| {
         let places = members.iter().map(|member| place(member, named));
         list(&places.collect::<Vec<_>>())
@@ -195,7 +197,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, currency: &str) -> Opti
             ..
         } => format!(
             "{reservation} has constraints: {}",
-            conditions.iter().map(conditioned).collect::<Vec<_>>().join("; ")
+            conditions.iter().map(describe_condition).collect::<Vec<_>>().join("; ")
         ),
         Event::ReservationMoved {
             reservation,
@@ -237,7 +239,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, currency: &str) -> Opti
     })
 }
 
-fn placement_sentence(event: &Event, named: Named<'_>, currency: &str, name: Option<&str>) -> Option<String> {
+fn placement_sentence(event: &Event, named: NodeName<'_>, currency: &str, name: Option<&str>) -> Option<String> {
     Some(match event {
         Event::PlacementCommitted {
             epoch,
@@ -272,7 +274,7 @@ fn placement_sentence(event: &Event, named: Named<'_>, currency: &str, name: Opt
         Event::AllocationPrepared { node, .. } => format!("{} is ready to start the workload", named(*node)),
         Event::StartAccepted { attempt, .. } => format!("all nodes ready; starting attempt {attempt}"),
         Event::AllocationStarted { node, attempt, .. } => format!("started on {} (attempt {attempt})", named(*node)),
-        Event::AllocationExited { node, exit, .. } => format!("workload on {} {}", named(*node), ended_how(exit)),
+        Event::AllocationExited { node, exit, .. } => format!("workload on {} {}", named(*node), describe_exit(exit)),
         Event::AttemptEnded { attempt, .. } => format!("attempt {attempt} ended"),
         Event::LeasePreempted { by, .. } => format!("spot lease preempted by {by}"),
         Event::PlacementAbandoned { epoch, .. } => format!("placement of epoch {epoch} abandoned; rescheduling"),
@@ -284,7 +286,7 @@ fn placement_sentence(event: &Event, named: Named<'_>, currency: &str, name: Opt
     })
 }
 
-fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
+fn node_sentence(event: &Event, named: NodeName<'_>) -> Option<String> {
     Some(match event {
         Event::NodeJoined { spec, .. } => {
             format!("node {} joined zone {} from {}", spec.label, spec.zone, spec.address)
@@ -322,7 +324,7 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
             ),
             None => format!("warning: {}", warning.text),
         },
-        Event::FieldsSet(set) => fields::told(set, set.node().map(named)),
+        Event::FieldsSet(set) => fields::describe(set, set.node().map(named)),
         Event::NodeLabelled { node, labels: has } => format!("{} is labelled {}", named(*node), labels(has)),
         Event::NodeRemoved { node } => format!("{} was removed", named(*node)),
         Event::NodeQuieted { node, .. } => format!("{} announced planned downtime", named(*node)),
@@ -344,7 +346,7 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
     })
 }
 
-fn cluster_sentence(event: &Event, named: Named<'_>, currency: &str) -> String {
+fn cluster_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> String {
     match event {
         Event::ClusterInitialized { cluster, era } => format!("cluster {cluster} initialized, era {era}"),
         Event::VotersChanged { voters } => {
@@ -359,7 +361,9 @@ fn cluster_sentence(event: &Event, named: Named<'_>, currency: &str) -> String {
         Event::TenantSet { tenant, quota } => {
             format!("quota of tenant {tenant} set to {}", allowance(Some(quota.devices_max)))
         }
-        Event::LimitsSet { tenant, limits } => format!("limits of tenant {tenant}: {}", limited(limits, currency)),
+        Event::LimitsSet { tenant, limits } => {
+            format!("limits of tenant {tenant}: {}", tenant_limits(limits, currency))
+        }
         Event::TariffSet(tariff) => format!("prices updated to version {}", tariff.version),
         Event::StateHashRecorded { at, .. } => format!("state hash recorded at {at}"),
         Event::MachineLevelRaised { level } => format!("cluster version set to {level}"),
@@ -413,7 +417,7 @@ fn cluster_sentence(event: &Event, named: Named<'_>, currency: &str) -> String {
 }
 
 /// Describes how a rank exited, as a predicate such as "exited with code 1".
-pub fn ended_how(exit: &Exit) -> String {
+pub fn describe_exit(exit: &Exit) -> String {
     match exit {
         Exit::Code(0) => "finished".to_owned(),
         Exit::Code(code) => format!("exited with code {code}"),
@@ -491,7 +495,7 @@ pub fn micros(amount: u64) -> String {
     exact(amount, "")
 }
 
-fn place(member: &Allocation, named: Named<'_>) -> String {
+fn place(member: &Allocation, named: NodeName<'_>) -> String {
     format!("{} on {}", devices(member.devices.len()), named(member.node))
 }
 
@@ -511,7 +515,7 @@ pub fn allowance(devices_max: Option<u32>) -> String {
     }
 }
 
-fn limited(limits: &[Limit], currency: &str) -> String {
+fn tenant_limits(limits: &[Limit], currency: &str) -> String {
     let words = limits.iter().map(|limit| match limit {
         Limit::Model(limit) => format!("{} of {}", allowance(Some(limit.devices_max)), limit.model),
         Limit::Spend(limit) => match limit.micros_per_hour_max {
@@ -537,6 +541,8 @@ fn list(items: &[String]) -> String {
     }
 }
 
+released_names!(history);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -544,7 +550,7 @@ mod tests {
 
     use super::*;
 
-    fn told(event: Event) -> String {
+    fn render(event: Event) -> String {
         sentence(&event, &|node| (node == NodeId(1)).then(|| "n1".to_owned()), "USD")
     }
 
@@ -556,14 +562,14 @@ mod tests {
             attempt: Attempt(1),
             node,
         };
-        assert_eq!(told(started(NodeId(1))), "started on n1 (attempt 1)");
-        assert_eq!(told(started(NodeId(2))), "started on n-0000000000000002 (attempt 1)");
+        assert_eq!(render(started(NodeId(1))), "started on n1 (attempt 1)");
+        assert_eq!(render(started(NodeId(2))), "started on n-0000000000000002 (attempt 1)");
     }
 
     #[test]
     fn released_devices_are_not_called_free() {
         let (lease, epoch, node) = (LeaseId::from_index(3), Epoch(1), NodeId(1));
-        let text = told(Event::AllocationEnded { lease, epoch, node });
+        let text = render(Event::AllocationEnded { lease, epoch, node });
         assert_eq!(text, "epoch 1 no longer holds devices on n1");
     }
 
@@ -574,8 +580,8 @@ mod tests {
             reason: EndReason::Failed,
             exit_code,
         };
-        assert_eq!(told(ended(Some(3))), "ended: failed, exit code 3");
-        assert_eq!(told(ended(None)), "ended: failed");
+        assert_eq!(render(ended(Some(3))), "ended: failed, exit code 3");
+        assert_eq!(render(ended(None)), "ended: failed");
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub enum JobError {
 
 /// An image in its registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Pinned {
+pub struct PinnedImage {
     /// The reference by digest.
     pub reference: String,
     /// The CPU architectures that it exists for.
@@ -104,7 +104,7 @@ pub trait Jobs: Send + Sync + 'static {
         user: Option<String>,
         reference: String,
         from_catalog: bool,
-    ) -> JobFuture<Pinned>;
+    ) -> JobFuture<PinnedImage>;
 
     /// Asks each node whether it has a pinned image that the tenant may use.
     fn has_image(self: Arc<Self>, tenant: TenantId, pinned: String) -> FromNodes<bool>;

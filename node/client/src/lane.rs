@@ -20,18 +20,18 @@ use tokio::sync::{mpsc, oneshot};
 
 #[doc(hidden)]
 pub use self::session::Dial;
-use self::session::{Driver, Waiting};
+use self::session::{Driver, PendingCommand};
 use crate::credentials::Credentials;
-use crate::wire::lane::Refused;
+use crate::wire::lane::ErrorResponse;
 
 /// Unsent commands beyond this many make callers wait.
-const QUEUE: usize = 8_192;
+const QUEUE_CAPACITY: usize = 8_192;
 /// Timeout for all attempts of one command. It outlasts a leader election.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of an applied command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Landed {
+pub struct CommandReceipt {
     /// The request's id.
     pub request: RequestId,
     /// The log index at which the request was first applied.
@@ -47,7 +47,7 @@ pub enum LaneError {
     #[error("{}", refused.detail)]
     Refused {
         /// The error response.
-        refused: Box<Refused>,
+        refused: Box<ErrorResponse>,
     },
     /// The command may or may not have taken effect.
     #[error("outcome of request {request} is unknown ({reason}); check whether it took effect before retrying")]
@@ -67,7 +67,7 @@ pub enum LaneError {
     },
 }
 
-type Ended = Result<Landed, LaneError>;
+type LaneResult = Result<CommandReceipt, LaneError>;
 
 /// An error creating a [`Lane`].
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +86,7 @@ pub enum OpenError {
 /// A QUIC connection to a cluster. Clones share it, and it closes when the last one is dropped.
 #[derive(Clone)]
 pub struct Lane {
-    queue: mpsc::Sender<Box<Waiting>>,
+    queue: mpsc::Sender<Box<PendingCommand>>,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     /// The last id generated.
@@ -110,7 +110,7 @@ impl Lane {
             socket,
             bearer,
             credentials.addresses.clone(),
-            PATIENCE,
+            REQUEST_TIMEOUT,
             clock,
             entropy,
         ))
@@ -122,12 +122,12 @@ impl Lane {
         dial: impl Dial,
         bearer: &BearerToken,
         addresses: Vec<String>,
-        patience: Duration,
+        timeout: Duration,
         clock: Arc<dyn Clock>,
         entropy: Arc<dyn Entropy>,
     ) -> Self {
-        let driver = Driver::new(dial, bearer.reveal(), addresses, clock.clone(), patience);
-        let (queue, waiting) = mpsc::channel(QUEUE);
+        let driver = Driver::new(dial, bearer.reveal(), addresses, clock.clone(), timeout);
+        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(driver.run(waiting));
         Self {
             queue,
@@ -138,7 +138,7 @@ impl Lane {
     }
 
     /// Generates a request id. Ids within one millisecond count up from a random value, which saves a system call each.
-    pub fn draw_request(&self) -> RequestId {
+    pub fn new_request_id(&self) -> RequestId {
         let client_ms = self.clock.wall_ms();
         let mut last = self.request.lock().unwrap_or_else(PoisonError::into_inner);
         let random = match last.client_ms == client_ms {
@@ -153,9 +153,9 @@ impl Lane {
     ///
     /// # Errors
     /// If the command failed or its outcome is unknown.
-    pub async fn issue(&self, command: Command) -> Result<Landed, LaneError> {
-        let (waiting, told) = Waiting::new(self.draw_request(), command, false);
-        self.hand_over(waiting, told).await
+    pub async fn issue(&self, command: Command) -> Result<CommandReceipt, LaneError> {
+        let (waiting, reply) = PendingCommand::new(self.new_request_id(), command, false);
+        self.submit(waiting, reply).await
     }
 
     /// Issues a command under the caller's request id, so that the caller can retry safely after a crash. With
@@ -163,18 +163,25 @@ impl Lane {
     ///
     /// # Errors
     /// If the command failed or its outcome is unknown.
-    pub async fn issue_as(&self, request: RequestId, command: Command, events: bool) -> Result<Landed, LaneError> {
-        let (waiting, told) = Waiting::new(request, command, events);
-        self.hand_over(waiting, told).await
+    pub async fn issue_as(
+        &self,
+        request: RequestId,
+        command: Command,
+        events: bool,
+    ) -> Result<CommandReceipt, LaneError> {
+        let (waiting, reply) = PendingCommand::new(request, command, events);
+        self.submit(waiting, reply).await
     }
 
-    async fn hand_over(&self, waiting: Box<Waiting>, told: oneshot::Receiver<Ended>) -> Ended {
+    async fn submit(&self, waiting: Box<PendingCommand>, reply: oneshot::Receiver<LaneResult>) -> LaneResult {
         let request = waiting.request();
         let closed = || LaneError::Unknown {
             request,
             reason: "client is shutting down".to_owned(),
         };
         self.queue.send(waiting).await.map_err(|_| closed())?;
-        told.await.map_err(|_| closed())?
+        reply.await.map_err(|_| closed())?
     }
 }
+
+released_names!(lane);

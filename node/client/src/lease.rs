@@ -4,7 +4,7 @@ use reqwest::Method;
 
 use crate::wire::lease::{LeaseAccepted, LeaseOrder};
 use crate::wire::options::{LeaseOptions, WithOptions};
-use crate::{Answer, Client, ClientError};
+use crate::{ApiResponse, Client, ClientError};
 
 impl Client {
     /// Submits a lease, which is queued until GPUs are available.
@@ -15,7 +15,7 @@ impl Client {
         &self,
         order: &LeaseOrder,
         options: &LeaseOptions,
-    ) -> Result<Answer<LeaseAccepted>, ClientError> {
+    ) -> Result<ApiResponse<LeaseAccepted>, ClientError> {
         let request = WithOptions::new(order, options);
         self.command(Method::POST, "/v1/leases", &request).await
     }

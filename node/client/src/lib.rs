@@ -6,6 +6,9 @@
 //!
 //! This crate and its dependencies use POSIX calls only, unless guarded by `target_os`.
 
+#[macro_use]
+mod compat;
+
 pub mod connection;
 pub mod credentials;
 mod error;
@@ -39,7 +42,7 @@ use serde::de::DeserializeOwned;
 pub use self::error::ClientError;
 use self::event::lane::EventLane;
 use crate::wire::problem::{Problem, code};
-use crate::wire::workspace::{SNAPSHOT_PATIENCE, SNAPSHOT_PENDING};
+use crate::wire::workspace::{SNAPSHOT_PENDING, SNAPSHOT_TIMEOUT};
 use crate::wire::{AGE_MS, INDEX, NODES, REQUEST_ID};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,20 +55,20 @@ const TRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest pause in a download. The node may be waiting for a lost peer to time out.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for all attempts of one request. It outlasts a leader election.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before notifying the user that a write is being retried.
 const NOTICE_MS: u64 = 3_000;
-const WAITS: &str = "waiting for a quorum; retrying for up to a minute";
+const QUORUM_NOTICE: &str = "waiting for a quorum; retrying for up to a minute";
 /// Total timeout of a read once a node reports that it cannot be linearized. It allows for one election.
-const READ_PATIENCE: Duration = Duration::from_secs(6);
+const READ_TIMEOUT: Duration = Duration::from_secs(6);
 /// Timeout of a health probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between rounds of attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A response body with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer<T> {
+pub struct ApiResponse<T> {
     /// The body.
     pub body: T,
     /// Log index of the command, or the applied index of a read.
@@ -95,13 +98,13 @@ pub struct Client {
     authorization: Option<Secret<HeaderValue>>,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
-    patience: Duration,
+    timeout: Duration,
     view: View,
     lane: Option<EventLane>,
     /// Called when a write is slow.
     notice: Option<fn(&str)>,
     /// Whether to learn node addresses from responses.
-    meets: bool,
+    discovers_nodes: bool,
 }
 
 /// A request, reusable across attempts.
@@ -114,7 +117,7 @@ struct Call<'a> {
 
 /// The part of a response that an attempt's timeout covers.
 #[derive(Clone, Copy)]
-enum Timed {
+enum TimeoutScope {
     Whole,
     Headers,
     /// The headers of a WebSocket upgrade.
@@ -124,16 +127,16 @@ enum Timed {
 }
 
 /// The result of one attempt on one node.
-enum Try {
+enum Attempt {
     Done(reqwest::Response),
     /// A transport error with no effect. Another node may succeed.
-    Next(reqwest::Error),
+    Unreachable(reqwest::Error),
     /// A temporary rejection with no effect.
-    Later(Box<Problem>),
+    Retryable(Box<Problem>),
     /// It may have taken effect, so a retry must use the same request id.
-    Maybe(String),
+    Unknown(String),
     /// A permanent rejection.
-    Refused(Box<Problem>),
+    Rejected(Box<Problem>),
 }
 
 impl Client {
@@ -170,11 +173,11 @@ impl Client {
             authorization,
             clock,
             entropy,
-            patience: PATIENCE,
+            timeout: REQUEST_TIMEOUT,
             view: View::Fresh,
             lane: None,
             notice: None,
-            meets: true,
+            discovers_nodes: true,
         })
     }
 
@@ -187,15 +190,15 @@ impl Client {
 
     /// Sets the timeout for all attempts of one request.
     #[must_use]
-    pub fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
     /// Uses only the configured addresses, ignoring those advertised in responses.
     #[must_use]
-    pub fn with_these_alone(mut self) -> Self {
-        self.meets = false;
+    pub fn without_discovery(mut self) -> Self {
+        self.discovers_nodes = false;
         self
     }
 
@@ -214,17 +217,17 @@ impl Client {
     }
 
     /// Whether a node responds to a health probe in time, with any status.
-    pub async fn answers(&self, address: &str) -> bool {
-        let asked = self
+    pub async fn is_reachable(&self, address: &str) -> bool {
+        let request = self
             .http
             .get(format!("https://{address}/healthz"))
             .timeout(PROBE_TIMEOUT);
-        asked.send().await.is_ok()
+        request.send().await.is_ok()
     }
 
     /// Adds the configured read consistency to a path, unless it already has one.
     fn read_path<'a>(&self, path: &'a str) -> Cow<'a, str> {
-        let said = match self.view {
+        let parameter = match self.view {
             View::Stale => "consistency=stale".to_owned(),
             View::At(index) => format!("at={index}"),
             View::Fresh => return Cow::Borrowed(path),
@@ -232,8 +235,8 @@ impl Client {
         if path.contains("consistency=") {
             return Cow::Borrowed(path);
         }
-        let joint = if path.contains('?') { '&' } else { '?' };
-        Cow::Owned(format!("{path}{joint}{said}"))
+        let separator = if path.contains('?') { '&' } else { '?' };
+        Cow::Owned(format!("{path}{separator}{parameter}"))
     }
 
     /// Returns the configured and discovered addresses, in order of preference.
@@ -242,7 +245,7 @@ impl Client {
     }
 
     /// Generates a request id.
-    pub fn draw_request(&self) -> RequestId {
+    pub fn new_request_id(&self) -> RequestId {
         RequestId {
             client_ms: self.clock.wall_ms(),
             random: self.entropy.random_u64(),
@@ -253,7 +256,7 @@ impl Client {
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<ApiResponse<T>, ClientError> {
         self.call(Call {
             method: Method::GET,
             path: &self.read_path(path),
@@ -289,7 +292,7 @@ impl Client {
     pub async fn fetch(
         &self,
         path: &str,
-        mut take: impl FnMut(&[u8]) -> std::io::Result<()>,
+        mut sink: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), ClientError> {
         let call = Call {
             method: Method::GET,
@@ -297,17 +300,17 @@ impl Client {
             body: None,
             request: None,
         };
-        let (address, mut response) = self.send_timed(&call, Timed::Headers).await?;
-        let garbled = |reason: String| ClientError::Garbled {
+        let (address, mut response) = self.send_timed(&call, TimeoutScope::Headers).await?;
+        let invalid = |reason: String| ClientError::Garbled {
             address: address.clone(),
             reason,
         };
-        while let Some(piece) = tokio::time::timeout(STALL_TIMEOUT, response.chunk())
+        while let Some(chunk) = tokio::time::timeout(STALL_TIMEOUT, response.chunk())
             .await
-            .map_err(|_| garbled("the download stalled".to_owned()))?
-            .map_err(|_| garbled("the download was cut short".to_owned()))?
+            .map_err(|_| invalid("the download stalled".to_owned()))?
+            .map_err(|_| invalid("the download was cut short".to_owned()))?
         {
-            take(&piece).map_err(|error| garbled(error.to_string()))?;
+            sink(&chunk).map_err(|error| invalid(error.to_string()))?;
         }
         Ok(())
     }
@@ -316,7 +319,11 @@ impl Client {
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
-    pub async fn ask<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
+    pub async fn query<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<ApiResponse<T>, ClientError> {
         self.call(Call {
             method: Method::POST,
             path: &self.read_path(path),
@@ -335,8 +342,8 @@ impl Client {
         method: Method,
         path: &str,
         body: &impl Serialize,
-    ) -> Result<Answer<T>, ClientError> {
-        self.command_as(self.draw_request(), method, path, body).await
+    ) -> Result<ApiResponse<T>, ClientError> {
+        self.command_as(self.new_request_id(), method, path, body).await
     }
 
     /// Issues a command under the caller's request id, so that the caller can retry safely after a crash.
@@ -349,7 +356,7 @@ impl Client {
         method: Method,
         path: &str,
         body: &impl Serialize,
-    ) -> Result<Answer<T>, ClientError> {
+    ) -> Result<ApiResponse<T>, ClientError> {
         self.call(Call {
             method,
             path,
@@ -359,11 +366,11 @@ impl Client {
         .await
     }
 
-    async fn call<T: DeserializeOwned>(&self, call: Call<'_>) -> Result<Answer<T>, ClientError> {
+    async fn call<T: DeserializeOwned>(&self, call: Call<'_>) -> Result<ApiResponse<T>, ClientError> {
         let (address, response) = self.send(&call).await?;
         let index = header(response.headers(), INDEX);
         let age_ms = header(response.headers(), AGE_MS);
-        let garbled = |reason: String| ClientError::Garbled {
+        let invalid = |reason: String| ClientError::Garbled {
             address: address.clone(),
             reason,
         };
@@ -375,10 +382,10 @@ impl Client {
                     reason: error.to_string(),
                 });
             }
-            (Err(error), None) => return Err(garbled(error.to_string())),
+            (Err(error), None) => return Err(invalid(error.to_string())),
         };
-        let body = serde_json::from_slice(&bytes).map_err(|error| garbled(error.to_string()))?;
-        Ok(Answer {
+        let body = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+        Ok(ApiResponse {
             body,
             index,
             request: call.request,
@@ -387,15 +394,19 @@ impl Client {
     }
 
     async fn send(&self, call: &Call<'_>) -> Result<(String, reqwest::Response), ClientError> {
-        self.send_timed(call, Timed::Whole).await
+        self.send_timed(call, TimeoutScope::Whole).await
     }
 
     /// Tries the nodes in turn until the request succeeds, is rejected or times out.
-    async fn send_timed(&self, call: &Call<'_>, timed: Timed) -> Result<(String, reqwest::Response), ClientError> {
-        let begun = self.clock.boot_ms();
+    async fn send_timed(
+        &self,
+        call: &Call<'_>,
+        scope: TimeoutScope,
+    ) -> Result<(String, reqwest::Response), ClientError> {
+        let start_ms = self.clock.boot_ms();
         let mut source = None;
-        let mut maybe = None;
-        let mut later = None;
+        let mut unknown = None;
+        let mut retryable = None;
         let mut limit = FIRST_TRY_TIMEOUT;
         let mut notice = self.notice;
         loop {
@@ -403,39 +414,39 @@ impl Client {
             if addresses.len() == 1 {
                 limit = TRY_TIMEOUT;
             }
-            let mut strangers = 0;
+            let mut wrong_ca = 0;
             for address in &addresses {
-                let Some(tried) = self.attempt_within(address, call, limit, timed).await else {
+                let Some(tried) = self.attempt_within(address, call, limit, scope).await else {
                     continue;
                 };
                 match tried {
-                    Try::Done(response) => {
+                    Attempt::Done(response) => {
                         self.learn(address, response.headers());
                         return Ok((address.clone(), response));
                     }
-                    Try::Refused(problem) => {
-                        self.meet(address, std::iter::empty());
+                    Attempt::Rejected(problem) => {
+                        self.merge_addresses(address, std::iter::empty());
                         return Err(match call.request {
-                            Some(request) if maybe.is_some() && problem.code == code::REQUEST_TOO_OLD => {
+                            Some(request) if unknown.is_some() && problem.code == code::REQUEST_TOO_OLD => {
                                 let reason = problem.detail;
                                 ClientError::Unknown { request, reason }
                             }
                             _ => ClientError::Refused { problem },
                         });
                     }
-                    Try::Next(error) => {
-                        strangers += usize::from(is_ca_mismatch(&error));
+                    Attempt::Unreachable(error) => {
+                        wrong_ca += usize::from(is_ca_mismatch(&error));
                         source = Some(error);
                     }
-                    Try::Later(problem) => later = Some(problem),
-                    Try::Maybe(reason) => maybe = Some(reason),
+                    Attempt::Retryable(problem) => retryable = Some(problem),
+                    Attempt::Unknown(reason) => unknown = Some(reason),
                 }
             }
-            if strangers > 0 && strangers == addresses.len() {
+            if wrong_ca > 0 && wrong_ca == addresses.len() {
                 return Err(ClientError::Stranger { addresses });
             }
-            if self.is_over(begun, call.request.is_none(), later.as_deref()) {
-                return Err(match (maybe, call.request, later) {
+            if self.timed_out(start_ms, call.request.is_none(), retryable.as_deref()) {
+                return Err(match (unknown, call.request, retryable) {
                     (Some(reason), Some(request), _) => ClientError::Unknown { request, reason },
                     (Some(reason), None, _) => ClientError::Garbled {
                         address: addresses.join(", "),
@@ -447,34 +458,34 @@ impl Client {
                 });
             }
             // Fail fast if the only known node does not accept connections.
-            if maybe.is_none() && source.as_ref().is_some_and(reqwest::Error::is_connect) && addresses.len() == 1 {
+            if unknown.is_none() && source.as_ref().is_some_and(reqwest::Error::is_connect) && addresses.len() == 1 {
                 return Err(ClientError::Unreachable { addresses, source });
             }
             if call.request.is_some()
-                && self.clock.boot_ms().saturating_sub(begun) >= NOTICE_MS
+                && self.clock.boot_ms().saturating_sub(start_ms) >= NOTICE_MS
                 && let Some(notice) = notice.take()
             {
-                let limited = later
+                let limited = retryable
                     .as_ref()
                     .filter(|why| matches!(&*why.code, code::BUSY | SNAPSHOT_PENDING));
-                notice(limited.map_or(WAITS, |problem| &problem.detail));
+                notice(limited.map_or(QUORUM_NOTICE, |problem| &problem.detail));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             limit = TRY_TIMEOUT;
         }
     }
 
     /// Whether a request has timed out. The limit depends on the last retryable error.
-    fn is_over(&self, begun: u64, reads: bool, later: Option<&Problem>) -> bool {
-        let patience = match later {
-            Some(problem) if reads && problem.code == code::NOT_FRESH => self.patience.min(READ_PATIENCE),
-            Some(problem) if problem.code == SNAPSHOT_PENDING => self.patience.max(SNAPSHOT_PATIENCE),
-            _ => self.patience,
+    fn timed_out(&self, start_ms: u64, is_read: bool, retryable: Option<&Problem>) -> bool {
+        let timeout = match retryable {
+            Some(problem) if is_read && problem.code == code::NOT_FRESH => self.timeout.min(READ_TIMEOUT),
+            Some(problem) if problem.code == SNAPSHOT_PENDING => self.timeout.max(SNAPSHOT_TIMEOUT),
+            _ => self.timeout,
         };
-        u128::from(self.clock.boot_ms().saturating_sub(begun)) >= patience.as_millis()
+        u128::from(self.clock.boot_ms().saturating_sub(start_ms)) >= timeout.as_millis()
     }
 
-    async fn attempt(&self, address: &str, call: &Call<'_>, limit: Option<Duration>, timed: Timed) -> Try {
+    async fn attempt(&self, address: &str, call: &Call<'_>, limit: Option<Duration>, scope: TimeoutScope) -> Attempt {
         let mut request = self
             .http
             .request(call.method.clone(), format!("https://{address}{}", call.path));
@@ -485,7 +496,7 @@ impl Client {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.expose().clone());
         }
-        if matches!(timed, Timed::Upgrade) {
+        if matches!(scope, TimeoutScope::Upgrade) {
             request = request
                 .header(CONNECTION, "upgrade")
                 .header(UPGRADE, "websocket")
@@ -505,36 +516,36 @@ impl Client {
         }
         match request.send().await {
             Ok(response) if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                Try::Done(response)
+                Attempt::Done(response)
             }
-            Ok(response) => judge(response).await,
-            Err(error) if error.is_connect() || call.request.is_none() => Try::Next(error.without_url()),
-            Err(error) => Try::Maybe(error.without_url().to_string()),
+            Ok(response) => classify(response).await,
+            Err(error) if error.is_connect() || call.request.is_none() => Attempt::Unreachable(error.without_url()),
+            Err(error) => Attempt::Unknown(error.without_url().to_string()),
         }
     }
 
     /// Moves an unresponsive node to the end of the address list.
-    fn doubt(&self, address: &str) {
+    fn deprioritize(&self, address: &str) {
         let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
-        let (doubted, mut others): (Vec<_>, Vec<_>) = addresses.drain(..).partition(|known| known == address);
-        others.extend(doubted);
+        let (hung, mut others): (Vec<_>, Vec<_>) = addresses.drain(..).partition(|known| known == address);
+        others.extend(hung);
         *addresses = others;
     }
 
     /// Learns the addresses advertised in a response's headers.
-    fn learn(&self, answered: &str, headers: &HeaderMap) {
+    fn learn(&self, responder: &str, headers: &HeaderMap) {
         if let Some(named) = headers.get(NODES).and_then(|value| value.to_str().ok()) {
-            self.meet(answered, named.split(',').map(str::to_owned));
+            self.merge_addresses(responder, named.split(',').map(str::to_owned));
         }
     }
 
     /// Merges addresses into the list, with the responding node first.
-    fn meet(&self, answered: &str, named: impl Iterator<Item = String>) {
-        if !self.meets {
+    fn merge_addresses(&self, responder: &str, named: impl Iterator<Item = String>) {
+        if !self.discovers_nodes {
             return;
         }
         let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut known = vec![answered.to_owned()];
+        let mut known = vec![responder.to_owned()];
         for address in named.chain(addresses.drain(..)) {
             if !address.is_empty() && !known.contains(&address) {
                 known.push(address);
@@ -546,25 +557,25 @@ impl Client {
 }
 
 /// Classifies an error response.
-async fn judge(response: reqwest::Response) -> Try {
+async fn classify(response: reqwest::Response) -> Attempt {
     let status = response.status();
     let bytes = response.bytes().await.unwrap_or_default();
     let problem: Problem = match serde_json::from_slice(&bytes) {
         Ok(problem) => problem,
-        Err(_) if status.is_server_error() => return Try::Maybe(format!("status {status}")),
-        Err(_) => bare(status),
+        Err(_) if status.is_server_error() => return Attempt::Unknown(format!("status {status}")),
+        Err(_) => status_problem(status),
     };
     match problem.code.as_str() {
         // Replace the node's message: it advises a retry, which this client already does.
-        code::OUTCOME_UNKNOWN => Try::Maybe("timed out waiting for leader confirmation".to_owned()),
-        code::TIMED_OUT => Try::Maybe(problem.detail),
-        code::BUSY | code::NOT_FRESH | code::NOT_HERE | SNAPSHOT_PENDING => Try::Later(Box::new(problem)),
-        _ => Try::Refused(Box::new(problem)),
+        code::OUTCOME_UNKNOWN => Attempt::Unknown("timed out waiting for leader confirmation".to_owned()),
+        code::TIMED_OUT => Attempt::Unknown(problem.detail),
+        code::BUSY | code::NOT_FRESH | code::NOT_HERE | SNAPSHOT_PENDING => Attempt::Retryable(Box::new(problem)),
+        _ => Attempt::Rejected(Box::new(problem)),
     }
 }
 
 /// Builds a problem document for a response without one, such as a proxy's.
-fn bare(status: StatusCode) -> Problem {
+fn status_problem(status: StatusCode) -> Problem {
     Problem {
         kind: "about:blank".to_owned(),
         title: status.canonical_reason().unwrap_or("refused").to_owned(),
@@ -596,3 +607,5 @@ pub fn segment(text: &str) -> String {
     }
     out
 }
+
+released_names!(crate);

@@ -14,21 +14,21 @@ use tokio::time::{Sleep, sleep};
 
 use crate::wire::lease::LogLine;
 use crate::wire::log::{FILTERS, LogOptions};
-use crate::{Client, ClientError, Try, judge};
+use crate::{Attempt, Client, ClientError, classify};
 
 const LINE_BYTES_MAX: usize = 4 * 1_024 * 1_024;
 /// Rounds over all known nodes before opening a stream fails.
 const ROUNDS_MAX: u32 = 60;
 /// Delay between rounds, and before reopening a broken stream.
-pub(crate) const PAUSE: Duration = Duration::from_millis(250);
+pub(crate) const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Nodes send a heartbeat every 5 s. TCP keepalive cannot detect a hung daemon, because its kernel still responds.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(15);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Per-node timeout for opening a stream. A read may have to wait for a leader election.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A stream's connection failed.
 #[doc(hidden)]
-pub enum Broken {
+pub enum StreamError {
     /// The connection broke or carried invalid data.
     Cut,
     /// The idle timeout expired.
@@ -46,7 +46,7 @@ pub struct Lines {
     rest: Vec<u8>,
     ready: VecDeque<Vec<u8>>,
     /// Stored here so that cancelling `next` does not restart it.
-    silence: Pin<Box<Sleep>>,
+    idle_timer: Pin<Box<Sleep>>,
 }
 
 impl Lines {
@@ -57,32 +57,32 @@ impl Lines {
             bytes: response.bytes_stream().boxed(),
             rest: Vec::new(),
             ready: VecDeque::new(),
-            silence: Box::pin(sleep(SILENCE_MAX)),
+            idle_timer: Box::pin(sleep(IDLE_TIMEOUT)),
         }
     }
 
     /// Returns the next line, or `None` after a clean close. Cancel-safe.
     #[doc(hidden)]
-    pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Broken> {
+    pub async fn next(&mut self) -> Result<Option<Vec<u8>>, StreamError> {
         loop {
             if let Some(line) = self.ready.pop_front() {
                 return Ok(Some(line));
             }
-            let came = tokio::select! {
+            let received = tokio::select! {
                 biased;
-                came = self.bytes.next() => came,
-                () = &mut self.silence => return Err(Broken::Silent),
+                received = self.bytes.next() => received,
+                () = &mut self.idle_timer => return Err(StreamError::Silent),
             };
-            self.silence = Box::pin(sleep(SILENCE_MAX));
-            match came {
+            self.idle_timer = Box::pin(sleep(IDLE_TIMEOUT));
+            match received {
                 None => return Ok(None),
-                Some(Err(_)) => return Err(Broken::Cut),
-                Some(Ok(chunk)) => self.take(&chunk)?,
+                Some(Err(_)) => return Err(StreamError::Cut),
+                Some(Ok(chunk)) => self.split_lines(&chunk)?,
             }
         }
     }
 
-    fn take(&mut self, chunk: &[u8]) -> Result<(), Broken> {
+    fn split_lines(&mut self, chunk: &[u8]) -> Result<(), StreamError> {
         self.rest.extend_from_slice(chunk);
         let mut from = 0;
         while let Some(length) = self.rest[from..].iter().position(|byte| *byte == b'\n') {
@@ -91,7 +91,7 @@ impl Lines {
         }
         self.rest.drain(..from);
         if self.rest.len() > LINE_BYTES_MAX {
-            Err(Broken::Cut)
+            Err(StreamError::Cut)
         } else {
             Ok(())
         }
@@ -107,7 +107,7 @@ impl Client {
             follow,
             rank: None,
             options: LogOptions::default(),
-            places: BTreeMap::new(),
+            cursors: BTreeMap::new(),
             lines: None,
             done: false,
         }
@@ -116,10 +116,10 @@ impl Client {
     /// Opens an NDJSON stream on the first node that serves it. With `follows`, retries ignore the request timeout.
     #[doc(hidden)]
     pub async fn open(&self, path: &str, follows: bool) -> Result<Lines, ClientError> {
-        let (path, begun) = (self.read_path(path), self.clock.boot_ms());
+        let (path, start_ms) = (self.read_path(path), self.clock.boot_ms());
         let mut source = None;
         let mut reason = None;
-        let mut later = None;
+        let mut retryable = None;
         for _ in 0..ROUNDS_MAX {
             for address in self.addresses() {
                 let mut request = self
@@ -131,7 +131,7 @@ impl Client {
                 }
                 // A hung node accepts the connection but never responds.
                 let Ok(sent) = tokio::time::timeout(OPEN_TIMEOUT, request.send()).await else {
-                    self.doubt(&address);
+                    self.deprioritize(&address);
                     continue;
                 };
                 match sent {
@@ -139,26 +139,26 @@ impl Client {
                         self.learn(&address, response.headers());
                         return Ok(Lines::new(address, response));
                     }
-                    Ok(response) => match judge(response).await {
-                        Try::Refused(problem) => {
-                            self.meet(&address, std::iter::empty());
+                    Ok(response) => match classify(response).await {
+                        Attempt::Rejected(problem) => {
+                            self.merge_addresses(&address, std::iter::empty());
                             return Err(ClientError::Refused { problem });
                         }
-                        Try::Maybe(text) => reason = Some(text),
-                        Try::Next(error) => source = Some(error),
-                        Try::Later(problem) => later = Some(problem),
-                        Try::Done(_) => {}
+                        Attempt::Unknown(text) => reason = Some(text),
+                        Attempt::Unreachable(error) => source = Some(error),
+                        Attempt::Retryable(problem) => retryable = Some(problem),
+                        Attempt::Done(_) => {}
                     },
                     Err(error) => source = Some(error.without_url()),
                 }
             }
-            if !follows && self.is_over(begun, true, later.as_deref()) {
+            if !follows && self.timed_out(start_ms, true, retryable.as_deref()) {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
         let addresses = self.addresses();
-        Err(match (reason, later) {
+        Err(match (reason, retryable) {
             (Some(reason), _) => ClientError::Garbled {
                 address: addresses.join(", "),
                 reason,
@@ -176,7 +176,7 @@ pub struct Log<'a> {
     follow: bool,
     rank: Option<u32>,
     options: LogOptions,
-    places: BTreeMap<u32, (u32, u64)>,
+    cursors: BTreeMap<u32, (u32, u64)>,
     lines: Option<Lines>,
     done: bool,
 }
@@ -204,7 +204,7 @@ impl Log<'_> {
             if self.lines.is_none() {
                 let opened = self.client.open(&self.path(), self.follow).await?;
                 let lines = self.lines.insert(opened);
-                if self.options.filters() && !lines.filters && self.places.is_empty() {
+                if self.options.filters() && !lines.filters && self.cursors.is_empty() {
                     let note = Some(format!(
                         "cannot apply tail or since: {} runs an older version",
                         lines.address
@@ -221,16 +221,16 @@ impl Log<'_> {
                     let Ok(line) = serde_json::from_slice::<LogLine>(&line) else {
                         continue;
                     };
-                    self.places.insert(line.rank, (line.epoch, line.position));
+                    self.cursors.insert(line.rank, (line.epoch, line.position));
                     return Ok(Some(line));
                 }
                 Ok(None) => self.done = true,
-                Err(broken) => {
-                    if matches!(broken, Broken::Silent) {
-                        self.client.doubt(&lines.address);
+                Err(error) => {
+                    if matches!(error, StreamError::Silent) {
+                        self.client.deprioritize(&lines.address);
                     }
                     self.lines = None;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             }
         }
@@ -244,11 +244,11 @@ impl Log<'_> {
     }
 
     fn path(&self) -> String {
-        let places = self
-            .places
+        let cursors = self
+            .cursors
             .iter()
             .map(|(rank, (epoch, position))| format!("{rank}:{epoch}:{position}"));
-        let after = places.collect::<Vec<_>>().join(",");
+        let after = cursors.collect::<Vec<_>>().join(",");
         let after = if after.is_empty() {
             after
         } else {

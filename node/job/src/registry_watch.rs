@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
-use holdfast_client::job_backend::Pinned;
+use holdfast_client::job_backend::PinnedImage;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
@@ -66,7 +66,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
                 in_full: true,
                 user,
             };
-            if voter::ask(&parts, &request).is_ok_and(|pinned: Pinned| !pinned.is_stale) {
+            if voter::ask(&parts, &request).is_ok_and(|pinned: PinnedImage| !pinned.is_stale) {
                 failed.remove(&tenant);
                 leases
                     .into_iter()

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_checkpoint::volume::Volumes;
 use holdfast_client::job_backend::listing::Selection;
-use holdfast_client::job_backend::{self, Archive, FromNodes, JobError, JobFuture, MirrorCopy, Pinned, VolumePath};
+use holdfast_client::job_backend::{
+    self, Archive, FromNodes, JobError, JobFuture, MirrorCopy, PinnedImage, VolumePath,
+};
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::assignment::RunKey;
@@ -215,7 +217,7 @@ impl job_backend::Jobs for Jobs {
         user: Option<String>,
         reference: String,
         from_catalog: bool,
-    ) -> JobFuture<Pinned> {
+    ) -> JobFuture<PinnedImage> {
         let request = Request::Resolve {
             tenant,
             reference,

@@ -51,7 +51,7 @@ pub(crate) enum Request {
     RevealBucket(TenantId),
     /// The same for one of its users.
     RevealUserBucket(TenantId, String),
-    /// Returns a `Pinned`; for an earlier release, only its first two members as a pair.
+    /// Returns a `PinnedImage`; for an earlier release, only its first two members as a pair.
     Resolve {
         tenant: TenantId,
         reference: String,

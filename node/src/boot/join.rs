@@ -14,7 +14,7 @@ use holdfast_base::identity::certificate::cluster_of_ca;
 use holdfast_base::identity::data_dir::{DataDir, write_durably};
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::{JoinRequest, JoinToken, PROBE_HEADER, Peer, TokenError, probe};
-use holdfast_client::wire::cluster::Joined;
+use holdfast_client::wire::cluster::JoinResponse;
 use holdfast_client::wire::problem::Problem;
 use holdfast_net::quic::Listen;
 use holdfast_net::quic::client::ClientSocket;
@@ -42,7 +42,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     let key_path = folder.part("identity").join("node.key");
     let key = pending_key(&key_path)?;
     let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());
-    let Joined { answer, warnings } = super::briefly(async {
+    let JoinResponse { answer, warnings } = super::briefly(async {
         echo_probes(&sockets.listen, key.node_id()).await?;
         ask(address, token, &request, &key_path).await
     })??;
@@ -143,7 +143,12 @@ fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
 }
 
 /// Sends the join request. TLS verifies the CA fingerprint before the token's secret is sent.
-async fn ask(address: &str, token: &JoinToken, request: &JoinRequest, key_path: &Path) -> Result<Joined, DaemonError> {
+async fn ask(
+    address: &str,
+    token: &JoinToken,
+    request: &JoinRequest,
+    key_path: &Path,
+) -> Result<JoinResponse, DaemonError> {
     let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(tls)

@@ -312,7 +312,7 @@ fn last_known(view: &ClusterView) -> String {
 /// Probes each node from this machine. Without a leader, the cluster's own node status is stale.
 async fn reach(client: &Client, nodes: &[NodeView]) -> String {
     let asked = nodes.iter().map(|node| async {
-        let word = match client.answers(&node.address).await {
+        let word = match client.is_reachable(&node.address).await {
             true => "reachable",
             false => "unreachable",
         };

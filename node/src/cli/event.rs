@@ -9,7 +9,7 @@ use holdfast_client::history::sentence;
 use holdfast_client::wire::cluster::TariffView;
 use holdfast_client::wire::event::{CloudEvent, EventPage};
 use holdfast_client::wire::node::{NodeList, NodeView};
-use holdfast_client::{Answer, Client, View, segment};
+use holdfast_client::{ApiResponse, Client, View, segment};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
@@ -177,7 +177,7 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
     let mut expects_all = console.view == View::Fresh;
     loop {
         let path = format!("/v1/events?limit={PAGE}&version={LATEST}&{position}&{query}");
-        let Answer { body: page, age_ms, .. } = client.get::<EventPage>(&path).await?;
+        let ApiResponse { body: page, age_ms, .. } = client.get::<EventPage>(&path).await?;
         if expects_all && age_ms.is_some() {
             expects_all = false;
             console.tell("no leader confirmed this read; newer events may be missing");

@@ -397,7 +397,10 @@ async fn print_quote(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Quote, CliError> {
-    let quote: Quote = client.ask("/v1/quotes", &WithOptions::new(order, options)).await?.body;
+    let quote: Quote = client
+        .query("/v1/quotes", &WithOptions::new(order, options))
+        .await?
+        .body;
     let lines = match tasks {
         Some(tasks) => quote::priced_tasks(
             &quote,

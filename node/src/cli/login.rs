@@ -198,7 +198,7 @@ fn connect(credentials: &Credentials, console: &Console<'_>) -> Result<Client, C
         console.clock.clone(),
         console.entropy.clone(),
     )?;
-    Ok(client.with_patience(PATIENCE))
+    Ok(client.with_timeout(PATIENCE))
 }
 
 /// Fetches the token's session. The inner error is the request's.
@@ -246,7 +246,7 @@ async fn device_flow(
     tenant: Option<&Name>,
     console: &mut Console<'_>,
 ) -> Result<BearerToken, CliError> {
-    let started: DeviceSignIn = client.ask("/v1/sign-in/device", &json!({})).await?.body;
+    let started: DeviceSignIn = client.query("/v1/sign-in/device", &json!({})).await?.body;
     // Also with --json: nothing happens until a person has read it.
     let prompt = format!(
         "To sign in, open {} and confirm the code {}",
@@ -262,7 +262,7 @@ async fn device_flow(
     let mut interval_ms = started.interval_ms;
     loop {
         tokio::time::sleep(Duration::from_millis(interval_ms)).await;
-        let status: DeviceStatus = client.ask(&path, &poll).await?.body;
+        let status: DeviceStatus = client.query(&path, &poll).await?.body;
         if let Some(token) = status.token {
             return Ok(token.parse().map_err(CredentialsError::Token)?);
         }

@@ -43,7 +43,7 @@ pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) ->
     let mut order = args.shape.order(args.length.0, vec!["true".to_owned()])?;
     super::resource::rank_by_fp64(&mut order, fp64, client).await?;
     order.plan = args.plan.into();
-    let preview: Preview = client.ask("/v1/previews", &order).await?.body;
+    let preview: Preview = client.query("/v1/previews", &order).await?.body;
     console.show(&preview, |console, preview| told(console, preview))
 }
 

@@ -89,7 +89,7 @@ pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Consol
     let mut options = ComparisonOptions::default();
     (options.cpu_milli_per_device, options.memory_mib_per_device) = (args.cpu, args.memory);
     let comparison: Comparison = client
-        .ask("/v1/quotes/compare", &WithOptions::new(&order, options))
+        .query("/v1/quotes/compare", &WithOptions::new(&order, options))
         .await?
         .body;
     if order.models.len() > 1 {

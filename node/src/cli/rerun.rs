@@ -95,7 +95,7 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
         "environment": environment,
         "fresh": args.fresh,
     });
-    let quoted = client.ask(&format!("{path}/quote"), &body).await;
+    let quoted = client.query(&format!("{path}/quote"), &body).await;
     let quote: Quote = quoted.map_err(|error| suggest_less(error.into()))?.body;
     let project = args.upload.then(|| project(&view, console)).transpose()?;
     if !(args.yes && args.quiet) {

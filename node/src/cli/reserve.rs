@@ -97,7 +97,7 @@ pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'
             let told = "cannot prompt for confirmation: pass --yes to accept the price";
             return Err(CliError::Usage(told.to_owned()));
         }
-        let quote: ReservationQuote = client.ask("/v1/reservations/quote", &order).await?.body;
+        let quote: ReservationQuote = client.query("/v1/reservations/quote", &order).await?.body;
         console.tell(&offered(&quote, console));
         let notes = quote.fees.iter().flat_map(|fees| fee_notes(fees, &quote.currency));
         notes.for_each(|note| console.tell(&note));

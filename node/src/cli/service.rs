@@ -184,7 +184,7 @@ fn client(credentials: Credentials, address: &str, console: &Console<'_>) -> Res
     let (clock, entropy) = (console.clock.clone(), console.entropy.clone());
     let (tls, bearer) = (credentials.tls()?, credentials.bearer.as_ref());
     let client = Client::new(vec![address.to_owned()], tls, bearer, clock, entropy)?;
-    Ok(client.with_these_alone().with_patience(POLL_EVERY))
+    Ok(client.without_discovery().with_timeout(POLL_EVERY))
 }
 
 /// Waits for the service. Returns the join command of a new cluster.

@@ -69,7 +69,7 @@ async fn download(out: &mut File, console: &mut Console<'_>) -> Result<(), CliEr
     };
     // During an upgrade, another node may have the endpoint.
     for address in client.addresses() {
-        if client.answers(&address).await {
+        if client.is_reachable(&address).await {
             console.address = Some(address);
             match fetch(&console.client()?).await {
                 Err(error) if is_outdated(&error) => {}

@@ -192,7 +192,7 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let comparison: Comparison = match runtime
         .map_err(CliError::Io)?
-        .block_on(client.ask("/v1/quotes/compare", &order))
+        .block_on(client.query("/v1/quotes/compare", &order))
     {
         Ok(response) => response.body,
         Err(error) => {

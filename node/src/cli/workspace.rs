@@ -222,7 +222,7 @@ async fn confirm(
         .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))?
         .order;
     order.tenant.clone_from(&target.tenant);
-    let quote: Quote = client.ask("/v1/quotes", &order).await?.body;
+    let quote: Quote = client.query("/v1/quotes", &order).await?.body;
     quote::priced(&quote, &order).iter().for_each(|line| console.tell(line));
     console
         .ask(&format!("start {}?", target.name))?

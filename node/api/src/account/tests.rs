@@ -62,7 +62,7 @@ async fn a_retried_payment_succeeds_once_and_a_repeated_reference_is_rejected() 
     let world = world().await;
     let client = world.client(Some(&world.operator));
     let payment = json!({ "kind": "payment", "amount_micros": 5_000_000, "reference": "wire-1" });
-    let request = client.draw_request();
+    let request = client.new_request_id();
     let pay = || client.command_as::<Value>(request, Method::POST, "/v1/tenants/blue/transactions", &payment);
     assert_eq!(pay().await.unwrap().body, pay().await.unwrap().body);
     let repeated = send(&world, TRANSACTIONS, payment.clone()).await;

@@ -17,7 +17,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use holdfast_base::env::Clock;
 use holdfast_client::wire::deliver;
-use holdfast_client::wire::deliver::{Note, Noted};
+use holdfast_client::wire::deliver::{Note, NoteFrame};
 use holdfast_client::wire::event::StreamNote;
 use holdfast_proto::event::Event;
 use holdfast_proto::frame;
@@ -185,7 +185,7 @@ impl Form {
         let text = match self {
             Self::ServerSent => format!("event: {name}\nid: {next}\ndata: {}\n\n", json()),
             Self::Lines => format!("{{\"note\":\"{name}\",\"next\":\"{next}\"}}\n"),
-            Self::Frames => return frame::encode(deliver::kind::NOTED, &Noted { note, next }),
+            Self::Frames => return frame::encode(deliver::kind::NOTED, &NoteFrame { note, next }),
         };
         text.into()
     }

@@ -16,7 +16,7 @@ use super::saved::{self, Age};
 use super::{Download, Outputs};
 use crate::auth::Caller;
 use crate::backend::{Archive, JobError};
-use crate::merge::{Listed, Merge, Provenance, Selection};
+use crate::merge::{ListingEntry, Merge, Provenance, Selection};
 use crate::problem::Failure;
 
 /// Most memory for the listings of one download: about a million entries.
@@ -138,7 +138,7 @@ pub(super) async fn add_listing(
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(part);
             if part.ends_with(b"\n") {
-                let mut listed: Listed = serde_json::from_slice(&line)?;
+                let mut listed: ListingEntry = serde_json::from_slice(&line)?;
                 if let Some(provenance) = weigh(listed.version.provenance) {
                     listed.version.provenance = provenance;
                     merge.add(rank, listed);

@@ -73,7 +73,7 @@ impl Shop {
 
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> T {
         // The stopped clock may be far from the client's, which would make a request ID too old.
-        let mut request = self.blue.draw_request();
+        let mut request = self.blue.new_request_id();
         request.client_ms = self.world.state().applied.stamp.0;
         self.blue
             .command_as(request, Method::POST, path, body)
@@ -274,7 +274,7 @@ async fn a_cap_includes_the_grace_period() {
     assert_eq!(quote.offers[0].capped_after_ms, Some(due.since(state.applied.stamp).0));
 
     let long = self::order(1, json!({ "grace_ms": 60_001 }));
-    let quoted = shop.blue.ask::<Value>("/v1/quotes", &long).await.unwrap_err();
+    let quoted = shop.blue.query::<Value>("/v1/quotes", &long).await.unwrap_err();
     let leased = shop.blue.command::<Value>(Method::POST, "/v1/leases", &long).await;
     assert_eq!(quoted.to_string(), leased.unwrap_err().to_string());
 }
@@ -366,7 +366,7 @@ async fn the_reserved_plan_claims_what_has_room_and_is_overage_beyond() {
         let rate = if claims { 0 } else { 2_581_250 * u64::from(devices) };
         assert_eq!(quote.offers[0].micros_per_hour, rate);
         // The retry finds the room taken, by its own first attempt.
-        let (request, before) = (shop.blue.draw_request(), shop.world.state().leases.len());
+        let (request, before) = (shop.blue.new_request_id(), shop.world.state().leases.len());
         let send = || {
             shop.blue
                 .command_as::<LeaseAccepted>(request, Method::POST, "/v1/leases", &order)
@@ -420,7 +420,11 @@ async fn a_tenant_sees_no_other_tenants_terms() {
         4
     );
     let usage = json!({ "tenant": "red", "devices": 1, "duration_ms": HOUR_MS });
-    let error = shop.blue.ask::<Value>("/v1/quotes/compare", &usage).await.unwrap_err();
+    let error = shop
+        .blue
+        .query::<Value>("/v1/quotes/compare", &usage)
+        .await
+        .unwrap_err();
     assert_eq!(error.problem().unwrap().status, 403);
 }
 
@@ -459,7 +463,11 @@ async fn a_comparison_lengthens_commitments_and_bounds_its_input() {
     let months: Vec<_> = months.iter().filter_map(|cost| cost.months).collect();
     assert_eq!(months, [13, 36]);
     usage["checkpoint_bytes"] = json!(u64::MAX);
-    let error = shop.blue.ask::<Value>("/v1/quotes/compare", &usage).await.unwrap_err();
+    let error = shop
+        .blue
+        .query::<Value>("/v1/quotes/compare", &usage)
+        .await
+        .unwrap_err();
     assert!(error.to_string().starts_with("checkpoint_bytes"), "{error}");
 }
 
@@ -468,7 +476,7 @@ async fn before_the_upgrade_old_quotes_stay_and_new_routes_say_why_not() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let quote: Quote = client
-        .ask("/v1/quotes", &order(1, json!({ "grace_ms": HOUR_MS })))
+        .query("/v1/quotes", &order(1, json!({ "grace_ms": HOUR_MS })))
         .await
         .unwrap()
         .body;

@@ -13,9 +13,9 @@ use holdfast_client::Client;
 use holdfast_client::event::lane::EventLane;
 use holdfast_client::event::*;
 use holdfast_client::wire::deliver;
-use holdfast_client::wire::deliver::{Note, Noted, Subscribe, kind};
+use holdfast_client::wire::deliver::{Note, NoteFrame, Subscribe, kind};
 use holdfast_client::wire::event::CloudEvent;
-use holdfast_client::wire::lane::{Answered, kind as lane_kind};
+use holdfast_client::wire::lane::{HelloResponse, kind as lane_kind};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_net::Channel;
 use holdfast_net::router::ClientService;
@@ -45,7 +45,7 @@ fn at(index: u64, sub: u32) -> Cursor {
     Cursor { index, sub }
 }
 
-fn text(told: &Told) -> String {
+fn text(told: &ReceivedEvent) -> String {
     match &told.data {
         Event::Annotated { text, .. } => text.clone(),
         other => other.name().to_owned(),
@@ -87,14 +87,14 @@ fn saying(frames: Vec<Bytes>) -> Serve {
     Box::new(move |mut theirs| {
         Box::pin(async move {
             let _request = theirs.source.next().await;
-            let welcome = Answered::Welcome {
+            let welcome = HelloResponse::Welcome {
                 node: holdfast_proto::id::NodeId(9),
                 leader: None,
                 nodes: Vec::new(),
             };
             theirs
                 .sink
-                .send(frame::encode(lane_kind::ANSWERED, &welcome))
+                .send(frame::encode(lane_kind::HELLO_RESPONSE, &welcome))
                 .await
                 .unwrap();
             for piece in frames {
@@ -121,8 +121,8 @@ fn client(world: &Arc<World>, bearer: &BearerToken, dials: Vec<Serve>) -> Client
     world.client(Some(bearer)).with_lane(lane)
 }
 
-async fn events_until(stream: &mut EventStream<'_>, last: &str) -> Vec<Told> {
-    let mut told: Vec<Told> = Vec::new();
+async fn events_until(stream: &mut EventStream<'_>, last: &str) -> Vec<ReceivedEvent> {
+    let mut told: Vec<ReceivedEvent> = Vec::new();
     while told.last().is_none_or(|told| text(told) != last) {
         if let Item::Event(event) = stream.next().await.unwrap() {
             told.push(*event);
@@ -221,7 +221,7 @@ async fn duplicate_and_reordered_events_are_delivered_once() {
         record(1_002, "b"),
         record(1_001, "a"),
     ];
-    let back = Noted {
+    let back = NoteFrame {
         note: Note::Bookmark,
         next: at(1_000, 0),
     };
@@ -370,15 +370,15 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
                     (events, last) = (events + 1, record.cursor);
                 }
             }
-            (kind::NOTED, payload) => said = Some(frame::decode_payload::<Noted>(payload).unwrap()),
-            (other, _) => assert_eq!(other, lane_kind::ANSWERED),
+            (kind::NOTED, payload) => said = Some(frame::decode_payload::<NoteFrame>(payload).unwrap()),
+            (other, _) => assert_eq!(other, lane_kind::HELLO_RESPONSE),
         }
     }
     serving.await.unwrap();
     let next = last;
     assert_eq!(
         said,
-        Some(Noted {
+        Some(NoteFrame {
             note: Note::TooSlow,
             next
         })

@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, join_all};
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_client::lane::*;
-use holdfast_client::wire::lane::{Answered, kind};
+use holdfast_client::wire::lane::{HelloResponse, kind};
 use holdfast_net::router::ClientService;
 use holdfast_net::{Channel, FrameSink, FrameSource, NetError};
 use holdfast_proto::command::Command;
@@ -116,7 +116,7 @@ async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
     for _ in 0..2 {
         near.sink.send(source.next().await.unwrap().unwrap()).await.unwrap();
         let answer = near.source.next().await.unwrap().unwrap();
-        if frame::open(&answer).unwrap().0 == kind::ANSWERED {
+        if frame::open(&answer).unwrap().0 == kind::HELLO_RESPONSE {
             sink.send(answer).await.unwrap();
         }
     }
@@ -125,12 +125,16 @@ async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
 
 async fn point_to_leader(mut theirs: Channel) {
     let _hello = theirs.source.next().await;
-    let welcome = Answered::Welcome {
+    let welcome = HelloResponse::Welcome {
         node: NodeId(9),
         leader: Some("leader".to_owned()),
         nodes: vec!["leader".to_owned(), "follower".to_owned()],
     };
-    theirs.sink.send(frame::encode(kind::ANSWERED, &welcome)).await.unwrap();
+    theirs
+        .sink
+        .send(frame::encode(kind::HELLO_RESPONSE, &welcome))
+        .await
+        .unwrap();
     // Ignore all further frames.
     while let Ok(Some(_)) = theirs.source.next().await {}
 }
@@ -180,7 +184,7 @@ async fn concurrent_commands_each_get_their_own_outcome() {
     let landed = join_all((0..300).map(|at| {
         let lane = lane.clone();
         async move {
-            let asked = lane.draw_request();
+            let asked = lane.new_request_id();
             let landed = lane.issue_as(asked, note(&format!("note {at}")), true).await.unwrap();
             assert_eq!(landed.request, asked);
             assert!(format!("{:?}", landed.events).contains(&format!("note {at}\"")));

@@ -194,9 +194,9 @@ async fn losing_a_leased_gpu_does_not_underflow_the_free_count() {
         "{page:?}"
     );
     // The lost GPU no longer counts as capacity.
-    let refused = client.ask::<Quote>("/v1/quotes", &order(u32::from(DEVICES))).await;
+    let refused = client.query::<Quote>("/v1/quotes", &order(u32::from(DEVICES))).await;
     assert_eq!(code_of(&refused.unwrap_err()), "cannot-fit");
-    let quote = client.ask::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
+    let quote = client.query::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
     assert_eq!(quote.offers[0].free, 0);
 }
 
@@ -289,7 +289,7 @@ async fn devices_of_an_unreachable_node_are_not_free() {
     let free = async || {
         let node = client.get::<NodeList>("/v1/nodes").await.unwrap().body.nodes.remove(0);
         let cluster = client.get::<ClusterView>("/v1/cluster").await.unwrap().body;
-        let quote = client.ask::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
+        let quote = client.query::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
         let metrics = client.text("/metrics").await.unwrap();
         let shown = metrics.contains("holdfast_devices{model=\"h100\",free=\"true\"} 8");
         (node.devices_free, cluster.devices_free, quote.offers[0].free, shown)
@@ -324,7 +324,7 @@ async fn unsatisfiable_request_names_the_blocking_constraint() {
         for path in ["/v1/leases", "/v1/quotes", "/v1/previews"] {
             let refused = match path {
                 "/v1/leases" => client.command::<Value>(Method::POST, path, &order).await,
-                path => client.ask::<Value>(path, &order).await,
+                path => client.query::<Value>(path, &order).await,
             };
             let refused = refused.unwrap_err();
             assert_eq!(code_of(&refused), "cannot-fit", "{path}");
@@ -432,8 +432,8 @@ async fn without_a_leader_writes_have_an_unknown_outcome_and_stale_reads_work() 
     world.leaderless.store(true, Ordering::SeqCst);
     let client = world
         .client(Some(&world.operator))
-        .with_patience(Duration::from_millis(1));
-    let request = client.draw_request();
+        .with_timeout(Duration::from_millis(1));
+    let request = client.new_request_id();
     let error = client
         .command_as::<LeaseAccepted>(request, Method::POST, "/v1/leases", &order(1))
         .await
@@ -597,7 +597,7 @@ async fn the_quote_is_what_the_bill_charges() {
     let client = world.client(Some(&world.operator));
     let mut order = order(4);
     order.cap_micros = Some(5_000_000);
-    let quote: Quote = client.ask("/v1/quotes", &order).await.unwrap().body;
+    let quote: Quote = client.query("/v1/quotes", &order).await.unwrap().body;
     let offer = &quote.offers[0];
     assert_eq!(
         (offer.micros_per_hour, offer.total_micros, offer.free),
@@ -607,7 +607,7 @@ async fn the_quote_is_what_the_bill_charges() {
     // An elastic lease is quoted at its maximum size.
     let mut growing = order.clone();
     (growing.devices, growing.devices_max, growing.cap_micros) = (1, Some(4), None);
-    let quote: Quote = client.ask("/v1/quotes", &growing).await.unwrap().body;
+    let quote: Quote = client.query("/v1/quotes", &growing).await.unwrap().body;
     assert_eq!(
         (quote.offers[0].micros_per_hour, quote.most_micros),
         (10_000_000, 10_000_000)
@@ -640,13 +640,13 @@ async fn the_quote_is_what_the_bill_charges() {
     let mut unknown = order.clone();
     unknown.models = vec!["h900".parse().unwrap()];
     assert_eq!(
-        code_of(&client.ask::<Quote>("/v1/quotes", &unknown).await.unwrap_err()),
+        code_of(&client.query::<Quote>("/v1/quotes", &unknown).await.unwrap_err()),
         "model-unknown"
     );
     unknown.models.clear();
     unknown.devices = u32::from(DEVICES) + 1;
     assert_eq!(
-        code_of(&client.ask::<Quote>("/v1/quotes", &unknown).await.unwrap_err()),
+        code_of(&client.query::<Quote>("/v1/quotes", &unknown).await.unwrap_err()),
         "cannot-fit"
     );
 }
@@ -669,7 +669,7 @@ async fn each_plan_is_quoted_and_billed_at_its_own_price() {
     for (plan, price) in plans {
         let mut order = order(2);
         order.plan = plan;
-        let quote: Quote = client.ask("/v1/quotes", &order).await.unwrap().body;
+        let quote: Quote = client.query("/v1/quotes", &order).await.unwrap().body;
         let accepted: LeaseAccepted = client.command(Method::POST, "/v1/leases", &order).await.unwrap().body;
         world.run(accepted.lease);
         world.jump(Duration::from_secs(360));
@@ -744,7 +744,7 @@ async fn requests_over_the_limit_get_retry_after() {
     assert!(response.headers().contains_key("retry-after"));
     let busy = world
         .client(Some(&world.operator))
-        .with_patience(Duration::from_millis(1));
+        .with_timeout(Duration::from_millis(1));
     // The client reports overload, not an unreachable cluster.
     assert!(matches!(
         busy.get::<Value>("/v1/cluster").await,
@@ -791,7 +791,7 @@ async fn drill_kills_only_the_leader_of_the_given_term() {
     let client = world.client(Some(&world.operator));
     let drill = async |term| {
         let order = DrillOrder { term };
-        client.ask::<Drill>("/v1/drills/leader-kill", &order).await
+        client.query::<Drill>("/v1/drills/leader-kill", &order).await
     };
     let late = drill(0).await.unwrap_err();
     assert_eq!(code_of(&late), code::NOT_LEADING);

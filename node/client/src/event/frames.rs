@@ -13,36 +13,36 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio::task::JoinHandle;
 use tokio::time::{Sleep, sleep};
 
-use crate::stream::{Broken, SILENCE_MAX};
-use crate::wire::deliver::{Noted, kind, take};
+use crate::stream::{IDLE_TIMEOUT, StreamError};
+use crate::wire::deliver::{NoteFrame, kind, take};
 
 /// Frames to read ahead. A frame of recent events is tens of kilobytes.
-const AHEAD: usize = 2;
+const READ_AHEAD: usize = 2;
 
 /// A message of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Part {
     Event(EventRecord),
-    Note(Noted),
+    Note(NoteFrame),
 }
 
 /// Frames from one channel.
 pub(crate) struct Frames {
     /// The node's address.
     pub(crate) address: String,
-    came: Receiver<Bytes>,
-    reading: JoinHandle<()>,
+    received: Receiver<Bytes>,
+    reader: JoinHandle<()>,
     /// The undecoded remainder of the current frame.
     rest: Bytes,
     /// Stored here so that cancelling `next` does not restart it.
-    silence: Pin<Box<Sleep>>,
+    idle_timer: Pin<Box<Sleep>>,
 }
 
 impl Frames {
     /// Starts reading a channel whose subscription was accepted.
     pub(super) fn new(address: String, open: Channel) -> Self {
-        let (sender, came) = channel(AHEAD);
-        let reading = tokio::spawn(async move {
+        let (sender, received) = channel(READ_AHEAD);
+        let reader = tokio::spawn(async move {
             // Keep the sink alive: dropping either half closes the channel.
             let Channel {
                 sink: _sink,
@@ -56,33 +56,33 @@ impl Frames {
         });
         Self {
             address,
-            came,
-            reading,
+            received,
+            reader,
             rest: Bytes::new(),
-            silence: Box::pin(sleep(SILENCE_MAX)),
+            idle_timer: Box::pin(sleep(IDLE_TIMEOUT)),
         }
     }
 
     /// Returns the next message, or `None` at the end of the stream. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<Part>, Broken> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Part>, StreamError> {
         loop {
-            if let Some(record) = take(&mut self.rest).map_err(|_| Broken::Cut)? {
+            if let Some(record) = take(&mut self.rest).map_err(|_| StreamError::Cut)? {
                 return Ok(Some(Part::Event(record)));
             }
-            let came = tokio::select! {
+            let received = tokio::select! {
                 biased;
-                came = self.came.recv() => came,
-                () = &mut self.silence => return Err(Broken::Silent),
+                received = self.received.recv() => received,
+                () = &mut self.idle_timer => return Err(StreamError::Silent),
             };
-            self.silence = Box::pin(sleep(SILENCE_MAX));
-            let Some(bytes) = came else { return Ok(None) };
-            match frame::open(&bytes).map_err(|_| Broken::Cut)? {
+            self.idle_timer = Box::pin(sleep(IDLE_TIMEOUT));
+            let Some(bytes) = received else { return Ok(None) };
+            match frame::open(&bytes).map_err(|_| StreamError::Cut)? {
                 (kind::DELIVERED, payload) => self.rest = bytes.slice_ref(payload),
                 (kind::NOTED, payload) => {
-                    let noted = frame::decode_payload(payload).map_err(|_| Broken::Cut)?;
+                    let noted = frame::decode_payload(payload).map_err(|_| StreamError::Cut)?;
                     return Ok(Some(Part::Note(noted)));
                 }
-                _ => return Err(Broken::Cut),
+                _ => return Err(StreamError::Cut),
             }
         }
     }
@@ -90,6 +90,6 @@ impl Frames {
 
 impl Drop for Frames {
     fn drop(&mut self) {
-        self.reading.abort();
+        self.reader.abort();
     }
 }

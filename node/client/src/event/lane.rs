@@ -19,16 +19,16 @@ use super::Frames;
 use crate::credentials::Credentials;
 use crate::stream::OPEN_TIMEOUT;
 use crate::wire::deliver::{Subscribe, kind};
-use crate::wire::lane::{Answered, Refused, kind as lane_kind};
+use crate::wire::lane::{ErrorResponse, HelloResponse, kind as lane_kind};
 
 /// Allows three intercontinental round trips without delaying the fallback much.
-const DIAL_WAIT: Duration = Duration::from_secs(1);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) enum Unserved {
+pub(crate) enum SubscribeError {
     /// The node did not respond, or its response was invalid.
-    Unreached,
+    Unreachable,
     /// The node rejected the subscription.
-    Refused(Refused),
+    Refused(ErrorResponse),
 }
 
 /// Opens a channel to an address. Returns `None` if it is unreachable.
@@ -54,7 +54,7 @@ impl EventLane {
             let (socket, tls) = (socket.clone(), tls.clone());
             Box::pin(async move {
                 let socket = socket.get_or_init(|| ClientSocket::open(tls).ok()).as_ref()?;
-                let dialled = tokio::time::timeout(DIAL_WAIT, socket.dial(&address)).await;
+                let dialled = tokio::time::timeout(DIAL_TIMEOUT, socket.dial(&address)).await;
                 dialled.ok()?.ok()
             })
         };
@@ -71,21 +71,23 @@ impl EventLane {
     }
 
     /// Subscribes with a `GET /v1/events` query string. Returns the frames and the voters' addresses.
-    pub(crate) async fn subscribe(&self, address: &str, query: &str) -> Result<(Frames, Vec<String>), Unserved> {
-        let mut channel = (self.dial)(address.to_owned()).await.ok_or(Unserved::Unreached)?;
-        let ask = Subscribe {
+    pub(crate) async fn subscribe(&self, address: &str, query: &str) -> Result<(Frames, Vec<String>), SubscribeError> {
+        let mut channel = (self.dial)(address.to_owned())
+            .await
+            .ok_or(SubscribeError::Unreachable)?;
+        let request = Subscribe {
             token: self.token.expose().clone(),
             query: query.to_owned(),
         };
-        let asking = async {
-            channel.sink.send(frame::encode(kind::SUBSCRIBE, &ask)).await.ok()?;
-            let answer = channel.source.next().await.ok()??;
-            frame::decode::<Answered>(lane_kind::ANSWERED, &answer).ok()
+        let handshake = async {
+            channel.sink.send(frame::encode(kind::SUBSCRIBE, &request)).await.ok()?;
+            let response = channel.source.next().await.ok()??;
+            frame::decode::<HelloResponse>(lane_kind::HELLO_RESPONSE, &response).ok()
         };
-        match tokio::time::timeout(OPEN_TIMEOUT, asking).await {
-            Ok(Some(Answered::Welcome { nodes, .. })) => Ok((Frames::new(address.to_owned(), channel), nodes)),
-            Ok(Some(Answered::Refused(refused))) => Err(Unserved::Refused(refused)),
-            Ok(None) | Err(_) => Err(Unserved::Unreached),
+        match tokio::time::timeout(OPEN_TIMEOUT, handshake).await {
+            Ok(Some(HelloResponse::Welcome { nodes, .. })) => Ok((Frames::new(address.to_owned(), channel), nodes)),
+            Ok(Some(HelloResponse::Refused(refused))) => Err(SubscribeError::Refused(refused)),
+            Ok(None) | Err(_) => Err(SubscribeError::Unreachable),
         }
     }
 }

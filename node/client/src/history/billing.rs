@@ -6,7 +6,7 @@ use holdfast_proto::billing::ledger::{Entry, Kind};
 use holdfast_proto::event::Event;
 use holdfast_proto::volume::{UnpaidNotice, UnpaidStage};
 
-pub(super) fn told(event: &Event, currency: &str) -> Option<String> {
+pub(super) fn describe(event: &Event, currency: &str) -> Option<String> {
     let price = |micros: u64| display::price(micros, currency);
     Some(match event {
         Event::LedgerPosted(entry) => posted(entry),

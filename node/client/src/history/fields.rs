@@ -7,7 +7,7 @@ use holdfast_proto::gate::GateChange;
 use holdfast_proto::node_lease::LeaseTiming;
 
 /// `node` is the name of the entity, if that is a node.
-pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
+pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
     let fields = &set.fields;
     match &set.entity {
         _ if let Some(text) = super::customer::describe(set) => text,
@@ -54,8 +54,8 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             }
             None => "the health policy was changed".to_owned(),
         },
-        Entity::Volume(name) => super::volume::told(name, fields),
-        _ if let Some(name) = &fields.snapshots_of => super::volume::told(name, fields),
+        Entity::Volume(name) => super::volume::describe(name, fields),
+        _ if let Some(name) = &fields.snapshots_of => super::volume::describe(name, fields),
         _ => of_node_or_lease(fields, node),
     }
 }

@@ -17,7 +17,7 @@ pub fn is_periodic_save(event: &Event) -> bool {
     }
 }
 
-pub(super) fn told(name: &VolumeName, fields: &Fields) -> String {
+pub(super) fn describe(name: &VolumeName, fields: &Fields) -> String {
     let news = match (&fields.volume, &fields.volume_status, &fields.checkpoints) {
         (Some(record), ..) if record.deleted => "was deleted".to_owned(),
         (Some(_), ..) => "was configured".to_owned(),

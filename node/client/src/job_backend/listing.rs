@@ -37,7 +37,7 @@ impl Version {
 
 /// An entry of a rank's listing.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Listed {
+pub struct ListingEntry {
     /// Below the requested path, which itself is empty.
     pub path: String,
     /// Whether it is a directory.
@@ -51,7 +51,7 @@ pub struct Listed {
 pub enum Selection {
     /// A tar archive of everything.
     All,
-    /// A [`Listed`] on each line, without restored copies of other ranks' files. It is empty if the path does not exist.
+    /// A [`ListingEntry`] on each line, without restored copies of other ranks' files. It is empty if the path does not exist.
     Listing,
     /// A tar archive without its end marker, of the entries whose listed path has one of these [`short_hash`]es.
     Members(BTreeSet<u64>),

@@ -17,77 +17,83 @@ use holdfast_proto::frame;
 use holdfast_proto::id::RequestId;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Ended, Landed, LaneError};
-use crate::wire::lane::{Answered, Ask, Asking, End, Hello, Outcome, Told, kind};
+use super::{CommandReceipt, LaneError, LaneResult};
+use crate::wire::lane::{
+    CommandBatchRef, CommandRequest, CommandResult, Hello, HelloResponse, Outcome, ResultBatch, kind,
+};
 use crate::wire::problem::code;
 
-const FRAME_ASKS_MAX: usize = 1_024;
+const BATCH_COMMANDS_MAX: usize = 1_024;
 /// Larger batches are split. A single command is far smaller.
 const FRAME_BYTES: usize = 2 * 1_024 * 1_024;
 /// Delay before reconnecting, or retrying on a busy node.
-const PAUSE: Duration = Duration::from_millis(50);
-const HELLO_WAIT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to ignore redirects to an unreachable leader.
 const AVOID_MS: u64 = 5_000;
 /// Maximum number of known addresses.
 const NODES_MAX: usize = 16;
 
 /// A command whose caller is waiting for the result.
-pub(super) struct Waiting {
-    ask: Ask,
-    give_up_ms: u64,
+pub(super) struct PendingCommand {
+    message: CommandRequest,
+    deadline_ms: u64,
     /// It was sent, and the response is outstanding.
     sent: bool,
     /// Set if an earlier attempt may have taken effect.
-    doubt: Option<String>,
-    tell: oneshot::Sender<Ended>,
+    unknown_reason: Option<String>,
+    reply: oneshot::Sender<LaneResult>,
 }
 
-impl Waiting {
+impl PendingCommand {
     /// Boxes the command once, because it is large and moved often.
-    pub(super) fn new(request: RequestId, command: Command, events: bool) -> (Box<Self>, oneshot::Receiver<Ended>) {
-        let (tell, told) = oneshot::channel();
-        let ask = Ask {
+    pub(super) fn new(
+        request: RequestId,
+        command: Command,
+        events: bool,
+    ) -> (Box<Self>, oneshot::Receiver<LaneResult>) {
+        let (reply, receiver) = oneshot::channel();
+        let message = CommandRequest {
             number: 0,
             request,
             events,
             command,
         };
         let waiting = Self {
-            ask,
-            give_up_ms: 0,
+            message,
+            deadline_ms: 0,
             sent: false,
-            doubt: None,
-            tell,
+            unknown_reason: None,
+            reply,
         };
-        (Box::new(waiting), told)
+        (Box::new(waiting), receiver)
     }
 
     pub(super) fn request(&self) -> RequestId {
-        self.ask.request
+        self.message.request
     }
 }
 
 /// State shared by a connection's writer and reader.
 #[derive(Default)]
 struct InFlight {
-    waiting: BTreeMap<u64, Box<Waiting>>,
+    waiting: BTreeMap<u64, Box<PendingCommand>>,
     /// Commands to resend on the next tick, after a reconnect, a busy response or an unknown outcome.
-    again: Vec<u64>,
+    retries: Vec<u64>,
     /// The leader's address, if it is another node.
-    moved: Option<String>,
+    redirect: Option<String>,
 }
 
-fn held(in_flight: &Mutex<InFlight>) -> MutexGuard<'_, InFlight> {
+fn lock(in_flight: &Mutex<InFlight>) -> MutexGuard<'_, InFlight> {
     in_flight.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Why a connection ended.
-enum Left {
+enum Disconnect {
     /// The connection failed.
     Lost(String),
     /// The leader is at this address.
-    Moved(String),
+    Redirect(String),
     /// All handles were dropped and no command is pending.
     Done,
 }
@@ -113,7 +119,7 @@ pub(super) struct Driver<D> {
     /// Unreachable nodes, and the boot time until which redirects to them are ignored.
     avoided: BTreeMap<String, u64>,
     clock: Arc<dyn Clock>,
-    patience_ms: u64,
+    timeout_ms: u64,
     in_flight: Arc<Mutex<InFlight>>,
     next_number: u64,
 }
@@ -124,7 +130,7 @@ impl<D: Dial> Driver<D> {
         token: Secret<String>,
         addresses: Vec<String>,
         clock: Arc<dyn Clock>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Self {
         Self {
             dial,
@@ -132,26 +138,26 @@ impl<D: Dial> Driver<D> {
             addresses,
             avoided: BTreeMap::new(),
             clock,
-            patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             in_flight: Arc::default(),
             next_number: 0,
         }
     }
 
     /// Runs until the queue is closed and every command has a result.
-    pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Box<Waiting>>) {
+    pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Box<PendingCommand>>) {
         let mut reason = String::from("not attempted yet");
         loop {
             for address in self.addresses.clone() {
                 match self.connect(&address).await {
-                    Ok(channel) => match self.converse(channel, &mut queue).await {
-                        Left::Done => return,
-                        Left::Lost(why) => {
-                            self.doubt(&why);
+                    Ok(channel) => match self.run_connection(channel, &mut queue).await {
+                        Disconnect::Done => return,
+                        Disconnect::Lost(why) => {
+                            self.mark_unknown(&why);
                             reason = why;
                         }
-                        Left::Moved(leader) => {
-                            self.doubt("leader changed");
+                        Disconnect::Redirect(leader) => {
+                            self.mark_unknown("leader changed");
                             self.prefer(leader);
                             break;
                         }
@@ -166,13 +172,13 @@ impl<D: Dial> Driver<D> {
             }
             // Start the timeouts of queued commands, so that they fail even if no node is reachable.
             while let Ok(waiting) = queue.try_recv() {
-                self.note([waiting]);
+                self.register([waiting]);
             }
             self.expire(&reason);
-            if queue.is_closed() && queue.is_empty() && held(&self.in_flight).waiting.is_empty() {
+            if queue.is_closed() && queue.is_empty() && lock(&self.in_flight).waiting.is_empty() {
                 return;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -181,34 +187,34 @@ impl<D: Dial> Driver<D> {
         let hello = Hello {
             token: self.token.expose().clone(),
         };
-        let greeting = async {
+        let handshake = async {
             let sent = channel.sink.send(frame::encode(kind::HELLO, &hello)).await;
             sent.map_err(|error| error.to_string())?;
-            let answer = channel.source.next().await.map_err(|error| error.to_string())?;
-            let answer = answer.ok_or("channel closed by the node")?;
-            frame::decode::<Answered>(kind::ANSWERED, &answer).map_err(|error| error.to_string())
+            let response = channel.source.next().await.map_err(|error| error.to_string())?;
+            let response = response.ok_or("channel closed by the node")?;
+            frame::decode::<HelloResponse>(kind::HELLO_RESPONSE, &response).map_err(|error| error.to_string())
         };
-        match tokio::time::timeout(HELLO_WAIT, greeting).await {
+        match tokio::time::timeout(HELLO_TIMEOUT, handshake).await {
             Err(_) => Err(format!("timed out waiting for {address}")),
             Ok(Err(why)) => Err(format!("at {address}: {why}")),
-            Ok(Ok(Answered::Refused(refused))) if refused.code == code::BUSY => Err(refused.detail),
-            Ok(Ok(Answered::Refused(refused))) => {
+            Ok(Ok(HelloResponse::Refused(refused))) if refused.code == code::BUSY => Err(refused.detail),
+            Ok(Ok(HelloResponse::Refused(refused))) => {
                 // Every other node would reject this token too.
-                for (_, waiting) in std::mem::take(&mut held(&self.in_flight).waiting) {
+                for (_, waiting) in std::mem::take(&mut lock(&self.in_flight).waiting) {
                     let refused = Box::new(refused.clone());
-                    let _ = waiting.tell.send(Err(LaneError::Refused { refused }));
+                    let _ = waiting.reply.send(Err(LaneError::Refused { refused }));
                 }
                 Err(refused.detail)
             }
-            Ok(Ok(Answered::Welcome { leader, nodes, .. })) => {
+            Ok(Ok(HelloResponse::Welcome { leader, nodes, .. })) => {
                 for node in nodes {
                     if !self.addresses.contains(&node) && self.addresses.len() < NODES_MAX {
                         self.addresses.push(node);
                     }
                 }
-                let mut in_flight = held(&self.in_flight);
-                in_flight.moved = leader;
-                in_flight.again = in_flight.waiting.keys().copied().collect();
+                let mut in_flight = lock(&self.in_flight);
+                in_flight.redirect = leader;
+                in_flight.retries = in_flight.waiting.keys().copied().collect();
                 drop(in_flight);
                 Ok(channel)
             }
@@ -216,66 +222,70 @@ impl<D: Dial> Driver<D> {
     }
 
     /// Sends new commands and retries until the connection ends.
-    async fn converse(&mut self, channel: Channel, queue: &mut mpsc::Receiver<Box<Waiting>>) -> Left {
+    async fn run_connection(
+        &mut self,
+        channel: Channel,
+        queue: &mut mpsc::Receiver<Box<PendingCommand>>,
+    ) -> Disconnect {
         let Channel { mut sink, source } = channel;
-        let mut reading = tokio::spawn(read(source, self.in_flight.clone()));
-        let mut pause = tokio::time::interval(PAUSE);
-        pause.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut came = Vec::new();
-        let left = loop {
+        let mut reader = tokio::spawn(read(source, self.in_flight.clone()));
+        let mut retry_timer = tokio::time::interval(RETRY_DELAY);
+        retry_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut batch = Vec::new();
+        let disconnect = loop {
             let sent = tokio::select! {
-                count = queue.recv_many(&mut came, FRAME_ASKS_MAX), if !queue.is_closed() || !queue.is_empty() => {
+                count = queue.recv_many(&mut batch, BATCH_COMMANDS_MAX), if !queue.is_closed() || !queue.is_empty() => {
                     match count {
                         0 => Ok(()),
                         _ => {
-                            let numbers = self.note(came.drain(..));
+                            let numbers = self.register(batch.drain(..));
                             self.send(&mut *sink, numbers).await
                         }
                     }
                 }
-                _ = pause.tick() => self.send_again(&mut *sink).await,
-                why = &mut reading => {
-                    break Left::Lost(why.unwrap_or_else(|_| "reader task failed".to_owned()));
+                _ = retry_timer.tick() => self.send_retries(&mut *sink).await,
+                why = &mut reader => {
+                    break Disconnect::Lost(why.unwrap_or_else(|_| "reader task failed".to_owned()));
                 }
             };
             if let Err(why) = sent {
-                break Left::Lost(why);
+                break Disconnect::Lost(why);
             }
-            let mut in_flight = held(&self.in_flight);
-            let moved = in_flight.moved.take();
-            if let Some(leader) = moved.filter(|leader| !self.avoids(leader)) {
-                break Left::Moved(leader);
+            let mut in_flight = lock(&self.in_flight);
+            let redirect = in_flight.redirect.take();
+            if let Some(leader) = redirect.filter(|leader| !self.avoids(leader)) {
+                break Disconnect::Redirect(leader);
             }
             if in_flight.waiting.is_empty() && queue.is_closed() && queue.is_empty() {
-                break Left::Done;
+                break Disconnect::Done;
             }
         };
-        reading.abort();
-        left
+        reader.abort();
+        disconnect
     }
 
     /// Assigns sequence numbers and deadlines to new commands. Returns the numbers.
-    fn note(&mut self, came: impl IntoIterator<Item = Box<Waiting>>) -> Vec<u64> {
-        let give_up_ms = self.clock.boot_ms().saturating_add(self.patience_ms);
-        let mut in_flight = held(&self.in_flight);
+    fn register(&mut self, batch: impl IntoIterator<Item = Box<PendingCommand>>) -> Vec<u64> {
+        let deadline_ms = self.clock.boot_ms().saturating_add(self.timeout_ms);
+        let mut in_flight = lock(&self.in_flight);
         let first = self.next_number;
-        for mut waiting in came {
-            waiting.ask.number = self.next_number;
-            waiting.give_up_ms = give_up_ms;
+        for mut waiting in batch {
+            waiting.message.number = self.next_number;
+            waiting.deadline_ms = deadline_ms;
             in_flight.waiting.insert(self.next_number, waiting);
             self.next_number += 1;
         }
         (first..self.next_number).collect()
     }
 
-    async fn send_again(&mut self, sink: &mut dyn FrameSink) -> Result<(), String> {
+    async fn send_retries(&mut self, sink: &mut dyn FrameSink) -> Result<(), String> {
         self.expire("request timed out");
-        let numbers = std::mem::take(&mut held(&self.in_flight).again);
+        let numbers = std::mem::take(&mut lock(&self.in_flight).retries);
         self.send(sink, numbers).await
     }
 
     async fn send(&self, sink: &mut dyn FrameSink, numbers: Vec<u64>) -> Result<(), String> {
-        for part in numbers.chunks(FRAME_ASKS_MAX) {
+        for part in numbers.chunks(BATCH_COMMANDS_MAX) {
             for bytes in self.frames(part) {
                 sink.send(bytes).await.map_err(|error| error.to_string())?;
             }
@@ -286,18 +296,18 @@ impl<D: Dial> Driver<D> {
     /// Encodes the commands that are still pending and marks them as sent. Halves the batch until each frame fits.
     fn frames(&self, numbers: &[u64]) -> Vec<Bytes> {
         let one = {
-            let mut in_flight = held(&self.in_flight);
+            let mut in_flight = lock(&self.in_flight);
             for number in numbers {
                 if let Some(waiting) = in_flight.waiting.get_mut(number) {
                     waiting.sent = true;
                 }
             }
             let waiting = numbers.iter().filter_map(|number| in_flight.waiting.get(number));
-            let asks: Vec<&Ask> = waiting.map(|waiting| &waiting.ask).collect();
+            let asks: Vec<&CommandRequest> = waiting.map(|waiting| &waiting.message).collect();
             if asks.is_empty() {
                 return Vec::new();
             }
-            frame::encode(kind::ASKED, &Asking { asks })
+            frame::encode(kind::COMMANDS, &CommandBatchRef { asks })
         };
         match numbers.len() {
             2.. if one.len() > FRAME_BYTES => {
@@ -309,10 +319,10 @@ impl<D: Dial> Driver<D> {
     }
 
     /// Records that the commands in flight on a closed connection may have taken effect.
-    fn doubt(&self, why: &str) {
-        for waiting in held(&self.in_flight).waiting.values_mut() {
+    fn mark_unknown(&self, why: &str) {
+        for waiting in lock(&self.in_flight).waiting.values_mut() {
             if std::mem::take(&mut waiting.sent) {
-                waiting.doubt = Some(why.to_owned());
+                waiting.unknown_reason = Some(why.to_owned());
             }
         }
     }
@@ -320,9 +330,9 @@ impl<D: Dial> Driver<D> {
     /// Fails the commands whose deadline has passed.
     fn expire(&self, reason: &str) {
         let now = self.clock.boot_ms();
-        let mut in_flight = held(&self.in_flight);
+        let mut in_flight = lock(&self.in_flight);
         let late: Vec<u64> = (in_flight.waiting.iter())
-            .filter(|(_, waiting)| waiting.give_up_ms <= now)
+            .filter(|(_, waiting)| waiting.deadline_ms <= now)
             .map(|(number, _)| *number)
             .collect();
         for number in late {
@@ -330,9 +340,9 @@ impl<D: Dial> Driver<D> {
                 continue;
             };
             let unanswered = waiting.sent.then(|| "request timed out".to_owned());
-            let _ = waiting.tell.send(Err(match waiting.doubt.or(unanswered) {
+            let _ = waiting.reply.send(Err(match waiting.unknown_reason.or(unanswered) {
                 Some(reason) => LaneError::Unknown {
-                    request: waiting.ask.request,
+                    request: waiting.message.request,
                     reason,
                 },
                 None => LaneError::Unreachable {
@@ -365,27 +375,27 @@ async fn read(mut source: Box<dyn FrameSource>, in_flight: Arc<Mutex<InFlight>>)
             Ok(None) => return "channel closed by the node".to_owned(),
             Err(error) => return error.to_string(),
         };
-        match frame::decode::<Told>(kind::TOLD, &bytes) {
-            Ok(told) => take(told, &in_flight),
+        match frame::decode::<ResultBatch>(kind::RESULTS, &bytes) {
+            Ok(batch) => deliver(batch, &in_flight),
             Err(error) => return error.to_string(),
         }
     }
 }
 
-fn take(told: Told, in_flight: &Mutex<InFlight>) {
-    let mut in_flight = held(in_flight);
-    in_flight.moved = told.leader;
-    for End { number, outcome } in told.ends {
-        let again = match &outcome {
+fn deliver(batch: ResultBatch, in_flight: &Mutex<InFlight>) {
+    let mut in_flight = lock(in_flight);
+    in_flight.redirect = batch.leader;
+    for CommandResult { number, outcome } in batch.ends {
+        let retry = match &outcome {
             Outcome::Unknown { reason } => Some(Some(reason.clone())),
             Outcome::Refused(refused) if refused.code == code::BUSY => Some(None),
             _ => None,
         };
-        if let Some(doubt) = again {
+        if let Some(unknown_reason) = retry {
             if let Some(waiting) = in_flight.waiting.get_mut(&number) {
                 waiting.sent = false;
-                waiting.doubt = doubt.or(waiting.doubt.take());
-                in_flight.again.push(number);
+                waiting.unknown_reason = unknown_reason.or(waiting.unknown_reason.take());
+                in_flight.retries.push(number);
             }
             continue;
         }
@@ -393,16 +403,16 @@ fn take(told: Told, in_flight: &Mutex<InFlight>) {
             continue;
         };
         // The caller may have stopped waiting.
-        let _ = waiting.tell.send(match outcome {
-            Outcome::Applied { index, events } => Ok(Landed {
-                request: waiting.ask.request,
+        let _ = waiting.reply.send(match outcome {
+            Outcome::Applied { index, events } => Ok(CommandReceipt {
+                request: waiting.message.request,
                 index,
                 events,
             }),
             // The cluster can no longer deduplicate this id, so an earlier attempt may still have been applied.
-            Outcome::Refused(refused) if waiting.doubt.is_some() && refused.code == code::REQUEST_TOO_OLD => {
+            Outcome::Refused(refused) if waiting.unknown_reason.is_some() && refused.code == code::REQUEST_TOO_OLD => {
                 Err(LaneError::Unknown {
-                    request: waiting.ask.request,
+                    request: waiting.message.request,
                     reason: refused.detail,
                 })
             }

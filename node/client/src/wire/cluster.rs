@@ -112,7 +112,7 @@ pub struct TimeOrder {
 /// The response of `/v1/join`.
 #[doc(hidden)]
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinResponse {
     /// The certificate and the peers.
     #[serde(flatten)]
     pub answer: holdfast_base::join::JoinResponse,

@@ -1,7 +1,7 @@
 //! The rkyv frames of an event subscription over QUIC.
 //!
-//! The client opens a channel with [`Subscribe`] instead of a hello, and receives [`super::lane::Answered`]. After that
-//! only the node sends: [`kind::DELIVERED`] frames with events, and [`Noted`] frames. Events are sent byte for byte as
+//! The client opens a channel with [`Subscribe`] instead of a hello, and receives [`super::lane::HelloResponse`]. After that
+//! only the node sends: [`kind::DELIVERED`] frames with events, and [`NoteFrame`] frames. Events are sent byte for byte as
 //! stored in the log, so one encoding serves every subscriber.
 
 // The archived types that rkyv derives have no doc comments.
@@ -22,7 +22,7 @@ pub mod kind {
     pub const SUBSCRIBE: u16 = NODE + 0x74;
     /// Events, as [`super::put`] writes them.
     pub const DELIVERED: u16 = NODE + 0x75;
-    /// [`super::Noted`].
+    /// [`super::NoteFrame`].
     pub const NOTED: u16 = NODE + 0x76;
 }
 
@@ -43,7 +43,7 @@ impl fmt::Debug for Subscribe {
 
 /// A control message with its position in the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Noted {
+pub struct NoteFrame {
     /// The type of message.
     pub note: Note,
     /// The cursor to resume after.
@@ -114,19 +114,21 @@ pub fn take(rest: &mut Bytes) -> Result<Option<EventRecord>, FrameError> {
     if rest.is_empty() {
         return Ok(None);
     }
-    let cut_off = |expected: usize| FrameError::Length {
+    let truncated = |expected: usize| FrameError::Length {
         got: rest.len(),
         expected,
     };
     let head = rest
         .first_chunk::<LENGTH_BYTES>()
-        .ok_or_else(|| cut_off(LENGTH_BYTES))?;
+        .ok_or_else(|| truncated(LENGTH_BYTES))?;
     let end = LENGTH_BYTES.saturating_add(u32::from_le_bytes(*head) as usize);
-    let event = rest.get(LENGTH_BYTES..end).ok_or_else(|| cut_off(end))?;
+    let event = rest.get(LENGTH_BYTES..end).ok_or_else(|| truncated(end))?;
     let record = EventRecord::decode(event)?;
     *rest = rest.slice(end..);
     Ok(Some(record))
 }
+
+released_names!(wire::deliver);
 
 #[cfg(test)]
 mod tests {

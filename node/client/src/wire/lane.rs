@@ -1,6 +1,6 @@
 //! The QUIC command protocol: rkyv frames over one ordered channel, with ALPN `holdfast/client/1`.
 //!
-//! After a [`Hello`] and its [`Answered`], the client sends [`Asked`] frames and the node sends [`Told`] frames.
+//! After a [`Hello`] and its [`HelloResponse`], the client sends [`CommandBatch`] frames and the node sends [`ResultBatch`] frames.
 //! Results arrive in any order and are matched to commands by sequence number.
 //!
 //! Frame kinds are never reused. A changed layout needs a new kind or protocol name.
@@ -27,12 +27,14 @@ pub mod kind {
 
     /// [`super::Hello`].
     pub const HELLO: u16 = NODE + 0x70;
-    /// [`super::Answered`].
-    pub const ANSWERED: u16 = NODE + 0x71;
-    /// [`super::Asked`].
-    pub const ASKED: u16 = NODE + 0x72;
-    /// [`super::Told`].
-    pub const TOLD: u16 = NODE + 0x73;
+    /// [`super::HelloResponse`].
+    pub const HELLO_RESPONSE: u16 = NODE + 0x71;
+    /// [`super::CommandBatch`].
+    pub const COMMANDS: u16 = NODE + 0x72;
+    /// [`super::ResultBatch`].
+    pub const RESULTS: u16 = NODE + 0x73;
+
+    released_names!(wire::lane::kind);
 }
 
 /// The first frame of a channel, which authenticates the client.
@@ -50,7 +52,7 @@ impl fmt::Debug for Hello {
 
 /// The response to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub enum Answered {
+pub enum HelloResponse {
     /// The token is valid; commands may follow.
     Welcome {
         /// The responding node.
@@ -61,27 +63,27 @@ pub enum Answered {
         nodes: Vec<String>,
     },
     /// The token is invalid or the node is at capacity. The channel closes.
-    Refused(Refused),
+    Refused(ErrorResponse),
 }
 
 /// A batch of commands.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Asked {
+pub struct CommandBatch {
     /// The commands. Barring failures, they enter the log in this order.
-    pub asks: Vec<Ask>,
+    pub asks: Vec<CommandRequest>,
 }
 
-/// A borrowed [`Asked`] with the same encoding.
+/// A borrowed [`CommandBatch`] with the same encoding.
 #[derive(Debug, rkyv::Archive, rkyv::Serialize)]
-pub struct Asking<'a> {
-    /// See [`Asked::asks`].
+pub struct CommandBatchRef<'a> {
+    /// See [`CommandBatch::asks`].
     #[rkyv(with = Map<Inline>)]
-    pub asks: Vec<&'a Ask>,
+    pub asks: Vec<&'a CommandRequest>,
 }
 
 /// One command.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Ask {
+pub struct CommandRequest {
     /// The client's sequence number, unique on the channel.
     pub number: u64,
     /// The request id, which makes retries idempotent.
@@ -94,16 +96,16 @@ pub struct Ask {
 
 /// A batch of results.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Told {
+pub struct ResultBatch {
     /// The leader's address, if it is another node. Connecting to it saves a hop.
     pub leader: Option<String>,
     /// The results.
-    pub ends: Vec<End>,
+    pub ends: Vec<CommandResult>,
 }
 
 /// The result of one command.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct End {
+pub struct CommandResult {
     /// The command's sequence number.
     pub number: u64,
     /// The outcome.
@@ -121,7 +123,7 @@ pub enum Outcome {
         events: Vec<Event>,
     },
     /// It was rejected and had no effect.
-    Refused(Refused),
+    Refused(ErrorResponse),
     /// It may or may not take effect. Retry with the same request id.
     Unknown {
         /// A human-readable cause.
@@ -131,7 +133,7 @@ pub enum Outcome {
 
 /// An error response, equivalent to the HTTP API's [`Problem`].
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Refused {
+pub struct ErrorResponse {
     /// The HTTP status.
     pub status: u16,
     /// Stable code.
@@ -144,8 +146,8 @@ pub struct Refused {
     pub rejection: Option<Rejection>,
 }
 
-impl From<Refused> for Problem {
-    fn from(refused: Refused) -> Self {
+impl From<ErrorResponse> for Problem {
+    fn from(refused: ErrorResponse) -> Self {
         Self {
             kind: format!("urn:holdfast:problem:{}", refused.code),
             title: refused.code.replace('-', " "),
@@ -159,7 +161,7 @@ impl From<Refused> for Problem {
     }
 }
 
-impl From<&Problem> for Refused {
+impl From<&Problem> for ErrorResponse {
     fn from(problem: &Problem) -> Self {
         Self {
             status: problem.status,
@@ -171,6 +173,8 @@ impl From<&Problem> for Refused {
     }
 }
 
+released_names!(wire::lane);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -180,7 +184,7 @@ mod tests {
 
     #[test]
     fn borrowed_and_owned_batches_encode_identically() {
-        let ask = |number| Ask {
+        let request = |number| CommandRequest {
             number,
             request: RequestId::default(),
             events: number == 2,
@@ -189,14 +193,14 @@ mod tests {
                 text: format!("note {number}, too long to be stored inline"),
             },
         };
-        let asked = Asked {
-            asks: vec![ask(1), ask(2), ask(3)],
+        let owned = CommandBatch {
+            asks: vec![request(1), request(2), request(3)],
         };
-        let asking = Asking {
-            asks: asked.asks.iter().collect(),
+        let borrowed = CommandBatchRef {
+            asks: owned.asks.iter().collect(),
         };
-        let bytes = frame::encode(kind::ASKED, &asking);
-        assert_eq!(bytes, frame::encode(kind::ASKED, &asked));
-        assert_eq!(frame::decode::<Asked>(kind::ASKED, &bytes).unwrap(), asked);
+        let bytes = frame::encode(kind::COMMANDS, &borrowed);
+        assert_eq!(bytes, frame::encode(kind::COMMANDS, &owned));
+        assert_eq!(frame::decode::<CommandBatch>(kind::COMMANDS, &bytes).unwrap(), owned);
     }
 }

@@ -14,7 +14,7 @@ pub const DURATION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Problem code of a request that waits for a snapshot. Repeat it with the same request ID.
 pub const SNAPSHOT_PENDING: &str = "snapshot-pending";
 /// How long the client repeats it.
-pub(crate) const SNAPSHOT_PATIENCE: std::time::Duration = std::time::Duration::from_hours(1);
+pub(crate) const SNAPSHOT_TIMEOUT: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Members that describe the GPUs. A start that has `devices` replaces them all.
 const GPUS: [&str; 12] = [

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use holdfast_base::error::chain;
-use holdfast_client::job_backend::listing::{Listed, Selection, Version, short_hash};
+use holdfast_client::job_backend::listing::{ListingEntry, Selection, Version, short_hash};
 use holdfast_client::job_backend::{Archive, JobError};
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{LeaseId, TenantId};
@@ -81,7 +81,7 @@ fn is_selected(selection: &Selection, path: &Path, top: &Path) -> bool {
 }
 
 fn listing_line(entry: &Entry, top: &Path, version: Version) -> io::Result<Bytes> {
-    let listed = Listed {
+    let listed = ListingEntry {
         path: listed_path(&entry.path, top),
         is_directory: entry.kind == Kind::Directory,
         version,

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use holdfast_client::job_backend::{JobError, Pinned};
+use holdfast_client::job_backend::{JobError, PinnedImage};
 use holdfast_net::egress::EgressPolicy;
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ type Check<'a> = &'a dyn Fn() -> io::Result<()>;
 
 impl Registry<'_> {
     /// Returns the image as its registry has it now, or during an outage as it had it last.
-    pub(crate) fn resolve(&self, owner: Owner<'_>) -> Result<Pinned, JobError> {
+    pub(crate) fn resolve(&self, owner: Owner<'_>) -> Result<PinnedImage, JobError> {
         let restricted = self.sources.iter().any(|source| source.restricted);
         let key = format!("{}{} {} {restricted}", self.repository, self.version, self.auth);
         let (key, now_ms) = (blake3::hash(key.as_bytes()).to_hex(), self.parts.clock.wall_ms());
@@ -68,7 +68,11 @@ impl Registry<'_> {
         pinned
     }
 
-    fn ask(&self, owner: Owner<'_>, known: Option<Pinned>) -> Result<(Head, Result<Pinned, JobError>), JobError> {
+    fn ask(
+        &self,
+        owner: Owner<'_>,
+        known: Option<PinnedImage>,
+    ) -> Result<(Head, Result<PinnedImage, JobError>), JobError> {
         let in_time = self.within(LOOKUP_MS_MAX, "the registry did not respond in time");
         let turn = LOOKUPS.take(
             owner.tenant,
@@ -78,7 +82,7 @@ impl Registry<'_> {
         let (head, look_up) = (self.head(), || self.first(|source| self.look_up(source, &in_time)));
         let last = || {
             let last = known.clone().or_else(|| self.pinned_by_a_lease(owner));
-            last.map(|last| Pinned { is_stale: true, ..last })
+            last.map(|last| PinnedImage { is_stale: true, ..last })
         };
         let failing =
             |why: String| JobError::Busy(format!("the registry of {}{} {why}", self.repository, self.version));
@@ -104,7 +108,7 @@ impl Registry<'_> {
     }
 
     /// Returns the pin of the owner's newest lease of this reference, which another voter may have resolved.
-    fn pinned_by_a_lease(&self, owner: Owner<'_>) -> Option<Pinned> {
+    fn pinned_by_a_lease(&self, owner: Owner<'_>) -> Option<PinnedImage> {
         let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
         let login = |user: Option<&str>| state.credential_for(owner.tenant, user, REGISTRY_AUTH);
         let member = owner.user.filter(|user| state.is_restricted(owner.tenant, user));
@@ -121,10 +125,10 @@ impl Registry<'_> {
             *name == wanted || image.pinned.as_ref() == Some(&wanted)
         });
         let image = named.last()?;
-        Some(Pinned {
+        Some(PinnedImage {
             reference: image.pinned.clone()?,
             architectures: image.architectures.clone(),
-            ..Pinned::default()
+            ..PinnedImage::default()
         })
     }
 
@@ -179,7 +183,7 @@ impl Registry<'_> {
         }
     }
 
-    fn look_up(&self, source: &Source, in_time: Check<'_>) -> Result<Pinned, JobError> {
+    fn look_up(&self, source: &Source, in_time: Check<'_>) -> Result<PinnedImage, JobError> {
         let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
         let manifest = self.inspect(source, &self.version, &[], in_time)?;
         let digest = format!(
@@ -215,7 +219,7 @@ impl Registry<'_> {
             )));
         }
         let requirement = Config::of(config).environment().remove("NVIDIA_REQUIRE_CUDA");
-        Ok(Pinned {
+        Ok(PinnedImage {
             reference: format!("{}{digest}", self.repository),
             architectures,
             require_cuda: requirement.map(|text| format!("{text:.REQUIREMENT_CHARS_MAX$}")),

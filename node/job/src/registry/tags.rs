@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use holdfast_client::job_backend::Pinned;
+use holdfast_client::job_backend::PinnedImage;
 use holdfast_proto::id::TenantId;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ static WRITING: Mutex<()> = Mutex::new(());
 pub(super) struct Entry {
     /// A digest of the reference and the credentials that it was read with.
     pub(super) key: String,
-    pub(super) pinned: Pinned,
+    pub(super) pinned: PinnedImage,
     /// Until this time on the wall clock, the registry is not queried again.
     pub(super) until_ms: u64,
 }

@@ -86,7 +86,7 @@ async fn assert_matches(mut state: State, events: Vec<Arc<EventRecord>>, expecte
     state.access_tokens.insert(bearer.id, operator);
     world.load(state, events);
 
-    let client = world.client(Some(&bearer)).with_these_alone();
+    let client = world.client(Some(&bearer)).without_discovery();
     for (path, body) in &expected.responses {
         let actual = client.text(path).await.unwrap();
         assert_contains(&serde_json::from_str(&actual).unwrap(), body, path);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_client::Client;
-use holdfast_client::history::{checkpoint_label, end_sentence, ended_how, memory_advice, wording};
+use holdfast_client::history::{checkpoint_label, describe_exit, end_sentence, memory_advice, wording};
 use holdfast_client::wire::checkpoint::CheckpointList;
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::node::GpuList;
@@ -137,7 +137,7 @@ impl Status {
                 if !in_summary && !matches!(exit, Exit::Stopped | Exit::NotStarted) {
                     let (node, advice) = (self.labels.of(*node), memory_advice(event, members));
                     self.failures
-                        .push(format!("The workload on {node} {}{advice}", ended_how(exit)));
+                        .push(format!("The workload on {node} {}{advice}", describe_exit(exit)));
                 }
                 None
             }

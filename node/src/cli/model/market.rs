@@ -48,7 +48,7 @@ pub(in crate::cli) async fn first_allowed<'a>(
     for choice in choices {
         let preview = async {
             let order = shaped(&choice, lease.shape.clone()).order(PREVIEW_MS, vec!["true".to_owned()])?;
-            Ok::<_, CliError>(client.ask::<Preview>("/v1/previews", &order).await?)
+            Ok::<_, CliError>(client.query::<Preview>("/v1/previews", &order).await?)
         };
         match preview.await {
             Ok(_) => return Ok(Some(choice)),

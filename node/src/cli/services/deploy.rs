@@ -418,7 +418,7 @@ async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut C
             "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost";
         return Err(CliError::Usage(wrong.to_owned()));
     }
-    let quote: Quote = client.ask("/v1/quotes", order).await?.body;
+    let quote: Quote = client.query("/v1/quotes", order).await?.body;
     for offer in &quote.offers {
         let [one, all] =
             [1, most].map(|count| money(offer.micros_per_hour.saturating_mul(count.into()), &quote.currency));
