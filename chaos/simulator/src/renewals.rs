@@ -15,7 +15,7 @@ use holdfast_consensus::nodelease::server::{ClusterView, NodeView};
 use holdfast_consensus::nodelease::thread::{HostAction, Leadership, LeaseDriver, LeaseDriverConfig, LeaseHost};
 use holdfast_consensus::nodelease::wire::{Message, Renew, Reply};
 use holdfast_consensus::nodelease::{Timing, Verdict, client, wire};
-use holdfast_control::node_lease::{NodeSurroundings, tell_leaders};
+use holdfast_control::node_lease::{NodeLeaseHost, watch_leadership};
 use holdfast_net::{Class, Transport};
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
@@ -109,7 +109,7 @@ impl Shared {
 
 /// A production voter whose node table is replaced by the scenario's.
 struct Voter {
-    inner: NodeSurroundings,
+    inner: NodeLeaseHost,
     shared: Arc<Shared>,
 }
 
@@ -148,7 +148,7 @@ fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
     let machine = &cluster.machines[place];
     let (node, host, (life, _)) = (machine.id, machine.host, machine.life());
     let source = live.source.clone();
-    let (inner, _) = NodeSurroundings::of(node, &live.replica, Arc::new(move || source.state()));
+    let (inner, _) = NodeLeaseHost::of(node, &live.replica, Arc::new(move || source.state()));
     let draws = runtime::stream("voter", &[node.0, life.into()]);
     let (keeper, task): (Arc<LeaseDriver<Voter, Simulated>>, _) = LeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
@@ -168,7 +168,7 @@ fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
     });
     cluster.network.serve(host, Class::Lease, keeper.clone());
     runtime::spawn_on(host, task);
-    runtime::spawn_on(host, tell_leaders(Arc::downgrade(&keeper), live.replica.clone()));
+    runtime::spawn_on(host, watch_leadership(Arc::downgrade(&keeper), live.replica.clone()));
 }
 
 /// The part of the replicated state that the lease server reads.

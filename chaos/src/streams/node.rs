@@ -26,7 +26,7 @@ use holdfast_consensus::replica::Replica;
 use holdfast_consensus::start::{Parts, RunningReplica, start};
 use holdfast_consensus::wire::kind;
 use holdfast_consensus::{Outcome, Propose};
-use holdfast_control::view::picture;
+use holdfast_control::view::membership;
 use holdfast_net::Class;
 use holdfast_net::memory::Network;
 use holdfast_net::router::{ClientService, KindRouter, Router};
@@ -319,7 +319,7 @@ impl Cluster {
             clock: Arc::new(OsClock),
             applied_stamp: Arc::new(move || stamps.state().applied.stamp),
             trims: Arc::new(|| true),
-            picture: Arc::new(move || picture(&members.state())),
+            picture: Arc::new(move || membership(&members.state())),
             may_vote: Arc::new(|_| true),
             authority_key: Arc::new(|| None),
             hashes: Arc::new(AppliedHashes(source.clone())),

@@ -31,13 +31,13 @@ use rustls::pki_types::CertificateDer;
 use crate::context::Shared;
 
 /// How often the certificate is checked. Clients cannot connect for this long after a step of the clock invalidates it.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Backoff after a renewal that did not help, because of clock skew between this node and the signer.
 const SKEWED_WAIT: Duration = Duration::from_secs(300);
 /// Backoff after a failed renewal.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Timeout of a signing request to one voter.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// An operator may add the previous CA key to a voter at any time, and that voter's removal waits until it has spread.
 const PREVIOUS_KEY_EVERY: Duration = Duration::from_secs(3);
 
@@ -45,15 +45,17 @@ const PREVIOUS_KEY_EVERY: Duration = Duration::from_secs(3);
 pub mod kind {
     use holdfast_proto::frame::kind::NODE;
 
-    /// [`super::Asked`].
-    pub const ASKED: u16 = NODE + 0x80;
-    /// [`super::Signed`].
-    pub(super) const SIGNED: u16 = NODE + 0x81;
+    /// [`super::SignRequest`].
+    pub const SIGN_REQUEST: u16 = NODE + 0x80;
+    /// [`super::SignResponse`].
+    pub(super) const SIGN_RESPONSE: u16 = NODE + 0x81;
+
+    released_names!(certificate::kind);
 }
 
 /// A certificate signing request to a voter.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-struct Asked {
+struct SignRequest {
     /// The requesting node's public key (SubjectPublicKeyInfo, DER).
     public_key: Vec<u8>,
     /// Its advertised host.
@@ -61,7 +63,7 @@ struct Asked {
 }
 
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-struct Signed {
+struct SignResponse {
     /// The certificate, DER.
     certificate: Vec<u8>,
 }
@@ -69,7 +71,7 @@ struct Signed {
 /// Renews this node's certificate, and signs those of peers if this node has the CA key.
 pub struct Signer {
     identity: Arc<Identity>,
-    folder: PathBuf,
+    directory: PathBuf,
     host: String,
     clock: Arc<dyn Clock>,
     /// Set once the node has started.
@@ -78,11 +80,11 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// `folder` is the node's identity directory, and `host` its advertised host.
-    pub fn new(identity: Arc<Identity>, folder: PathBuf, host: String, clock: Arc<dyn Clock>) -> Arc<Self> {
+    /// `directory` is the node's identity directory, and `host` its advertised host.
+    pub fn new(identity: Arc<Identity>, directory: PathBuf, host: String, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
             identity,
-            folder,
+            directory,
             host,
             clock,
             state: OnceLock::new(),
@@ -100,7 +102,7 @@ impl Signer {
                 match self.is_due() {
                     Ok(true) => {}
                     Ok(false) => {
-                        tokio::time::sleep(aligned(LOOK_EVERY)).await;
+                        tokio::time::sleep(aligned(CHECK_INTERVAL)).await;
                         continue;
                     }
                     Err(error) => return tracing::error!(%error, "cannot read the node certificate"),
@@ -110,14 +112,14 @@ impl Signer {
                     if signed.is_ok() {
                         break;
                     }
-                    let asking = transport.call(*voter, Class::Control, self.question());
-                    signed = match tokio::time::timeout(ANSWER_WAIT, asking).await {
-                        Ok(Ok(answer)) => read(&answer),
+                    let call = transport.call(*voter, Class::Control, self.encode_request());
+                    signed = match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+                        Ok(Ok(response)) => decode_response(&response),
                         Ok(Err(error)) => Err(Refusal(error.to_string())),
                         Err(_) => Err(Refusal(format!("node {voter} did not respond"))),
                     };
                 }
-                let renewed = signed.and_then(|new| self.identity.renew(&self.folder, new).map_err(refusal));
+                let renewed = signed.and_then(|new| self.identity.renew(&self.directory, new).map_err(rpc_error));
                 match renewed {
                     Ok(()) if self.is_due().unwrap_or(true) => {
                         tracing::warn!(
@@ -129,7 +131,7 @@ impl Signer {
                     Err(why) => {
                         let left = self.identity.certificate_left(self.clock.wall_ms()).unwrap_or(0);
                         tracing::warn!(%why, "cannot renew the node certificate ({left} % of its lifetime left); retrying");
-                        tokio::time::sleep(AGAIN).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
@@ -150,31 +152,31 @@ impl Signer {
     }
 
     fn sign_own(&self) -> Result<CertificateDer<'static>, Refusal> {
-        self.sign(&self.identity.public_key().map_err(refusal)?, &self.host)
+        self.sign(&self.identity.public_key().map_err(rpc_error)?, &self.host)
     }
 
     fn sign(&self, public_key: &[u8], host: &str) -> Result<CertificateDer<'static>, Refusal> {
-        let authority = self.identity.load_ca(&self.folder).map_err(refusal)?;
-        let authority = authority.ok_or_else(|| Refusal("this node does not have the CA key".into()))?;
+        let ca = self.identity.load_ca(&self.directory).map_err(rpc_error)?;
+        let ca = ca.ok_or_else(|| Refusal("this node does not have the CA key".into()))?;
         let hosts = [host.to_owned()];
         // Without a leader, the start of the current certificate is the only other evidence of the date.
-        let issued_ms = self.identity.validity_ms().map_err(refusal)?.start;
+        let issued_ms = self.identity.validity_ms().map_err(rpc_error)?.start;
         let times = [self.clock.wall_ms(), self.cluster_ms().unwrap_or(issued_ms)];
-        let signed = authority.issue_spanning(public_key, self.identity.cluster, &hosts, times);
-        signed.map_err(refusal)
+        let signed = ca.issue_spanning(public_key, self.identity.cluster, &hosts, times);
+        signed.map_err(rpc_error)
     }
 
-    fn question(&self) -> Bytes {
-        let asked = Asked {
+    fn encode_request(&self) -> Bytes {
+        let request = SignRequest {
             public_key: self.identity.public_key().unwrap_or_default(),
             host: self.host.clone(),
         };
-        frame::encode(kind::ASKED, &asked)
+        frame::encode(kind::SIGN_REQUEST, &request)
     }
 
-    fn answer(&self, from: NodeId, question: &Bytes) -> Result<Bytes, Refusal> {
-        let asked: Asked = frame::decode(kind::ASKED, question).map_err(refusal)?;
-        if node_id_of(&asked.public_key) != from {
+    fn handle_request(&self, from: NodeId, encoded: &Bytes) -> Result<Bytes, Refusal> {
+        let request: SignRequest = frame::decode(kind::SIGN_REQUEST, encoded).map_err(rpc_error)?;
+        if node_id_of(&request.public_key) != from {
             tracing::warn!(%from, "rejected a request to sign another node's key");
             return Err(Refusal("a node may request a certificate only for its own key".into()));
         }
@@ -182,14 +184,14 @@ impl Signer {
         let hosts = state
             .present_nodes()
             .map(|node| (node.spec.node, node.spec.role, &*node.spec.address.host));
-        if !may_have(from, &asked.host, hosts) {
-            tracing::warn!(%from, host = ?asked.host, "rejected a request to sign for another host");
+        if !may_have(from, &request.host, hosts) {
+            tracing::warn!(%from, host = ?request.host, "rejected a request to sign for another host");
             return Err(Refusal(
                 "a node may request a certificate only for its own recorded host".into(),
             ));
         }
-        let certificate = self.sign(&asked.public_key, &asked.host)?.to_vec();
-        Ok(frame::encode(kind::SIGNED, &Signed { certificate }))
+        let certificate = self.sign(&request.public_key, &request.host)?.to_vec();
+        Ok(frame::encode(kind::SIGN_RESPONSE, &SignResponse { certificate }))
     }
 }
 
@@ -214,22 +216,22 @@ fn may_have<'a>(node: NodeId, host: &str, nodes: impl Iterator<Item = (NodeId, N
 
 impl Service for Signer {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        Box::pin(std::future::ready(self.answer(from, &request)))
+        Box::pin(std::future::ready(self.handle_request(from, &request)))
     }
 }
 
-fn read(answer: &Bytes) -> Result<CertificateDer<'static>, Refusal> {
-    let signed: Signed = frame::decode(kind::SIGNED, answer).map_err(refusal)?;
+fn decode_response(response: &Bytes) -> Result<CertificateDer<'static>, Refusal> {
+    let signed: SignResponse = frame::decode(kind::SIGN_RESPONSE, response).map_err(rpc_error)?;
     Ok(CertificateDer::from(signed.certificate))
 }
 
-fn refusal(error: impl std::fmt::Display) -> Refusal {
+fn rpc_error(error: impl std::fmt::Display) -> Refusal {
     Refusal(error.to_string())
 }
 
 /// Fetches the CA key once this node is a voter, so that nodes can join through any voter. The standby of a two-node
 /// cluster fetches it too, because it may have to take over.
-pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
+pub fn sync_ca_key(parts: &Shared, path: PathBuf) {
     let (state, me, replica) = (parts.state.clone(), parts.me, parts.replica.clone());
     let mut arranged = parts.source.arranged();
     tokio::spawn(async move {
@@ -295,6 +297,8 @@ fn is_standby(state: &State, me: NodeId) -> bool {
     state.cluster.voters.len() == 1 && others.eq([me])
 }
 
+released_names!(certificate);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -302,7 +306,7 @@ mod tests {
     #[test]
     fn a_node_gets_a_certificate_only_for_its_own_host() {
         let (voter, worker) = (NodeId(1), NodeId(2));
-        for (voters, workers, asker, host, allowed) in [
+        for (voters, workers, requester, host, allowed) in [
             ("gpu1", "gpu2", worker, "gpu2", true),
             ("gpu1", "gpu2", worker, "gpu1", false),
             ("gpu1", "gpu2", worker, "console.example", false),
@@ -314,7 +318,11 @@ mod tests {
             ("127.0.0.1", "127.0.0.1", worker, "127.0.0.1", true),
         ] {
             let nodes = [(voter, NodeRole::Replica, voters), (worker, NodeRole::Worker, workers)];
-            assert_eq!(may_have(asker, host, nodes.into_iter()), allowed, "{host} of {workers}");
+            assert_eq!(
+                may_have(requester, host, nodes.into_iter()),
+                allowed,
+                "{host} of {workers}"
+            );
         }
     }
 }

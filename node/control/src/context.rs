@@ -14,15 +14,15 @@ use holdfast_storage::source::{CommittedSource, ReadState};
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::watch;
 
-use crate::node_lease::NodeSurroundings;
+use crate::node_lease::NodeLeaseHost;
 
 /// The Raft replica of a production node.
 pub type NodeReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
 /// The node lease driver of a production node.
-pub type NodeKeeper = LeaseDriver<NodeSurroundings>;
+pub type NodeLeaseDriver = LeaseDriver<NodeLeaseHost>;
 /// The planned-restart handler of a production node.
 #[doc(hidden)]
-pub type NodeRestarts = crate::restart::Restarts<NodeSurroundings, TokioRuntime>;
+pub type NodeRestarts = crate::restart::Restarts<NodeLeaseHost, TokioRuntime>;
 
 /// A fatal error that stops the node.
 #[derive(Debug, Clone)]
@@ -77,3 +77,5 @@ pub struct Shared {
     /// Each probe updates its own part; `host::report` replicates the whole.
     pub host: tokio::sync::watch::Sender<HostReport>,
 }
+
+released_names!(context);

@@ -12,7 +12,7 @@ use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::machine::State;
 
 use crate::context::Shared;
-use crate::discovery::is_led;
+use crate::discovery::has_leader;
 
 /// Why a removed node stops.
 pub const REMOVED: &str = "this node was removed from the cluster; move its data directory away before rejoining";
@@ -55,7 +55,7 @@ pub fn stop_when_revoked(shared: &Shared, quic: Arc<Quic>) {
     let replica = Arc::downgrade(&shared.replica);
     tokio::spawn(async move {
         let mut peers = Vec::new();
-        while let Some(has_leader) = is_led(&replica) {
+        while let Some(has_leader) = has_leader(&replica) {
             if has_leader {
                 peers.clear();
             } else if let Some(peer) = peers.pop() {

@@ -19,7 +19,7 @@ use holdfast_storage::machine::state::{Lease, Slot};
 
 use crate::context::Shared;
 
-const LOOK_MS: u64 = 5_000;
+const CHECK_INTERVAL_MS: u64 = 5_000;
 /// A score that has moved less than this is not worth a log entry.
 const SCORE_STEP: u8 = 10;
 /// Utilization, in percent, up to which a GPU is idle, and from which it is compared with its peers.
@@ -27,7 +27,7 @@ const IDLE_MAX: u32 = 2;
 const BUSY_MIN: u32 = 90;
 
 #[derive(Default)]
-struct Watched {
+struct GpuTracker {
     history: History,
     /// When its health grade last changed. Clearing a GPU resets its history.
     graded: Timestamp,
@@ -36,7 +36,7 @@ struct Watched {
 }
 
 #[derive(Default)]
-struct Watch(BTreeMap<DeviceId, Watched>);
+struct Watch(BTreeMap<DeviceId, GpuTracker>);
 
 /// Runs until it is dropped.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bool) {
@@ -44,14 +44,14 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
     loop {
         let (state, now, now_ms) = ((shared.state)(), shared.replica.clock().time(), telemetry.now_ms());
         // A step of cluster time is not idle time.
-        if std::mem::replace(&mut last, now).0.abs_diff(now.0) > LOOK_MS + SKEW_MS_MAX {
-            watch.0.values_mut().for_each(|watched| watched.busy = now);
+        if std::mem::replace(&mut last, now).0.abs_diff(now.0) > CHECK_INTERVAL_MS + SKEW_MS_MAX {
+            watch.0.values_mut().for_each(|tracker| tracker.busy = now);
         }
         watch.observe(&state, shared.me, &telemetry.lock(), (now, now_ms));
         let risks = watch
             .0
             .iter()
-            .filter_map(|(device, watched)| watched.risk(*device, state.risk_of(*device), (now, now_ms)));
+            .filter_map(|(device, tracker)| tracker.risk(*device, state.risk_of(*device), (now, now_ms)));
         let leases = state.leases_on(shared.me).into_iter();
         let idle = leases.filter(|lease| {
             state
@@ -75,7 +75,12 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
             tracing::debug!(?outcome, "health report");
         }
         // A new cluster reaches its version within a second, and its operator may be waiting to start maintenance.
-        tokio::time::sleep(Duration::from_millis(if is_known { LOOK_MS } else { LOOK_MS / 10 })).await;
+        tokio::time::sleep(Duration::from_millis(if is_known {
+            CHECK_INTERVAL_MS
+        } else {
+            CHECK_INTERVAL_MS / 10
+        }))
+        .await;
     }
 }
 
@@ -84,7 +89,7 @@ impl Watch {
         let fresh = |slot: &Slot| {
             telemetry
                 .newest(slot.device.id)
-                .filter(|(at_ms, _)| at_ms + LOOK_MS >= now_ms)
+                .filter(|(at_ms, _)| at_ms + CHECK_INTERVAL_MS >= now_ms)
         };
         let under_load = |sample: &Sample| {
             let readings = sample.temperature_c.clone().ok().zip(sample.sm_clock_mhz.clone().ok());
@@ -99,18 +104,18 @@ impl Watch {
         self.0
             .retain(|device, _| state.devices.get(device).is_some_and(|slot| slot.node == node));
         for slot in state.devices_of(node) {
-            let watched = self.0.entry(slot.device.id).or_insert_with(|| Watched {
+            let tracker = self.0.entry(slot.device.id).or_insert_with(|| GpuTracker {
                 busy: now,
-                ..Watched::default()
+                ..GpuTracker::default()
             });
-            if std::mem::replace(&mut watched.graded, slot.since) != slot.since
+            if std::mem::replace(&mut tracker.graded, slot.since) != slot.since
                 && state.risk_of(slot.device.id).is_none()
             {
-                watched.history = History::default();
+                tracker.history = History::default();
             }
             let mut recent = telemetry
                 .recent(slot.device.id)
-                .filter(|(at_ms, _)| at_ms + 2 * LOOK_MS >= now_ms);
+                .filter(|(at_ms, _)| at_ms + 2 * CHECK_INTERVAL_MS >= now_ms);
             let is_idle = recent.all(|(_, sample)| {
                 sample
                     .utilisation_percent
@@ -118,7 +123,7 @@ impl Watch {
                     .is_ok_and(|percent| *percent <= IDLE_MAX)
             });
             if !is_idle || fresh(slot).is_none() {
-                watched.busy = now;
+                tracker.busy = now;
             }
             let Some((at_ms, sample)) = fresh(slot) else { continue };
             let peers = state
@@ -133,7 +138,7 @@ impl Watch {
                 .chain(compared)
                 .chain(telemetry.ambient.link_errors.map(|count| (Signal::Link, count)))
             {
-                watched.history.add(at_ms, signal, reading);
+                tracker.history.add(at_ms, signal, reading);
             }
         }
     }
@@ -153,7 +158,7 @@ impl Watch {
                 let is_idle = |device| {
                     self.0
                         .get(device)
-                        .is_some_and(|watched| now.since(watched.busy.max(lease.since)).0 >= after_ms)
+                        .is_some_and(|tracker| now.since(tracker.busy.max(lease.since)).0 >= after_ms)
                 };
                 !member.allocation.devices.is_empty() && member.allocation.devices.iter().all(is_idle)
             })
@@ -191,7 +196,7 @@ fn readings(sample: &Sample) -> impl Iterator<Item = (Signal, f64)> {
     all.into_iter().filter_map(|(signal, reading)| Some((signal, reading?)))
 }
 
-impl Watched {
+impl GpuTracker {
     /// Returns the risk to report; `known` is the one in the state.
     fn risk(&self, device: DeviceId, known: Option<&Risk>, (now, now_ms): (Timestamp, u64)) -> Option<Risk> {
         let findings = self.history.findings(now_ms);

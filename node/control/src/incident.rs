@@ -20,13 +20,13 @@ use holdfast_storage::machine::State;
 use tokio::task::JoinSet;
 
 use self::contact::{Contact, Observation};
-use self::unrenewed::{Adopted, Stall};
-use crate::context::{NodeKeeper, Shared};
+use self::unrenewed::{AdoptedWorkloads, Stall};
+use crate::context::{NodeLeaseDriver, Shared};
 
 /// Events read at once.
 const BATCH: usize = 1_024;
 /// A leader counts as reachable for this long after its last message.
-const HEARD_WITHIN_MS: u64 = 2_000;
+const LEADER_TIMEOUT_MS: u64 = 2_000;
 /// How often a node without a renewal checks for one. With one, it sleeps until that would expire.
 const RECHECK_MS: u64 = 250;
 /// An event that is applied later than this, as after a partition, is logged with its own time.
@@ -52,12 +52,12 @@ impl Line {
 }
 
 /// Logs until the returned tasks are dropped.
-pub fn start(shared: &Shared, keeper: &Arc<NodeKeeper>, worker: &Arc<Worker>) -> JoinSet<Option<()>> {
+pub fn start(shared: &Shared, driver: &Arc<NodeLeaseDriver>, worker: &Arc<Worker>) -> JoinSet<Option<()>> {
     let mut tasks = JoinSet::new();
     tasks.spawn(follow_events(shared.clone()));
     tasks.spawn(follow_contact(
         shared.clone(),
-        Arc::downgrade(keeper),
+        Arc::downgrade(driver),
         Arc::downgrade(worker),
     ));
     tasks
@@ -112,19 +112,19 @@ async fn follow_events(shared: Shared) -> Option<()> {
     }
 }
 
-async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<Worker>) -> Option<()> {
+async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: Weak<Worker>) -> Option<()> {
     let mut contact = Contact::default();
-    let (mut stall, mut adopted) = (Stall::default(), Adopted::new(worker.upgrade()?.live_runs()));
+    let (mut stall, mut adopted) = (Stall::default(), AdoptedWorkloads::new(worker.upgrade()?.live_runs()));
     loop {
         let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
-        let (is_renewed, deadline_ms) = keeper
+        let (is_renewed, deadline_ms) = driver
             .upgrade()
-            .map(|keeper| (keeper.in_force(), keeper.deadline_ms()))?;
-        let is_heard = shared
+            .map(|driver| (driver.in_force(), driver.deadline_ms()))?;
+        let is_leader_reachable = shared
             .replica
             .last_contact_ms_ago()
-            .is_some_and(|ms| ms < HEARD_WITHIN_MS);
-        let is_waiting = is_heard && !is_renewed && !leadership.is_self;
+            .is_some_and(|ms| ms < LEADER_TIMEOUT_MS);
+        let is_waiting = is_leader_reachable && !is_renewed && !leadership.is_self;
         let stalled_ms = stall.since_ms(now_ms, is_waiting, (shared.state)().applied.index);
         shared.replica.set_stalled(stalled_ms);
         let work = worker.upgrade()?.live_runs();
@@ -134,7 +134,7 @@ async fn follow_contact(shared: Shared, keeper: Weak<NodeKeeper>, worker: Weak<W
         let observation = Observation {
             now_ms,
             leader: leadership.leader.map(|leader| (leader, leadership.term)),
-            has_quorum: is_renewed || (is_heard && stalled_ms.is_none()),
+            has_quorum: is_renewed || (is_leader_reachable && stalled_ms.is_none()),
             deadline_ms,
             leases: work.iter().map(|work| work.lease).collect(),
         };

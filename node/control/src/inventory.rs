@@ -13,7 +13,7 @@ use openraft_rt::{AsyncRuntime, Select2};
 use tokio::sync::watch;
 
 /// Delay after a report, before the state is checked again.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reports the inventory of one incarnation of a node.
 pub struct InventoryTask {
@@ -32,19 +32,20 @@ pub struct InventoryTask {
 impl InventoryTask {
     /// Proposes the inventory whenever the detected devices differ from those recorded for this incarnation. Returns
     /// when the replica or the device sampler stops.
-    pub async fn run<RT: AsyncRuntime>(self, mut here: watch::Receiver<Vec<Device>>, mut applied: Subscription) {
+    pub async fn run<RT: AsyncRuntime>(self, mut detected: watch::Receiver<Vec<Device>>, mut applied: Subscription) {
         loop {
             let mut inventory = self.measured.clone();
-            inventory.devices.clone_from(&here.borrow_and_update());
+            inventory.devices.clone_from(&detected.borrow_and_update());
             inventory.devices.sort_by_key(|device| device.id);
-            let now = (self.state)();
-            let shown = now.nodes.get(&self.me);
-            let registered = shown.is_some_and(|node| node.incarnation == Some(self.incarnation));
-            let told = shown.is_some_and(|node| node.inventory_known() && node.inventory.as_ref() == Some(&inventory));
+            let state = (self.state)();
+            let recorded = state.nodes.get(&self.me);
+            let registered = recorded.is_some_and(|node| node.incarnation == Some(self.incarnation));
+            let is_current =
+                recorded.is_some_and(|node| node.inventory_known() && node.inventory.as_ref() == Some(&inventory));
             // The state machine rejects an empty list from a node that had devices; health reports cover that case.
-            let previous = shown.and_then(|node| node.inventory.as_ref());
+            let previous = recorded.and_then(|node| node.inventory.as_ref());
             let emptied = inventory.devices.is_empty() && previous.is_some_and(|previous| !previous.devices.is_empty());
-            if registered && !told && !emptied {
+            if registered && !is_current && !emptied {
                 let command = Command::ReportInventory {
                     node: self.me,
                     incarnation: self.incarnation,
@@ -52,18 +53,18 @@ impl InventoryTask {
                 };
                 let outcome = self.propose.propose(by_node(self.me, command)).await;
                 tracing::debug!(?outcome, "inventory report");
-                RT::sleep(AGAIN).await;
+                RT::sleep(RETRY_DELAY).await;
                 continue;
             }
-            let goes_on = if registered {
-                here.changed().await.is_ok()
+            let is_running = if registered {
+                detected.changed().await.is_ok()
             } else {
-                match RT::select2(here.changed(), applied.changed()).await {
+                match RT::select2(detected.changed(), applied.changed()).await {
                     Select2::First(changed) => changed.is_ok(),
                     Select2::Second(advanced) => advanced.is_some(),
                 }
             };
-            if !goes_on {
+            if !is_running {
                 return;
             }
         }

@@ -3,6 +3,9 @@
 //! [`scheduler`] runs on the leader, and the others on every node. Loops that are generic over the runtime also run in the
 //! simulator. [`context`] holds what they share, and [`view`] translates the state for the protocols that read it.
 
+#[macro_use]
+mod compat;
+
 mod bill_import;
 pub mod certificate;
 #[doc(hidden)]

@@ -38,20 +38,20 @@ type Confirm = Arc<dyn Fn() -> BoxFuture<'static, Option<u64>> + Send + Sync>;
 
 /// Log an error after every so many consecutive stale-incarnation rejections. A daemon that merely lags has caught up
 /// by then.
-const TOLD_EVERY: u32 = 20;
+const LOG_EVERY: u32 = 20;
 const REPORT_RETRY: Duration = Duration::from_millis(500);
 
 /// Gives the node lease access to this node's replica and applied state.
-pub struct NodeSurroundings {
+pub struct NodeLeaseHost {
     me: NodeId,
     state: ReadState,
     leadership: ReadLeadership,
     confirm: Confirm,
     time: Arc<dyn Fn() -> Timestamp + Send + Sync>,
-    duties: mpsc::UnboundedSender<HostAction>,
+    actions: mpsc::UnboundedSender<HostAction>,
 }
 
-impl NodeSurroundings {
+impl NodeLeaseHost {
     /// Returns the host for node `me`, and the receiver of the actions that its node lease requests.
     pub fn of<RT, SM>(
         me: NodeId,
@@ -62,10 +62,10 @@ impl NodeSurroundings {
         RT: AsyncRuntime,
         SM: RaftStateMachine<Types<RT>>,
     {
-        let (duties, received) = mpsc::unbounded_channel();
-        let (asked, voters) = (replica.clone(), state.clone());
+        let (actions, received) = mpsc::unbounded_channel();
+        let (raft, voters) = (replica.clone(), state.clone());
         let leadership = Arc::new(move || {
-            let now = asked.leadership();
+            let now = raft.leadership();
             Leadership {
                 term: now.term,
                 leads: now.is_self,
@@ -74,27 +74,27 @@ impl NodeSurroundings {
                 own_term_applied: now.own_term_applied,
             }
         });
-        let asked = replica.clone();
+        let raft = replica.clone();
         let confirm = Arc::new(move || {
-            let asked = asked.clone();
+            let raft = raft.clone();
             let round: BoxFuture<'static, Option<u64>> =
-                Box::pin(async move { asked.confirm().await.ok().map(|confirmed| confirmed.index) });
+                Box::pin(async move { raft.confirm().await.ok().map(|confirmed| confirmed.index) });
             round
         });
         let clock = replica.clock().clone();
-        let surroundings = Self {
+        let host = Self {
             me,
             state,
             leadership,
             confirm,
             time: Arc::new(move || clock.time()),
-            duties,
+            actions,
         };
-        (surroundings, received)
+        (host, received)
     }
 }
 
-impl LeaseHost for NodeSurroundings {
+impl LeaseHost for NodeLeaseHost {
     type View = LeaseView;
 
     fn view(&self) -> Arc<LeaseView> {
@@ -102,7 +102,7 @@ impl LeaseHost for NodeSurroundings {
     }
 
     fn applied(&self) -> LocalView {
-        view::standing(&(self.state)(), self.me)
+        view::registration(&(self.state)(), self.me)
     }
 
     fn leadership(&self) -> Leadership {
@@ -117,30 +117,30 @@ impl LeaseHost for NodeSurroundings {
         (self.confirm)()
     }
 
-    fn duty(&self, duty: HostAction) {
+    fn duty(&self, action: HostAction) {
         // The receiver is dropped during shutdown.
-        let _ = self.duties.send(duty);
+        let _ = self.actions.send(action);
     }
 }
 
 /// Wakes the node lease on every leadership change, until the node stops.
-pub async fn tell_leaders<S: LeaseHost, RT: AsyncRuntime>(keeper: Weak<LeaseDriver<S, RT>>, lead: Arc<dyn Lead>) {
+pub async fn watch_leadership<S: LeaseHost, RT: AsyncRuntime>(driver: Weak<LeaseDriver<S, RT>>, lead: Arc<dyn Lead>) {
     let mut seen = lead.leadership();
-    while let Some(keeper) = keeper.upgrade() {
-        keeper.wake();
-        drop(keeper);
+    while let Some(driver) = driver.upgrade() {
+        driver.wake();
+        drop(driver);
         seen = lead.changed(seen).await;
     }
 }
 
-/// Returns the `last_heard` of [`DutyTask::run_with`]. It yields nothing until the cluster version has that field.
+/// Returns the `last_heard` of [`HostActionTask::run_with`]. It yields nothing until the cluster version has that field.
 pub fn last_heard<S: LeaseHost, RT: AsyncRuntime>(
-    keeper: Weak<LeaseDriver<S, RT>>,
+    driver: Weak<LeaseDriver<S, RT>>,
     state: ReadState,
 ) -> impl Fn(NodeId) -> Option<Timestamp> + Send + Sync {
     move |node| {
-        let keeper = keeper.upgrade().filter(|_| state().cluster.level >= version::BILLING)?;
-        keeper.last_heard(node)
+        let driver = driver.upgrade().filter(|_| state().cluster.level >= version::BILLING)?;
+        driver.last_heard(node)
     }
 }
 
@@ -174,7 +174,7 @@ pub async fn report_timing<RT: AsyncRuntime>(
 }
 
 /// Proposes the commands that the node lease requests.
-pub struct DutyTask {
+pub struct HostActionTask {
     /// This node.
     pub me: NodeId,
     /// This daemon's incarnation.
@@ -191,23 +191,23 @@ pub struct DutyTask {
     pub superseded: Arc<dyn Fn() + Send + Sync>,
 }
 
-impl DutyTask {
+impl HostActionTask {
     /// Runs until the node lease ends. One registration or return is in flight at a time; verdicts are not awaited.
-    pub async fn run<RT: AsyncRuntime>(self, duties: mpsc::UnboundedReceiver<HostAction>) {
-        self.run_with::<RT>(duties, |_| None).await;
+    pub async fn run<RT: AsyncRuntime>(self, actions: mpsc::UnboundedReceiver<HostAction>) {
+        self.run_with::<RT>(actions, |_| None).await;
     }
 
     /// Like [`Self::run`], and records an unreachable node's last contact, from which its leases' downtime counts.
     pub async fn run_with<RT: AsyncRuntime>(
         self,
-        mut duties: mpsc::UnboundedReceiver<HostAction>,
+        mut actions: mpsc::UnboundedReceiver<HostAction>,
         last_heard: impl Fn(NodeId) -> Option<Timestamp>,
     ) {
-        let busy = Arc::new(OneAtATime::default());
-        while let Some(duty) = duties.recv().await {
-            match duty {
-                HostAction::Register { replaces } => self.alone::<RT>(&busy, self.register(replaces)),
-                HostAction::Return { generation, nonce } => self.alone::<RT>(
+        let busy = Arc::new(SingleFlight::default());
+        while let Some(action) = actions.recv().await {
+            match action {
+                HostAction::Register { replaces } => self.propose_single_flight::<RT>(&busy, self.register(replaces)),
+                HostAction::Return { generation, nonce } => self.propose_single_flight::<RT>(
                     &busy,
                     Command::ReturnNode {
                         node: self.me,
@@ -235,8 +235,8 @@ impl DutyTask {
 
     /// Proposes a command unless one is in flight. Dropping it is safe, because the node lease repeats it until it is
     /// applied.
-    fn alone<RT: AsyncRuntime>(&self, busy: &Arc<OneAtATime>, command: Command) {
-        if busy.flies.swap(true, Ordering::SeqCst) {
+    fn propose_single_flight<RT: AsyncRuntime>(&self, busy: &Arc<SingleFlight>, command: Command) {
+        if busy.in_flight.swap(true, Ordering::SeqCst) {
             return;
         }
         let (propose, envelope, busy) = (self.propose.clone(), by_node(self.me, command), busy.clone());
@@ -244,7 +244,7 @@ impl DutyTask {
             let outcome = propose.propose(envelope).await;
             busy.note(&outcome);
             log(outcome);
-            busy.flies.store(false, Ordering::SeqCst);
+            busy.in_flight.store(false, Ordering::SeqCst);
         }));
     }
 
@@ -272,15 +272,15 @@ impl DutyTask {
 
 /// Whether a registration or return is in flight, and the number of consecutive stale-incarnation rejections.
 #[derive(Debug, Default)]
-struct OneAtATime {
-    flies: AtomicBool,
+struct SingleFlight {
+    in_flight: AtomicBool,
     superseded: AtomicU32,
 }
 
-impl OneAtATime {
+impl SingleFlight {
     fn note(&self, outcome: &Outcome) {
         let stale = |rejection: &Rejection| matches!(rejection, Rejection::IncarnationStale { .. });
-        let refused = match outcome {
+        let rejections = match outcome {
             Outcome::Refused { rejection, .. } if stale(rejection) => {
                 self.superseded.fetch_add(1, Ordering::SeqCst) + 1
             }
@@ -289,7 +289,7 @@ impl OneAtATime {
                 return;
             }
         };
-        if refused.is_multiple_of(TOLD_EVERY) {
+        if rejections.is_multiple_of(LOG_EVERY) {
             tracing::error!(
                 "another daemon runs as this node, so this one receives no cluster updates; if its data directory is a \
                  copy, stop it, remove the copy, and join this machine as a new node"
@@ -310,3 +310,5 @@ fn log(outcome: Outcome) {
         Outcome::Unknown { reason } => tracing::debug!(reason, "outcome of node lease command is unknown"),
     }
 }
+
+released_names!(node_lease);

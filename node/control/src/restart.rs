@@ -48,7 +48,7 @@ pub struct Restarts<S, RT> {
     /// The boot clock.
     pub clock: Arc<dyn Clock>,
     /// The node lease.
-    pub keeper: Weak<LeaseDriver<S, RT>>,
+    pub driver: Weak<LeaseDriver<S, RT>>,
     /// Proposes through the leader.
     pub propose: Weak<dyn Propose>,
     /// Starts as the default.
@@ -103,18 +103,18 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
     pub fn follow(self: &Arc<Self>, shorten: &mut dyn FnMut(u64) -> bool) {
         let (mut progress, state) = (self.progress(), (self.state)());
         let is_free = !progress.is_stopping && !progress.is_proposing && state.cluster.level >= RESILIENCE;
-        let Some(keeper) = self.keeper.upgrade().filter(|_| is_free) else {
+        let Some(driver) = self.driver.upgrade().filter(|_| is_free) else {
             return;
         };
         let action = if state.is_quorum_stopping() {
-            if !has_workloads(&state, self.me) || keeper.deadline_ms() > Some(self.clock.boot_ms() + FRESH_MS) {
+            if !has_workloads(&state, self.me) || driver.deadline_ms() > Some(self.clock.boot_ms() + FRESH_MS) {
                 return;
             }
             None
         } else {
             let end = state.quiet_of(self.me);
             if end.is_some() || !progress.has_shortened {
-                progress.has_shortened = keeper.end_quiet().is_some_and(shorten);
+                progress.has_shortened = driver.end_quiet().is_some_and(shorten);
             }
             let is_away = state.nodes.get(&self.me).is_some_and(|node| node.quiet_until.is_some());
             Some(match end {
@@ -138,7 +138,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
     }
 
     async fn take_quiet(&self) -> bool {
-        let asked_ms = self.clock.boot_ms();
+        let requested_ms = self.clock.boot_ms();
         let (node, incarnation, span) = (self.me, self.incarnation, Span(NODE_QUIET_MS_MAX));
         let is_taken = self
             .commit(Command::QuietNode {
@@ -147,8 +147,8 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
                 span,
             })
             .await;
-        if let Some(keeper) = self.keeper.upgrade().filter(|_| is_taken) {
-            keeper.quiet(asked_ms, span.0);
+        if let Some(driver) = self.driver.upgrade().filter(|_| is_taken) {
+            driver.quiet(requested_ms, span.0);
         }
         is_taken
     }

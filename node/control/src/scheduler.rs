@@ -27,16 +27,16 @@ use crate::context::Shared;
 use crate::view::MODELLED_HOST;
 
 /// Maximum time between scheduling passes. Leases expire with time, even when no entry is applied.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while the cluster is idle.
-const IDLE_LOOK_EVERY: Duration = Duration::from_secs(1);
+const IDLE_PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// After a pass, the scheduler pauses for this multiple of its duration, which limits it to 25 % of a core.
-const PAUSES: u64 = 3;
+const PAUSE_FACTOR: u64 = 3;
 /// Caps that pause.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Approximate encoded sizes of a command without allocations, and of an allocation without devices.
 const COMMAND_BYTES: usize = 128;
-const MEMBER_BYTES: usize = 32;
+const ALLOCATION_BYTES: usize = 32;
 /// Time between two state hashes in the log, on the boot clock.
 const HASH_EVERY_MS: u64 = 60_000;
 
@@ -44,7 +44,7 @@ const HASH_EVERY_MS: u64 = 60_000;
 const IMPORT_RETRY_MS: u64 = 10_000;
 
 /// The leader's control loop.
-pub struct LeaderDuty {
+pub struct LeaderLoop {
     /// This node.
     pub me: NodeId,
     /// The applied state and its change notifications.
@@ -67,7 +67,7 @@ pub fn start(shared: &Shared) {
 /// As [`start`]. A node's drain does not finish while it `awaits_logs`.
 #[doc(hidden)]
 pub fn start_with(shared: &Shared, awaits_logs: impl Fn(NodeId) -> bool + Send + 'static) {
-    let duty = LeaderDuty {
+    let leader_loop = LeaderLoop {
         me: shared.me,
         source: shared.source.clone(),
         lead: shared.replica.clone(),
@@ -75,7 +75,7 @@ pub fn start_with(shared: &Shared, awaits_logs: impl Fn(NodeId) -> bool + Send +
         clock: shared.replica.clock().clone(),
         hash_every_ms: HASH_EVERY_MS,
     };
-    tokio::spawn(duty.run_with::<TokioRuntime>(awaits_logs));
+    tokio::spawn(leader_loop.run_with::<TokioRuntime>(awaits_logs));
 }
 
 /// Whether a node has a daemon, unlike a modelled host.
@@ -84,7 +84,7 @@ fn is_real(state: &State, node: NodeId) -> bool {
     known.is_some_and(|node| node.spec.address.host != MODELLED_HOST)
 }
 
-impl LeaderDuty {
+impl LeaderLoop {
     /// Runs until the replica stops. Active only while it is the leader and has applied an entry of its own term.
     pub async fn run<RT: AsyncRuntime>(self) {
         self.run_with::<RT>(|_| false).await;
@@ -94,7 +94,7 @@ impl LeaderDuty {
         let (mut arranged, clock) = (self.source.arranged(), self.clock.clone());
         let mut scheduler = Scheduler::new();
         let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
-        let (mut kept_ms, mut import) = (0, (0, Arc::new(())));
+        let (mut heartbeat_ms, mut import) = (0, (0, Arc::new(())));
         let (mut last_stamp, mut inherited) = (Timestamp(0), 0);
         let (settled, mut unplaced) = mpsc::unbounded_channel();
         loop {
@@ -135,8 +135,8 @@ impl LeaderDuty {
             if clock.awaits_jump() {
                 commands.retain_mut(|command| hold_start(command, &now, inherited));
             }
-            if !idle && is_silent(&now, clock.time()) && began_ms >= kept_ms + KEEP_TIME_MS {
-                kept_ms = began_ms;
+            if !idle && needs_heartbeat(&now, clock.time()) && began_ms >= heartbeat_ms + KEEP_TIME_MS {
+                heartbeat_ms = began_ms;
                 commands.push(Command::KeepTime);
             }
             if !commands.is_empty() {
@@ -151,11 +151,15 @@ impl LeaderDuty {
             }
             // A pass over a large cluster is slow. Pausing batches new requests, and leaves CPU for replication and
             // clients.
-            let looked_ms = clock.boot_ms().saturating_sub(began_ms);
-            if looked_ms > 0 {
-                RT::sleep(Duration::from_millis(looked_ms * PAUSES).min(PAUSE_MAX)).await;
+            let pass_ms = clock.boot_ms().saturating_sub(began_ms);
+            if pass_ms > 0 {
+                RT::sleep(Duration::from_millis(pass_ms * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
-            let wait = if idle && !held { IDLE_LOOK_EVERY } else { LOOK_EVERY };
+            let wait = if idle && !held {
+                IDLE_PASS_INTERVAL
+            } else {
+                PASS_INTERVAL
+            };
             if let Ok(None) = RT::timeout(wait, arranged.changed()).await {
                 return;
             }
@@ -189,7 +193,7 @@ impl LeaderDuty {
                 at_point.unwrap_or_else(|| (now.cluster.cursor, now.hash()))
             });
             if let Ok((at, hash)) = hashed.await {
-                settle(me, &*propose, vec![Command::RecordStateHash { at, hash }], &settled).await;
+                propose_batch(me, &*propose, vec![Command::RecordStateHash { at, hash }], &settled).await;
             }
         }));
     }
@@ -198,7 +202,7 @@ impl LeaderDuty {
     fn propose<RT: AsyncRuntime>(&self, commands: Vec<Command>, settled: mpsc::UnboundedSender<LeaseId>) {
         let (me, propose) = (self.me, self.propose.clone());
         drop(RT::spawn(async move {
-            settle(me, &*propose, commands, &settled).await;
+            propose_batch(me, &*propose, commands, &settled).await;
         }));
     }
 }
@@ -224,18 +228,23 @@ fn hold_start(command: &mut Command, state: &State, inherited: u64) -> bool {
 }
 
 /// Whether the log needs a heartbeat entry, so that the gap is not mistaken for a quorum outage.
-fn is_silent(state: &State, now: Timestamp) -> bool {
+fn needs_heartbeat(state: &State, now: Timestamp) -> bool {
     state.cluster.level >= silence::LEVEL && now.since(state.applied.stamp) >= Span(KEEP_TIME_MS)
 }
 
 /// Proposes commands, and notifies the scheduler of each lease whose proposal did not take effect.
-async fn settle(me: NodeId, propose: &dyn Propose, commands: Vec<Command>, settled: &mpsc::UnboundedSender<LeaseId>) {
+async fn propose_batch(
+    me: NodeId,
+    propose: &dyn Propose,
+    commands: Vec<Command>,
+    settled: &mpsc::UnboundedSender<LeaseId>,
+) {
     let lease = |command: &Command| match command {
         Command::CommitPlacement { lease, .. } | Command::EndLease { lease, .. } => Some(*lease),
         _ => None,
     };
     let leases: Vec<Option<LeaseId>> = commands.iter().map(lease).collect();
-    let bytes = commands.iter().map(about_bytes).sum();
+    let bytes = commands.iter().map(estimated_bytes).sum();
     let envelopes = commands.into_iter().map(|command| by_node(me, command)).collect();
     for (outcome, lease) in propose
         .propose_many(envelopes, bytes, false)
@@ -254,11 +263,13 @@ async fn settle(me: NodeId, propose: &dyn Propose, commands: Vec<Command>, settl
 }
 
 /// Estimates a command's encoded size.
-fn about_bytes(command: &Command) -> usize {
-    let members = match command {
+fn estimated_bytes(command: &Command) -> usize {
+    let ranks = match command {
         Command::CommitPlacement { allocations, .. } => allocations.as_slice(),
         _ => &[],
     };
-    let member = |part: &Allocation| MEMBER_BYTES + part.devices.len() * size_of::<DeviceId>();
-    COMMAND_BYTES + members.iter().map(member).sum::<usize>()
+    let rank_bytes = |part: &Allocation| ALLOCATION_BYTES + part.devices.len() * size_of::<DeviceId>();
+    COMMAND_BYTES + ranks.iter().map(rank_bytes).sum::<usize>()
 }
+
+released_names!(scheduler);

@@ -56,11 +56,11 @@ pub async fn report_in_slots<RT: AsyncRuntime>(
     offset_ms: impl Fn() -> Option<u64>,
 ) {
     let into_slot = move |now_ms: u64| offset_ms().map_or(0, |offset_ms| (now_ms + offset_ms) % SLOT_MS);
-    let mut untold = None;
+    let mut unconfirmed = None;
     loop {
         let now_ms = shared.now_ms();
         let slot_ms = now_ms.saturating_sub(into_slot(now_ms));
-        for command in due(node, &shared, &applied, untold.take(), slot_ms) {
+        for command in due(node, &shared, &applied, unconfirmed.take(), slot_ms) {
             let rollup = matches!(command, Command::ReportRollup { .. }).then(|| command.clone());
             let what = if rollup.is_some() { "rollup" } else { "health" };
             match propose.propose(by_node(node, command)).await {
@@ -68,7 +68,7 @@ pub async fn report_in_slots<RT: AsyncRuntime>(
                 Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, what, "device report rejected"),
                 Outcome::Unknown { reason } => {
                     tracing::debug!(reason, what, "retrying device report");
-                    untold = rollup.or(untold);
+                    unconfirmed = rollup.or(unconfirmed);
                 }
             }
         }
@@ -79,12 +79,12 @@ pub async fn report_in_slots<RT: AsyncRuntime>(
     }
 }
 
-/// Returns the commands to propose now. `untold` is a rollup whose outcome is unknown.
+/// Returns the commands to propose now. `unconfirmed` is a rollup whose outcome is unknown.
 fn due(
     node: NodeId,
     shared: &SharedTelemetry,
     applied: &AppliedGrade,
-    untold: Option<Command>,
+    unconfirmed: Option<Command>,
     slot_ms: u64,
 ) -> Vec<Command> {
     let now_ms = shared.now_ms();
@@ -92,7 +92,7 @@ fn due(
     telemetry.check_sample_timeout(now_ms);
     let edges = telemetry.due_edges(now_ms, |device| applied(device));
     let health = (!edges.is_empty()).then_some(Command::ReportHealth { node, edges });
-    let rollup = untold.or_else(|| {
+    let rollup = unconfirmed.or_else(|| {
         let rollups = telemetry.due_rollups(slot_ms)?;
         Some(Command::ReportRollup { node, rollups })
     });
@@ -100,11 +100,11 @@ fn due(
 }
 
 /// Treats memory that a script leaks like leftover memory on a real GPU.
-pub async fn report_leaks(cards: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
+pub async fn report_leaks(gpus: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
     loop {
         tokio::time::sleep(aligned(Duration::from_millis(SAMPLE_PERIOD_MS))).await;
         let state = state();
-        for (id, mib) in cards.leaks() {
+        for (id, mib) in gpus.leaks() {
             let condition = leftover(mib).map(Condition::InUse);
             telemetry
                 .lock()

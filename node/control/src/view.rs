@@ -76,7 +76,7 @@ fn node_view(state: &State, node: &Node) -> NodeView {
 }
 
 /// Returns this node's registration and the applied index.
-pub fn standing(state: &State, me: NodeId) -> LocalView {
+pub fn registration(state: &State, me: NodeId) -> LocalView {
     let standing = state.nodes.get(&me).map(|node| client::NodeRegistration {
         incarnation: node.incarnation,
         generation: node.generation,
@@ -89,17 +89,17 @@ pub fn standing(state: &State, me: NodeId) -> LocalView {
 }
 
 /// Returns the permit and deadlines that the node lease currently grants the executor.
-pub fn authority<S: LeaseHost, RT: AsyncRuntime>(keeper: &LeaseDriver<S, RT>) -> RunPermit {
+pub fn authority<S: LeaseHost, RT: AsyncRuntime>(driver: &LeaseDriver<S, RT>) -> RunPermit {
     RunPermit {
-        permit_until_ms: keeper.permit().map(|permit| permit.until_ms),
-        deadline_ms: keeper.deadline_ms(),
-        run_until_ms: keeper.run_until().into_iter().collect(),
+        permit_until_ms: driver.permit().map(|permit| permit.until_ms),
+        deadline_ms: driver.deadline_ms(),
+        run_until_ms: driver.run_until().into_iter().collect(),
     }
 }
 
 /// Returns the nodes and voters, as input for membership changes.
-pub fn picture(state: &State) -> MembershipView {
-    let known = |node: &Arc<Node>| MemberInfo {
+pub fn membership(state: &State) -> MembershipView {
+    let member = |node: &Arc<Node>| MemberInfo {
         node: node.spec.node,
         zone: node.spec.zone.clone(),
         role: node.spec.role,
@@ -113,7 +113,9 @@ pub fn picture(state: &State) -> MembershipView {
         .values()
         .filter(|node| node.spec.address.host != MODELLED_HOST);
     MembershipView {
-        nodes: real.map(known).collect(),
+        nodes: real.map(member).collect(),
         voters: state.cluster.voters.clone(),
     }
 }
+
+released_names!(view);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::Propose;
 use holdfast_control::check::Checks;
-use holdfast_control::context::{NodeKeeper, NodeRestarts};
+use holdfast_control::context::{NodeLeaseDriver, NodeRestarts};
 use holdfast_control::view::authority;
 use holdfast_device::monitor::Gpus;
 use holdfast_device::telemetry::task::SharedTelemetry;
@@ -37,7 +37,7 @@ const GRADE_POLLS_MAX: u32 = 10;
 pub(super) struct ExecutorSurroundings {
     pub(super) me: NodeId,
     pub(super) state: ReadState,
-    pub(super) keeper: Arc<NodeKeeper>,
+    pub(super) keeper: Arc<NodeLeaseDriver>,
     pub(super) restarts: Arc<NodeRestarts>,
     pub(super) propose: Arc<dyn Propose>,
     pub(super) engine: Arc<Engine>,

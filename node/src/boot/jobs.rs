@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_checkpoint::Engine;
-use holdfast_control::context::{NodeKeeper, Shared};
+use holdfast_control::context::{NodeLeaseDriver, Shared};
 use holdfast_device::declared::device_id;
 use holdfast_job::boards::Boards;
 use holdfast_job::voter::Server;
@@ -20,7 +20,7 @@ pub(super) fn start(
     shared: &Shared,
     beginning: &Beginning,
     runs: &Path,
-    keeper: &Arc<NodeKeeper>,
+    keeper: &Arc<NodeLeaseDriver>,
     engine: Arc<Engine>,
     server: &Server,
 ) -> io::Result<Arc<Jobs>> {

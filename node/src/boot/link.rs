@@ -18,7 +18,7 @@ use holdfast_consensus::start::{Parts, RunningReplica};
 use holdfast_consensus::{config as consensus_config, start, wire};
 use holdfast_control::certificate::Signer;
 use holdfast_control::context::{Fatal, Shared, Stopper};
-use holdfast_control::discovery::Whereabouts;
+use holdfast_control::discovery::DiscoveryService;
 use holdfast_control::{certificate, departure, discovery, duplicate, members, view};
 use holdfast_job::voter;
 use holdfast_net::Class;
@@ -128,7 +128,7 @@ impl Link {
             clock: clock.clone(),
             applied_stamp: Arc::new(move || applied().applied.stamp),
             trims: Arc::new(move || level().trims_frames()),
-            picture: Arc::new(move || view::picture(&members())),
+            picture: Arc::new(move || view::membership(&members())),
             may_vote: may_vote(storage.state.clone()),
             authority_key: Arc::new(move || std::fs::read_to_string(&key_file).ok().map(Secret::new)),
             hashes: Arc::new(AppliedHashes(storage.source.clone())),
@@ -156,8 +156,11 @@ impl Link {
             .with(peer::KIND, self.responder.clone())
             .with(holdfast_api::auth::grant::KIND, self.responder.clone())
             .with(voter::KIND, self.voter.clone())
-            .with(certificate::kind::ASKED, signer.clone())
-            .with(discovery::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));
+            .with(certificate::kind::SIGN_REQUEST, signer.clone())
+            .with(
+                discovery::kind::PEERS_REQUEST,
+                Arc::new(DiscoveryService(self.book.clone())),
+            );
         self.router.register(Class::Control, Arc::new(questions));
         Ok(started)
     }
@@ -172,7 +175,7 @@ impl Link {
                 .map_err(|Fatal(reason)| DaemonError { reason, exit_code: 70 })?;
         }
         self.meet(&beginning.config.node.peers);
-        discovery::look_for_others(shared, self.book.clone());
+        discovery::discover_peers(shared, self.book.clone());
         departure::stop_when_revoked(shared, self.quic.clone());
         Ok(())
     }

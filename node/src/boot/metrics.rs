@@ -10,12 +10,12 @@ use holdfast_api::metrics::timings::Timings;
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::certificate::not_after_s;
-use holdfast_control::context::NodeKeeper;
+use holdfast_control::context::NodeLeaseDriver;
 use holdfast_net::tls::custom::CustomCertificate;
 use rustix::fs::{StatVfs, statvfs};
 
 /// Runs the lease driver's task and reads the deadline after each of its steps, which sees every renewal without a timer.
-pub(super) async fn observe_renewals(task: impl Future<Output = ()>, keeper: Weak<NodeKeeper>, timings: Timings) {
+pub(super) async fn observe_renewals(task: impl Future<Output = ()>, keeper: Weak<NodeLeaseDriver>, timings: Timings) {
     let (mut task, mut last) = (pin!(task), None);
     poll_fn(|context| {
         let polled = task.as_mut().poll(context);

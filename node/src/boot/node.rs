@@ -208,7 +208,7 @@ impl Running {
             let started = holdfast_tools::fleet::driver::start(path, shared, &keeper, lease_runtime.handle());
             started.map_err(|error| DaemonError::refused(&*error))?;
         }
-        certificate::keep_authority_key(shared, beginning.folder.part("identity").join("ca.key"));
+        certificate::sync_ca_key(shared, beginning.folder.part("identity").join("ca.key"));
         certificate::keep_previous_key(shared, beginning.folder.part("identity").join("previous-ca.key"));
         tokio::spawn(retention::run_with_telemetry(
             storage.events.clone(),

@@ -9,9 +9,9 @@ use holdfast_base::env::Clock;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::nodelease::thread::{HostAction, LeaseDriverConfig, LeaseRuntime};
 use holdfast_consensus::nodelease::{LeaseClientConfig, Timing};
-use holdfast_control::context::{NodeKeeper, NodeRestarts, Shared};
+use holdfast_control::context::{NodeLeaseDriver, NodeRestarts, Shared};
 use holdfast_control::executor::watch_executor;
-use holdfast_control::node_lease::{DutyTask, NodeSurroundings, last_heard, report_timing, tell_leaders};
+use holdfast_control::node_lease::{HostActionTask, NodeLeaseHost, last_heard, report_timing, watch_leadership};
 use holdfast_executor::core::Core;
 use holdfast_executor::journal::Journal;
 use holdfast_executor::launch::Launcher;
@@ -41,11 +41,11 @@ pub(super) fn start_keeper(
     parts: &Shared,
     lease_runtime: &LeaseRuntime,
     timings: &Timings,
-) -> (Arc<NodeKeeper>, mpsc::UnboundedReceiver<HostAction>) {
-    let (surroundings, received) = NodeSurroundings::of(parts.me, &parts.replica, parts.state.clone());
+) -> (Arc<NodeLeaseDriver>, mpsc::UnboundedReceiver<HostAction>) {
+    let (surroundings, received) = NodeLeaseHost::of(parts.me, &parts.replica, parts.state.clone());
     let boot = boot_proof(&*parts.clock);
     let last_boot = (parts.state)().nodes.get(&parts.me).and_then(|node| node.boot);
-    let (keeper, task) = NodeKeeper::new(LeaseDriverConfig {
+    let (keeper, task) = NodeLeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
         asker: LeaseClientConfig {
             node: parts.me,
@@ -60,7 +60,7 @@ pub(super) fn start_keeper(
     });
     let task = super::metrics::observe_renewals(task, Arc::downgrade(&keeper), timings.clone());
     lease_runtime.handle().spawn(task);
-    tokio::spawn(tell_leaders(Arc::downgrade(&keeper), parts.replica.clone()));
+    tokio::spawn(watch_leadership(Arc::downgrade(&keeper), parts.replica.clone()));
     (keeper, received)
 }
 
@@ -79,7 +79,7 @@ pub(super) fn start_executor(
     parts: &Shared,
     beginning: &Beginning,
     disk: &Arc<dyn Disk>,
-    keeper: &Arc<NodeKeeper>,
+    keeper: &Arc<NodeLeaseDriver>,
     devices: &Devices,
     link: &Link,
 ) -> Result<Executor, DaemonError> {
@@ -115,7 +115,7 @@ pub(super) fn start_executor(
         incarnation: parts.incarnation,
         state: parts.state.clone(),
         clock: parts.clock.clone(),
-        keeper: Arc::downgrade(keeper),
+        driver: Arc::downgrade(keeper),
         propose: Arc::downgrade(&parts.propose),
         progress: Default::default(),
     });
@@ -151,12 +151,12 @@ pub(super) fn start_duties(
     parts: &Shared,
     beginning: &Beginning,
     duties: mpsc::UnboundedReceiver<HostAction>,
-    keeper: &Arc<NodeKeeper>,
+    keeper: &Arc<NodeLeaseDriver>,
     worker: &Arc<Worker>,
 ) {
     let stopper = parts.stopper.clone();
     let worker = Arc::downgrade(worker);
-    let task = DutyTask {
+    let task = HostActionTask {
         me: parts.me,
         incarnation: parts.incarnation,
         boot: boot_proof(&*parts.clock),

@@ -12,7 +12,7 @@ use holdfast_consensus::network::files::StoredSnapshots;
 use holdfast_consensus::replica::Replica;
 use holdfast_consensus::start as consensus;
 use holdfast_consensus::start::RunningReplica;
-use holdfast_control::view::picture;
+use holdfast_control::view::membership;
 use holdfast_net::Class;
 use holdfast_net::router::Router;
 use holdfast_proto::event::EventRecord;
@@ -182,7 +182,7 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         clock: Arc::new(clock),
         applied_stamp: Arc::new(move || stamps.state().applied.stamp),
         trims: Arc::new(move || levels.state().trims_frames()),
-        picture: Arc::new(move || picture(&members.state())),
+        picture: Arc::new(move || membership(&members.state())),
         may_vote: Arc::new(|_| true),
         authority_key: Arc::new(|| None),
         hashes: Arc::new(holdfast_consensus::agreement::AppliedHashes(source.clone())),

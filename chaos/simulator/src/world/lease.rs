@@ -11,7 +11,7 @@ use holdfast_consensus::Propose;
 use holdfast_consensus::nodelease::thread::{HostAction, Leadership, LeaseDriverConfig, LeaseHost};
 use holdfast_consensus::nodelease::wire::{Message, Reply};
 use holdfast_consensus::nodelease::{LeaseClientConfig, LocalView, Timing, thread, wire};
-use holdfast_control::node_lease::{NodeSurroundings, report_timing, tell_leaders};
+use holdfast_control::node_lease::{NodeLeaseHost, report_timing, watch_leadership};
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::BootProof;
@@ -40,13 +40,13 @@ pub type Keeper = thread::LeaseDriver<Planted, Simulated>;
 
 /// The node lease's view of its replica, with an optional injected bug.
 pub struct Planted {
-    product: NodeSurroundings,
+    product: NodeLeaseHost,
     /// If set, confirms leadership with a quorum but does not wait to apply an entry of the leader's own term.
     hasty: Option<Arc<SimulatedReplica>>,
 }
 
 impl LeaseHost for Planted {
-    type View = <NodeSurroundings as LeaseHost>::View;
+    type View = <NodeLeaseHost as LeaseHost>::View;
 
     fn view(&self) -> Arc<Self::View> {
         self.product.view()
@@ -124,7 +124,7 @@ pub(super) fn extend(
         incarnation,
         state: state.clone(),
         clock: Arc::new(machine.clock.clone()),
-        keeper: Arc::downgrade(keeper),
+        driver: Arc::downgrade(keeper),
         propose: Arc::downgrade(propose),
         progress: Default::default(),
     })
@@ -140,7 +140,7 @@ pub fn keep(
 ) -> (Arc<Keeper>, UnboundedReceiver<HostAction>) {
     let machine = &cluster.machines[place];
     let (node, host, (life, _)) = (machine.id, machine.host, machine.life());
-    let (product, duties) = NodeSurroundings::of(node, &live.replica, state.clone());
+    let (product, duties) = NodeLeaseHost::of(node, &live.replica, state.clone());
     let hasty = (cluster.mutant == Some(Mutant::RenewalBeforeOwnTerm)).then(|| live.replica.clone());
     let surroundings = Planted { product, hasty };
     let last_boot = state().nodes.get(&node).and_then(|node| node.boot);
@@ -172,6 +172,6 @@ pub fn keep(
         None => Err("the node stops".to_owned()),
     }));
     runtime::spawn_on(host, task);
-    runtime::spawn_on(host, tell_leaders(Arc::downgrade(&keeper), live.replica.clone()));
+    runtime::spawn_on(host, watch_leadership(Arc::downgrade(&keeper), live.replica.clone()));
     (keeper, duties)
 }

@@ -12,8 +12,8 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use holdfast_base::env::Clock as _;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::{Outcome, Propose};
-use holdfast_control::node_lease::{self, DutyTask};
-use holdfast_control::scheduler::LeaderDuty;
+use holdfast_control::node_lease::{self, HostActionTask};
+use holdfast_control::scheduler::LeaderLoop;
 use holdfast_control::view;
 use holdfast_executor::assigned;
 use holdfast_executor::assignment::{Assignments, PlacementStatus, RankStatus, RunKey};
@@ -148,7 +148,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         }
     }
     let judge = cluster.judge.clone();
-    let task = DutyTask {
+    let task = HostActionTask {
         me: node,
         incarnation,
         boot,
@@ -178,7 +178,7 @@ fn start_stand_ins(node: NodeId, (host, life): (Host, u32), live: &Live, propose
 
 /// Starts the leader's scheduling loop once the cluster is initialized.
 fn schedule(node: NodeId, host: Host, live: &Live, propose: Arc<dyn Propose>) {
-    let leader = LeaderDuty {
+    let leader = LeaderLoop {
         me: node,
         source: live.source.clone(),
         lead: live.replica.clone(),

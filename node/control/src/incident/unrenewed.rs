@@ -24,12 +24,12 @@ impl Stall {
 }
 
 /// Workloads of the previous daemon. Only their supervisors know their deadlines, so a freeze shows in their frozen time.
-pub(super) struct Adopted {
+pub(super) struct AdoptedWorkloads {
     work: Vec<NodeWork>,
     renewed_ms: Option<u64>,
 }
 
-impl Adopted {
+impl AdoptedWorkloads {
     pub(super) fn new(work: Vec<NodeWork>) -> Self {
         Self { work, renewed_ms: None }
     }
@@ -78,7 +78,7 @@ mod tests {
                 frozen: Span(ms),
             }]
         };
-        let mut adopted = Adopted::new(work(500));
+        let mut adopted = AdoptedWorkloads::new(work(500));
         assert_eq!(adopted.line(0, false, &work(500)), None);
         assert_eq!(adopted.line(130_000, true, &work(500)), None);
         assert!(adopted.line(134_000, true, &work(10_500)).is_some());

@@ -14,7 +14,7 @@ use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::nodelease::wire::{decode, encode};
 use holdfast_consensus::nodelease::{Message, Refusal, Reply};
 use holdfast_consensus::{Outcome, Propose};
-use holdfast_control::context::{NodeKeeper, NodeReplica, Shared};
+use holdfast_control::context::{NodeLeaseDriver, NodeReplica, Shared};
 use holdfast_net::Service;
 use holdfast_proto::command::{Command, Envelope, by_node};
 use holdfast_proto::id::{NodeId, Nonce};
@@ -39,7 +39,7 @@ struct Fleet {
     me: NodeId,
     state: ReadState,
     replica: Arc<NodeReplica>,
-    keeper: Weak<NodeKeeper>,
+    keeper: Weak<NodeLeaseDriver>,
     entropy: Arc<dyn Entropy>,
 }
 
@@ -47,7 +47,12 @@ struct Fleet {
 ///
 /// # Errors
 /// When the file is not a valid node list.
-pub fn start(path: &Path, shared: &Shared, keeper: &Arc<NodeKeeper>, lease: &Handle) -> Result<(), Box<dyn Error>> {
+pub fn start(
+    path: &Path,
+    shared: &Shared,
+    keeper: &Arc<NodeLeaseDriver>,
+    lease: &Handle,
+) -> Result<(), Box<dyn Error>> {
     let mut warnings = Vec::new();
     let listed = Inventory::read_with(path, &mut warnings)?;
     for warning in warnings {
@@ -158,7 +163,7 @@ impl Fleet {
     }
 
     /// Renews all node leases concurrently through in-process calls, and rejoins hosts that were declared lost.
-    async fn ask(self: Arc<Self>, keeper: Arc<NodeKeeper>) {
+    async fn ask(self: Arc<Self>, keeper: Arc<NodeLeaseDriver>) {
         let state = (self.state)();
         let ask = |host: &Host| {
             let renew = host.renews(&state, Nonce(self.entropy.random_u64()))?;
