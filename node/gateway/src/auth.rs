@@ -153,7 +153,7 @@ pub(crate) fn valid_token(state: &State, id: TokenId) -> Option<&AccessToken> {
     Some(&access.token).filter(|token| token.expires.is_none_or(|expires| expires.0 > OsClock.wall_ms()))
 }
 
-pub(crate) fn judge_token(state: &State, bearer: &BearerToken) -> Result<Caller, Error> {
+pub(crate) fn authenticate_token(state: &State, bearer: &BearerToken) -> Result<Caller, Error> {
     let token = valid_token(state, bearer.id)
         .filter(|token| bearer.matches_digest(&token.secret))
         .ok_or(INVALID)?;

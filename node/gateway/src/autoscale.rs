@@ -32,7 +32,7 @@ const SUSTAINED_WINDOW_MS: u64 = 60_000;
 /// Work may arrive this much faster than it is finished and still count as coming from such clients.
 const PACE_TOLERANCE: f64 = 1.1;
 /// The share of their throughput that instances are sized to use.
-const UTILISATION: f64 = 0.7;
+const TARGET_UTILIZATION: f64 = 0.7;
 /// Least time from any change to a scale-down.
 const COOLDOWN_MS: u64 = 60_000;
 
@@ -196,7 +196,7 @@ impl Autoscaler {
         let concurrency = mean(CONCURRENCY_WINDOW_MS, |load, _| load.concurrency);
         let throughput = mean(RATE_WINDOW_MS, |load, _| load.served) / mean(RATE_WINDOW_MS, |_, ready| ready.into());
         let by_rate = match throughput.is_normal() {
-            true => mean(RATE_WINDOW_MS, |load, _| load.arrived) / (throughput * UTILISATION),
+            true => mean(RATE_WINDOW_MS, |load, _| load.arrived) / (throughput * TARGET_UTILIZATION),
             false => f64::INFINITY,
         };
         let is_covered = self

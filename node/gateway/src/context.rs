@@ -62,7 +62,7 @@ pub(crate) struct Context {
     /// Filled on the leader only.
     pub(crate) loads: Mutex<BTreeMap<NodeId, LoadReport>>,
     /// The cluster CA, which signs link tickets.
-    pub(crate) authority: OnceLock<CertificateDer<'static>>,
+    pub(crate) ca: OnceLock<CertificateDer<'static>>,
     /// The connections left to each tenant's public links, and to its private ones.
     pub(crate) link_slots: TenantSlots,
     /// The same for the connections that are being opened.
@@ -80,7 +80,7 @@ impl Context {
             anonymous: Arc::default(),
             lifecycle: Lifecycle::default(),
             loads: Mutex::default(),
-            authority: OnceLock::new(),
+            ca: OnceLock::new(),
             link_slots: Mutex::default(),
             link_dials: Mutex::default(),
             routes: RwLock::default(),

@@ -121,7 +121,7 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap) {
 
 /// Rewrites a redirect that an app has built from the name in `Host` and its own scheme and port, as nginx does.
 pub(crate) fn restore_origin(response: &mut HeaderMap, scheme: &str, host: &str, is_own: impl Fn(u16) -> bool) {
-    let mended = |location: &HeaderValue| {
+    let rewrite = |location: &HeaderValue| {
         let url = str::from_utf8(location.as_bytes()).ok()?.strip_prefix("http://")?;
         let (authority, rest) = url.split_at(url.find(['/', '?', '#']).unwrap_or(url.len()));
         let (named, public) = (authority.parse::<Authority>().ok()?, host.parse::<Authority>().ok()?);
@@ -131,7 +131,7 @@ pub(crate) fn restore_origin(response: &mut HeaderMap, scheme: &str, host: &str,
             .try_into()
             .ok()
     };
-    if let Some(location) = response.get(LOCATION).and_then(mended) {
+    if let Some(location) = response.get(LOCATION).and_then(rewrite) {
         response.insert(LOCATION, location);
     }
 }
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_redirect_to_the_apps_own_port_returns_to_the_gateway() {
-        for (port, location, mended) in [
+        for (port, location, expected) in [
             (80, "http://gw/sub/", "https://gw:7443/sub/"),
             (8080, "http://GW:8080?a", "https://gw:7443?a"),
             (8080, "http://gw:7443/a", "https://gw:7443/a"),
@@ -151,7 +151,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::from_iter([(LOCATION, HeaderValue::from_static(location))]);
             restore_origin(&mut headers, "https", "gw:7443", |named| named == port);
-            assert_eq!(headers[LOCATION], mended);
+            assert_eq!(headers[LOCATION], expected);
         }
     }
 }

@@ -27,7 +27,7 @@ const PROBLEM_EVERY_MS: u64 = 5_000;
 
 pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
     let (mut failures, mut check_ms, mut problem_ms) = (0, 0, OsClock.boot_ms() + 1_000);
-    while let Some((phase, path, reported)) = look(&context, &local) {
+    while let Some((phase, path, reported)) = instance_status(&context, &local) {
         local.sweep();
         let finding = if phase == Phase::Draining {
             // A gateway that still chooses this instance is rejected, and tries another.
@@ -74,7 +74,7 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
 }
 
 /// Returns the instance's phase, health path and last reported health; `None` once this start is no longer routed.
-fn look(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>, Option<InstanceHealth>)> {
+fn instance_status(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>, Option<InstanceHealth>)> {
     context
         .routes()
         .locals

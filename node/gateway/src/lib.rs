@@ -62,8 +62,8 @@ impl Gateway {
 
     /// Accepts the link tickets that this CA has signed.
     #[doc(hidden)]
-    pub fn trust(&self, authority: rustls::pki_types::CertificateDer<'static>) {
-        self.0.authority.get_or_init(|| authority);
+    pub fn trust(&self, ca: rustls::pki_types::CertificateDer<'static>) {
+        self.0.ca.get_or_init(|| ca);
     }
 
     /// Returns the handler for other gateways' requests, for [`holdfast_net::Class::Gateway`].

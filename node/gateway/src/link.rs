@@ -79,7 +79,7 @@ impl Target {
 /// Returns the token for which a host's cookie stands.
 pub(crate) fn signed_in(context: &Context, label: &str, cookie: &str) -> Option<TokenId> {
     let key = |token| Some(valid_token(&context.parts.source.state(), token)?.secret);
-    ticket::holder(context.authority.get()?, label, cookie, OsClock.wall_ms(), key)
+    ticket::holder(context.ca.get()?, label, cookie, OsClock.wall_ms(), key)
 }
 
 impl Visit {
@@ -135,7 +135,7 @@ pub(crate) async fn sign_in(context: &Context, label: &str, ticket: &str) -> Res
     let redeem = || {
         let key = |token| Some(valid_token(&context.parts.source.state(), token)?.secret);
         let cookie = context
-            .authority
+            .ca
             .get()
             .and_then(|ca| ticket::redeem(ca, label, ticket, OsClock.wall_ms(), key));
         cookie.ok_or(Page::SignedOut)

@@ -52,7 +52,7 @@ pub(crate) struct Spool {
 }
 
 /// One body's file and its share of the spool.
-struct Spooled {
+struct SpoolFile {
     spool: Arc<Spool>,
     account: Account,
     file: Arc<File>,
@@ -116,12 +116,12 @@ impl Spool {
         Ok(payload)
     }
 
-    async fn create(self: &Arc<Self>, account: Account) -> Result<Spooled, Error> {
+    async fn create(self: &Arc<Self>, account: Account) -> Result<SpoolFile, Error> {
         let directory = self.directory.clone();
         let file = blocking(move || tempfile::tempfile_in(directory))
             .await
             .map_err(unwritable)?;
-        Ok(Spooled {
+        Ok(SpoolFile {
             spool: self.clone(),
             account,
             file: Arc::new(file),
@@ -135,7 +135,7 @@ fn unwritable(error: io::Error) -> Error {
     Error::SpoolFull
 }
 
-impl Spooled {
+impl SpoolFile {
     async fn append(&mut self, data: Bytes) -> Result<(), Error> {
         let (file, offset, more) = (self.file.clone(), self.bytes, data.len() as u64);
         {
@@ -159,7 +159,7 @@ impl Spooled {
     }
 }
 
-impl Drop for Spooled {
+impl Drop for SpoolFile {
     fn drop(&mut self) {
         if let Some(own) = lock(&self.spool.by_tenant).get_mut(&self.account) {
             *own -= self.bytes;
@@ -172,7 +172,7 @@ pub(crate) struct Payload {
     pub(crate) bytes: u64,
     pub(crate) prefixes: Prefixes,
     memory: Bytes,
-    spooled: Option<Arc<Spooled>>,
+    spooled: Option<Arc<SpoolFile>>,
 }
 
 impl Payload {

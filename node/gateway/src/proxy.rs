@@ -30,7 +30,7 @@ use crate::error::Error;
 use crate::payload::Payload;
 use crate::routes::Routes;
 use crate::upload::Upload;
-use crate::upstream::{Body, Refusal, Slot};
+use crate::upstream::{Body, DispatchError, Slot};
 use crate::{headers, relay, response};
 
 /// How long a request waits for this replica to catch up when its key or service is unknown.
@@ -208,7 +208,7 @@ fn identify(context: &Context, routes: &Routes, bearer: &BearerToken) -> Result<
             key: bearer.id,
             scope: Scope::Service(service.clone()),
         }),
-        _ => auth::judge_token(&context.parts.source.state(), bearer),
+        _ => auth::authenticate_token(&context.parts.source.state(), bearer),
     }
 }
 
@@ -256,8 +256,8 @@ async fn dispatch(
                         ticket.withdraw(AVOID_US);
                     }
                     Ok(None) => return Err(Error::Upstream),
-                    Err(Refusal::Unreachable) => ticket.withdraw(AVOID_US),
-                    Err(Refusal::Busy) => {
+                    Err(DispatchError::Unreachable) => ticket.withdraw(AVOID_US),
+                    Err(DispatchError::Busy) => {
                         busy.push(target.lease);
                         ticket.withdraw(0);
                     }
@@ -282,7 +282,7 @@ async fn send(
     head: &Parts,
     payload: &Payload,
     is_anonymous: bool,
-) -> Result<Option<(Response<Incoming>, Option<Slot>)>, Refusal> {
+) -> Result<Option<(Response<Incoming>, Option<Slot>)>, DispatchError> {
     let request = Request::from_parts(head.clone(), payload.body());
     let (response, slot) = match &target.local {
         Some(local) => {

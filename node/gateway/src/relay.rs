@@ -23,7 +23,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
 use crate::context::Context;
-use crate::upstream::{BUFFER_BYTES, Body, Refusal, handshake};
+use crate::upstream::{BUFFER_BYTES, Body, DispatchError, handshake};
 use crate::{link, lock, response, tunnel};
 
 /// Another instance is tried after this long.
@@ -40,19 +40,19 @@ pub(crate) async fn open(
     node: NodeId,
     lease: LeaseId,
     is_anonymous: bool,
-) -> Result<SendRequest<Body>, Refusal> {
-    let asking = async {
+) -> Result<SendRequest<Body>, DispatchError> {
+    let admission = async {
         let mut channel = context.parts.transport.open(node, Class::Gateway).await.ok()?;
         let suffix = if is_anonymous { ANONYMOUS } else { "" };
         channel.sink.send(format!("{lease}{suffix}").into()).await.ok()?;
         Some((channel.source.next().await.ok()??, channel))
     };
-    match tokio::time::timeout(ADMIT_TIMEOUT, asking).await {
-        Ok(Some((reply, channel))) if reply == ADMITTED => {
-            handshake(tunnel::open(channel)).await.map_err(|_| Refusal::Unreachable)
-        }
-        Ok(Some((reply, _))) if reply == BUSY => Err(Refusal::Busy),
-        _ => Err(Refusal::Unreachable),
+    match tokio::time::timeout(ADMIT_TIMEOUT, admission).await {
+        Ok(Some((reply, channel))) if reply == ADMITTED => handshake(tunnel::open(channel))
+            .await
+            .map_err(|_| DispatchError::Unreachable),
+        Ok(Some((reply, _))) if reply == BUSY => Err(DispatchError::Busy),
+        _ => Err(DispatchError::Unreachable),
     }
 }
 
@@ -97,15 +97,15 @@ async fn serve(context: &Arc<Context>, from: NodeId, mut channel: Channel) -> Op
     let local = context.routes().locals.get(&lease).filter(|_| open.is_some()).cloned();
     let admitted = async {
         local
-            .ok_or(Refusal::Unreachable)?
+            .ok_or(DispatchError::Unreachable)?
             .admit(text.ends_with(ANONYMOUS))
             .await
     }
     .await;
     let reply = match admitted {
         Ok(_) => ADMITTED,
-        Err(Refusal::Busy) => BUSY,
-        Err(Refusal::Unreachable) => UNREACHABLE,
+        Err(DispatchError::Busy) => BUSY,
+        Err(DispatchError::Unreachable) => UNREACHABLE,
     };
     channel.sink.send(Bytes::from_static(reply)).await.ok()?;
     let Ok(slot) = admitted else {

@@ -32,7 +32,7 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Why an instance did not get a request, which may therefore go to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum DispatchError {
     Busy,
     Unreachable,
 }
@@ -94,14 +94,14 @@ impl Local {
     }
 
     /// Admits one request and gives it a connection.
-    pub(crate) async fn admit(self: &Arc<Self>, is_anonymous: bool) -> Result<Slot, Refusal> {
+    pub(crate) async fn admit(self: &Arc<Self>, is_anonymous: bool) -> Result<Slot, DispatchError> {
         let sender = {
             let (mut pool, now_ms) = (lock(&self.pool), OsClock.boot_ms());
             if pool.is_closed || pool.open >= anonymous::limit(pool.limit, is_anonymous) {
                 return Err(if pool.is_closed {
-                    Refusal::Unreachable
+                    DispatchError::Unreachable
                 } else {
-                    Refusal::Busy
+                    DispatchError::Busy
                 });
             }
             pool.open += 1;
@@ -118,7 +118,7 @@ impl Local {
             is_anonymous,
         };
         if slot.sender.is_none() {
-            slot.sender = Some(Box::pin(self.connect()).await.map_err(|_| Refusal::Unreachable)?);
+            slot.sender = Some(Box::pin(self.connect()).await.map_err(|_| DispatchError::Unreachable)?);
         }
         Ok(slot)
     }

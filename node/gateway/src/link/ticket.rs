@@ -29,11 +29,11 @@ pub fn issue(label: &str, token: TokenId, now_ms: u64, sign: impl FnOnce(&str) -
 }
 
 /// Returns the token of a genuine ticket that was issued after `since_ms`.
-fn verify(authority: &CertificateDer<'_>, label: &str, ticket: &str, since_ms: u64) -> Option<TokenId> {
+fn verify(ca_cert: &CertificateDer<'_>, label: &str, ticket: &str, since_ms: u64) -> Option<TokenId> {
     let (claim, signature) = ticket.rsplit_once('.')?;
     let ((token, issued_ms), signature) = (claim.split_once('.')?, URL_SAFE_NO_PAD.decode(signature).ok()?);
     let is_valid =
-        issued_ms.parse::<u64>().ok()? > since_ms && ca::verify(authority, &statement(label, claim), &signature);
+        issued_ms.parse::<u64>().ok()? > since_ms && ca::verify(ca_cert, &statement(label, claim), &signature);
     token.parse().ok().filter(|_| is_valid)
 }
 
@@ -43,26 +43,26 @@ fn seal(ticket: &str, key: Digest) -> String {
 
 /// Returns the cookie for a ticket. `key` returns the digest of a valid token.
 pub(super) fn redeem(
-    authority: &CertificateDer<'_>,
+    ca_cert: &CertificateDer<'_>,
     label: &str,
     ticket: &str,
     now_ms: u64,
     key: impl FnOnce(TokenId) -> Option<Digest>,
 ) -> Option<String> {
-    let token = verify(authority, label, ticket, now_ms.saturating_sub(LIFE_MS))?;
+    let token = verify(ca_cert, label, ticket, now_ms.saturating_sub(LIFE_MS))?;
     Some(seal(ticket, key(token)?))
 }
 
 /// Returns the token for which a cookie stands.
 pub(super) fn holder(
-    authority: &CertificateDer<'_>,
+    ca_cert: &CertificateDer<'_>,
     label: &str,
     cookie: &str,
     now_ms: u64,
     key: impl FnOnce(TokenId) -> Option<Digest>,
 ) -> Option<TokenId> {
     let (ticket, _) = cookie.rsplit_once('.')?;
-    let token = verify(authority, label, ticket, now_ms.saturating_sub(COOKIE_LIFE_MS))?;
+    let token = verify(ca_cert, label, ticket, now_ms.saturating_sub(COOKIE_LIFE_MS))?;
     constant_time_eq(seal(ticket, key(token)?).as_bytes(), cookie.as_bytes()).then_some(token)
 }
 
@@ -74,8 +74,8 @@ mod tests {
     #[test]
     fn tickets_and_cookies_hold_for_one_host_cluster_and_time() {
         const NOW: u64 = 1_800_000_000_000;
-        let found = || ca::ClusterCa::generate("1".repeat(32).parse().unwrap(), NOW).unwrap();
-        let (own, other, token) = (found(), found(), TokenId(7));
+        let new_ca = || ca::ClusterCa::generate("1".repeat(32).parse().unwrap(), NOW).unwrap();
+        let (own, other, token) = (new_ca(), new_ca(), TokenId(7));
         let (ca, key) = (own.certificate(), |_| Some(Digest([1; 32])));
         let ticket = issue("a", token, NOW, |text| own.sign(text).ok()).unwrap();
         let cookie = redeem(ca, "a", &ticket, NOW + LIFE_MS - 1, key).unwrap();

@@ -27,11 +27,11 @@ pub(super) struct Client {
 
 impl Client {
     /// The request must have the form of HTTP/1.1.
-    pub(super) async fn respond(&self, request: Request<Upload>) -> Response<Counted> {
+    pub(super) async fn respond(&self, request: Request<Upload>) -> Response<CountedBody> {
         let (context, own) = (&self.context, self.requests.open());
         let link = link::addressed(context, request.headers());
         if link.is_none() && request.uri().path() == "/healthz" {
-            return health(context).map(Counted::from);
+            return health(context).map(CountedBody::from);
         }
         let _open = [Some(own), context.lifecycle.count_request()];
         let response = match link {
@@ -41,7 +41,7 @@ impl Client {
             Some(host) => Box::pin(link::serve(context, &self.address, host, request)).await,
             None => proxy::serve(context, &self.address, request).await,
         };
-        response.map(|body| Counted { body, _open })
+        response.map(|body| CountedBody { body, _open })
     }
 }
 
@@ -60,12 +60,12 @@ fn health(context: &Context) -> Response<Bytes> {
 }
 
 /// A response body that keeps its request open, on the connection and on the gateway.
-pub(super) struct Counted {
+pub(super) struct CountedBody {
     body: Body,
     _open: [Option<Open>; 2],
 }
 
-impl From<Bytes> for Counted {
+impl From<Bytes> for CountedBody {
     fn from(data: Bytes) -> Self {
         Self {
             body: Full::new(data).map_err(|never| match never {}).boxed_unsync(),
@@ -74,7 +74,7 @@ impl From<Bytes> for Counted {
     }
 }
 
-impl hyper::body::Body for Counted {
+impl hyper::body::Body for CountedBody {
     type Data = Bytes;
     type Error = io::Error;
 

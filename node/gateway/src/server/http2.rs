@@ -15,8 +15,8 @@ use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 
-use super::client::{Client, Counted};
-use super::stall::{Executor, Watched};
+use super::client::{Client, CountedBody};
+use super::stall::{Executor, WatchedBody};
 use super::{HEAD_TIMEOUT, Stream, finish};
 use crate::link::Domain;
 use crate::upload::Upload;
@@ -45,7 +45,11 @@ pub(super) async fn serve(stream: Stream, client: &Arc<Client>, another_place: i
                 Some(_) => respond(&client, is_wildcard, request).await,
                 None => Err(StatusCode::SERVICE_UNAVAILABLE),
             };
-            Ok::<_, Infallible>(response.unwrap_or_else(rejection).map(|body| Watched { body, permit }))
+            Ok::<_, Infallible>(
+                response
+                    .unwrap_or_else(rejection)
+                    .map(|body| WatchedBody { body, permit }),
+            )
         }
     });
     let mut http = Builder::new(Executor);
@@ -69,7 +73,7 @@ async fn respond(
     client: &Client,
     is_wildcard: bool,
     mut request: Request<Incoming>,
-) -> Result<Response<Counted>, StatusCode> {
+) -> Result<Response<CountedBody>, StatusCode> {
     // Browsers coalesce connections for all names in a certificate. Another name, such as the console's, may belong to another
     // server behind a load balancer that routes by SNI. 421 makes them connect again.
     if is_wildcard
@@ -92,7 +96,7 @@ fn is_in_link_domain(client: &Client, host: &str) -> bool {
     domain.is_some_and(|domain| host.to_ascii_lowercase().ends_with(&domain.host("")))
 }
 
-fn rejection(status: StatusCode) -> Response<Counted> {
+fn rejection(status: StatusCode) -> Response<CountedBody> {
     let mut response = Response::new(Bytes::new().into());
     *response.status_mut() = status;
     if status == StatusCode::SERVICE_UNAVAILABLE {

@@ -18,7 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
 use super::STALL_TIMEOUT;
-use super::client::Counted;
+use super::client::CountedBody;
 
 tokio::task_local! {
     /// When hyper took a frame, unless it has since polled for the next.
@@ -57,8 +57,8 @@ async fn stalled() {
 pub(super) type Permit = Arc<Either<OwnedSemaphorePermit, ConnectionPermit>>;
 
 /// A response body that reports its progress to the [`Executor`].
-pub(super) struct Watched {
-    pub(super) body: Counted,
+pub(super) struct WatchedBody {
+    pub(super) body: CountedBody,
     pub(super) permit: Option<Permit>,
 }
 
@@ -74,7 +74,7 @@ impl AsRef<[u8]> for Unsent {
     }
 }
 
-impl Body for Watched {
+impl Body for WatchedBody {
     type Data = Bytes;
     type Error = io::Error;
 
