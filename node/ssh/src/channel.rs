@@ -198,14 +198,14 @@ pub(crate) async fn listen(login: Arc<dyn Login>, mut listener: Connection, addr
             let opened = client.channel_open_forwarded_tcpip(address, port.into(), "127.0.0.1", port.into());
             match opened.await {
                 Ok(channel) => splice(connection, channel, Bytes::new()).await,
-                Err(_) => refuse(connection).await,
+                Err(_) => reject(connection).await,
             }
         });
     }
 }
 
 /// Closes a connection that the client has rejected. Hanging up before the node has taken it would leave it waiting.
-async fn refuse(mut connection: Connection) {
+async fn reject(mut connection: Connection) {
     drop(connection.input.send(Frame::Stdin(Bytes::new())).await);
     let closed = async { while connection.output.recv().await.is_some() {} };
     drop(tokio::time::timeout(FLUSH_WITHIN, closed).await);
