@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_api::backend::Standing;
+use holdfast_api::backend::ConsensusStatus;
 use holdfast_api::backup::Backups;
 use holdfast_client::wire::cluster::BackupView;
 use holdfast_consensus::Linearize;
@@ -40,7 +40,7 @@ pub struct Source {
     /// Confirms that the state is current.
     pub linearize: Arc<dyn Linearize>,
     /// Reports the leader and the cluster time.
-    pub standing: Arc<dyn Standing>,
+    pub standing: Arc<dyn ConsensusStatus>,
 }
 
 /// Takes backups until it is dropped, and publishes their status in `report`. Returns at once if there is no destination.

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use holdfast_api::backend::{Admit, AdmitError, Footprint, LogChunk, LogError, LogRequest, Logs, Signing};
-use holdfast_api::delivery::{Message, Outlet, SigningSecret};
+use holdfast_api::delivery::{Message, SigningSecret, WebhookSender};
 use holdfast_api::lane::LaneService;
-use holdfast_api::source::Indexed;
+use holdfast_api::source::IndexedSource;
 use holdfast_api::{Api, Limits, Parts as ApiParts, forward};
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsClock, OsEntropy};
@@ -390,7 +390,7 @@ fn interface(
         authority: [0; 32],
         propose: replica.clone(),
         linearize: replica.clone(),
-        committed: Indexed::start(source, index),
+        committed: IndexedSource::start(source, index),
         standing: replica.clone(),
         footprint: absent.clone(),
         logs: absent.clone(),
@@ -433,7 +433,7 @@ impl Signing for Absent {
     }
 }
 
-impl Outlet for Absent {
+impl WebhookSender for Absent {
     fn check(&self, _: &str) -> Result<(), String> {
         Err("webhooks are disabled in this test".to_owned())
     }

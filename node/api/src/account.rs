@@ -36,7 +36,7 @@ use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
@@ -48,7 +48,7 @@ use crate::read::{Reading, off_runtime};
 pub(crate) async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     off_runtime(move || {
         let accounts = views_for(&caller, &reading, None)?;
-        Ok(reading.answer(&AccountList { accounts }))
+        Ok(reading.respond(&AccountList { accounts }))
     })
     .await
 }
@@ -60,8 +60,8 @@ pub(crate) async fn list(caller: Caller, reading: Reading) -> Result<Response, F
     responses((status = 200, description = "The account", body = AccountView)))]
 pub(crate) async fn show(caller: Caller, reading: Reading, Path(tenant): Path<TenantId>) -> Result<Response, Failure> {
     off_runtime(move || match views_for(&caller, &reading, Some(&tenant))?.first() {
-        Some(account) => Ok(reading.answer(account)),
-        None => Err(Failure::refused(Rejection::TenantUnknown { tenant }, None)),
+        Some(account) => Ok(reading.respond(account)),
+        None => Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None)),
     })
     .await
 }
@@ -70,7 +70,7 @@ pub(crate) async fn show(caller: Caller, reading: Reading, Path(tenant): Path<Te
 #[utoipa::path(put, path = "/v1/tenants/{tenant}/status", tag = "accounts", request_body = StatusOrder,
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Status set", body = Applied)))]
-pub(crate) async fn set_status(target: Target, Posted(order): Posted<StatusOrder>) -> Result<Response, Failure> {
+pub(crate) async fn set_status(target: Target, JsonBody(order): JsonBody<StatusOrder>) -> Result<Response, Failure> {
     target.change(AccountChange::Status(order.status)).await
 }
 
@@ -78,7 +78,10 @@ pub(crate) async fn set_status(target: Target, Posted(order): Posted<StatusOrder
 #[utoipa::path(put, path = "/v1/tenants/{tenant}/credit-limit", tag = "accounts", request_body = CreditLimitOrder,
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Credit limit set", body = Applied)))]
-pub(crate) async fn set_limit(target: Target, Posted(order): Posted<CreditLimitOrder>) -> Result<Response, Failure> {
+pub(crate) async fn set_limit(
+    target: Target,
+    JsonBody(order): JsonBody<CreditLimitOrder>,
+) -> Result<Response, Failure> {
     let limit = Some(order.amount_micros);
     target.change(AccountChange::CreditLimit(limit)).await
 }
@@ -106,7 +109,7 @@ pub(crate) struct BudgetQuery {
 pub(crate) async fn set_budget(
     target: Target,
     Query(BudgetQuery { project }): Query<BudgetQuery>,
-    Posted(order): Posted<BudgetOrder>,
+    JsonBody(order): JsonBody<BudgetOrder>,
 ) -> Result<Response, Failure> {
     let budget = Some(Budget {
         micros: order.amount_micros,
@@ -131,7 +134,7 @@ pub(crate) async fn remove_budget(
 #[utoipa::path(put, path = "/v1/tenants/{tenant}/address", tag = "accounts", request_body = AddressOrder,
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Address set", body = Applied)))]
-pub(crate) async fn set_address(target: Target, Posted(order): Posted<AddressOrder>) -> Result<Response, Failure> {
+pub(crate) async fn set_address(target: Target, JsonBody(order): JsonBody<AddressOrder>) -> Result<Response, Failure> {
     if target.caller.role == Role::Operator {
         return target.change(AccountChange::Address(order.address)).await;
     }
@@ -155,7 +158,7 @@ impl FromRequestParts<Api> for Target {
         Ok(Self {
             api: api.clone(),
             caller: Caller::from_request_parts(parts, api).await?,
-            request: Named::from_request_parts(parts, api).await?.0,
+            request: IdempotencyKey::from_request_parts(parts, api).await?.0,
             tenant: path.map_err(|error| Failure::bad_request(error.body_text()))?.0,
         })
     }

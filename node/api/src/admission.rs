@@ -182,7 +182,7 @@ pub(crate) async fn require_active(api: &Api, tenant: &TenantId) -> Result<(), F
     // This replica may not have seen the account reopen yet.
     blocked(&fresh(api).await?.state).map_or(Ok(()), |cause| {
         let tenant = tenant.clone();
-        Err(Failure::refused(Rejection::AccountBlocked { tenant, cause }, None))
+        Err(Failure::rejected(Rejection::AccountBlocked { tenant, cause }, None))
     })
 }
 

@@ -27,7 +27,7 @@ use crate::problem::Failure;
 const PAGE_EVENTS: usize = 10_000;
 
 /// An ended lease that was evicted from the state.
-pub struct Archived {
+pub struct ArchivedLease {
     ended: EndedLease,
     requested: LeaseRequested,
     records: Vec<Arc<EventRecord>>,
@@ -35,12 +35,12 @@ pub struct Archived {
 
 /// Looks up an archived lease. Returns `None` if it never existed, its events have expired, or the caller may not see
 /// it.
-pub async fn find(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<Archived>, Failure> {
+pub async fn find(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<ArchivedLease>, Failure> {
     unless_expired(read(api, caller, lease).await)
 }
 
 /// Like [`find`], but expired events are an error.
-pub(crate) async fn read(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<Archived>, HistoryError> {
+pub(crate) async fn read(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<ArchivedLease>, HistoryError> {
     let ended = api.parts().committed.ended_lease(lease).await?;
     match ended.filter(|ended| caller.sees_lease(&api.parts().committed.state(), &ended.tenant, lease)) {
         Some(ended) => open(api, ended).await,
@@ -48,7 +48,7 @@ pub(crate) async fn read(api: &Api, caller: &Caller, lease: LeaseId) -> Result<O
     }
 }
 
-fn unless_expired(read: Result<Option<Archived>, HistoryError>) -> Result<Option<Archived>, Failure> {
+fn unless_expired(read: Result<Option<ArchivedLease>, HistoryError>) -> Result<Option<ArchivedLease>, Failure> {
     match read {
         Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. }) => Ok(None),
         other => Ok(other?),
@@ -63,14 +63,19 @@ pub async fn list(
     state: &Machine,
     limit: usize,
 ) -> Result<Vec<LeaseView>, Failure> {
-    let only = if caller.sees_all() {
+    let tenant_filter = if caller.sees_all() {
         tenant
     } else {
         caller.tenant.clone()
     };
-    let kept = state.ended.first().map(|(end, _)| *end);
+    let oldest_in_state = state.ended.first().map(|(end, _)| *end);
     let mut views = Vec::new();
-    for ended in api.parts().committed.ended(only, kept, limit).await? {
+    for ended in api
+        .parts()
+        .committed
+        .ended(tenant_filter, oldest_in_state, limit)
+        .await?
+    {
         if caller.sees_lease(state, &ended.tenant, ended.lease)
             && let Some(archived) = unless_expired(open(api, ended).await)?
         {
@@ -117,20 +122,20 @@ pub(crate) fn fields(lease: LeaseId, records: &[Arc<EventRecord>]) -> Fields {
 }
 
 /// Reads the events of an ended lease; `None` when its request is not among them.
-async fn open(api: &Api, ended: EndedLease) -> Result<Option<Archived>, HistoryError> {
+async fn open(api: &Api, ended: EndedLease) -> Result<Option<ArchivedLease>, HistoryError> {
     let records = events(api, ended.lease).await?;
     let requested = records.iter().find_map(|record| match &record.event {
         Event::LeaseRequested(requested) => Some(LeaseRequested::clone(requested)),
         _ => None,
     });
-    Ok(requested.map(|requested| Archived {
+    Ok(requested.map(|requested| ArchivedLease {
         ended,
         requested,
         records,
     }))
 }
 
-impl Archived {
+impl ArchivedLease {
     pub(crate) fn records(&self) -> &[Arc<EventRecord>] {
         &self.records
     }
@@ -247,3 +252,5 @@ pub fn charged_line(line: &ChargeLine, charged_at: Option<Cursor>) -> BillLine {
         charged_at,
     }
 }
+
+released_names!(archive);

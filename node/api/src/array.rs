@@ -25,7 +25,7 @@ pub(crate) fn enclosing<'a>(state: &'a State, caller: &Caller, id: LeaseId) -> O
 /// Returns the array of which a lease is a run. One that the caller may not see looks like one that does not exist.
 pub(crate) fn find<'a>(state: &'a State, caller: &Caller, id: LeaseId) -> Result<&'a Array, Failure> {
     let array = state.array(id).and_then(|_| enclosing(state, caller, id));
-    array.ok_or_else(|| Failure::refused(GateProblem::NoArray(id).into(), None))
+    array.ok_or_else(|| Failure::rejected(GateProblem::NoArray(id).into(), None))
 }
 
 /// Rejects a request for the workload of an array's own lease, which has none.

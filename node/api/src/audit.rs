@@ -19,8 +19,8 @@ use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::backend::{Committed, HistoryError};
-use crate::event::filter::{Filter, Wishes};
+use crate::backend::{CommittedState, HistoryError};
+use crate::event::filter::{Filter, FilterQuery};
 use crate::event::redact::without_secrets;
 use crate::event::{present, scan};
 use crate::list::{PAGE_DEFAULT, PAGE_MAX, decode, encode};
@@ -58,10 +58,10 @@ pub(crate) async fn recent(
     caller: Caller,
     reading: Reading,
     Query(query): Query<LogQuery>,
-    Query(wishes): Query<Wishes>,
+    Query(filters): Query<FilterQuery>,
 ) -> Result<Response, Failure> {
-    let search = Search::new(&api, &reading.state, caller, &wishes, None)?;
-    Ok(reading.answer(&search.page("events", &query).await?))
+    let search = Search::new(&api, &reading.state, caller, &filters, None)?;
+    Ok(reading.respond(&search.page("events", &query).await?))
 }
 
 /// Lists the requests that tokens made, accepted or rejected, and sign-ins, newest first. Each is shown as its main event.
@@ -81,18 +81,18 @@ pub(crate) async fn audit(
     caller: Caller,
     reading: Reading,
     Query(query): Query<LogQuery>,
-    Query(wishes): Query<Wishes>,
+    Query(filters): Query<FilterQuery>,
 ) -> Result<Response, Failure> {
-    let of_any_tenant = Wishes {
+    let of_any_tenant = FilterQuery {
         tenant: None,
-        ..wishes.clone()
+        ..filters.clone()
     };
     let audit = Audit {
         actor: query.actor.as_deref().map(str::trim).filter(|actor| !actor.is_empty()),
         of_any_tenant: Filter::new(caller.clone(), &of_any_tenant)?.for_reader(Some(LATEST)),
     };
-    let search = Search::new(&api, &reading.state, caller, &wishes, Some(audit))?;
-    Ok(reading.answer(&search.page("audit", &query).await?))
+    let search = Search::new(&api, &reading.state, caller, &filters, Some(audit))?;
+    Ok(reading.respond(&search.page("audit", &query).await?))
 }
 
 /// The audit log's criteria in addition to the event filter.
@@ -104,7 +104,7 @@ struct Audit<'a> {
 
 /// One request's backward scan of the log.
 struct Search<'a> {
-    log: &'a dyn Committed,
+    log: &'a dyn CommittedState,
     state: &'a Machine,
     filter: Filter,
     audit: Option<Audit<'a>>,
@@ -118,13 +118,13 @@ impl<'a> Search<'a> {
         api: &'a Api,
         state: &'a Machine,
         caller: Caller,
-        wishes: &Wishes,
+        filters: &FilterQuery,
         audit: Option<Audit<'a>>,
     ) -> Result<Self, Failure> {
         Ok(Self {
             log: &*api.parts().committed,
             state,
-            filter: Filter::new(caller, wishes)?.for_reader(Some(LATEST)),
+            filter: Filter::new(caller, filters)?.for_reader(Some(LATEST)),
             audit,
             looked_up: BTreeSet::new(),
             work: 0,
@@ -197,7 +197,7 @@ impl<'a> Search<'a> {
         let tenant = actor.as_ref().filter(is_member).and_then(|actor| actor.tenant.as_ref());
         let is_audit = self.audit.is_some();
         let filter = match &mut self.audit {
-            Some(audit) if tenant == self.filter.looked_for() => &mut audit.of_any_tenant,
+            Some(audit) if tenant == self.filter.selected_tenant() => &mut audit.of_any_tenant,
             _ => &mut self.filter,
         };
         let mut shown: Vec<_> = events.iter().filter(|record| filter.passes(state, record)).collect();
@@ -247,8 +247,8 @@ fn session(events: &[Arc<EventRecord>]) -> Option<(TokenId, &str)> {
 fn actor(state: &Machine, events: &[Arc<EventRecord>], session: Option<(TokenId, &str)>) -> Option<Actor> {
     let principal = events.iter().find_map(|record| record.request).map(|key| key.principal);
     let is_node = |id: NodeId| state.nodes.contains_key(&id) || state.removed_nodes().any(|removed| removed == id);
-    let bearer = principal.filter(|principal| !is_node(NodeId(*principal)));
-    let token = session.map(|(token, _)| token).or(bearer.map(TokenId))?;
+    let caller = principal.filter(|principal| !is_node(NodeId(*principal)));
+    let token = session.map(|(token, _)| token).or(caller.map(TokenId))?;
     let access = state.access_tokens.get(&token).map(|access| &access.token);
     let person = session.map(|(_, person)| person).or_else(|| state.person_of(token));
     Some(Actor {

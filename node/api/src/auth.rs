@@ -27,12 +27,12 @@ use holdfast_storage::machine::state::{Access, Lease, State as Machine};
 
 use crate::admission::Party;
 use crate::problem::Failure;
-use crate::unauthenticated::Stranger;
+use crate::unauthenticated::ConnectionAuth;
 use crate::{Api, worker};
 
 /// The tokens that an endpoint accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needs {
+pub enum AuthPolicy {
     /// No token: health probes, the OpenAPI document, and joins, which carry a join token in the body.
     Nothing,
     /// Any valid token but a metrics token.
@@ -103,7 +103,7 @@ impl Caller {
             .get(&lease)
             .map(AsRef::as_ref)
             .filter(|found| self.sees_lease(state, &found.requested.tenant, lease))
-            .ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))
+            .ok_or_else(|| Failure::rejected(Rejection::LeaseUnknown { lease }, None))
     }
 
     pub(crate) fn party(&self) -> Party {
@@ -113,26 +113,28 @@ impl Caller {
         }
     }
 
-    pub(crate) fn check(&self, needs: Needs) -> Result<(), Failure> {
-        match self.satisfies(needs) {
+    pub(crate) fn check(&self, policy: AuthPolicy) -> Result<(), Failure> {
+        match self.satisfies(policy) {
             true => Ok(()),
-            false => Err(Failure::not_allowed(match needs {
-                Needs::Operator => "permission denied: requires an operator token",
-                Needs::Everything | Needs::Fleet => "permission denied: requires a token that is not bound to a tenant",
+            false => Err(Failure::not_allowed(match policy {
+                AuthPolicy::Operator => "permission denied: requires an operator token",
+                AuthPolicy::Everything | AuthPolicy::Fleet => {
+                    "permission denied: requires a token that is not bound to a tenant"
+                }
                 _ => "permission denied for this token's role",
             })),
         }
     }
 
-    fn satisfies(&self, needs: Needs) -> bool {
-        match needs {
-            _ if self.role == Role::Metrics => needs == Needs::Everything,
-            Needs::Nothing | Needs::AnyToken => true,
-            Needs::Reads => self.role != Role::Subscriber,
-            Needs::Leases => matches!(self.role, Role::Operator | Role::Tenant | Role::Member),
-            Needs::Subscribes => !matches!(self.role, Role::ReadOnly | Role::Member),
-            Needs::Operator => self.role == Role::Operator,
-            Needs::Everything | Needs::Fleet => self.sees_all(),
+    fn satisfies(&self, policy: AuthPolicy) -> bool {
+        match policy {
+            _ if self.role == Role::Metrics => policy == AuthPolicy::Everything,
+            AuthPolicy::Nothing | AuthPolicy::AnyToken => true,
+            AuthPolicy::Reads => self.role != Role::Subscriber,
+            AuthPolicy::Leases => matches!(self.role, Role::Operator | Role::Tenant | Role::Member),
+            AuthPolicy::Subscribes => !matches!(self.role, Role::ReadOnly | Role::Member),
+            AuthPolicy::Operator => self.role == Role::Operator,
+            AuthPolicy::Everything | AuthPolicy::Fleet => self.sees_all(),
         }
     }
 }
@@ -147,7 +149,7 @@ impl FromRequestParts<Api> for Caller {
 
 /// Middleware that enforces an endpoint's token policy and the tenant's request limits.
 pub async fn require(
-    State((api, needs)): State<(Api, Needs)>,
+    State((api, policy)): State<(Api, AuthPolicy)>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
@@ -157,29 +159,29 @@ pub async fn require(
         "/readyz" => Party::Probe,
         _ => Party::Anonymous,
     };
-    if needs != Needs::Nothing {
+    if policy != AuthPolicy::Nothing {
         cookie::promote(&api, &mut request)?;
         let caller = match grant::take(&api, &request) {
             Some(token) => grant::caller(&api, token?).await?,
-            None => identify(&api, &shown(request.headers())?).await?,
+            None => authenticate(&api, &bearer_token(request.headers())?).await?,
         };
-        caller.check(needs)?;
-        if let Some(stranger) = request.extensions().get::<Stranger>() {
-            stranger.is_known();
+        caller.check(policy)?;
+        if let Some(connection) = request.extensions().get::<ConnectionAuth>() {
+            connection.mark_authenticated();
         }
         party = caller.party();
         request.extensions_mut().insert(caller);
     }
     let _slot = api.admit_requests(&party, 1)?;
     // Starting a session only sets a cookie, which must work without a leader.
-    if needs != Needs::Nothing && request.uri().path() != "/v1/session" && worker::must_relay(&api, &request) {
+    if policy != AuthPolicy::Nothing && request.uri().path() != "/v1/session" && worker::must_relay(&api, &request) {
         return worker::relay(&api, request).await;
     }
     Ok(next.run(request).await)
 }
 
 /// Parses the bearer token in the `Authorization` header.
-pub fn shown(headers: &HeaderMap) -> Result<BearerToken, Failure> {
+pub fn bearer_token(headers: &HeaderMap) -> Result<BearerToken, Failure> {
     let value = headers.get(AUTHORIZATION).ok_or_else(missing)?;
     let text = value.to_str().ok().and_then(|text| {
         let (scheme, token) = text.split_once(' ')?;
@@ -206,9 +208,9 @@ pub(crate) fn token_time(api: &Api) -> Timestamp {
 }
 
 /// Authenticates a bearer token.
-pub(crate) async fn identify(api: &Api, bearer: &BearerToken) -> Result<Caller, Failure> {
+pub(crate) async fn authenticate(api: &Api, bearer: &BearerToken) -> Result<Caller, Failure> {
     let now = token_time(api);
-    judge(&*state_with(api, bearer.id).await, bearer, now)
+    verify(&*state_with(api, bearer.id).await, bearer, now)
 }
 
 /// Returns the state to verify a token against. An unknown token triggers a linearizable read, so that a new token
@@ -223,8 +225,8 @@ async fn state_with(api: &Api, token: TokenId) -> Arc<Machine> {
 }
 
 /// Verifies a token. An unknown ID and a wrong secret take the same time and return the same error.
-pub fn judge(state: &Machine, bearer: &BearerToken, now: Timestamp) -> Result<Caller, Failure> {
-    let refuse = |code: &str, detail: String| Err(Failure::new(StatusCode::UNAUTHORIZED, code, detail));
+pub fn verify(state: &Machine, bearer: &BearerToken, now: Timestamp) -> Result<Caller, Failure> {
+    let reject = |code: &str, detail: String| Err(Failure::new(StatusCode::UNAUTHORIZED, code, detail));
     let access: Option<&Access> = state.access_tokens.get(&bearer.id).map(AsRef::as_ref);
     let digest = access.map(|access| access.token.secret).unwrap_or_default();
     let proven = bearer.matches_digest(&digest);
@@ -233,10 +235,10 @@ pub fn judge(state: &Machine, bearer: &BearerToken, now: Timestamp) -> Result<Ca
             "token {} is not valid for this cluster; copy the whole token again, or ask an operator for one",
             bearer.id
         );
-        return refuse("token-unknown", detail);
+        return reject("token-unknown", detail);
     };
     if access.revoked {
-        return refuse(
+        return reject(
             "token-revoked",
             format!("token {} was revoked; ask an operator for a new one", bearer.id),
         );
@@ -247,14 +249,14 @@ pub fn judge(state: &Machine, bearer: &BearerToken, now: Timestamp) -> Result<Ca
             bearer.id,
             Span::seconds(now.since(expired).0 / 1_000)
         );
-        return refuse("token-expired", detail);
+        return reject("token-expired", detail);
     }
     Ok(Caller::of(access))
 }
 
 /// Returns how long the caller's token remains valid, or `None` if it was revoked, has expired, or has a different role
 /// or tenant now.
-pub fn holds_for(state: &Machine, caller: &Caller, now: Timestamp) -> Option<Duration> {
+pub fn remaining_validity(state: &Machine, caller: &Caller, now: Timestamp) -> Option<Duration> {
     let access = state.access_tokens.get(&caller.token)?;
     if access.revoked || access.token.role != caller.role || access.token.tenant != caller.tenant {
         return None;
@@ -264,3 +266,5 @@ pub fn holds_for(state: &Machine, caller: &Caller, now: Timestamp) -> Option<Dur
         Some(expires) => (expires > now).then(|| Duration::from_millis(expires.0 - now.0)),
     }
 }
+
+released_names!(auth);

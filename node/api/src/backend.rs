@@ -33,7 +33,7 @@ pub use holdfast_client::job_backend::{
 };
 
 /// Committed state and history of this replica.
-pub trait Committed: Send + Sync + 'static {
+pub trait CommittedState: Send + Sync + 'static {
     /// Returns the latest applied state. Cheap to call.
     fn state(&self) -> Arc<State>;
 
@@ -68,11 +68,11 @@ pub trait Committed: Send + Sync + 'static {
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<Arc<EventRecord>>, HistoryError>> {
         Box::pin(async move {
-            let born = Cursor {
+            let before_creation = Cursor {
                 index: lease.index.saturating_sub(1),
                 sub: u32::MAX,
             };
-            let mut after = after.max(born);
+            let mut after = after.max(before_creation);
             let mut found = Vec::new();
             loop {
                 let page = self.events(after, SCAN_EVENTS).await?;
@@ -144,7 +144,7 @@ pub struct Leadership {
 }
 
 /// Reports the Raft leadership and cluster time.
-pub trait Standing: Send + Sync + 'static {
+pub trait ConsensusStatus: Send + Sync + 'static {
     /// Returns the current leadership.
     fn leadership(&self) -> Leadership;
 
@@ -162,7 +162,7 @@ pub trait Standing: Send + Sync + 'static {
     }
 }
 
-impl Standing for Replica<TokioRuntime, Adapter<TokioRuntime>> {
+impl ConsensusStatus for Replica<TokioRuntime, Adapter<TokioRuntime>> {
     fn leadership(&self) -> Leadership {
         let now = Lead::leadership(self);
         Leadership {
@@ -329,3 +329,5 @@ pub trait Checkpoints: Send + Sync + 'static {
     /// Lists running and recent transfers.
     fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>>;
 }
+
+released_names!(backend);

@@ -28,7 +28,7 @@ enum SendError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     #[error("client disconnected")]
-    Gone,
+    Disconnected,
 }
 
 /// The status of this node's scheduled backups; empty if it takes none.
@@ -75,17 +75,17 @@ pub async fn backup(reading: Reading) -> Result<Response, Failure> {
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(QUEUE);
     let state = reading.state;
     tokio::task::spawn_blocking(move || {
-        let sent = backup::write(&state, env!("CARGO_PKG_VERSION"), |piece| {
-            let piece = Bytes::copy_from_slice(piece);
-            sender.blocking_send(Ok(piece)).map_err(|_| SendError::Gone)
+        let sent = backup::write(&state, env!("CARGO_PKG_VERSION"), |chunk| {
+            let chunk = Bytes::copy_from_slice(chunk);
+            sender.blocking_send(Ok(chunk)).map_err(|_| SendError::Disconnected)
         });
         if let Err(SendError::Backup(error)) = sent {
             // Fails only if the client has disconnected.
             let _ = sender.blocking_send(Err(io::Error::other(error)));
         }
     });
-    let pieces = stream::unfold(receiver, |mut receiver| async {
+    let chunks = stream::unfold(receiver, |mut receiver| async {
         Some((receiver.recv().await?, receiver))
     });
-    Ok(([(CONTENT_TYPE, "application/octet-stream")], Body::from_stream(pieces)).into_response())
+    Ok(([(CONTENT_TYPE, "application/octet-stream")], Body::from_stream(chunks)).into_response())
 }

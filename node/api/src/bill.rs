@@ -49,7 +49,7 @@ pub async fn bill(
 ) -> Result<Response, Failure> {
     let (state, lease) = (&reading.state, id.parse()?);
     if let Ok(array) = array::find(state, &caller, lease) {
-        return Ok(reading.answer(&of_array(&api, &reading, array.clone()).await?));
+        return Ok(reading.respond(&of_array(&api, &reading, array.clone()).await?));
     }
     let mut records = {
         let state = state.clone();
@@ -100,7 +100,7 @@ pub async fn bill(
         other.extend(accruals.filter(|entry| entry.item.lease() == Some(lease) && !is_time(entry)));
     }
     other.retain(|entry| entry.item.currency == bill.currency);
-    Ok(reading.answer(&with_entries(bill, &other)))
+    Ok(reading.respond(&with_entries(bill, &other)))
 }
 
 async fn of_array(api: &Api, reading: &Reading, array: Array) -> Result<FullBill, Failure> {
@@ -145,9 +145,9 @@ fn from_state(lease: &Lease, reading: &Reading) -> Bill {
         tariff: lease.requested.tariff,
         lines: lease.meter.lines.iter().map(|line| charged_line(line, None)).collect(),
         total_micros: tasks.map_or(lease.meter.charged_micros, |tasks| tasks.cost_micros),
-        open: lease.meter.open.as_ref().map(|stretch| {
+        open: lease.meter.open.as_ref().map(|interval| {
             let bill = state.bill(lease, reading.now);
-            running(stretch, bill.running.map_or(0, |line| line.amount_micros))
+            open_interval(interval, bill.running.map_or(0, |line| line.amount_micros))
         }),
         as_of_ms: if is_final { lease.since.0 } else { reading.now.0 },
         is_final,
@@ -227,12 +227,12 @@ async fn charges(api: &Api, lease: LeaseId) -> Result<BTreeMap<Key, Cursor>, His
 }
 
 /// Describes the open billing interval and its cost so far.
-fn running(stretch: &BillingInterval, so_far_micros: u64) -> OpenStretch {
+fn open_interval(interval: &BillingInterval, so_far_micros: u64) -> OpenStretch {
     OpenStretch {
-        from_ms: stretch.from.0,
-        unpaid_ms: stretch.unpaid.0,
-        micros_per_hour: stretch.micros_per_hour,
+        from_ms: interval.from.0,
+        unpaid_ms: interval.unpaid.0,
+        micros_per_hour: interval.micros_per_hour,
         so_far_micros,
-        opened_at: stretch.opened_at,
+        opened_at: interval.opened_at,
     }
 }

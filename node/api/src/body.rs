@@ -23,9 +23,9 @@ const TREE_BYTES_MAX: usize = 1 << 20;
 const MEMBERS_MAX: usize = 16;
 
 /// A JSON body. An empty one counts as `{}`.
-pub struct Posted<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
-impl<T: DeserializeOwned> FromRequest<Api> for Posted<T> {
+impl<T: DeserializeOwned> FromRequest<Api> for JsonBody<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
@@ -63,12 +63,12 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     if make_integers(&mut tree) {
         return parse_value(&tree);
     }
-    let place = format!(" (line {}, column {})", error.line(), error.column());
+    let location = format!(" (line {}, column {})", error.line(), error.column());
     Err(invalid::<T>(
         text,
         &tree,
         &error,
-        if error.line() == 0 { "" } else { &place },
+        if error.line() == 0 { "" } else { &location },
     ))
 }
 
@@ -94,10 +94,13 @@ fn make_integers(value: &mut Value) -> bool {
     }
 }
 
-fn invalid<T: DeserializeOwned>(text: &[u8], tree: &Value, error: &serde_json::Error, place: &str) -> Failure {
+fn invalid<T: DeserializeOwned>(text: &[u8], tree: &Value, error: &serde_json::Error, location: &str) -> Failure {
     let field = field_at_fault::<T>(text, tree, error).map(|field| format!("`{field:.200}`: "));
     let field = field.unwrap_or_default();
-    Failure::bad_request(format!("invalid request body{place}: {field}{}", plain(error)))
+    Failure::bad_request(format!(
+        "invalid request body{location}: {field}{}",
+        redact_error(error)
+    ))
 }
 
 /// Parses again with path tracking, which valid requests need not pay for.
@@ -115,8 +118,9 @@ fn field_at_fault<T: DeserializeOwned>(text: &[u8], tree: &Value, error: &serde_
     let members = tree
         .as_object()
         .filter(|members| members.contains_key("kind") && members.len() <= MEMBERS_MAX)?;
-    let cause = |members: Map<String, Value>| T::deserialize(members).err().map(|error| plain(&error));
-    let original = cause(members.clone()).filter(|cause| *cause == plain(error) && !cause.contains(" field `"))?;
+    let cause = |members: Map<String, Value>| T::deserialize(members).err().map(|error| redact_error(&error));
+    let original =
+        cause(members.clone()).filter(|cause| *cause == redact_error(error) && !cause.contains(" field `"))?;
     let is_at_fault = |name: &&String| {
         let mut rest = members.clone();
         *name != "kind" && rest.remove(*name).is_some() && cause(rest).as_ref() != Some(&original)
@@ -133,7 +137,7 @@ fn unreadable(api: &Api, rejection: &BytesRejection) -> Failure {
 }
 
 /// Returns serde's message without input values, which may be secrets.
-fn plain(error: &serde_json::Error) -> String {
+fn redact_error(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let text = text.split(" at line ").next().unwrap_or_default();
     let shows_value = ["invalid type: ", "invalid value: ", "unknown variant "]
@@ -147,9 +151,9 @@ fn plain(error: &serde_json::Error) -> String {
 }
 
 /// The request ID: the client's, or a generated one that is returned in the response.
-pub struct Named(pub RequestId);
+pub struct IdempotencyKey(pub RequestId);
 
-impl FromRequestParts<Api> for Named {
+impl FromRequestParts<Api> for IdempotencyKey {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
@@ -163,12 +167,14 @@ impl FromRequestParts<Api> for Named {
                 })
             }
             None => {
-                let seams = api.parts();
+                let api_parts = api.parts();
                 Ok(Self(RequestId {
-                    client_ms: seams.clock.wall_ms(),
-                    random: seams.entropy.random_u64(),
+                    client_ms: api_parts.clock.wall_ms(),
+                    random: api_parts.entropy.random_u64(),
                 }))
             }
         }
     }
 }
+
+released_names!(body);

@@ -28,7 +28,7 @@ use holdfast_storage::machine::state::{Lease, State as Machine};
 use serde::Deserialize;
 
 use crate::auth::Caller;
-use crate::body::Named;
+use crate::body::IdempotencyKey;
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
@@ -161,7 +161,7 @@ pub(crate) async fn list(
         .map(|checkpoint| view(state, checkpoint))
         .collect();
     let expires_ms = set.and_then(|set| set.expires).map(|at| at.0);
-    Ok(reading.answer(&CheckpointList {
+    Ok(reading.respond(&CheckpointList {
         lease,
         expires_ms,
         checkpoints,
@@ -195,7 +195,7 @@ pub(crate) async fn download(
     Query(query): Query<DownloadQuery>,
 ) -> Result<Response, Failure> {
     let lease = id.parse()?;
-    let unknown = || Failure::refused(Rejection::CheckpointUnknown { lease }, None);
+    let unknown = || Failure::rejected(Rejection::CheckpointUnknown { lease }, None);
     let set = visible(&reading.state, &caller, lease).ok_or_else(unknown)?;
     let checkpoint = set
         .list
@@ -239,7 +239,7 @@ pub(crate) struct DeleteQuery {
 pub(crate) async fn delete(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(lease): Path<String>,
     Query(DeleteQuery { id }): Query<DeleteQuery>,
 ) -> Result<Response, Failure> {

@@ -14,8 +14,8 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State as Machine;
 
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
-use crate::command::issue_again;
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::issue_idempotent;
 use crate::problem::Failure;
 use crate::report::unreadable;
 use crate::{Api, read};
@@ -44,8 +44,8 @@ pub(crate) fn warning(view: &ClockView) -> Option<ClusterWarning> {
 pub(crate) async fn set_time(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(order): Posted<TimeOrder>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(order): JsonBody<TimeOrder>,
 ) -> Result<Response, Failure> {
     let state = read::fresh(&api).await?.state;
     let view = view(&api).await.ok_or_else(|| ReadError {
@@ -60,7 +60,7 @@ pub(crate) async fn set_time(
     // Without request ids, which are dated by the very clock that cluster time disagrees with.
     if wall.since(time).0 > SKEW_MS_MAX {
         check_no_restart(&state, time)?;
-        issue_again(&api, &caller, request, Command::SetTime { time: wall }).await?;
+        issue_idempotent(&api, &caller, request, Command::SetTime { time: wall }).await?;
     } else if time.since(wall).0 > SKEW_MS_MAX {
         if wall < DATE_MIN {
             let detail = format!("the voters' clocks show {wall}, which is older than this program; correct them");
@@ -71,15 +71,15 @@ pub(crate) async fn set_time(
             return Err(Failure::new(StatusCode::CONFLICT, "rewind-required", detail));
         }
         // Replicas recognize a rewind by a stamp below their last one, and an idle log's may be a minute old.
-        issue_again(&api, &caller, request, note(format!("rewinding to {wall}"))).await?;
-        issue_again(&api, &caller, request, rewind(&api, state, wall).await?).await?;
+        issue_idempotent(&api, &caller, request, note(format!("rewinding to {wall}"))).await?;
+        issue_idempotent(&api, &caller, request, rewind(&api, state, wall).await?).await?;
     }
     // A later time applies from the next entry, which ends the gap in the log.
     let note = note(format!(
         "{} confirmed the time {wall} at cluster time {time}",
         caller.token
     ));
-    Ok(issue_again(&api, &caller, request, note).await?.applied())
+    Ok(issue_idempotent(&api, &caller, request, note).await?.applied())
 }
 
 fn note(text: String) -> Command {

@@ -16,7 +16,7 @@ use holdfast_scheduler::replicas;
 use holdfast_storage::machine::state::State as Machine;
 
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::problem::Failure;
@@ -38,7 +38,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
         status.warnings.extend(restart_warning(&reading.state));
     }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
-    Ok(reading.answer(&status))
+    Ok(reading.respond(&status))
 }
 
 /// The part of the status that any token may read.
@@ -131,12 +131,12 @@ fn drained_quorum_warning(state: &Machine) -> Option<ClusterWarning> {
 
 fn backup_warning(state: &Machine) -> Option<ClusterWarning> {
     let all = state.nodes.values();
-    let takers =
+    let backup_nodes =
         Vec::from_iter(all.filter(|node| state.host_of(node.spec.node).is_some_and(|host| host.takes_backups)));
-    let continues = takers.iter().any(|node| {
+    let continues = backup_nodes.iter().any(|node| {
         matches!(node.status, NodeStatus::Ready | NodeStatus::Unreachable) && !state.is_departing(node.spec.node)
     });
-    let nodes = name_some(takers.iter().map(|node| &node.spec.label))?;
+    let nodes = name_some(backup_nodes.iter().map(|node| &node.spec.label))?;
     (!continues).then(|| ClusterWarning {
         code: "backups-stopping".to_owned(),
         message: format!(
@@ -262,12 +262,12 @@ pub async fn view(api: &Api, state: &Machine) -> ClusterView {
 pub async fn note(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(order): Posted<NoteOrder>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(body): JsonBody<NoteOrder>,
 ) -> Result<Response, Failure> {
     let command = Command::Annotate {
-        subject: order.subject,
-        text: order.text,
+        subject: body.subject,
+        text: body.text,
     };
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
@@ -278,10 +278,10 @@ pub async fn note(
 pub async fn set_preemption(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(order): Posted<PreemptionOrder>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(body): JsonBody<PreemptionOrder>,
 ) -> Result<Response, Failure> {
-    let preemption = order.run_ms.map(|run| Preemption { run: Span(run) });
+    let preemption = body.run_ms.map(|run| Preemption { run: Span(run) });
     let command = Command::SetPreemption { preemption };
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
@@ -292,7 +292,7 @@ pub async fn set_preemption(
     responses((status = 200, description = "Prices", body = TariffView)))]
 pub async fn tariff(reading: Reading) -> Result<Response, Failure> {
     let tariff = tariff_of(&reading.state);
-    Ok(reading.answer(&TariffView { tariff }))
+    Ok(reading.respond(&TariffView { tariff }))
 }
 
 /// Returns the prices in force, which are empty before the cluster has any.
@@ -311,10 +311,10 @@ pub(crate) fn tariff_of(state: &Machine) -> Tariff {
 pub async fn set_tariff(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Resolved(order): Resolved<TariffView>,
+    IdempotencyKey(request): IdempotencyKey,
+    Resolved(body): Resolved<TariffView>,
 ) -> Result<Response, Failure> {
-    Ok(issue(&api, &caller, request, Command::SetTariff(order.tariff))
+    Ok(issue(&api, &caller, request, Command::SetTariff(body.tariff))
         .await?
         .applied())
 }

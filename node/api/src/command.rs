@@ -28,7 +28,7 @@ use crate::problem::Failure;
 
 /// A command that took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
+pub struct AppliedCommand {
     /// The request ID.
     pub request: RequestId,
     /// Log index of its entry.
@@ -38,7 +38,12 @@ pub struct Done {
 }
 
 /// Proposes `command` for `caller`.
-pub async fn issue(api: &Api, caller: &Caller, request: RequestId, command: Command) -> Result<Done, Failure> {
+pub async fn issue(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    command: Command,
+) -> Result<AppliedCommand, Failure> {
     let envelope = envelope(api, caller, Some(request), command)?;
     if envelope.encode().len() > COMMAND_BYTES_MAX {
         let detail = format!("command exceeds {COMMAND_BYTES_MAX} bytes");
@@ -48,7 +53,7 @@ pub async fn issue(api: &Api, caller: &Caller, request: RequestId, command: Comm
 }
 
 /// Validates a command against `state` without proposing it.
-pub fn rehearse(api: &Api, caller: &Caller, state: &State, command: Command) -> Result<(), Failure> {
+pub fn dry_run(api: &Api, caller: &Caller, state: &State, command: Command) -> Result<(), Failure> {
     simulate(api, caller, state, command).map(drop)
 }
 
@@ -57,24 +62,29 @@ pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Comma
     let mut envelope = envelope(api, caller, None, command)?;
     envelope.stamp = state.applied.stamp;
     let mut machine = Machine::new(state.clone());
-    let refused = machine
+    let rejected = machine
         .apply_without_response(state.applied.index + 1, &envelope)
         .outcome
         .err();
-    refused.map_or(Ok(machine), |rejection| Err(Failure::refused(rejection, None)))
+    rejected.map_or(Ok(machine), |rejection| Err(Failure::rejected(rejection, None)))
 }
 
-async fn propose(api: &Api, request: RequestId, envelope: Envelope) -> Result<Done, Failure> {
+async fn propose(api: &Api, request: RequestId, envelope: Envelope) -> Result<AppliedCommand, Failure> {
     let parts = api.parts();
     match tokio::time::timeout(parts.limits.propose_timeout, parts.propose.propose(envelope)).await {
-        Ok(outcome) => ended(request, outcome),
-        Err(_) => Err(Failure::unknown(request, LATE)),
+        Ok(outcome) => into_result(request, outcome),
+        Err(_) => Err(Failure::unknown(request, TIMEOUT_REASON)),
     }
 }
 
 /// Proposes an idempotent command without its request ID. Frequent commands would otherwise evict other IDs from the
 /// deduplication table.
-pub async fn issue_again(api: &Api, caller: &Caller, request: RequestId, command: Command) -> Result<Done, Failure> {
+pub async fn issue_idempotent(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    command: Command,
+) -> Result<AppliedCommand, Failure> {
     let envelope = envelope(api, caller, None, command)?;
     propose(api, request, envelope).await
 }
@@ -84,37 +94,37 @@ pub async fn issue_again(api: &Api, caller: &Caller, request: RequestId, command
 pub async fn issue_many(
     api: &Api,
     caller: &Caller,
-    orders: Vec<(RequestId, Command)>,
+    commands: Vec<(RequestId, Command)>,
     bytes: usize,
     events: bool,
-) -> Vec<Result<Done, Failure>> {
-    let mut ends = Vec::with_capacity(orders.len());
-    let mut envelopes = Vec::with_capacity(orders.len());
-    for (request, command) in orders {
+) -> Vec<Result<AppliedCommand, Failure>> {
+    let mut results = Vec::with_capacity(commands.len());
+    let mut envelopes = Vec::with_capacity(commands.len());
+    for (request, command) in commands {
         // Only the HTTP API pins images and checks them against the catalog.
         if command.split().1.job.is_some() {
-            ends.push(Err(Failure::bad_request(
+            results.push(Err(Failure::bad_request(
                 "a lease with `job` must be requested over HTTP",
             )));
             continue;
         }
         if matches!(command.split().0, Command::Service { .. }) {
-            ends.push(Err(Failure::bad_request("a service must be changed over HTTP")));
+            results.push(Err(Failure::bad_request("a service must be changed over HTTP")));
             continue;
         }
         // Only the HTTP API measures snapshots and checks a workspace's image.
         if matches!(command.split().0, Command::Set { setting } if matches!(**setting, Setting::Volume(..))) {
-            ends.push(Err(Failure::bad_request(
+            results.push(Err(Failure::bad_request(
                 "a workspace or volume must be changed over HTTP",
             )));
             continue;
         }
         // A tenant that chose its token's ID could impersonate a node or a deleted token in the audit log.
         if matches!(command.split().0, Command::Set { setting } if creates_token(setting)) {
-            ends.push(Err(Failure::bad_request("a tenant's token must be created over HTTP")));
+            results.push(Err(Failure::bad_request("a tenant's token must be created over HTTP")));
             continue;
         }
-        ends.push(match envelope(api, caller, Some(request), command) {
+        results.push(match envelope(api, caller, Some(request), command) {
             Ok(envelope) => {
                 envelopes.push(envelope);
                 Ok(request)
@@ -126,11 +136,14 @@ pub async fn issue_many(
     let proposing = parts.propose.propose_many(envelopes, bytes, events);
     let outcomes = tokio::time::timeout(parts.limits.propose_timeout, proposing).await;
     let mut outcomes = outcomes.unwrap_or_default().into_iter();
-    let mut end = |request| match outcomes.next() {
-        Some(outcome) => ended(request, outcome).map(|done| without_colleagues(api, caller, done)),
-        None => Err(Failure::unknown(request, LATE)),
+    let mut next_result = |request| match outcomes.next() {
+        Some(outcome) => into_result(request, outcome).map(|done| retain_visible_events(api, caller, done)),
+        None => Err(Failure::unknown(request, TIMEOUT_REASON)),
     };
-    ends.into_iter().map(|proposed| proposed.and_then(&mut end)).collect()
+    results
+        .into_iter()
+        .map(|proposed| proposed.and_then(&mut next_result))
+        .collect()
 }
 
 fn creates_token(setting: &Setting) -> bool {
@@ -141,7 +154,7 @@ fn creates_token(setting: &Setting) -> bool {
 }
 
 /// An entry can also affect other leases. A member gets only the events of those that they may see.
-fn without_colleagues(api: &Api, caller: &Caller, mut done: Done) -> Done {
+fn retain_visible_events(api: &Api, caller: &Caller, mut done: AppliedCommand) -> AppliedCommand {
     if caller.is_member() {
         let state = api.parts().committed.state();
         // This replica may not have applied the entry yet.
@@ -152,7 +165,7 @@ fn without_colleagues(api: &Api, caller: &Caller, mut done: Done) -> Done {
 }
 
 /// Why an outcome is unknown when the propose timeout has passed.
-const LATE: &str = "timed out waiting for it to be applied";
+const TIMEOUT_REASON: &str = "timed out waiting for it to be applied";
 
 /// Builds a command's envelope after checking permissions, queue limits and the cluster version.
 fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Command) -> Result<Envelope, Failure> {
@@ -181,23 +194,25 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
     Ok(envelope)
 }
 
-fn ended(request: RequestId, outcome: Outcome) -> Result<Done, Failure> {
+fn into_result(request: RequestId, outcome: Outcome) -> Result<AppliedCommand, Failure> {
     match outcome {
-        Outcome::Applied { index, events } => Ok(Done { request, index, events }),
-        Outcome::Refused { rejection, index } => Err(Failure::refused(rejection, Some(index))),
+        Outcome::Applied { index, events } => Ok(AppliedCommand { request, index, events }),
+        Outcome::Refused { rejection, index } => Err(Failure::rejected(rejection, Some(index))),
         Outcome::Unknown { reason } => Err(Failure::unknown(request, &reason)),
     }
 }
 
-impl Done {
+impl AppliedCommand {
     /// Builds a response that contains only the log index.
     pub fn applied(&self) -> Response {
-        self.answer(StatusCode::OK, &Applied { index: self.index })
+        self.respond(StatusCode::OK, &Applied { index: self.index })
     }
 
     /// Builds a response with `body`, and the log index and request ID as headers.
-    pub fn answer(&self, status: StatusCode, body: &impl Serialize) -> Response {
+    pub fn respond(&self, status: StatusCode, body: &impl Serialize) -> Response {
         let headers = [(INDEX, self.index.to_string()), (REQUEST_ID, self.request.to_string())];
         (status, headers, Json(body)).into_response()
     }
 }
+
+released_names!(command);

@@ -1,7 +1,7 @@
 //! Webhook delivery.
 //!
 //! A webhook is a durable subscription with a URL. The leader's [`crate::dispatcher`] posts events one at a time, in
-//! log order. [`lifecycle`] chooses the next step without IO, [`outlet`] posts subject to the [`egress`] policy, and
+//! log order. [`lifecycle`] chooses the next step without IO, [`sender`] posts subject to the [`egress`] policy, and
 //! [`sign`] signs each request. A new leader resumes from the committed position, so delivery is at least once, with
 //! stable event IDs. A slow or failing receiver ties up one connection and delays no other webhook.
 //!
@@ -13,11 +13,13 @@
 pub(crate) mod advice;
 pub(crate) mod fragment;
 pub mod lifecycle;
-pub mod outlet;
+pub mod sender;
 pub mod sign;
 
 #[doc(hidden)]
 pub use holdfast_net::egress;
 
-pub use self::outlet::{Message, Outlet};
+pub use self::sender::{Message, WebhookSender};
 pub use self::sign::SigningSecret;
+
+released_names!(delivery);

@@ -1,4 +1,4 @@
-//! Delivers webhooks while this node is the leader, with one task and one [`Course`] per webhook.
+//! Delivers webhooks while this node is the leader, with one task and one [`DeliveryState`] per webhook.
 //!
 //! If two nodes briefly both act as leader, a receiver gets duplicates with the same IDs. A partitioned leader stops
 //! within a second, because it blocks on committing its position. As on a stream, the creating token and the owner's
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::auth::Caller;
 use crate::backend::HistoryError;
-use crate::delivery::lifecycle::{Course, Step};
+use crate::delivery::lifecycle::{DeliveryState, Step};
 use crate::delivery::sign::message_id;
 use crate::delivery::{Message, SigningSecret, fragment};
 use crate::event::filter::Filter;
@@ -33,13 +33,13 @@ use crate::{Api, Parts};
 /// Events scanned per batch.
 const PAGE: usize = 128;
 /// Delay after the log grows, to batch events that arrive close together.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying after a local failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a webhook's delivery is blocked, regardless of its receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum BlockReason {
     /// The token that created it was revoked or has expired.
     TokenEnded,
     /// Its secret was derived from a CA key that a restore has replaced.
@@ -47,32 +47,32 @@ pub enum Hindrance {
 }
 
 /// Returns why a webhook is blocked, if it is.
-pub fn hindrance(parts: &Parts, state: &State, hook: &WebhookState) -> Option<Hindrance> {
-    if !token_holds(state, hook, parts.standing.time()) {
-        return Some(Hindrance::TokenEnded);
+pub fn block_reason(parts: &Parts, state: &State, hook: &WebhookState) -> Option<BlockReason> {
+    if !is_token_valid(state, hook, parts.standing.time()) {
+        return Some(BlockReason::TokenEnded);
     }
     let secret = parts.signing.secret(&hook.salt);
     secret
         .is_some_and(|secret| secret.digest() != hook.secret)
-        .then_some(Hindrance::SecretLost)
+        .then_some(BlockReason::SecretLost)
 }
 
-fn token_holds(state: &State, hook: &WebhookState, now: Timestamp) -> bool {
+fn is_token_valid(state: &State, hook: &WebhookState, now: Timestamp) -> bool {
     let access = state.access_tokens.get(&hook.token);
     access.is_some_and(|access| !access.revoked && access.token.expires.is_none_or(|expires| expires > now))
 }
 
 /// Starts the dispatcher, which is active whenever this node is the leader.
 pub fn start(api: &Api) {
-    tokio::spawn(keep_delivering(api.clone()));
+    tokio::spawn(supervise(api.clone()));
 }
 
-async fn keep_delivering(api: Api) {
-    let mut at_work: BTreeMap<SubscriptionKey, JoinHandle<()>> = BTreeMap::new();
+async fn supervise(api: Api) {
+    let mut tasks: BTreeMap<SubscriptionKey, JoinHandle<()>> = BTreeMap::new();
     loop {
         let state = api.parts().committed.state();
-        let leads = leads(api.parts());
-        at_work.retain(|key, task| {
+        let leads = is_leader(api.parts());
+        tasks.retain(|key, task| {
             let stays = leads && state.webhooks.contains_key(key) && !task.is_finished();
             if !stays {
                 task.abort();
@@ -81,22 +81,22 @@ async fn keep_delivering(api: Api) {
         });
         for (key, hook) in state.webhooks.iter().filter(|_| leads) {
             let begin = || tokio::spawn(deliver(api.clone(), key.clone(), hook.salt));
-            at_work.entry(key.clone()).or_insert_with(begin);
+            tasks.entry(key.clone()).or_insert_with(begin);
         }
         let applied = state.applied.index;
         // Leadership can change without a log entry, so poll for it if there are webhooks.
         let pause = if state.webhooks.is_empty() {
             Duration::MAX
         } else {
-            PAUSE
+            RETRY_DELAY
         };
         drop(state);
         let _ = timeout(pause, api.parts().committed.advanced(applied)).await;
-        sleep(GATHER).await;
+        sleep(BATCH_DELAY).await;
     }
 }
 
-fn leads(parts: &Parts) -> bool {
+fn is_leader(parts: &Parts) -> bool {
     parts.standing.leadership().leader == Some(parts.node)
 }
 
@@ -107,100 +107,104 @@ async fn deliver(api: Api, key: SubscriptionKey, salt: Digest) {
         match parts.signing.secret(&salt) {
             Some(secret) => break secret,
             // A new voter receives the CA key shortly.
-            None => sleep(PAUSE).await,
+            None => sleep(RETRY_DELAY).await,
         }
     };
-    let mut round = Round {
+    let mut task = DeliveryTask {
         parts,
         filter: None,
         secret,
-        course: Course::default(),
+        delivery: DeliveryState::default(),
         key,
     };
-    while leads(parts) {
+    while is_leader(parts) {
         let state = parts.committed.state();
-        let hook = state.webhooks.get(&round.key).filter(|hook| hook.salt == salt).cloned();
-        let (Some(hook), Some(logged)) = (hook, state.subscriptions.get(&round.key).cloned()) else {
+        let hook = state.webhooks.get(&task.key).filter(|hook| hook.salt == salt).cloned();
+        let (Some(hook), Some(subscription)) = (hook, state.subscriptions.get(&task.key).cloned()) else {
             return;
         };
-        let sound = round.secret.digest() == hook.secret && token_holds(&state, &hook, parts.standing.time());
+        let can_deliver = task.secret.digest() == hook.secret && is_token_valid(&state, &hook, parts.standing.time());
         let applied = state.applied.index;
         // Do not pin an old state in memory during a slow request.
         drop(state);
-        match sound {
-            true => round.step(&logged, &hook, applied).await,
+        match can_deliver {
+            true => task.step(&subscription, &hook, applied).await,
             false => parts.committed.advanced(applied).await,
         }
     }
 }
 
 /// The delivery task for one webhook.
-struct Round<'a> {
+struct DeliveryTask<'a> {
     parts: &'a Parts,
     key: SubscriptionKey,
     /// Created at the first event and reused, because it tracks the tenant's leases.
     filter: Option<Filter>,
     secret: SigningSecret,
-    course: Course,
+    delivery: DeliveryState,
 }
 
-impl Round<'_> {
-    async fn step(&mut self, logged: &SubscriptionState, hook: &WebhookState, applied: u64) {
+impl DeliveryTask<'_> {
+    async fn step(&mut self, subscription: &SubscriptionState, hook: &WebhookState, applied: u64) {
         let now = self.parts.standing.time();
-        match self.course.step(logged, hook, now) {
-            Step::Find(after) => self.find(after, logged, hook, now).await,
+        match self.delivery.step(subscription, hook, now) {
+            Step::Find(after) => self.find(after, subscription, hook, now).await,
             Step::Post(event) => {
                 let result = self.post(event, hook).await;
-                self.course.posted(event, result, hook, self.parts.standing.time());
+                self.delivery.posted(event, result, hook, self.parts.standing.time());
             }
             Step::Tell(delivery) => {
                 let key = self.key.clone();
                 let command = Command::ReportDelivery { key, delivery };
                 let proposing = self.parts.propose.propose(by_node(self.parts.node, command));
                 match timeout(self.parts.limits.propose_timeout, proposing).await {
-                    Ok(Outcome::Applied { .. } | Outcome::Refused { .. }) => self.course.told(),
-                    Ok(Outcome::Unknown { .. }) | Err(_) => sleep(PAUSE).await,
+                    Ok(Outcome::Applied { .. } | Outcome::Refused { .. }) => self.delivery.reported(),
+                    Ok(Outcome::Unknown { .. }) | Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
             Step::Wait(until) => {
                 let left = until.map_or(Duration::MAX, |until| Duration::from_millis(until.since(now).0));
                 tokio::select! {
-                    () = self.parts.committed.advanced(applied) => sleep(GATHER).await,
+                    () = self.parts.committed.advanced(applied) => sleep(BATCH_DELAY).await,
                     () = sleep(left) => {}
                 }
-                self.course.grown();
+                self.delivery.grown();
             }
         }
     }
 
     /// Scans the next batch for a matching event.
-    async fn find(&mut self, after: Cursor, logged: &SubscriptionState, hook: &WebhookState, now: Timestamp) {
+    async fn find(&mut self, after: Cursor, subscription: &SubscriptionState, hook: &WebhookState, now: Timestamp) {
         let records = match self.parts.committed.events(after, PAGE).await {
             Ok(records) => records,
             Err(error @ HistoryError::Compacted { through }) => {
-                return self.course.lost(through, error.to_string());
+                return self.delivery.lost(through, error.to_string());
             }
             // This node is backfilling the events from its peers.
-            Err(HistoryError::Reset { .. }) => return sleep(PAUSE).await,
+            Err(HistoryError::Reset { .. }) => return sleep(RETRY_DELAY).await,
             Err(error) => {
                 tracing::warn!(%error, "webhook delivery stalled; retrying");
-                return sleep(PAUSE).await;
+                return sleep(RETRY_DELAY).await;
             }
         };
         let Some(last) = records.last().map(|record| record.cursor) else {
-            return self.course.ended();
+            return self.delivery.ended();
         };
         let state = self.parts.committed.state();
-        let found = records.iter().find(|record| self.wants(&state, record, logged, hook));
+        let found = records
+            .iter()
+            .find(|record| self.wants(&state, record, subscription, hook));
         let reached = Some(found.map_or(last, |record| record.cursor));
         let floor = self.parts.committed.telemetry_floor();
-        if let Some(floor) = self.filter(logged, hook).lost_telemetry(floor, after, reached) {
-            return self.course.lost(floor, format!("telemetry up to {floor} has expired"));
+        if let Some(floor) = self.filter(subscription, hook).lost_telemetry(floor, after, reached) {
+            return self
+                .delivery
+                .lost(floor, format!("telemetry up to {floor} has expired"));
         }
         match found {
-            Some(record) => self.course.found(record.cursor),
+            Some(record) => self.delivery.found(record.cursor),
             None => {
-                self.course.passed(last, logged, now);
+                self.delivery.passed(last, subscription, now);
                 // Yield between batches of a long scan.
                 tokio::task::yield_now().await;
             }
@@ -209,14 +213,20 @@ impl Round<'_> {
 
     /// Whether an event is visible to the owner and matches the filter. Of a webhook's own events only tests are
     /// delivered, or each failure would produce another event to deliver.
-    fn wants(&mut self, state: &State, record: &EventRecord, logged: &SubscriptionState, hook: &WebhookState) -> bool {
+    fn wants(
+        &mut self,
+        state: &State,
+        record: &EventRecord,
+        subscription: &SubscriptionState,
+        hook: &WebhookState,
+    ) -> bool {
         if record.event.subscription() == Some(&self.key) {
             return matches!(record.event, Event::WebhookTested { .. });
         }
-        self.filter(logged, hook).passes(state, record)
+        self.filter(subscription, hook).passes(state, record)
     }
 
-    fn filter(&mut self, logged: &SubscriptionState, hook: &WebhookState) -> &mut Filter {
+    fn filter(&mut self, subscription: &SubscriptionState, hook: &WebhookState) -> &mut Filter {
         self.filter.get_or_insert_with(|| {
             let caller = Caller {
                 token: hook.token,
@@ -225,7 +235,8 @@ impl Round<'_> {
                 tenant: self.key.tenant.clone(),
                 project: None,
             };
-            Filter::of_subscription(caller, &logged.filter).for_reader(fragment::version(&hook.url).unwrap_or_default())
+            Filter::of_subscription(caller, &subscription.filter)
+                .for_reader(fragment::version(&hook.url).unwrap_or_default())
         })
     }
 
@@ -252,8 +263,8 @@ impl Round<'_> {
         let redacted = crate::event::redact::redacted(record, None);
         let record = redacted.as_ref().unwrap_or(record);
         let source = source(cluster);
-        let shown = CloudEventRef::of(&source, record).strict(fragment::is_strict(&hook.url));
-        let body = serde_json::to_vec(&shown).map_err(|error| error.to_string())?;
+        let cloud_event = CloudEventRef::of(&source, record).strict(fragment::is_strict(&hook.url));
+        let body = serde_json::to_vec(&cloud_event).map_err(|error| error.to_string())?;
         let (id, at_s) = (message_id(cluster, event), self.parts.clock.wall_ms() / 1_000);
         let message = Message {
             signature: self.signatures(&id, at_s, &body),
@@ -264,3 +275,5 @@ impl Round<'_> {
         self.parts.outlet.post(hook.url.clone(), message).await
     }
 }
+
+released_names!(dispatcher);

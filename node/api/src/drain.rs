@@ -17,7 +17,7 @@ use holdfast_storage::machine::state::Lease;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::node::find;
 use crate::problem::Failure;
@@ -31,15 +31,15 @@ use crate::read::Reading;
 pub async fn drain(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Posted(order): Posted<DrainOrder>,
+    JsonBody(body): JsonBody<DrainOrder>,
 ) -> Result<Response, Failure> {
     let node = find(&api.parts().committed.state(), &name)?;
     let command = Command::DrainNode {
         node,
-        span: Span(order.deadline_ms),
-        reason: order.reason,
+        span: Span(body.deadline_ms),
+        reason: body.reason,
     };
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
@@ -50,7 +50,7 @@ pub async fn drain(
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Drain progress", body = DrainView)))]
 pub async fn drained(reading: Reading, Path(name): Path<String>) -> Result<Response, Failure> {
-    Ok(reading.answer(&view(&reading, &name)?))
+    Ok(reading.respond(&view(&reading, &name)?))
 }
 
 /// As [`drained`], and adds `logs_copied`, which the state does not record.
@@ -63,7 +63,7 @@ pub(crate) async fn progress(
     if reading.state.cluster.level >= RESILIENCE {
         view.logs_copied = Some(api.jobs().is_ok_and(|jobs| jobs.logs_copied(view.node)));
     }
-    Ok(reading.answer(&view))
+    Ok(reading.respond(&view))
 }
 
 fn view(reading: &Reading, name: &str) -> Result<DrainView, Failure> {

@@ -13,11 +13,11 @@ use holdfast_client::wire::problem::code;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Posted;
+use crate::body::JsonBody;
 use crate::problem::Failure;
 
 /// Time to send the response before the daemon is killed.
-const ANSWER_MS: u64 = 100;
+const KILL_DELAY_MS: u64 = 100;
 
 /// Kills this daemon if it is the leader in the given term. Its service manager must restart it.
 #[utoipa::path(post, path = "/v1/drills/leader-kill", tag = "cluster", request_body = DrillOrder,
@@ -25,25 +25,25 @@ const ANSWER_MS: u64 = 100;
 pub async fn kill_leader(
     State(api): State<Api>,
     caller: Caller,
-    Posted(order): Posted<DrillOrder>,
+    JsonBody(body): JsonBody<DrillOrder>,
 ) -> Result<Response, Failure> {
     let Some(kill) = api.parts().kill.clone() else {
         let detail = "drills are disabled on this node; start it with --drills, or set `drills = true` under [node] in \
             its configuration";
         return Err(Failure::new(StatusCode::FORBIDDEN, code::DRILLS_OFF, detail));
     };
-    let now = api.parts().standing.leadership();
-    if now.leader != Some(api.parts().node) || now.term != order.term {
+    let leadership = api.parts().standing.leadership();
+    if leadership.leader != Some(api.parts().node) || leadership.term != body.term {
         let detail = format!(
             "this node is not the leader in term {}; its latest known term is {}",
-            order.term, now.term
+            body.term, leadership.term
         );
         return Err(Failure::new(StatusCode::CONFLICT, code::NOT_LEADING, detail));
     }
-    tracing::warn!(token = %caller.token, term = order.term, "killing the daemon for a drill requested by an operator");
+    tracing::warn!(token = %caller.token, term = body.term, "killing the daemon for a drill requested by an operator");
     tokio::spawn(async move {
-        tokio::time::sleep(Duration::from_millis(ANSWER_MS)).await;
+        tokio::time::sleep(Duration::from_millis(KILL_DELAY_MS)).await;
         kill();
     });
-    Ok((StatusCode::ACCEPTED, Json(Drill { in_ms: ANSWER_MS })).into_response())
+    Ok((StatusCode::ACCEPTED, Json(Drill { in_ms: KILL_DELAY_MS })).into_response())
 }

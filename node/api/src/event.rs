@@ -3,12 +3,12 @@
 //! A stream starts strictly after a position and follows the log indefinitely. Gaps are always reported. A tenant never
 //! sees another tenant's events, or events whose owner cannot be determined.
 
-pub mod beat;
+mod catch_up;
 pub mod channel;
 pub mod durable;
-mod far;
 pub mod filter;
 mod member;
+pub mod pacer;
 pub(crate) mod redact;
 pub mod ring;
 pub(crate) mod scan;
@@ -27,8 +27,8 @@ use holdfast_proto::id::Cursor;
 use holdfast_storage::machine::state::{State as Machine, SubscriptionState};
 use serde::{Deserialize, Serialize};
 
-use self::filter::{Filter, Wishes};
-use self::stream::Form;
+use self::filter::{Filter, FilterQuery};
+use self::stream::StreamFormat;
 use crate::Api;
 use crate::auth::Caller;
 use crate::event::durable::Owner;
@@ -94,11 +94,11 @@ pub async fn events(
     State(api): State<Api>,
     caller: Caller,
     Query(query): Query<EventQuery>,
-    Query(wishes): Query<Wishes>,
+    Query(filters): Query<FilterQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let resumed = headers.get("last-event-id").and_then(|value| value.to_str().ok());
-    let (filter, after) = asked(&api, caller, resumed, &query, &wishes).await?;
+    let (filter, after) = resolve_request(&api, caller, resumed, &query, &filters).await?;
     if let Some(limit) = query.limit {
         let reading = page_reading(&api, query.consistency.as_deref()).await?;
         return page(&api, reading, filter, after, limit).await;
@@ -107,69 +107,69 @@ pub async fn events(
         .get(ACCEPT)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let form = if accept.contains("application/x-ndjson") {
-        Form::Lines
+    let format = if accept.contains("application/x-ndjson") {
+        StreamFormat::Lines
     } else {
-        Form::ServerSent
+        StreamFormat::ServerSent
     };
-    stream::open(&api, filter, form, after)
+    stream::open(&api, filter, format, after)
 }
 
 /// Resolves a request to its filter and start position, for both HTTP and QUIC readers.
-pub async fn asked(
+pub async fn resolve_request(
     api: &Api,
     caller: Caller,
     resumed: Option<&str>,
     query: &EventQuery,
-    wishes: &Wishes,
+    filters: &FilterQuery,
 ) -> Result<(Filter, Cursor), Failure> {
-    let mut beginning = Beginning::new(resumed, query)?;
+    let mut start = StartPosition::new(resumed, query)?;
     let mut filter = match &query.subscription {
-        None => Filter::new(caller, wishes)?,
+        None => Filter::new(caller, filters)?,
         Some(name) => {
-            let subscribed = subscribed(api, &caller, name, query, wishes).await?;
-            if beginning == Beginning::Unsaid {
-                beginning = Beginning::After(subscribed.acknowledged);
+            let subscribed = load_subscription(api, &caller, name, query, filters).await?;
+            if start == StartPosition::Unsaid {
+                start = StartPosition::After(subscribed.acknowledged);
             }
             Filter::of_subscription(caller, &subscribed.filter)
         }
     };
     filter.strict = query.strict;
-    if beginning == Beginning::Start && query.limit.is_none() {
+    if start == StartPosition::Start && query.limit.is_none() {
         filter.telemetry_from = api.parts().committed.telemetry_floor();
     }
     check_cluster(api, query.cluster.as_deref())?;
-    if let Beginning::After(after) = beginning {
+    if let StartPosition::After(after) = start {
         check_past(api, after).await?;
     }
     Ok((
         filter.for_reader(query.version),
-        beginning.resolve(api, query.limit.is_some()),
+        start.resolve(api, query.limit.is_some()),
     ))
 }
 
 /// Loads the named subscription. It has its own filter, so filter parameters are rejected.
-async fn subscribed(
+async fn load_subscription(
     api: &Api,
     caller: &Caller,
     name: &str,
     query: &EventQuery,
-    wishes: &Wishes,
+    filters: &FilterQuery,
 ) -> Result<SubscriptionState, Failure> {
     caller.reject_member()?;
-    if *wishes != Wishes::default() {
+    if *filters != FilterQuery::default() {
         let detail = format!("subscription {name} has its own filter; omit the filter parameters");
         return Err(Failure::bad_request(detail));
     }
     let owner = Owner {
         owner: query.owner.clone(),
     };
-    durable::opened(api, &owner.key(caller, name)?).await
+    durable::load(api, &owner.key(caller, name)?).await
 }
 
 /// A reader's start position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beginning {
+pub enum StartPosition {
     /// Unspecified: a page starts at the first event, and a stream after the latest.
     Unsaid,
     /// At the oldest retained event.
@@ -180,14 +180,14 @@ pub enum Beginning {
     After(Cursor),
 }
 
-impl Beginning {
+impl StartPosition {
     /// `Last-Event-ID` takes precedence over the query, because a reconnecting client reuses its URL.
     fn new(resumed: Option<&str>, query: &EventQuery) -> Result<Self, Failure> {
         if query.after.is_some() && query.from.is_some() {
             return Err(Failure::bad_request("specify `after` or `from`, not both"));
         }
-        let said = resumed.or(query.after.as_deref());
-        match (said, query.from.as_deref()) {
+        let requested = resumed.or(query.after.as_deref());
+        match (requested, query.from.as_deref()) {
             (Some(text), _) => Ok(Self::After(text.parse()?)),
             (None, None) => Ok(Self::Unsaid),
             (None, Some(word)) => Self::from_word(word),
@@ -219,8 +219,9 @@ impl Beginning {
 fn check_cluster(api: &Api, cluster: Option<&str>) -> Result<(), Failure> {
     let here = api.parts().committed.state().cluster.id.map(|id| id.to_string());
     match (cluster, here) {
-        (Some(said), Some(here)) if said != here => {
-            let detail = format!("position belongs to cluster {said}, but this is {here}; restart with ?from=start");
+        (Some(requested), Some(here)) if requested != here => {
+            let detail =
+                format!("position belongs to cluster {requested}, but this is {here}; restart with ?from=start");
             Err(Failure::new(StatusCode::CONFLICT, code::OTHER_CLUSTER, detail))
         }
         _ => Ok(()),
@@ -249,7 +250,7 @@ async fn check_past(api: &Api, after: Cursor) -> Result<(), Failure> {
 async fn page_reading(api: &Api, consistency: Option<&str>) -> Result<Reading, Failure> {
     match consistency {
         None => Ok(fresh(api).await.unwrap_or_else(|_| stale(api))),
-        said => read(api, said).await,
+        requested => read(api, requested).await,
     }
 }
 
@@ -269,8 +270,8 @@ async fn page(
         end: false,
         telemetry_expired: None,
     };
-    let mut looked_at = 0;
-    while passed.len() < limit && looked_at < PAGE_SCAN_MAX {
+    let mut scanned = 0;
+    while passed.len() < limit && scanned < PAGE_SCAN_MAX {
         let records = committed.events(page.next, PAGE_MAX).await?;
         page.end = records.is_empty();
         if page.end {
@@ -284,7 +285,7 @@ async fn page(
             if passed.len() == limit {
                 break;
             }
-            looked_at += 1;
+            scanned += 1;
             page.next = record.cursor;
             if filter.passes(&state, record) {
                 let redacted = redact::redacted(record, Some(filter.caller()));
@@ -297,10 +298,12 @@ async fn page(
         .iter()
         .map(|record| CloudEventRef::of(&source, record).strict(filter.strict));
     page.events.extend(shown);
-    Ok(reading.answer(&page))
+    Ok(reading.respond(&page))
 }
 
 /// Converts an event to a CloudEvent.
 pub fn present(state: &Machine, record: &EventRecord) -> CloudEvent {
     CloudEvent::of(state.cluster.id, record)
 }
+
+released_names!(event);

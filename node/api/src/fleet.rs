@@ -15,7 +15,7 @@ use holdfast_storage::machine::state::{Slot, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::node::find;
 use crate::problem::Failure;
@@ -102,7 +102,7 @@ fn view(state: &Machine) -> FleetHealth {
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Risks", body = FleetHealth)))]
 pub(crate) async fn health(reading: Reading) -> Response {
-    reading.answer(&view(&reading.state))
+    reading.respond(&view(&reading.state))
 }
 
 /// Replaces the policy for GPUs at risk and for idle leases.
@@ -111,8 +111,8 @@ pub(crate) async fn health(reading: Reading) -> Response {
 pub(crate) async fn set_policy(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(policy): Posted<HealthPolicy>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(policy): JsonBody<HealthPolicy>,
 ) -> Result<Response, Failure> {
     Ok(issue(&api, &caller, request, FleetAction::Policy(policy).into())
         .await?
@@ -155,7 +155,7 @@ fn maintenance_view(state: &Machine) -> MaintenanceView {
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The run", body = MaintenanceView)))]
 pub(crate) async fn maintenance(reading: Reading) -> Response {
-    reading.answer(&maintenance_view(&reading.state))
+    reading.respond(&maintenance_view(&reading.state))
 }
 
 /// Starts rolling maintenance: each node is drained, runs the command from its own configuration, and is checked and uncordoned.
@@ -164,8 +164,8 @@ pub(crate) async fn maintenance(reading: Reading) -> Response {
 pub(crate) async fn start(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(order): Posted<MaintenanceOrder>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(order): JsonBody<MaintenanceOrder>,
 ) -> Result<Response, Failure> {
     let (state, leader) = (fresh(&api).await?.state, api.parts().standing.leadership().leader);
     let mut nodes = order
@@ -197,7 +197,11 @@ pub(crate) async fn start(
 /// Stops rolling maintenance. Commands that are running finish.
 #[utoipa::path(delete, path = "/v1/maintenance", tag = "nodes", operation_id = "stop_maintenance",
     responses((status = 200, description = "Stopping", body = Applied)))]
-pub(crate) async fn stop(State(api): State<Api>, caller: Caller, Named(request): Named) -> Result<Response, Failure> {
+pub(crate) async fn stop(
+    State(api): State<Api>,
+    caller: Caller,
+    IdempotencyKey(request): IdempotencyKey,
+) -> Result<Response, Failure> {
     Ok(issue(&api, &caller, request, FleetAction::Stop.into()).await?.applied())
 }
 

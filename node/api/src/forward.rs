@@ -25,7 +25,7 @@ use crate::problem::Failure;
 /// Time to connect to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a voter to commit a join and sign the certificate.
-const ADMITTED_WITHIN: Duration = Duration::from_secs(8);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Idle time before, and between, TCP keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
@@ -50,13 +50,13 @@ pub fn peers(tls: ClientConfig) -> Result<reqwest::Client, reqwest::Error> {
 }
 
 /// Builds a join request to a voter. Its timeout does not exceed the joining node's.
-pub fn admission(peers: &reqwest::Client, address: &str, order: &JoinRequest) -> RequestBuilder {
+pub fn admission(peers: &reqwest::Client, address: &str, request: &JoinRequest) -> RequestBuilder {
     let url = format!("https://{address}/v1/join");
     peers
         .post(url)
         .header(FORWARDED, "1")
-        .timeout(ADMITTED_WITHIN)
-        .json(order)
+        .timeout(JOIN_TIMEOUT)
+        .json(request)
 }
 
 /// Builds a request for a rank's log on the node that wrote it.
@@ -80,7 +80,7 @@ pub fn member_log(
 }
 
 /// Timeout for the other node's response headers.
-const RESPONSE_WITHIN: Duration = Duration::from_secs(8);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The node that runs or last ran a rank of a lease.
 pub(crate) fn node_of(lease: &Lease, rank: u32) -> Result<NodeId, Failure> {
@@ -136,10 +136,10 @@ pub(crate) async fn get_with(
     headers: &HeaderMap,
     body: Option<Vec<u8>>,
 ) -> Result<reqwest::Response, Failure> {
-    let known = api.parts().committed.state().nodes.get(&node).cloned();
-    let label = known
+    let target = api.parts().committed.state().nodes.get(&node).cloned();
+    let label = target
         .as_ref()
-        .map_or_else(|| node.to_string(), |known| known.spec.label.to_string());
+        .map_or_else(|| node.to_string(), |target| target.spec.label.to_string());
     let unreachable = || {
         Failure::new(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -147,11 +147,11 @@ pub(crate) async fn get_with(
             format!("node {label} is unreachable"),
         )
     };
-    let known = known.filter(|known| known.status == NodeStatus::Ready && !headers.contains_key(FORWARDED));
-    let mut request = api
-        .parts()
-        .peers
-        .get(format!("https://{}{path}", known.ok_or_else(unreachable)?.spec.address));
+    let target = target.filter(|target| target.status == NodeStatus::Ready && !headers.contains_key(FORWARDED));
+    let mut request = api.parts().peers.get(format!(
+        "https://{}{path}",
+        target.ok_or_else(unreachable)?.spec.address
+    ));
     request = request.header(AUTHORIZATION, grant.await.ok_or_else(unreachable)?);
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION] {
         if let Some(value) = headers.get(&name) {
@@ -161,7 +161,7 @@ pub(crate) async fn get_with(
     if let Some(body) = body {
         request = request.body(body);
     }
-    let sent = tokio::time::timeout(RESPONSE_WITHIN, request.header(FORWARDED, "1").send()).await;
+    let sent = tokio::time::timeout(RESPONSE_TIMEOUT, request.header(FORWARDED, "1").send()).await;
     let response = sent.ok().and_then(Result::ok).ok_or_else(unreachable)?;
     let status = response.status();
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {

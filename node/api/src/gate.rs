@@ -83,7 +83,7 @@ pub(crate) async fn resolve(
         return Err(Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "out-of-range", detail));
     }
     for lease in all {
-        let unknown = || Failure::refused(Rejection::LeaseUnknown { lease }, None);
+        let unknown = || Failure::rejected(Rejection::LeaseUnknown { lease }, None);
         let is_visible = |owner: &TenantId| owner == tenant && caller.sees_lease(state, tenant, lease);
         let recorded = state.enclosing_array(lease).map(|array| &array.template.requested);
         if let Some(known) = recorded.or_else(|| Some(&*state.leases.get(&lease)?.requested)) {
@@ -113,7 +113,7 @@ pub(crate) async fn resolve(
             .find(|input| input.lease == lease && !has_files)
         {
             let path = input.path.chars().take(200).collect();
-            return Err(Failure::refused(GateProblem::NoOutput { lease, path }.into(), None));
+            return Err(Failure::rejected(GateProblem::NoOutput { lease, path }.into(), None));
         }
         for ids in fields
             .after

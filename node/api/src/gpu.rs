@@ -12,7 +12,7 @@ use holdfast_storage::machine::state::{Sharer, Slot, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::peer::CheckLog;
 use crate::problem::Failure;
@@ -26,7 +26,7 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
     let state = &reading.state;
     let mut gpus: Vec<GpuView> = state.devices.values().map(|slot| view(state, slot, &caller)).collect();
     gpus.sort_by(|left, right| (&left.label, left.id).cmp(&(&right.label, right.id)));
-    Ok(reading.answer(&GpuList { gpus }))
+    Ok(reading.respond(&GpuList { gpus }))
 }
 
 /// Sets a GPU's health grade, taking it out of service or returning it to service.
@@ -38,9 +38,9 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
 pub async fn grade(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
-    Posted(order): Posted<GradeOrder>,
+    JsonBody(body): JsonBody<GradeOrder>,
 ) -> Result<Response, Failure> {
     let device: DeviceId = id.parse()?;
     let state = api.parts().committed.state();
@@ -53,9 +53,9 @@ pub async fn grade(
     })?;
     let edge = HealthEdge {
         device,
-        grade: order.grade,
+        grade: body.grade,
         xid: None,
-        reason: order.reason,
+        reason: body.reason,
     };
     Ok(
         issue(&api, &caller, request, Command::GradeDevice { node: slot.node, edge })
@@ -93,7 +93,7 @@ pub(crate) async fn check(
         .fetch(&api, slot.node)
         .await
         .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(reading.answer(&view))
+    Ok(reading.respond(&view))
 }
 
 /// Returns a device's API representation, without the leases that `caller` may not see.

@@ -63,7 +63,7 @@ pub(crate) async fn utilization(
 ) -> Result<Response, Failure> {
     let reading = read(&api, query.consistency.as_deref()).await?;
     let since_ms = query.since_ms.unwrap_or(reading.now.0.saturating_sub(24 * HOUR_MS));
-    Ok(reading.answer(&report(&api, &reading, since_ms, READ_WITHIN).await))
+    Ok(reading.respond(&report(&api, &reading, since_ms, READ_WITHIN).await))
 }
 
 /// Only the leader has these series, so that not every node reads its log.

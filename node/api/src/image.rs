@@ -24,7 +24,7 @@ use crate::Api;
 use crate::admission::require_active;
 use crate::auth::Caller;
 use crate::backend::{JobError, PinnedImage};
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::{conditions, resources};
 use crate::problem::Failure;
@@ -39,7 +39,7 @@ pub(crate) async fn list(reading: Reading) -> Response {
     let images = catalog::of(&reading.state)
         .into_iter()
         .map(|(name, variants)| ImageView { name, variants });
-    reading.answer(&ImageList {
+    reading.respond(&ImageList {
         images: images.collect(),
     })
 }
@@ -51,9 +51,9 @@ pub(crate) async fn list(reading: Reading) -> Response {
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Posted(ImageOrder { variants }): Posted<ImageOrder>,
+    JsonBody(ImageOrder { variants }): JsonBody<ImageOrder>,
 ) -> Result<Response, Failure> {
     let setting = Box::new(Setting::Image {
         name: name.parse()?,
@@ -76,7 +76,7 @@ pub(crate) async fn admit(
     root: Option<Mount>,
 ) -> Result<Fields, Failure> {
     if order.job.image.is_none() && order.job.volumes.is_empty() && root.is_none() {
-        return check_folder(api, tenant, order).map(|()| Fields::default());
+        return check_working_dir(api, tenant, order).map(|()| Fields::default());
     }
     require_active(api, tenant).await?;
     let state = fresh(api).await?.state;
@@ -89,7 +89,7 @@ pub(crate) fn is_listed(state: &Machine, name: &Name) -> bool {
         .any(|known| known.as_str().eq_ignore_ascii_case(name.as_str()))
 }
 
-fn check_folder(api: &Api, tenant: &TenantId, order: &LeaseOrder) -> Result<(), Failure> {
+fn check_working_dir(api: &Api, tenant: &TenantId, order: &LeaseOrder) -> Result<(), Failure> {
     if order.folder.is_some() && api.parts().committed.state().sandbox_uid(tenant).is_some() {
         let detail =
             "a sandboxed tenant cannot use --folder; upload the directory with `holdfast run`, or `cd` in the command";
@@ -107,7 +107,7 @@ pub(crate) async fn admit_in(
     order: &mut LeaseOrder,
     root: Option<Mount>,
 ) -> Result<(Fields, Option<String>), Failure> {
-    check_folder(api, tenant, order)?;
+    check_working_dir(api, tenant, order)?;
     let mut fields = volume::take_mounts(state, tenant, user.as_deref(), order, root)?;
     let request = Request {
         state,

@@ -17,7 +17,7 @@ use holdfast_client::wire::cluster::JoinResponse;
 use holdfast_client::wire::problem::code;
 
 use crate::backend::AdmitError;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::problem::Failure;
 use crate::{Api, cluster, forward};
 
@@ -26,22 +26,22 @@ use crate::{Api, cluster, forward};
     responses((status = 200, description = "Node certificate and initial peers", body = Object)))]
 pub async fn join(
     State(api): State<Api>,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     headers: HeaderMap,
-    Posted(order): Posted<JoinRequest>,
+    JsonBody(join_request): JsonBody<JoinRequest>,
 ) -> Result<Response, Failure> {
     if headers.contains_key(PROBE_HEADER) {
-        probe::check(&api, &order).await?;
+        probe::check(&api, &join_request).await?;
     }
-    match api.parts().admit.admit(order.clone()).await {
+    match api.parts().admit.admit(join_request.clone()).await {
         Ok(answer) => {
             let warnings = Vec::from_iter(cluster::too_few_nodes(&api.parts().committed.state()));
             Ok(Json(JoinResponse { answer, warnings }).into_response())
         }
-        Err(AdmitError::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
+        Err(AdmitError::Refused { rejection, index }) => Err(Failure::rejected(rejection, Some(index))),
         Err(AdmitError::Malformed { reason }) => Err(Failure::bad_request(reason)),
         Err(AdmitError::Unknown { reason }) => Err(Failure::unknown(request, &reason)),
-        Err(AdmitError::NotHere) if !headers.contains_key(FORWARDED) => passed_on(&api, &order).await,
+        Err(AdmitError::NotHere) if !headers.contains_key(FORWARDED) => forward_to_voter(&api, &join_request).await,
         Err(error @ AdmitError::NotHere) => Err(Failure::new(
             StatusCode::MISDIRECTED_REQUEST,
             code::NOT_HERE,
@@ -51,7 +51,7 @@ pub async fn join(
 }
 
 /// Forwards a join to each voter in turn, and returns the response of the first that can sign certificates.
-async fn passed_on(api: &Api, order: &JoinRequest) -> Result<Response, Failure> {
+async fn forward_to_voter(api: &Api, join_request: &JoinRequest) -> Result<Response, Failure> {
     let state = api.parts().committed.state();
     let others = state.cluster.voters.iter().filter(|voter| **voter != api.parts().node);
     let addresses: Vec<String> = others
@@ -59,22 +59,25 @@ async fn passed_on(api: &Api, order: &JoinRequest) -> Result<Response, Failure> 
         .map(|voter| voter.spec.address.to_string())
         .collect();
     for address in &addresses {
-        let Ok(answer) = forward::admission(&api.parts().peers, address, order).send().await else {
+        let Ok(upstream) = forward::admission(&api.parts().peers, address, join_request)
+            .send()
+            .await
+        else {
             continue;
         };
-        let status = answer.status();
+        let status = upstream.status();
         if status == StatusCode::MISDIRECTED_REQUEST {
             continue;
         }
-        let kind = answer.headers().get(CONTENT_TYPE).cloned();
-        let Ok(body) = answer.bytes().await else {
+        let kind = upstream.headers().get(CONTENT_TYPE).cloned();
+        let Ok(body) = upstream.bytes().await else {
             break;
         };
-        let mut passed = (status, body).into_response();
+        let mut response = (status, body).into_response();
         if let Some(kind) = kind {
-            passed.headers_mut().insert(CONTENT_TYPE, kind);
+            response.headers_mut().insert(CONTENT_TYPE, kind);
         }
-        return Ok(passed);
+        return Ok(response);
     }
     let detail = format!(
         "this node cannot sign certificates or reach a voter; join through a voter: {}",

@@ -22,19 +22,19 @@ use holdfast_proto::frame;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::auth::{Caller, Needs, identify};
-use crate::command::{Done, issue_many};
+use crate::auth::{AuthPolicy, Caller, authenticate};
+use crate::command::{AppliedCommand, issue_many};
 use crate::middleware::{busy, voters};
 use crate::problem::Failure;
 use crate::{Api, event, revocation};
 
 /// Time for a client to send its token after opening a channel.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum frames in flight per channel. Further frames stay unread, which applies backpressure.
-const GROUPS_MAX: usize = 256;
+const FRAMES_IN_FLIGHT_MAX: usize = 256;
 /// Frames with fewer commands are handled on the thread that read them. Offloading adds two thread wakeups to the
 /// latency, each about as costly as the commands.
-const HANDED_OVER_MIN: usize = 32;
+const OFFLOAD_COMMANDS_MIN: usize = 32;
 /// The path label of these commands in request metrics.
 const PATH: &str = "client-lane";
 
@@ -55,28 +55,28 @@ impl LaneService {
         }
     }
 
-    async fn serve(self, mut channel: Channel, send_away: Offload) {
-        let greeting = match tokio::time::timeout(HELLO_WAIT, greeted(&mut *channel.source)).await {
-            Ok(Some(Ok(greeting))) => greeting,
-            Ok(Some(Err(failure))) => return turn_away(&mut channel, &failure).await,
+    async fn serve(self, mut channel: Channel, offload: Offload) {
+        let handshake = match tokio::time::timeout(HANDSHAKE_TIMEOUT, read_handshake(&mut *channel.source)).await {
+            Ok(Some(Ok(handshake))) => handshake,
+            Ok(Some(Err(failure))) => return reject(&mut channel, &failure).await,
             Ok(None) | Err(_) => return,
         };
         // Authenticate first, so that clients without a valid token cannot use up stream slots.
-        let caller = identify(&self.api, &greeting.bearer).await;
-        let caller = match caller.and_then(|caller| caller.check(Needs::AnyToken).map(|()| caller)) {
-            Err(failure) => return turn_away(&mut channel, &failure).await,
+        let caller = authenticate(&self.api, &handshake.bearer).await;
+        let caller = match caller.and_then(|caller| caller.check(AuthPolicy::AnyToken).map(|()| caller)) {
+            Err(failure) => return reject(&mut channel, &failure).await,
             Ok(caller) => caller,
         };
-        match greeting.events {
+        match handshake.events {
             Some(query) => {
-                send_away();
+                offload();
                 // However the task ends, the channel is closed.
                 drop(self.runtime.clone().spawn(self.subscribe(caller, query, channel)).await);
             }
             None => {
                 let _slot = match self.api.admit_stream(&caller.party()) {
                     Ok(slot) => slot,
-                    Err(failure) => return turn_away(&mut channel, &failure).await,
+                    Err(failure) => return reject(&mut channel, &failure).await,
                 };
                 if channel.sink.send(self.welcome()).await.is_ok() {
                     // Keep the channel open for a while to reject commands with the reason. Closing it leaves their
@@ -86,7 +86,7 @@ impl LaneService {
                         tokio::time::sleep(self.api.limits().slow_after).await;
                     };
                     tokio::select! {
-                        () = self.clone().converse(greeting.bearer, channel) => {}
+                        () = self.clone().serve_commands(handshake.bearer, channel) => {}
                         () = revoked => {}
                     }
                 }
@@ -96,10 +96,10 @@ impl LaneService {
 
     async fn subscribe(self, caller: Caller, query: String, mut channel: Channel) {
         match event::channel::open(&self.api, caller, &query).await {
-            Err(failure) => turn_away(&mut channel, &failure).await,
-            Ok(pieces) => {
+            Err(failure) => reject(&mut channel, &failure).await,
+            Ok(chunks) => {
                 if channel.sink.send(self.welcome()).await.is_ok() {
-                    event::channel::carry(channel, pieces).await;
+                    event::channel::forward(channel, chunks).await;
                 }
             }
         }
@@ -128,12 +128,12 @@ impl LaneService {
     }
 
     /// Reads commands and writes their outcomes until either side closes.
-    async fn converse(self, bearer: BearerToken, channel: Channel) {
+    async fn serve_commands(self, bearer: BearerToken, channel: Channel) {
         let Channel { sink, source } = channel;
-        let (tell, told) = mpsc::channel(GROUPS_MAX);
-        let reading = self.read(&bearer, source, tell);
+        let (sender, receiver) = mpsc::channel(FRAMES_IN_FLIGHT_MAX);
+        let reading = self.read(&bearer, source, sender);
         tokio::pin!(reading);
-        let writing = self.write(sink, told);
+        let writing = self.write(sink, receiver);
         tokio::pin!(writing);
         tokio::select! {
             // Still report the outcomes of commands in flight.
@@ -147,89 +147,90 @@ impl LaneService {
         &self,
         bearer: &BearerToken,
         mut source: Box<dyn FrameSource>,
-        tell: mpsc::Sender<Vec<CommandResult>>,
+        sender: mpsc::Sender<Vec<CommandResult>>,
     ) {
-        let places = Arc::new(Semaphore::new(GROUPS_MAX));
-        while let Ok(place) = places.clone().acquire_owned().await {
+        let permits = Arc::new(Semaphore::new(FRAMES_IN_FLIGHT_MAX));
+        while let Ok(permit) = permits.clone().acquire_owned().await {
             let Ok(Some(bytes)) = source.next().await else { return };
-            let asked: CommandBatch = match frame::decode(kind::COMMANDS, &bytes) {
-                Ok(asked) => asked,
+            let batch: CommandBatch = match frame::decode(kind::COMMANDS, &bytes) {
+                Ok(batch) => batch,
                 Err(error) => {
                     tracing::debug!(%error, "client sent an invalid frame");
                     return;
                 }
             };
-            let caller = identify(&self.api, bearer).await;
-            let runtime = match asked.asks.len() {
-                ..HANDED_OVER_MIN => Handle::current(),
+            let caller = authenticate(&self.api, bearer).await;
+            let runtime = match batch.asks.len() {
+                ..OFFLOAD_COMMANDS_MIN => Handle::current(),
                 _ => self.runtime.clone(),
             };
-            let answered = self.clone().answer(caller, asked.asks, bytes.len());
-            let tell = tell.clone();
+            let results = self.clone().execute(caller, batch.asks, bytes.len());
+            let sender = sender.clone();
             runtime.spawn(async move {
                 // Fails only if the client has disconnected.
-                let _ = tell.send(answered.await).await;
-                drop(place);
+                let _ = sender.send(results.await).await;
+                drop(permit);
             });
         }
     }
 
-    fn answer(
+    fn execute(
         self,
         caller: Result<Caller, Failure>,
-        asks: Vec<CommandRequest>,
+        requests: Vec<CommandRequest>,
         bytes: usize,
     ) -> impl Future<Output = Vec<CommandResult>> + Send {
         let admitted = caller.and_then(|caller| {
-            let slot = self.api.admit_requests(&caller.party(), asks.len())?;
+            let slot = self.api.admit_requests(&caller.party(), requests.len())?;
             Ok((caller, slot))
         });
         async move {
-            let events = asks.iter().any(|ask| ask.events);
-            let (numbers, mut orders): (Vec<_>, Vec<_>) = asks
+            let events = requests.iter().any(|item| item.events);
+            let (numbers, mut commands): (Vec<_>, Vec<_>) = requests
                 .into_iter()
-                .map(|ask| ((ask.number, ask.events), (ask.request, ask.command)))
+                .map(|item| ((item.number, item.events), (item.request, item.command)))
                 .unzip();
-            let mut ends = match admitted {
+            let mut results = match admitted {
                 Ok((caller, slot)) => {
-                    orders.truncate(slot.count());
-                    issue_many(&self.api, &caller, orders, bytes, events).await
+                    commands.truncate(slot.count());
+                    issue_many(&self.api, &caller, commands, bytes, events).await
                 }
                 Err(failure) => vec![Err(failure); numbers.len()],
             };
-            ends.resize_with(numbers.len(), || Err(busy()));
-            self.count(&ends);
-            let told = numbers.into_iter().zip(ends);
-            told.map(|((number, events), end)| CommandResult {
-                number,
-                outcome: outcome(end, events),
-            })
-            .collect()
+            results.resize_with(numbers.len(), || Err(busy()));
+            self.count(&results);
+            let numbered = numbers.into_iter().zip(results);
+            numbered
+                .map(|((number, events), result)| CommandResult {
+                    number,
+                    outcome: outcome(result, events),
+                })
+                .collect()
         }
     }
 
-    fn count(&self, ends: &[Result<Done, Failure>]) {
-        let applied = ends.iter().filter(|end| end.is_ok()).count();
+    fn count(&self, results: &[Result<AppliedCommand, Failure>]) {
+        let applied = results.iter().filter(|result| result.is_ok()).count();
         self.api
             .requests
             .add(&Method::POST, PATH, StatusCode::OK, applied as u64);
-        for failure in ends.iter().filter_map(|end| end.as_ref().err()) {
+        for failure in results.iter().filter_map(|result| result.as_ref().err()) {
             let status = StatusCode::from_u16(failure.problem().status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
             self.api.requests.add(&Method::POST, PATH, status, 1);
         }
     }
 
     /// Writes outcomes, coalescing all that are ready into one frame.
-    async fn write(&self, mut sink: Box<dyn FrameSink>, mut told: mpsc::Receiver<Vec<CommandResult>>) {
-        while let Some(mut ends) = told.recv().await {
-            while let Ok(more) = told.try_recv() {
-                ends.extend(more);
+    async fn write(&self, mut sink: Box<dyn FrameSink>, mut outcomes: mpsc::Receiver<Vec<CommandResult>>) {
+        while let Some(mut results) = outcomes.recv().await {
+            while let Ok(more) = outcomes.try_recv() {
+                results.extend(more);
             }
-            let told = ResultBatch {
+            let outcomes = ResultBatch {
                 leader: self.leader_elsewhere(),
-                ends,
+                ends: results,
             };
-            if sink.send(frame::encode(kind::RESULTS, &told)).await.is_err() {
+            if sink.send(frame::encode(kind::RESULTS, &outcomes)).await.is_err() {
                 return;
             }
         }
@@ -239,20 +240,20 @@ impl LaneService {
 }
 
 impl ClientService for LaneService {
-    fn serve(self: Arc<Self>, channel: Channel, send_away: Offload) -> BoxFuture<'static, ()> {
-        Box::pin(Self::serve((*self).clone(), channel, send_away))
+    fn serve(self: Arc<Self>, channel: Channel, offload: Offload) -> BoxFuture<'static, ()> {
+        Box::pin(Self::serve((*self).clone(), channel, offload))
     }
 }
 
 /// The content of a channel's first frame.
-struct Greeting {
+struct Handshake {
     bearer: BearerToken,
     /// The event query, if the channel is a subscription.
     events: Option<String>,
 }
 
 /// Reads the handshake. Returns `None` if the channel closes or the frame cannot be decoded.
-async fn greeted(source: &mut dyn FrameSource) -> Option<Result<Greeting, Failure>> {
+async fn read_handshake(source: &mut dyn FrameSource) -> Option<Result<Handshake, Failure>> {
     let bytes = source.next().await.ok()??;
     let (token, events) = match frame::open(&bytes).ok()? {
         (deliver::kind::SUBSCRIBE, payload) => {
@@ -264,16 +265,16 @@ async fn greeted(source: &mut dyn FrameSource) -> Option<Result<Greeting, Failur
     let malformed = |error: holdfast_base::bearer::BearerError| {
         Failure::new(StatusCode::UNAUTHORIZED, code::TOKEN_MALFORMED, error.to_string())
     };
-    let greeting = |bearer| Greeting { bearer, events };
-    Some(token.parse().map(greeting).map_err(malformed))
+    let handshake = |bearer| Handshake { bearer, events };
+    Some(token.parse().map(handshake).map_err(malformed))
 }
 
-async fn turn_away(channel: &mut Channel, failure: &Failure) {
-    let refused = HelloResponse::Refused(ErrorResponse::from(failure.problem()));
+async fn reject(channel: &mut Channel, failure: &Failure) {
+    let rejection = HelloResponse::Refused(ErrorResponse::from(failure.problem()));
     // Best effort: the client may have disconnected.
     if channel
         .sink
-        .send(frame::encode(kind::HELLO_RESPONSE, &refused))
+        .send(frame::encode(kind::HELLO_RESPONSE, &rejection))
         .await
         .is_ok()
     {
@@ -281,8 +282,8 @@ async fn turn_away(channel: &mut Channel, failure: &Failure) {
     }
 }
 
-fn outcome(end: Result<Done, Failure>, events: bool) -> Outcome {
-    match end {
+fn outcome(result: Result<AppliedCommand, Failure>, events: bool) -> Outcome {
+    match result {
         Ok(done) => Outcome::Applied {
             index: done.index,
             events: if events { done.events } else { Vec::new() },

@@ -36,7 +36,7 @@ use serde::Deserialize;
 pub use self::list::ListQuery;
 use crate::account::notice;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::checkpoint::failover;
 use crate::cluster::currency_of;
 use crate::command::issue;
@@ -48,7 +48,7 @@ use crate::order::{accepted, shares};
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources, tenant_of};
 use crate::problem::Failure;
-use crate::quote::{limited, powered};
+use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::{Reading, fresh};
 use crate::{Api, archive, array, gate, volume};
 
@@ -62,39 +62,43 @@ const HISTORY_MAX: usize = 10_000;
 pub async fn create(
     api: State<Api>,
     caller: Caller,
-    request: Named,
-    order: Resolved<LeaseOrder>,
+    request: IdempotencyKey,
+    spec: Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
-    create_with_options(api, caller, request, order.with_default_options()).await
+    create_with_options(api, caller, request, spec.with_default_options()).await
 }
 
 pub(crate) async fn create_with_options(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
+    IdempotencyKey(request): IdempotencyKey,
+    Resolved(LeaseRequest {
+        order: mut spec,
+        options,
+        ..
+    }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
-    let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let tenant = tenant_of(&caller, spec.tenant.clone())?;
     let optional = gate::admit(&api, &caller, Some(request), &tenant, &options).await?;
     let user = crate::secret::user_for(&api, &caller, None);
-    let mut fields = crate::image::admit(&api, &tenant, user, &mut order, volume::copied_root(&options)).await?;
+    let mut fields = crate::image::admit(&api, &tenant, user, &mut spec, volume::copied_root(&options)).await?;
     volume::sync_mounts(&api, &caller, request, &tenant, &fields).await?;
-    crate::upload::measure(&api, &tenant, &mut order.job).await?;
+    crate::upload::measure(&api, &tenant, &mut spec.job).await?;
     // From version 19, the state machine chooses the reservation.
-    if order.plan == Plan::Reserved && (BILLING..ACCOUNTING).contains(&api.parts().committed.state().cluster.level) {
+    if spec.plan == Plan::Reserved && (BILLING..ACCOUNTING).contains(&api.parts().committed.state().cluster.level) {
         // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but it is
         // deduplicated by its request ID.
         let reading = fresh(&api).await?;
-        claim(&reading.state, &tenant, &mut order, reading.now);
+        claim(&reading.state, &tenant, &mut spec, reading.now);
     }
-    let (wanted, limits) = (resources(order.clone()), conditions(&order));
-    powered(&api.parts().committed.state(), &wanted, &limits)?;
-    fields.merge(&shares(&order, api.parts().committed.state().cluster.level));
+    let (wanted, limits) = (resources(spec.clone()), conditions(&spec));
+    check_rack_power(&api.parts().committed.state(), &wanted, &limits)?;
+    fields.merge(&shares(&spec, api.parts().committed.state().cluster.level));
     fields.merge(&optional);
-    fields.merge(&crate::link::of_request(&api, &tenant, &order, &options).await?);
-    let done = issue(&api, &caller, request, command(order, tenant).with_fields(fields))
+    fields.merge(&crate::link::of_request(&api, &tenant, &spec, &options).await?);
+    let done = issue(&api, &caller, request, command(spec, tenant).with_fields(fields))
         .await
-        .map_err(|failure| limited(&api.parts().committed.state(), &wanted, &limits, failure))?;
+        .map_err(|failure| explain_constraints(&api.parts().committed.state(), &wanted, &limits, failure))?;
     Ok(accepted(&done))
 }
 
@@ -110,7 +114,7 @@ pub async fn list(
     reading: Reading,
     Query(query): Query<ListQuery>,
 ) -> Result<Response, Failure> {
-    Ok(reading.answer(&list::page(&api, &caller, &reading, &query).await?))
+    Ok(reading.respond(&list::page(&api, &caller, &reading, &query).await?))
 }
 
 /// Shows a lease.
@@ -127,9 +131,9 @@ pub async fn show(
     let state = &reading.state;
     let lease = id.parse()?;
     let found = find(&api, &caller, &reading, state.array(lease).map_or(lease, Array::run)).await?;
-    let mut view = found.ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))?;
+    let mut view = found.ok_or_else(|| Failure::rejected(Rejection::LeaseUnknown { lease }, None))?;
     view.goodput = crate::goodput::of_lease(&api, &reading, view.id).await;
-    Ok(reading.answer(&notice::attach(state, view)))
+    Ok(reading.respond(&notice::attach(state, view)))
 }
 
 /// Finds a lease in the state, in the archive, or else in the record of its array.
@@ -155,7 +159,7 @@ async fn find(api: &Api, caller: &Caller, reading: &Reading, id: LeaseId) -> Res
 pub async fn release(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
     let lease = id.parse()?;
@@ -171,9 +175,9 @@ pub async fn release(
 pub async fn renew(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
-    Posted(renewal): Posted<LeaseRenewal>,
+    JsonBody(renewal): JsonBody<LeaseRenewal>,
 ) -> Result<Response, Failure> {
     let command = Command::RenewLease {
         lease: id.parse()?,
@@ -189,9 +193,9 @@ pub async fn renew(
 pub async fn resize(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
-    Posted(size): Posted<LeaseSize>,
+    JsonBody(size): JsonBody<LeaseSize>,
 ) -> Result<Response, Failure> {
     let command = Command::ResizeLease {
         lease: id.parse()?,
@@ -207,9 +211,9 @@ pub async fn resize(
 pub(crate) async fn migrate(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
-    Posted(Migration { from }): Posted<Migration>,
+    JsonBody(Migration { from }): JsonBody<Migration>,
 ) -> Result<Response, Failure> {
     let lease = id.parse()?;
     Ok(issue(&api, &caller, request, Command::MigrateLease { lease, from })
@@ -250,15 +254,15 @@ pub async fn history(
     }
     let next = records.last().map_or(after, |record| record.cursor);
     let name = |node| reading.state.nodes.get(&node).map(|node| node.spec.label.to_string());
-    let shown = reading
+    let current = reading
         .state
         .leases
         .get(&lease)
         .map(|lease| view(&reading.state, lease, reading.state.applied.stamp));
     // Progress events are too new for this list, but the last one says why a preparation or a save failed.
-    let progress = shown
+    let progress = current
         .as_ref()
-        .and_then(|shown| shown.progress.clone())
+        .and_then(|current| current.progress.clone())
         .filter(|text| !text.is_empty());
     let warnings: BTreeMap<_, _> = records
         .iter()
@@ -273,7 +277,7 @@ pub async fn history(
         (Event::LeaseEnded { .. }, Some(text), _) => format!("; last report: {text}"),
         _ => String::new(),
     };
-    let members = shown.map(|shown| shown.members).unwrap_or_default();
+    let members = current.map(|current| current.members).unwrap_or_default();
     let stopped = notice::end_cause(&records);
     let mut fields = archive::fields(lease, &records);
     fields.merge(reading.state.lease_fields(lease));
@@ -304,7 +308,7 @@ pub async fn history(
     let outages = fields.outages.iter().flatten();
     let outages = Vec::from_iter(outages.map(|one| outage::view(one, &records, &name)));
     let history = HistoryWithOutages { lines, next, outages };
-    Ok(reading.answer(&history).into_response())
+    Ok(reading.respond(&history).into_response())
 }
 
 /// Describes the end of a gated lease, for which the end reason alone would be misleading.

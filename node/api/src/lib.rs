@@ -5,6 +5,10 @@
 //! [`holdfast_consensus::Linearize`]. Every endpoint is a row of [`route::table`], which also sets its permission and generates the
 //! OpenAPI document.
 
+#[macro_use]
+#[doc(hidden)]
+pub mod compat;
+
 mod account;
 mod admission;
 pub mod archive;
@@ -20,8 +24,6 @@ mod checkpoint;
 mod clock;
 pub mod cluster;
 pub mod command;
-#[doc(hidden)]
-pub mod compat;
 mod connect;
 pub mod delivery;
 pub mod dispatcher;
@@ -125,13 +127,15 @@ use tokio::sync::Semaphore;
 
 use self::admission::Accounts;
 pub use self::admission::TenantLimits;
-use self::backend::{Admit, Checkpoints, Committed, Footprint, JobError, Jobs, Logs, MetricSource, Signing, Standing};
-use self::event::beat::Beat;
+use self::backend::{
+    Admit, Checkpoints, CommittedState, ConsensusStatus, Footprint, JobError, Jobs, Logs, MetricSource, Signing,
+};
+use self::event::pacer::Pacer;
 use self::event::ring::Ring;
 use self::gzip::Compressors;
 use self::metrics::Requests;
-use self::read::past::Past;
-use crate::delivery::Outlet;
+use self::read::past::ReplayCache;
+use crate::delivery::WebhookSender;
 
 /// Downloads served at once, and as many uploads; each buffers several MiB.
 const DOWNLOADS_MAX: usize = 16;
@@ -198,9 +202,9 @@ pub struct Parts {
     /// Confirms linearizable reads.
     pub linearize: Arc<dyn Linearize>,
     /// State and events of this replica.
-    pub committed: Arc<dyn Committed>,
+    pub committed: Arc<dyn CommittedState>,
     /// Raft leadership and cluster time.
-    pub standing: Arc<dyn Standing>,
+    pub standing: Arc<dyn ConsensusStatus>,
     /// Disk usage of this node's cluster data.
     pub footprint: Arc<dyn Footprint>,
     /// Workload logs on this node.
@@ -210,7 +214,7 @@ pub struct Parts {
     /// Derives webhook signing secrets.
     pub signing: Arc<dyn Signing>,
     /// Sends webhook requests.
-    pub outlet: Arc<dyn Outlet>,
+    pub outlet: Arc<dyn WebhookSender>,
     /// Additional sources for `/metrics`.
     pub metrics: Vec<Arc<dyn MetricSource>>,
     /// Kills this process for a drill. `None` if drills are disabled.
@@ -231,13 +235,13 @@ pub struct Api {
     parts: Arc<Parts>,
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
-    strangers: Arc<ConnectionLimit>,
+    unauthenticated: Arc<ConnectionLimit>,
     accounts: Arc<Accounts>,
     /// Limits the large chunks queued for event readers that are catching up.
-    pieces: Arc<Semaphore>,
+    catch_up_permits: Arc<Semaphore>,
     ring: Arc<Ring>,
-    beat: Arc<Beat>,
-    past: Arc<Past>,
+    pacer: Arc<Pacer>,
+    past: Arc<ReplayCache>,
     peers: Arc<peer::Peers>,
     grants: Arc<auth::grant::Grants>,
     rollups: Arc<telemetry::rollups::Rollups>,
@@ -270,10 +274,10 @@ impl Api {
         Self {
             in_flight: Arc::new(Semaphore::new(parts.limits.in_flight_max)),
             streams: Arc::new(Semaphore::new(parts.limits.streams_max)),
-            strangers: ConnectionLimit::new(parts.limits.strangers_max),
-            pieces: Arc::new(Semaphore::new(event::stream::PIECES_MAX)),
+            unauthenticated: ConnectionLimit::new(parts.limits.strangers_max),
+            catch_up_permits: Arc::new(Semaphore::new(event::stream::CATCH_UP_CHUNKS_MAX)),
             ring: Arc::default(),
-            beat: Arc::default(),
+            pacer: Arc::default(),
             past: Arc::default(),
             peers: Arc::default(),
             booking: Arc::default(),

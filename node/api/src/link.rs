@@ -153,7 +153,7 @@ pub(crate) async fn list(
     let lease = caller.lease(state, &id)?;
     let ports = state.lease_fields(lease.id()).ports.as_deref().unwrap_or_default();
     list.links = views(&api, &Owner::of_lease(state, lease), ports);
-    Ok(reading.answer(&list))
+    Ok(reading.respond(&list))
 }
 
 /// Returns an address that signs browsers in to one link for five minutes. They stay signed in for a week, or until the token ends.
@@ -221,7 +221,7 @@ pub(crate) async fn service_ticket(
         .filter(|_| caller.sees_service(&reading.state, &name))
     else {
         let service = name.to_string();
-        return Err(Failure::refused(Rejection::ServiceUnknown { service }, None));
+        return Err(Failure::rejected(Rejection::ServiceUnknown { service }, None));
     };
     let advice = |why: &str| {
         format!(
@@ -269,7 +269,7 @@ async fn respond(
         }
         ticket.expires_ms = Some(now_ms + tickets::LIFE_MS);
     }
-    Ok(reading.answer(&ticket))
+    Ok(reading.respond(&ticket))
 }
 
 /// Keeps the API and the console off the hosts of links, whose cookies they would share with a tenant's pages.

@@ -32,7 +32,7 @@ use serde::Deserialize;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio_stream::wrappers::ReceiverStream;
 
-use self::follow::{Follow, Place};
+use self::follow::{LogFollower, LogPosition};
 use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::{Reading, read, stale};
@@ -104,7 +104,12 @@ pub async fn logs(
     Query(query): Query<LogQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let places = query.after.as_deref().map(places).transpose()?.unwrap_or_default();
+    let places = query
+        .after
+        .as_deref()
+        .map(parse_positions)
+        .transpose()?
+        .unwrap_or_default();
     let permit = api.admit_stream(&caller.party())?;
     let forwarded = headers.contains_key(FORWARDED);
     // The forwarding node has already looked up the lease, so a stale read is enough.
@@ -141,7 +146,7 @@ pub async fn logs(
     let members = lease.and_then(|lease| Some(lease.placement.as_ref()?.members.len()));
     options.raw |= !structured && (query.rank.is_some() || members == Some(1) || devices_max <= 1);
     let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
-    let follow = Follow {
+    let follow = LogFollower {
         api: api.clone(),
         lease: id,
         rank: query.rank,
@@ -152,7 +157,7 @@ pub async fn logs(
     };
     if forwarded {
         tokio::spawn(async move {
-            follow.local(rank, epoch, query.follow, options.raw).await;
+            follow.stream_local(rank, epoch, query.follow, options.raw).await;
             drop(permit);
         });
     } else {
@@ -166,7 +171,7 @@ pub async fn logs(
         });
     }
     let every = api.limits().bookmark_every;
-    Ok(answer(&reading, structured, query.raw, lines, every))
+    Ok(respond(&reading, structured, query.raw, lines, every))
 }
 
 /// Returns a visible lease's maximum GPU count, and whether it records stdout and stderr separately. The lease may be
@@ -196,7 +201,7 @@ async fn find(api: &Api, reading: &Reading, caller: &Caller, id: LeaseId) -> Res
     Ok((devices_max.unwrap_or(u32::MAX), job.is_some_and(|job| job.split_output)))
 }
 
-async fn check_recorded(follow: &Follow) -> Result<(), Failure> {
+async fn check_recorded(follow: &LogFollower) -> Result<(), Failure> {
     let id = follow.lease;
     let detail = match follow.last_placement().await {
         Some((_, members)) if members.is_empty() => return Err(Failure::bad_request(format!("{id} has no such rank"))),
@@ -227,7 +232,10 @@ fn check_placed(lease: &Lease, query: &LogQuery) -> Result<(), Failure> {
 
 /// Inserts an empty line after each idle interval. This lets a client distinguish a quiet workload from a hung daemon
 /// whose kernel keeps the connection alive.
-fn alive(lines: impl Stream<Item = Bytes> + Send + 'static, every: Duration) -> impl Stream<Item = Bytes> + Send {
+fn with_heartbeats(
+    lines: impl Stream<Item = Bytes> + Send + 'static,
+    every: Duration,
+) -> impl Stream<Item = Bytes> + Send {
     let lines = Box::pin(lines);
     futures_util::stream::unfold(lines, move |mut lines| async move {
         match tokio::time::timeout(every, lines.next()).await {
@@ -238,12 +246,12 @@ fn alive(lines: impl Stream<Item = Bytes> + Send + 'static, every: Duration) -> 
     })
 }
 
-fn answer(
+fn respond(
     reading: &Reading,
     structured: bool,
     exact: bool,
     lines: Receiver<LogLine>,
-    life_every: Duration,
+    heartbeat_interval: Duration,
 ) -> Response {
     let kind = match (structured, exact) {
         (true, _) => "application/x-ndjson",
@@ -257,32 +265,32 @@ fn answer(
     });
     // Only NDJSON gets heartbeats, which would corrupt plain output.
     let body = match structured {
-        true => Body::from_stream(alive(lines, life_every).map(Ok::<_, Infallible>)),
+        true => Body::from_stream(with_heartbeats(lines, heartbeat_interval).map(Ok::<_, Infallible>)),
         false => Body::from_stream(lines.map(Ok::<_, Infallible>)),
     };
     let mut response = ([(CONTENT_TYPE, kind)], [(FILTERS, "1")], body).into_response();
-    reading.mark(&mut response);
+    reading.add_headers(&mut response);
     response
 }
 
 /// Parses `rank:epoch:position,…`.
-fn places(text: &str) -> Result<BTreeMap<u32, Place>, Failure> {
-    let wrong = || Failure::bad_request("invalid `after`; expected comma-separated `rank:epoch:position`");
+fn parse_positions(text: &str) -> Result<BTreeMap<u32, LogPosition>, Failure> {
+    let invalid = || Failure::bad_request("invalid `after`; expected comma-separated `rank:epoch:position`");
     text.split(',')
-        .map(|place| {
-            let mut parts = place.split(':');
+        .map(|entry| {
+            let mut parts = entry.split(':');
             let (Some(rank), Some(epoch), Some(position), None) =
                 (parts.next(), parts.next(), parts.next(), parts.next())
             else {
-                return Err(wrong());
+                return Err(invalid());
             };
-            let rank = rank.parse().map_err(|_| wrong())?;
-            let epoch = epoch.parse().map(Epoch).map_err(|_| wrong())?;
+            let rank = rank.parse().map_err(|_| invalid())?;
+            let epoch = epoch.parse().map(Epoch).map_err(|_| invalid())?;
             Ok((
                 rank,
-                Place {
+                LogPosition {
                     epoch,
-                    position: position.parse().map_err(|_| wrong())?,
+                    position: position.parse().map_err(|_| invalid())?,
                 },
             ))
         })

@@ -34,7 +34,7 @@ use self::smtp::{SendError, Session};
 use self::text::Writer;
 use self::wire::{ContactOrder, MailStatus, MailTestOrder, MailTested};
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{self, Reading};
@@ -126,7 +126,7 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Response {
             .or_else(|| api.mail.problem.borrow().clone().filter(|_| queued > 0)),
         false => Some("the leader is unreachable".to_owned()),
     };
-    reading.answer(&MailStatus {
+    reading.respond(&MailStatus {
         enabled,
         queued,
         oldest_ms: oldest(&reading.state).map(|created| created.0),
@@ -139,8 +139,8 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Response {
     responses((status = 200, description = "The SMTP server accepted it", body = MailTested)))]
 pub(crate) async fn test(
     State(api): State<Api>,
-    Named(request): Named,
-    Posted(order): Posted<MailTestOrder>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(order): JsonBody<MailTestOrder>,
 ) -> Result<Json<MailTested>, Failure> {
     let to = address("to", &order.to)?;
     let config =
@@ -160,9 +160,9 @@ pub(crate) async fn test(
     responses((status = 200, description = "The contact", body = Contact)))]
 pub(crate) async fn contact(reading: Reading, Path(tenant): Path<TenantId>) -> Result<Response, Failure> {
     if !reading.state.tenants.contains_key(&tenant) {
-        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+        return Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None));
     }
-    Ok(reading.answer(&reading.state.tenant_fields(&tenant).contact.clone().unwrap_or_default()))
+    Ok(reading.respond(&reading.state.tenant_fields(&tenant).contact.clone().unwrap_or_default()))
 }
 
 /// Sets or removes the address that gets a tenant's email, beside its administrators.
@@ -172,9 +172,9 @@ pub(crate) async fn contact(reading: Reading, Path(tenant): Path<TenantId>) -> R
 pub(crate) async fn set_contact(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(tenant): Path<TenantId>,
-    Posted(order): Posted<ContactOrder>,
+    JsonBody(order): JsonBody<ContactOrder>,
 ) -> Result<Response, Failure> {
     let email = order.email.map(|text| address("email", &text)).transpose()?;
     let state = read::fresh(&api).await?.state;

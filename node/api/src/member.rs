@@ -24,7 +24,7 @@ use holdfast_storage::machine::State as Machine;
 
 use self::wire::{MemberList, MemberOrder, MemberRole, MemberTokenOrder, ShareKind, ShareOrder, TenantMember};
 use crate::auth::{Caller, cookie, token_time};
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
@@ -65,7 +65,7 @@ pub(crate) async fn list(
 ) -> Result<Response, Failure> {
     let (state, tenant) = (reading.state.clone(), tenant_of(&caller, of.tenant)?);
     if !state.tenants.contains_key(&tenant) {
-        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+        return Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None));
     }
     if api.oidc.is_none() && state.may_invite(&tenant) && !voter::is_voter(&api) {
         return voter::relay(&api, request).await;
@@ -76,7 +76,7 @@ pub(crate) async fn list(
         .filter(|_| api.oidc.is_some() && state.may_invite(&tenant))
         .map(|origin| format!("{origin}/v1/sign-in/oidc?tenant={}", segment(tenant.as_str())));
     off_runtime(move || {
-        Ok(reading.answer(&MemberList {
+        Ok(reading.respond(&MemberList {
             currency: state.currency(state.cluster.tariff).to_owned(),
             trusted: state.sandbox_uid(&tenant).is_none(),
             sign_in_url,
@@ -132,10 +132,10 @@ fn views(caller: &Caller, reading: &Reading, tenant: &TenantId) -> Vec<TenantMem
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(user): Path<String>,
     Query(of): Query<OfTenant>,
-    Posted(order): Posted<MemberOrder>,
+    JsonBody(order): JsonBody<MemberOrder>,
 ) -> Result<Response, Failure> {
     let (tenant, mut change) = (tenant_of(&caller, of.tenant)?, MemberChange::default());
     change.is_admin = order.role.map(|role| role == MemberRole::Admin);
@@ -159,7 +159,7 @@ pub(crate) async fn set(
 pub(crate) async fn remove(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(user): Path<String>,
     Query(of): Query<OfTenant>,
 ) -> Result<Response, Failure> {
@@ -177,10 +177,10 @@ pub(crate) async fn remove(
 pub(crate) async fn create_token(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(user): Path<String>,
     Query(of): Query<OfTenant>,
-    Posted(order): Posted<MemberTokenOrder>,
+    JsonBody(order): JsonBody<MemberTokenOrder>,
 ) -> Result<Response, Failure> {
     let (tenant, life) = (tenant_of(&caller, of.tenant)?, order.life_ms.map(Span));
     let (user, bearer) = (
@@ -210,9 +210,9 @@ pub(crate) async fn create_token(
 pub(crate) async fn share(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Query(of): Query<OfTenant>,
-    Posted(ShareOrder { kind, name, shared }): Posted<ShareOrder>,
+    JsonBody(ShareOrder { kind, name, shared }): JsonBody<ShareOrder>,
 ) -> Result<Response, Failure> {
     let state = fresh(&api).await?.state;
     // A lease's ID implies its tenant.

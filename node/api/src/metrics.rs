@@ -23,7 +23,7 @@ use holdfast_proto::rejection::status_name;
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_storage::machine::state::State as Machine;
 
-use crate::subscription::behind;
+use crate::subscription::lag_entries;
 use crate::{Api, account, read};
 
 /// Response counts by method, path and status.
@@ -37,14 +37,14 @@ impl Requests {
     }
 
     /// Counts several responses with the same labels.
-    pub fn add(&self, method: &Method, path: &str, status: StatusCode, answers: u64) {
-        if answers == 0 {
+    pub fn add(&self, method: &Method, path: &str, status: StatusCode, responses: u64) {
+        if responses == 0 {
             return;
         }
         let key = (method_label(method).to_owned(), path.to_owned(), status.as_u16());
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key).or_default();
-        *count = count.saturating_add(answers);
+        *count = count.saturating_add(responses);
     }
 
     fn write(&self, out: &mut Exposition) {
@@ -97,8 +97,8 @@ pub(crate) async fn text(api: &Api) -> String {
     let open = parts.limits.streams_max.saturating_sub(api.streams.available_permits());
     out.gauge("holdfast_http_streams", "Open event and log streams.", open);
 
-    let strangers = "holdfast_connections_without_token";
-    out.gauge(strangers, "Open unauthenticated connections.", api.strangers.taken());
+    let metric = "holdfast_connections_without_token";
+    out.gauge(metric, "Open unauthenticated connections.", api.unauthenticated.taken());
 
     let leadership = parts.standing.leadership();
     out.gauge(
@@ -111,11 +111,11 @@ pub(crate) async fn text(api: &Api) -> String {
         "1 if this node is the leader, otherwise 0.",
         u64::from(leadership.leader == Some(parts.node)),
     );
-    let is_heard = leadership.heard_ms_ago.is_some_and(|ms| ms <= LEADER_SILENT_MS);
+    let has_quorum = leadership.heard_ms_ago.is_some_and(|ms| ms <= LEADER_SILENT_MS);
     out.gauge(
         "holdfast_raft_leads_quorum",
         "1 if this node is the leader and a quorum responds to it, otherwise 0.",
-        u64::from(leadership.leader == Some(parts.node) && is_heard),
+        u64::from(leadership.leader == Some(parts.node) && has_quorum),
     );
     let reading = read::stale(api);
     write_state(&mut out, &reading.state);
@@ -208,9 +208,9 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     );
     let mut devices: BTreeMap<(&str, bool), u64> = BTreeMap::new();
     for node in state.present_nodes() {
-        let takes = node.is_schedulable();
+        let is_schedulable = node.is_schedulable();
         for slot in state.devices_of(node.spec.node) {
-            let free = takes && state.is_free(slot);
+            let free = is_schedulable && state.is_free(slot);
             *devices.entry((slot.device.model.as_str(), free)).or_default() += 1;
         }
     }
@@ -239,7 +239,7 @@ fn write_replicas(out: &mut Exposition, state: &Machine) {
     out.sample(&[("status", "unavailable")], missing.unavailable.len());
 }
 
-fn sample_of(out: &mut Exposition, key: &SubscriptionKey, value: u64) {
+fn write_subscription_sample(out: &mut Exposition, key: &SubscriptionKey, value: u64) {
     let owner = key.tenant.as_ref().map(ToString::to_string).unwrap_or_default();
     out.sample(&[("owner", &owner), ("subscription", key.subscription.as_str())], value);
 }
@@ -250,12 +250,12 @@ fn write_webhooks(out: &mut Exposition, state: &Machine) {
     out.family(tries, Kind::Gauge, help);
     for (key, hook) in &state.webhooks {
         let attempts = hook.failing.as_ref().map_or(0, |failing| failing.attempts);
-        sample_of(out, key, attempts.into());
+        write_subscription_sample(out, key, attempts.into());
     }
     let letters = "holdfast_webhook_dead_letters";
     out.family(letters, Kind::Gauge, "Dead-lettered events of a webhook.");
     for (key, hook) in &state.webhooks {
-        sample_of(out, key, hook.letters.len() as u64);
+        write_subscription_sample(out, key, hook.letters.len() as u64);
     }
 }
 
@@ -264,13 +264,13 @@ fn write_subscriptions(out: &mut Exposition, state: &Machine) {
     let help =
         "Log entries after a durable subscription's acknowledged position, whether or not they match its filter.";
     out.family(lag, Kind::Gauge, help);
-    for (key, one) in &state.subscriptions {
-        sample_of(out, key, behind(state, one));
+    for (key, subscription) in &state.subscriptions {
+        write_subscription_sample(out, key, lag_entries(state, subscription));
     }
     let last = "holdfast_subscription_acknowledged_timestamp_seconds";
     let help = "Unix time of a durable subscription's last acknowledgement, in seconds.";
     out.family(last, Kind::Gauge, help);
-    for (key, one) in &state.subscriptions {
-        sample_of(out, key, one.acknowledged_at.0 / 1_000);
+    for (key, subscription) in &state.subscriptions {
+        write_subscription_sample(out, key, subscription.acknowledged_at.0 / 1_000);
     }
 }

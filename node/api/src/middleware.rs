@@ -21,7 +21,7 @@ const NODES_NAMED_MAX: usize = 7;
 const SANDBOX: &str = "sandbox allow-downloads allow-modals; frame-ancestors 'none'";
 
 /// Applies the request timeout, records metrics, and adds headers that identify this node and the voters.
-pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Response {
+pub async fn instrument(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request
         .extensions()
         .get::<MatchedPath>()
@@ -41,7 +41,7 @@ pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Resp
     }
     if response.status() != StatusCode::UNAUTHORIZED
         && path.starts_with("/v1/")
-        && let Ok(value) = HeaderValue::from_str(&reached(&parts.committed.state()))
+        && let Ok(value) = HeaderValue::from_str(&voters_header(&parts.committed.state()))
     {
         response.headers_mut().insert(NODES, value);
     }
@@ -98,6 +98,8 @@ pub(crate) fn voters(state: &Machine) -> impl Iterator<Item = String> + '_ {
     voters.take(NODES_NAMED_MAX).map(|node| node.spec.address.to_string())
 }
 
-fn reached(state: &Machine) -> String {
+fn voters_header(state: &Machine) -> String {
     voters(state).collect::<Vec<_>>().join(",")
 }
+
+released_names!(middleware);

@@ -14,7 +14,7 @@ use holdfast_storage::machine::state::{Node, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
@@ -27,12 +27,12 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
     let state = &reading.state;
     let leadership = api.parts().standing.leadership();
     // Raft remembers the last leader indefinitely, so report it only after recent contact.
-    let heard = leadership.heard_ms_ago.is_some_and(|silent| silent <= LEADER_SILENT_MS);
-    let leader = leadership.leader.filter(|_| heard);
+    let is_reachable = leadership.heard_ms_ago.is_some_and(|age_ms| age_ms <= LEADER_SILENT_MS);
+    let leader = leadership.leader.filter(|_| is_reachable);
     let present = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
     let mut nodes: Vec<NodeView> = present.map(|node| view(state, node, leader)).collect();
     nodes.sort_by(|left, right| left.label.cmp(&right.label));
-    Ok(reading.answer(&NodeList { nodes }))
+    Ok(reading.respond(&NodeList { nodes }))
 }
 
 /// Cordons a node: no new workloads are scheduled on it.
@@ -42,9 +42,9 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
 pub async fn cordon(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Posted(order): Posted<CordonOrder>,
+    JsonBody(order): JsonBody<CordonOrder>,
 ) -> Result<Response, Failure> {
     let node = find(&api.parts().committed.state(), &name)?;
     let command = Command::CordonNode {
@@ -62,7 +62,7 @@ pub async fn cordon(
 pub async fn uncordon(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
     let node = find(&api.parts().committed.state(), &name)?;
@@ -81,7 +81,7 @@ pub async fn uncordon(
 pub async fn remove(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
     let state = api.parts().committed.state();
@@ -95,10 +95,10 @@ pub async fn remove(
         && !is_exempt
         && let Err(rejection) = state.check_replicas(node)
     {
-        return Err(guided(&state, Failure::refused(rejection, None)));
+        return Err(with_remedy(&state, Failure::rejected(rejection, None)));
     }
     let removed = issue(&api, &caller, request, Command::RemoveNode { node }).await;
-    Ok(removed.map_err(|failure| guided(&state, failure))?.applied())
+    Ok(removed.map_err(|failure| with_remedy(&state, failure))?.applied())
 }
 
 /// Removes a node permanently, even if that loses the last replica of checkpoints, uploads or outputs.
@@ -108,18 +108,18 @@ pub async fn remove(
 pub(crate) async fn abandon(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
     let (state, mut fields) = (api.parts().committed.state(), Fields::default());
     let node = find(&state, &name)?;
     fields.accept_data_loss = (state.cluster.level >= version::ACCOUNTING).then_some(true);
     let removed = issue(&api, &caller, request, Command::RemoveNode { node }.with_fields(fields)).await;
-    Ok(removed.map_err(|failure| guided(&state, failure))?.applied())
+    Ok(removed.map_err(|failure| with_remedy(&state, failure))?.applied())
 }
 
 /// Adds the remedy to a rejected removal.
-pub(crate) fn guided(state: &Machine, failure: Failure) -> Failure {
+pub(crate) fn with_remedy(state: &Machine, failure: Failure) -> Failure {
     let remedy = match &failure.problem().rejection {
         // In older cluster versions, the vote moves only away from a node that is gone.
         Some(Rejection::NodeInUse { node, .. })
@@ -139,9 +139,9 @@ pub(crate) fn guided(state: &Machine, failure: Failure) -> Failure {
     };
     match failure.problem().rejection {
         Some(Rejection::ReplicasNeeded { lease, .. }) if let Some(volume) = crate::volume::describe(state, lease) => {
-            failure.renaming(&lease.to_string(), &volume).saying(remedy)
+            failure.replace_id(&lease.to_string(), &volume).append_detail(remedy)
         }
-        _ => failure.saying(remedy),
+        _ => failure.append_detail(remedy),
     }
 }
 
@@ -150,7 +150,7 @@ pub fn find(state: &Machine, name: &str) -> Result<NodeId, Failure> {
     if let Ok(node) = name.parse::<NodeId>() {
         return match state.nodes.contains_key(&node) {
             true => Ok(node),
-            false => Err(Failure::refused(Rejection::NodeUnknown { node }, None)),
+            false => Err(Failure::rejected(Rejection::NodeUnknown { node }, None)),
         };
     }
     let labelled =

@@ -39,9 +39,9 @@ pub(crate) async fn list(
     let (state, is_named) = (&reading.state, query.tenant.is_some());
     let tenant = tenant_of(&caller, query.tenant)?;
     if is_named && !state.tenants.contains_key(&tenant) {
-        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+        return Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None));
     }
-    Ok(reading.answer(&OfferList {
+    Ok(reading.respond(&OfferList {
         currency: state.currency(state.cluster.tariff).to_owned(),
         offers: offers(state, Some(&tenant), reading.now),
     }))

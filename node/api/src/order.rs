@@ -21,14 +21,14 @@ use holdfast_proto::version;
 use holdfast_proto::workload::Workload;
 
 use crate::auth::Caller;
-use crate::command::Done;
+use crate::command::AppliedCommand;
 use crate::problem::Failure;
 
 /// Converts a lease request into a state machine command.
 pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
     let conditions = conditions(&order);
     let fields = fields(&order);
-    let lease = plain(order, tenant);
+    let lease = base_command(order, tenant);
     let base = match conditions.is_empty() {
         true => Command::CreateLease(Box::new(lease)),
         false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
@@ -37,18 +37,18 @@ pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
 }
 
 /// The response to a request that has created a lease.
-pub(crate) fn accepted(done: &Done) -> Response {
+pub(crate) fn accepted(done: &AppliedCommand) -> Response {
     // The ID is the request's log index. For a retry, that is the index of the original request.
     let lease = LeaseId::from_index(done.index);
-    let mut response = done.answer(
+    let mut response = done.respond(
         StatusCode::CREATED,
         &LeaseAccepted {
             lease,
             index: done.index,
         },
     );
-    if let Ok(place) = format!("/v1/leases/{lease}").parse() {
-        response.headers_mut().insert(LOCATION, place);
+    if let Ok(location) = format!("/v1/leases/{lease}").parse() {
+        response.headers_mut().insert(LOCATION, location);
     }
     response
 }
@@ -79,7 +79,7 @@ pub(crate) fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
 }
 
 /// Converts a request without its placement conditions and optional fields.
-pub(crate) fn plain(order: LeaseOrder, tenant: TenantId) -> CreateLease {
+pub(crate) fn base_command(order: LeaseOrder, tenant: TenantId) -> CreateLease {
     CreateLease {
         tenant,
         kind: order.kind,

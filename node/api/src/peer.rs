@@ -143,7 +143,7 @@ pub(crate) struct Reply {
 #[derive(Debug, Default)]
 struct Entry {
     /// On the boot clock.
-    asked_ms: Option<u64>,
+    requested_ms: Option<u64>,
     is_pending: bool,
     has_failed: bool,
     /// With the boot time of its arrival.
@@ -185,15 +185,16 @@ pub(crate) async fn latest(api: &Api, nodes: &[NodeId]) -> BTreeMap<NodeId, Repl
     entries.send_if_modified(|entries| {
         for node in nodes {
             let entry = entries.entry(*node).or_default();
-            if !entry.is_pending && entry.asked_ms.is_none_or(|at| now_ms >= at + REFRESH_MS) {
-                (entry.is_pending, entry.asked_ms) = (true, Some(now_ms));
+            if !entry.is_pending && entry.requested_ms.is_none_or(|at| now_ms >= at + REFRESH_MS) {
+                (entry.is_pending, entry.requested_ms) = (true, Some(now_ms));
                 tokio::spawn(refresh(api.clone(), *node, entry.has_failed));
             }
         }
         false
     });
-    let is_awaited =
-        |entry: &Entry| entry.is_pending && !entry.has_failed && entry.asked_ms.is_some_and(|at| now_ms < at + WAIT_MS);
+    let is_awaited = |entry: &Entry| {
+        entry.is_pending && !entry.has_failed && entry.requested_ms.is_some_and(|at| now_ms < at + WAIT_MS)
+    };
     let mut changes = entries.subscribe();
     let settled = changes.wait_for(|entries| !nodes.iter().filter_map(|node| entries.get(node)).any(is_awaited));
     drop(timeout(Duration::from_millis(WAIT_MS), settled).await);
@@ -218,11 +219,11 @@ async fn refresh(api: Api, node: NodeId, has_failed: bool) {
 
 /// Fetches a node's samples of these GPUs from the last `span_ms`.
 pub(crate) async fn samples(api: &Api, node: NodeId, gpus: Vec<DeviceId>, span_ms: u64) -> Option<Reply> {
-    let asking = async {
+    let fetch = async {
         let _permit = api.peers.calls.acquire().await;
         call(api, node, Request { gpus, span_ms }).await
     };
-    timeout(Duration::from_millis(WAIT_MS), asking).await.ok().flatten()
+    timeout(Duration::from_millis(WAIT_MS), fetch).await.ok().flatten()
 }
 
 async fn call(api: &Api, node: NodeId, request: Request) -> Option<Reply> {

@@ -25,7 +25,7 @@ use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
 use crate::order::{command, conditions, fields, resources, tenant_of};
 use crate::problem::Failure;
-use crate::quote::{limited, powered};
+use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::{Reading, off_runtime};
 use crate::{Api, array, gate};
 
@@ -64,14 +64,14 @@ pub(crate) async fn preview_with_options(
     let mut fields = fields(&order);
     fields.merge(&optional);
     fields.merge(&mounts);
-    powered(&reading.state, &wanted, &conditions)?;
+    check_rack_power(&reading.state, &wanted, &conditions)?;
     let ports = crate::link::admit(&reading.state, &tenant, &order, &options)?;
     let command = command(order, tenant.clone())
         .with_fields(ports)
         .with_fields(optional)
         .with_fields(mounts);
     let after = simulate(&api, &caller, &reading.state, command)
-        .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
+        .map_err(|failure| explain_constraints(&reading.state, &wanted, &conditions, failure))?;
     let whole_nodes = reading.state.check_tenancy(&tenant, &wanted, &conditions, &fields);
     if let Ok(nodes) = whole_nodes
         && reading.state.is_sandboxed_rdma(&tenant, &fields)
@@ -80,7 +80,7 @@ pub(crate) async fn preview_with_options(
     }
     let explanation =
         explain::new_lease_with_fields(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
-    let mut preview = told(&reading.state, explanation);
+    let mut preview = to_preview(&reading.state, explanation);
     if let Some(lease) = after
         .state()
         .leases
@@ -89,7 +89,7 @@ pub(crate) async fn preview_with_options(
         hold_at_gate(after.state(), lease, &mut preview);
     }
     let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();
-    reading.mark(&mut response);
+    reading.add_headers(&mut response);
     Ok(response)
 }
 
@@ -99,10 +99,10 @@ pub(crate) async fn preview_with_options(
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Current placement preview", body = Preview)))]
 pub async fn of_lease(caller: Caller, reading: Reading, Path(id): Path<String>) -> Result<Response, Failure> {
-    off_runtime(move || explained(&caller, &reading, &id)).await
+    off_runtime(move || preview_lease(&caller, &reading, &id)).await
 }
 
-fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, Failure> {
+fn preview_lease(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, Failure> {
     let state = &reading.state;
     let lease = match array::find(state, caller, id.parse()?) {
         Ok(array) => {
@@ -118,17 +118,17 @@ fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, F
             status: lease.status,
             needed: needed.to_owned(),
         };
-        return Err(Failure::refused(rejection, None));
+        return Err(Failure::rejected(rejection, None));
     }
     if state.gate(lease).is_some() {
-        return Ok(reading.answer(&of_gated(state, lease)));
+        return Ok(reading.respond(&of_gated(state, lease)));
     }
-    let mut preview = told(state, explain::lease(state, lease));
+    let mut preview = to_preview(state, explain::lease(state, lease));
     if let Some(at) = forecast::start(state, reading.now, lease.id()) {
         // Report the same start time as `/v1/queue`.
         preview.earliest_ms = Some(at.0);
     }
-    Ok(reading.answer(&preview))
+    Ok(reading.respond(&preview))
 }
 
 /// A gated lease is not queued yet, so it is planned like a new request.
@@ -143,7 +143,7 @@ fn of_gated(state: &Machine, lease: &Lease) -> Preview {
         Precedence { plan, priority },
         lease.duration,
     );
-    let mut preview = told(state, explanation);
+    let mut preview = to_preview(state, explanation);
     hold_at_gate(state, lease, &mut preview);
     preview
 }
@@ -182,7 +182,7 @@ pub fn member(state: &Machine, allocation: &Allocation) -> Option<PreviewMember>
     })
 }
 
-fn told(state: &Machine, explanation: Explanation) -> Preview {
+fn to_preview(state: &Machine, explanation: Explanation) -> Preview {
     let removed = explanation.removed.iter().map(|(what, nodes)| Removed {
         what: (*what).to_owned(),
         nodes: *nodes,

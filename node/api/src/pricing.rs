@@ -19,9 +19,9 @@ use serde_json::{Value, json};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{self, Named};
+use crate::body::{self, IdempotencyKey};
 use crate::cluster::tariff_of;
-use crate::command::{issue, rehearse};
+use crate::command::{dry_run, issue};
 use crate::order::alias::Resolved;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
@@ -54,7 +54,7 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Result<Response, F
             next: floating.and_then(|spot| spot.next.clone()),
         })
     };
-    Ok(reading.answer(&PricingView {
+    Ok(reading.respond(&PricingView {
         spot: models.into_iter().filter_map(spot).collect(),
         policy: visible(state.current_policy(), &caller),
         scheduled: state.books.scheduled().map(|change| ScheduledTariff {
@@ -88,7 +88,7 @@ fn complete(policy: &Policy, named: &Value, reading: &Reading) -> Result<Policy,
         match zone::resolve(policy.time_zone.as_deref().unwrap_or_default(), reading.now) {
             // A node without a tz database can still change prices.
             Err(_) if policy.time_zone == current.time_zone => (current.time_zone.clone(), current.utc_offsets.clone()),
-            resolved => resolved.map_err(|rejection| Failure::refused(rejection, None))?,
+            resolved => resolved.map_err(|rejection| Failure::rejected(rejection, None))?,
         };
     Ok(policy)
 }
@@ -99,7 +99,7 @@ fn complete(policy: &Policy, named: &Value, reading: &Reading) -> Result<Policy,
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     http: Request,
 ) -> Result<Response, Failure> {
     let bytes = body::read(&api, http).await?;
@@ -116,15 +116,19 @@ pub(crate) async fn set(
     let mut state = Machine::clone(&reading.state);
     // The last entry of an idle cluster is old, and a date since then is backdated too.
     state.applied.stamp = reading.now;
-    rehearse(&api, &caller, &state, action.into())?;
+    dry_run(&api, &caller, &state, action.into())?;
     let index = state.applied.index;
-    Ok(reading.answer(&Applied { index }))
+    Ok(reading.respond(&Applied { index }))
 }
 
 /// Cancels the scheduled tariff.
 #[utoipa::path(delete, path = "/v1/pricing/scheduled", tag = "cluster", operation_id = "cancel_pricing",
     responses((status = 200, description = "Scheduled tariff cancelled", body = Applied)))]
-pub(crate) async fn cancel(State(api): State<Api>, caller: Caller, Named(request): Named) -> Result<Response, Failure> {
+pub(crate) async fn cancel(
+    State(api): State<Api>,
+    caller: Caller,
+    IdempotencyKey(request): IdempotencyKey,
+) -> Result<Response, Failure> {
     let done = issue(&api, &caller, request, Action::CancelTariff.into()).await?;
     Ok(done.applied())
 }

@@ -29,8 +29,8 @@ impl Failure {
     /// Creates an error that does not come from the state machine.
     pub fn new(status: StatusCode, code: &str, detail: impl Into<String>) -> Self {
         // The detail may echo request data, so replace control characters to prevent terminal escape injection.
-        let plain = |c: char| if c.is_control() { '\u{fffd}' } else { c };
-        let detail = detail.into().chars().map(plain).collect();
+        let sanitize = |c: char| if c.is_control() { '\u{fffd}' } else { c };
+        let detail = detail.into().chars().map(sanitize).collect();
         Self(Box::new(Problem {
             kind: format!("urn:holdfast:problem:{code}"),
             title: code.replace('-', " "),
@@ -55,7 +55,7 @@ impl Failure {
 
     /// Wraps a state machine rejection. `index` is its log index, or `None` if the API rejected the request before
     /// proposing it.
-    pub fn refused(rejection: Rejection, index: Option<u64>) -> Self {
+    pub fn rejected(rejection: Rejection, index: Option<u64>) -> Self {
         let code = match &rejection {
             Rejection::Customer { problem } => problem.code(),
             Rejection::Gate { problem } => problem.code(),
@@ -66,11 +66,11 @@ impl Failure {
             rejection,
             Rejection::RequestTooOld { .. } | Rejection::RequestFromFuture { .. }
         ) {
-            failure = failure.saying("; `holdfast cluster status` shows whether cluster time is wrong");
+            failure = failure.append_detail("; `holdfast cluster status` shows whether cluster time is wrong");
         }
         if rejection == CustomerProblem::OwnerOnly.into() {
-            failure =
-                failure.saying("; sharing excludes the owner's secrets, and spending by a member who has a limit");
+            failure = failure
+                .append_detail("; sharing excludes the owner's secrets, and spending by a member who has a limit");
         }
         failure.0.index = index;
         failure.0.rejection = Some(rejection);
@@ -87,13 +87,13 @@ impl Failure {
 
     /// Appends text to the detail.
     #[must_use]
-    pub fn saying(mut self, more: &str) -> Self {
+    pub fn append_detail(mut self, more: &str) -> Self {
         self.0.detail.push_str(more);
         self
     }
 
     /// Replaces the first occurrence of `id` in the detail with `name`.
-    pub(crate) fn renaming(mut self, id: &str, name: &str) -> Self {
+    pub(crate) fn replace_id(mut self, id: &str, name: &str) -> Self {
         self.0.detail = self.0.detail.replacen(id, name, 1);
         self
     }
@@ -133,10 +133,10 @@ pub(crate) async fn normalize(response: Response) -> Response {
         return response;
     }
     let text = to_bytes(response.into_body(), TEXT_BYTES_MAX).await.unwrap_or_default();
-    rejected(status, &String::from_utf8_lossy(&text)).into_response()
+    extractor_failure(status, &String::from_utf8_lossy(&text)).into_response()
 }
 
-fn rejected(status: StatusCode, text: &str) -> Failure {
+fn extractor_failure(status: StatusCode, text: &str) -> Failure {
     let code = match status {
         StatusCode::PAYLOAD_TOO_LARGE => code::TOO_LARGE,
         _ if status.is_server_error() => code::INTERNAL,
@@ -155,7 +155,7 @@ fn rejected(status: StatusCode, text: &str) -> Failure {
 
 impl From<QueryRejection> for Failure {
     fn from(rejection: QueryRejection) -> Self {
-        rejected(rejection.status(), &rejection.body_text())
+        extractor_failure(rejection.status(), &rejection.body_text())
     }
 }
 
@@ -256,6 +256,8 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
     }
 }
 
+released_names!(problem);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -265,7 +267,7 @@ mod tests {
 
     #[test]
     fn rejection_includes_code_index_and_values() {
-        let failure = Failure::refused(
+        let failure = Failure::rejected(
             Rejection::LeaseUnknown {
                 lease: LeaseId::from_index(4),
             },

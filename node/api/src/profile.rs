@@ -8,7 +8,7 @@ use holdfast_proto::customer::member::MembershipStatus;
 use holdfast_storage::machine::State as Machine;
 
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::problem::Failure;
 use crate::read::Reading;
 use crate::sign_in::{is_same_name, seats};
@@ -31,7 +31,7 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Response {
         .unwrap_or_default();
     // A token that the person created may be in other hands.
     let present = person.filter(|_| state.parent_of(caller.token).is_none());
-    reading.answer(&Profile {
+    reading.respond(&Profile {
         tenants: present.map_or_else(Vec::new, |person| tenants(state, person, contact.email.as_deref())),
         email: contact.email,
         language: contact.language,
@@ -45,8 +45,8 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Response {
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(order): Posted<ProfileOrder>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(order): JsonBody<ProfileOrder>,
 ) -> Result<Response, Failure> {
     storefront::apply(&api, &caller, request, CustomerAction::SetLanguage(order.language)).await
 }

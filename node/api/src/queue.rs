@@ -36,7 +36,7 @@ pub(crate) async fn page(
     reading: Reading,
     Query(query): Query<ListQuery>,
 ) -> Result<Response, Failure> {
-    off_runtime(move || Ok(reading.answer(&select(&caller, &reading, &query)?))).await
+    off_runtime(move || Ok(reading.respond(&select(&caller, &reading, &query)?))).await
 }
 
 fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<QueueView>, Failure> {
@@ -59,19 +59,19 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
     let from = around.and_then(|[last, next]| [(next, 0), (last, 1)].into_iter().find(|(id, _)| is_listed(id)));
     // Fetch one extra row to detect whether there is a next page.
     let wanted = |queue: &[&Arc<Lease>]| {
-        let places: Vec<usize> = (0..queue.len()).filter(|place| filter.passes(queue[*place])).collect();
+        let positions: Vec<usize> = (0..queue.len()).filter(|place| filter.passes(queue[*place])).collect();
         let start = from.map_or(Some(0), |(id, skip)| {
-            Some(places.iter().position(|place| queue[*place].id() == id)? + skip)
+            Some(positions.iter().position(|place| queue[*place].id() == id)? + skip)
         });
-        let page: Vec<usize> = places[start.unwrap_or(places.len())..]
+        let page: Vec<usize> = positions[start.unwrap_or(positions.len())..]
             .iter()
             .copied()
             .take(limit + 1)
             .collect();
-        (page.len() > limit || places.len() == total, page)
+        (page.len() > limit || positions.len() == total, page)
     };
     let queue = head(state, limit + 1, |queue| wanted(queue).0);
-    let (_, places) = wanted(&queue);
+    let (_, positions) = wanted(&queue);
     let starts = forecast::starts(state, reading.now);
     let row = |place: &usize| {
         let lease = queue[*place];
@@ -88,11 +88,11 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
             waits_because: lease.reason.as_deref().map(wording::reason),
         }
     };
-    let around = limit.checked_sub(1).and_then(|last| places.get(last..=limit));
+    let around = limit.checked_sub(1).and_then(|last| positions.get(last..=limit));
     Ok(Page {
         list: QueueView {
             waiting: waits.values().sum(),
-            leases: places.iter().take(limit).map(row).collect(),
+            leases: positions.iter().take(limit).map(row).collect(),
             tenants: tenants(state, caller, &waits),
         },
         total: Some(total as u64),
@@ -104,12 +104,12 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
 /// Summarizes each visible tenant that has queued leases, or current or past GPU usage.
 fn tenants(state: &Machine, caller: &Caller, waits: &BTreeMap<&TenantId, u32>) -> Vec<QueueTenant> {
     let now = state.applied.stamp;
-    let has = devices_of(state);
+    let allocated = devices_of(state);
     let all = state.tenants.keys().filter(|tenant| caller.sees_common(tenant));
     let row = |tenant: &TenantId| QueueTenant {
         tenant: tenant.clone(),
         waiting: waits.get(tenant).copied().unwrap_or(0),
-        devices: has.get(tenant).copied().unwrap_or(0),
+        devices: allocated.get(tenant).copied().unwrap_or(0),
         had_device_ms: u64::try_from(state.usage_of(tenant).decayed(now)).unwrap_or(u64::MAX),
     };
     all.map(row)

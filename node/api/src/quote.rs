@@ -43,13 +43,13 @@ use crate::read::fresh;
 use crate::{Api, gate};
 
 /// An ID that matches no lease, so that every existing allocation counts as occupied.
-const NOBODY: LeaseId = LeaseId {
+const NO_LEASE: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX,
 };
 
 /// Maximum node labels listed in an error.
-const LABELS_TOLD_MAX: usize = 16;
+const LABELS_LISTED_MAX: usize = 16;
 
 /// Prices a lease request without reserving anything.
 #[utoipa::path(post, path = "/v1/quotes", tag = "leases", request_body = LeaseOrder,
@@ -79,10 +79,10 @@ pub(crate) async fn quote_with_options(
     )?;
     claim_with(&reading.state, &tenant, &mut order, &optional, reading.now);
     order.tenant = Some(tenant);
-    powered(&reading.state, &resources(order.clone()), &conditions(&order))?;
+    check_rack_power(&reading.state, &resources(order.clone()), &conditions(&order))?;
     let quote = price_tasks(&reading.state, order, optional.array.map_or(1, |spec| spec.count()))?;
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
-    reading.mark(&mut response);
+    reading.add_headers(&mut response);
     Ok(response)
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn require_billed(unbilled: Option<bool>) -> Result<(), Failure> {
 /// Prices `tasks` identical leases under one spending cap. Hourly rates remain per lease.
 pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Result<Quote, Failure> {
     let cap = order.cap_micros.unwrap_or(u64::MAX);
-    let mut quote = price(state, &order).map_err(|rejection| unpriced(state, order, rejection))?;
+    let mut quote = price(state, &order).map_err(|rejection| quote_failure(state, order, rejection))?;
     for offer in &mut quote.offers {
         for total in [
             &mut offer.total_micros,
@@ -106,7 +106,7 @@ pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Res
         ] {
             *total = total
                 .checked_mul(tasks.into())
-                .ok_or_else(|| Failure::refused(too_costly(), None))?;
+                .ok_or_else(|| Failure::rejected(too_costly(), None))?;
         }
     }
     quote.most_micros = quote.most_micros.saturating_mul(tasks.into()).min(cap);
@@ -116,87 +116,94 @@ pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Res
 }
 
 /// Rejects a request for which there are enough GPUs but not enough rack power.
-pub fn powered(state: &Machine, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Failure> {
+pub fn check_rack_power(state: &Machine, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Failure> {
     let asked = request.devices_min;
     match power::max_devices(state, request, conditions) {
         Some(most) if most < asked && state.most_that_fits(request, conditions) >= asked => {
-            let failure = Failure::refused(Rejection::CannotFit { asked, most }, None);
-            Err(failure.saying("; more GPUs would exceed the rack power limits"))
+            let failure = Failure::rejected(Rejection::CannotFit { asked, most }, None);
+            Err(failure.append_detail("; more GPUs would exceed the rack power limits"))
         }
         _ => Ok(()),
     }
 }
 
 /// Builds the error for a request that has no price or can never fit.
-pub fn unpriced(state: &Machine, order: LeaseOrder, rejection: Rejection) -> Failure {
+pub fn quote_failure(state: &Machine, order: LeaseOrder, rejection: Rejection) -> Failure {
     let conditions = conditions(&order);
-    let failure = Failure::refused(rejection, None);
-    limited(state, &resources(order), &conditions, failure)
+    let failure = Failure::rejected(rejection, None);
+    explain_constraints(state, &resources(order), &conditions, failure)
 }
 
 /// Adds the limiting constraints to a `CannotFit` error. Other errors pass through.
-pub fn limited(state: &Machine, request: &ResourceRequest, conditions: &[Condition], failure: Failure) -> Failure {
+pub fn explain_constraints(
+    state: &Machine,
+    request: &ResourceRequest,
+    conditions: &[Condition],
+    failure: Failure,
+) -> Failure {
     match failure.problem().rejection {
-        Some(Rejection::CannotFit { most, .. }) => failure.saying(&what_limits(state, request, conditions, most)),
+        Some(Rejection::CannotFit { most, .. }) => {
+            failure.append_detail(&constraint_hint(state, request, conditions, most))
+        }
         _ => failure,
     }
 }
 
 /// A copy of a request whose constraints can be relaxed.
-type Asked = (ResourceRequest, Vec<Condition>);
+type Candidate = (ResourceRequest, Vec<Condition>);
 
 /// One placement constraint of a request.
-struct Limit {
+struct Constraint {
     name: String,
     /// Describes what the cluster offers instead, if that is useful.
-    here: fn(&Machine) -> Option<String>,
-    loosen: fn(&mut Asked),
+    available: fn(&Machine) -> Option<String>,
+    relax: fn(&mut Candidate),
 }
 
 /// Lists the constraints that a request sets.
-fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
+fn constraints_of(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Constraint> {
     let names = |names: &[Name]| names.iter().map(Name::as_str).collect::<Vec<_>>().join(" or ");
     let (cpu, memory) = (request.cpu_milli_per_device, request.memory_mib_per_device);
-    let limit = |is_set: bool, name: String, loosen: fn(&mut Asked)| {
-        let here: fn(&Machine) -> Option<String> = |_| None;
-        is_set.then_some(Limit { name, here, loosen })
+    let constraint = |is_set: bool, name: String, relax: fn(&mut Candidate)| {
+        let available: fn(&Machine) -> Option<String> = |_| None;
+        is_set.then_some(Constraint { name, available, relax })
     };
     let own = [
-        limit(
+        constraint(
             !request.zones.is_empty(),
             format!("zone {}", names(&request.zones)),
-            |(free, _)| free.zones.clear(),
+            |(relaxed, _)| relaxed.zones.clear(),
         ),
-        limit(
+        constraint(
             !request.models.is_empty(),
             format!("model {}", names(&request.models)),
-            |(free, _)| free.models.clear(),
+            |(relaxed, _)| relaxed.models.clear(),
         ),
-        limit(request.single_node, "all on one node".to_owned(), |(free, _)| {
-            free.single_node = false
+        constraint(request.single_node, "all on one node".to_owned(), |(relaxed, _)| {
+            relaxed.single_node = false
         }),
-        limit(request.same_model, "all of one model".to_owned(), |(free, _)| {
-            free.same_model = false
+        constraint(request.same_model, "all of one model".to_owned(), |(relaxed, _)| {
+            relaxed.same_model = false
         }),
-        limit(cpu > 0, format!("{cpu}m CPU per GPU"), |(free, _)| {
-            free.cpu_milli_per_device = 0
+        constraint(cpu > 0, format!("{cpu}m CPU per GPU"), |(relaxed, _)| {
+            relaxed.cpu_milli_per_device = 0
         }),
-        limit(memory > 0, format!("{memory} MiB of memory per GPU"), |(free, _)| {
-            free.memory_mib_per_device = 0
+        constraint(memory > 0, format!("{memory} MiB of memory per GPU"), |(relaxed, _)| {
+            relaxed.memory_mib_per_device = 0
         }),
     ];
     let conditions = conditions.iter().filter_map(|condition| {
         let name = describe_condition(condition);
         Some(match condition {
-            Condition::Only(_) => Limit {
+            Condition::Only(_) => Constraint {
                 name,
-                here: |state| Some(best(state)),
-                loosen: |(_, free)| free.retain(|one| !matches!(one, Condition::Only(_))),
+                available: |state| Some(describe_best_gpus(state)),
+                relax: |(_, relaxed)| relaxed.retain(|one| !matches!(one, Condition::Only(_))),
             },
-            Condition::Labelled(_) => Limit {
+            Condition::Labelled(_) => Constraint {
                 name,
-                here: |state| Some(labelled(state)),
-                loosen: |(_, free)| free.retain(|one| !matches!(one, Condition::Labelled(_))),
+                available: |state| Some(describe_labels(state)),
+                relax: |(_, relaxed)| relaxed.retain(|one| !matches!(one, Condition::Labelled(_))),
             },
             _ => return None,
         })
@@ -206,50 +213,50 @@ fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
 
 /// Reports how many GPUs would fit with each constraint relaxed. If no single one helps and nothing fits, reports a
 /// minimal set of conflicting constraints.
-fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Condition], most: u32) -> String {
+fn constraint_hint(state: &Machine, request: &ResourceRequest, conditions: &[Condition], most: u32) -> String {
     if let Some(reserved) = claimed(conditions).and_then(|claimed| state.reservations.get(&claimed)) {
         let made = &reserved.made;
         let devices: usize = made.allocations.iter().map(|part| part.devices.len()).sum();
         return format!("; {} has {devices} GPUs", made.reservation);
     }
-    if let Some(absent) = absent(state, conditions) {
+    if let Some(absent) = missing_device(state, conditions) {
         return format!("; {absent}");
     }
-    let limits = limits(request, conditions);
-    let mut asked = (request.clone(), conditions.to_vec());
-    let without = |asked: &Asked, limit: &Limit| {
-        let mut free = asked.clone();
-        (limit.loosen)(&mut free);
-        (state.most_that_fits(&free.0, &free.1), free)
+    let limits = constraints_of(request, conditions);
+    let mut candidate = (request.clone(), conditions.to_vec());
+    let without = |candidate: &Candidate, constraint: &Constraint| {
+        let mut relaxed = candidate.clone();
+        (constraint.relax)(&mut relaxed);
+        (state.most_that_fits(&relaxed.0, &relaxed.1), relaxed)
     };
-    let loosened = limits.iter().filter_map(|limit| {
-        let (fits, _) = without(&asked, limit);
-        let note = (limit.here)(state).map_or(String::new(), |text| format!(" ({text})"));
-        (fits > most).then(|| format!("{fits} would fit without \"{}\"{note}", limit.name))
+    let hints = limits.iter().filter_map(|constraint| {
+        let (fits, _) = without(&candidate, constraint);
+        let note = (constraint.available)(state).map_or(String::new(), |text| format!(" ({text})"));
+        (fits > most).then(|| format!("{fits} would fit without \"{}\"{note}", constraint.name))
     });
-    let loosened: Vec<String> = loosened.collect();
-    if !loosened.is_empty() {
-        return format!("; {}", loosened.join(", "));
+    let hints: Vec<String> = hints.collect();
+    if !hints.is_empty() {
+        return format!("; {}", hints.join(", "));
     }
     if most > 0 {
         return String::new();
     }
     // Drop each constraint without which there is still no fit. The rest form a minimal conflict.
-    let mut together = Vec::new();
-    for limit in &limits {
-        match without(&asked, limit) {
-            (0, free) => asked = free,
-            _ => together.push(format!("\"{}\"", limit.name)),
+    let mut conflicting = Vec::new();
+    for constraint in &limits {
+        match without(&candidate, constraint) {
+            (0, relaxed) => candidate = relaxed,
+            _ => conflicting.push(format!("\"{}\"", constraint.name)),
         }
     }
-    match together.is_empty() {
+    match conflicting.is_empty() {
         true => String::new(),
-        false => format!("; no node satisfies {}", together.join(" and ")),
+        false => format!("; no node satisfies {}", conflicting.join(" and ")),
     }
 }
 
 /// Describes a requested device ID or kind that the cluster lacks.
-fn absent(state: &Machine, conditions: &[Condition]) -> Option<String> {
+fn missing_device(state: &Machine, conditions: &[Condition]) -> Option<String> {
     let only = only(conditions)?;
     if let Some(device) = only.devices.iter().find(|device| state.devices.get(device).is_none()) {
         return Some(format!("the cluster has no device {device}"));
@@ -260,23 +267,23 @@ fn absent(state: &Machine, conditions: &[Condition]) -> Option<String> {
 }
 
 /// Lists the cluster's node labels with their node counts.
-fn labelled(state: &Machine) -> String {
+fn describe_labels(state: &Machine) -> String {
     let mut nodes: BTreeMap<&Label, u32> = BTreeMap::new();
     for label in state.labels.values().flat_map(|labels| labels.iter()) {
         *nodes.entry(label).or_default() += 1;
     }
-    let told = nodes.iter().take(LABELS_TOLD_MAX).map(|(label, count)| match count {
+    let counts = nodes.iter().take(LABELS_LISTED_MAX).map(|(label, count)| match count {
         1 => format!("1 node has {label}"),
         count => format!("{count} nodes have {label}"),
     });
-    match told.collect::<Vec<_>>() {
-        told if told.is_empty() => "no node has labels".to_owned(),
-        told => told.join(", "),
+    match counts.collect::<Vec<_>>() {
+        counts if counts.is_empty() => "no node has labels".to_owned(),
+        counts => counts.join(", "),
     }
 }
 
 /// Describes the cluster's largest GPU memory and highest compute capability.
-fn best(state: &Machine) -> String {
+fn describe_best_gpus(state: &Machine) -> String {
     let traits = || state.devices.values().map(|slot| slot.device.traits());
     let memory = traits().map(|traits| traits.memory_mib).max().unwrap_or(0);
     let capability = traits().map(|traits| traits.compute_capability).max().unwrap_or(0);
@@ -293,13 +300,13 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
     let tenant = tenant.unwrap_or_else(|| "default".parse().expect("a valid name"));
     let fees = fees(state, &tenant, Span(order.duration_ms), Span(order.grace_ms));
     let terms = fees.clone().unwrap_or_default();
-    let offers = offered(state, &tenant, order)?
+    let offers = models_to_price(state, &tenant, order)?
         .iter()
         .map(|model| offer(state, &tenant, &terms, order, model))
         .collect::<Result<Vec<_>, _>>()?;
     state.check_tenancy(&tenant, &resources(order.clone()), &conditions(order), &fields(order))?;
-    let dearest = offers.iter().map(|offer| offer.most_micros).max().unwrap_or(0);
-    let most_micros = order.cap_micros.map_or(dearest, |cap| cap.min(dearest));
+    let highest = offers.iter().map(|offer| offer.most_micros).max().unwrap_or(0);
+    let most_micros = order.cap_micros.map_or(highest, |cap| cap.min(highest));
     let currency = state.currency(state.cluster.tariff);
     Ok(Quote {
         currency: currency.to_owned(),
@@ -379,7 +386,7 @@ fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
 }
 
 /// Returns the models to price, or a rejection if the request can never fit.
-fn offered(state: &Machine, tenant: &TenantId, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
+fn models_to_price(state: &Machine, tenant: &TenantId, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
     let (request, conditions, present) = (resources(order.clone()), conditions(order), state.models());
     if request.is_cpu_only() {
         state.check_cpu_only(tenant, (&request, &conditions), order.plan, &fields(order))?;
@@ -453,7 +460,7 @@ fn offer(
         .filter(|node| node.is_schedulable())
         .flat_map(|node| state.devices_of(node.spec.node))
         .filter(|slot| slot.grade == Grade::Healthy && slot.device.model == *model)
-        .filter(|slot| state.milli_free(slot, NOBODY) >= milli)
+        .filter(|slot| state.milli_free(slot, NO_LEASE) >= milli)
         .count();
     Ok(Offer {
         model: model.clone(),
@@ -469,6 +476,8 @@ fn offer(
         billed_share: BilledShare::of(&billed, milli),
     })
 }
+
+released_names!(quote);
 
 #[cfg(test)]
 mod tests;

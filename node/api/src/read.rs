@@ -43,14 +43,14 @@ impl FromRequestParts<Api> for Reading {
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
         let query = parts.uri.query().unwrap_or_default();
-        let said = |name: &str| {
+        let parameter = |name: &str| {
             query
                 .split('&')
                 .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
         };
-        if let Some(index) = said("at") {
-            let wrong = |_| Failure::bad_request("`at` must be a log index (an integer)");
-            let state = past::at(api, index.parse().map_err(wrong)?).await?;
+        if let Some(index) = parameter("at") {
+            let invalid = |_| Failure::bad_request("`at` must be a log index (an integer)");
+            let state = past::at(api, index.parse().map_err(invalid)?).await?;
             let now = state.applied.stamp;
             return Ok(Self {
                 state,
@@ -59,7 +59,7 @@ impl FromRequestParts<Api> for Reading {
                 past: true,
             });
         }
-        read(api, said("consistency")).await
+        read(api, parameter("consistency")).await
     }
 }
 
@@ -95,13 +95,13 @@ pub fn stale(api: &Api) -> Reading {
 /// Performs a linearizable read.
 pub async fn fresh(api: &Api) -> Result<Reading, Failure> {
     let parts = api.parts();
-    let late = || ReadError {
+    let timed_out = || ReadError {
         reason: "timed out waiting for a leader".to_owned(),
     };
     let limit = parts.limits.read_timeout;
     tokio::time::timeout(limit, parts.linearize.linearize())
         .await
-        .map_err(|_| late())??;
+        .map_err(|_| timed_out())??;
     let state = parts.committed.state();
     let now = state.applied.stamp.max(parts.standing.time());
     Ok(Reading {
@@ -134,15 +134,15 @@ pub(crate) async fn off_runtime<T: Send + 'static>(
 }
 
 impl Reading {
-    /// Builds a JSON response with the headers of [`Self::mark`].
-    pub fn answer(&self, body: &impl Serialize) -> Response {
+    /// Builds a JSON response with the headers of [`Self::add_headers`].
+    pub fn respond(&self, body: &impl Serialize) -> Response {
         let mut response = Json(body).into_response();
-        self.mark(&mut response);
+        self.add_headers(&mut response);
         response
     }
 
     /// Adds headers with the applied index and, for a stale read, its age.
-    pub fn mark(&self, response: &mut Response) {
+    pub fn add_headers(&self, response: &mut Response) {
         let headers = response.headers_mut();
         headers.insert(INDEX, self.state.applied.index.into());
         if let Some(age_ms) = self.age_ms {
@@ -150,3 +150,5 @@ impl Reading {
         }
     }
 }
+
+released_names!(read);

@@ -13,8 +13,8 @@ use holdfast_storage::machine::state::RequestName;
 use tokio::time::{sleep, timeout};
 
 use crate::auth::Caller;
-use crate::body::Named;
-use crate::command::{Done, issue_again, rehearse};
+use crate::body::IdempotencyKey;
+use crate::command::{AppliedCommand, dry_run, issue_idempotent};
 use crate::problem::Failure;
 use crate::{Api, node, voter, worker};
 
@@ -26,7 +26,7 @@ const POLL: Duration = Duration::from_millis(50);
 pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     State(api): State<Api>,
     caller: Caller,
-    Named(id): Named,
+    IdempotencyKey(id): IdempotencyKey,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
@@ -35,11 +35,11 @@ pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     let _ = timeout(parts.limits.read_timeout, parts.linearize.linearize()).await;
     let state = parts.committed.state();
     // A retry cannot look up the name of the node that it has removed.
-    if let Some(answer) = state.requests.get(&RequestName::of(&caller.principal(), id)) {
-        let (index, events) = (answer.index, Vec::new());
-        return match answer.refused.as_deref().cloned() {
-            Some(rejection) => Err(node::guided(&state, Failure::refused(rejection, Some(index)))),
-            None => Ok(Done {
+    if let Some(recorded) = state.requests.get(&RequestName::of(&caller.principal(), id)) {
+        let (index, events) = (recorded.index, Vec::new());
+        return match recorded.refused.as_deref().cloned() {
+            Some(rejection) => Err(node::with_remedy(&state, Failure::rejected(rejection, Some(index)))),
+            None => Ok(AppliedCommand {
                 request: id,
                 index,
                 events,
@@ -50,7 +50,7 @@ pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     let node = node::find(&state, &name)?;
     if state.cluster.level >= RESILIENCE {
         let demoted = demote(&api, &caller, id, node, ACCEPTS_LOSS).await;
-        demoted.map_err(|failure| node::guided(&state, failure))?;
+        demoted.map_err(|failure| node::with_remedy(&state, failure))?;
     }
     // The leader disconnects a removed node before it can respond to that node's proposal.
     if node == parts.node && !voter::is_voter(&api) && parts.standing.leadership().leader != Some(node) {
@@ -58,8 +58,8 @@ pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     }
     let path = Path(node.to_string());
     match ACCEPTS_LOSS {
-        true => node::abandon(State(api), caller, Named(id), path).await,
-        false => node::remove(State(api), caller, Named(id), path).await,
+        true => node::abandon(State(api), caller, IdempotencyKey(id), path).await,
+        false => node::remove(State(api), caller, IdempotencyKey(id), path).await,
     }
 }
 
@@ -81,8 +81,8 @@ async fn demote(
             let setting = Box::new(Setting::Demote { node, accept_data_loss });
             let command = Command::Set { setting };
             // This keeps a waiting client's retries out of the log.
-            rehearse(api, caller, &state(), command.clone())?;
-            issue_again(api, caller, id, command).await?;
+            dry_run(api, caller, &state(), command.clone())?;
+            issue_idempotent(api, caller, id, command).await?;
         }
         while votes() {
             sleep(POLL).await;
@@ -94,6 +94,6 @@ async fn demote(
         let next =
             "check in `holdfast node list` that the others are ready, then try again, or cancel with `holdfast node uncordon`"
                 .to_owned();
-        Err(Failure::refused(Rejection::NodeInUse { node, holds, next }, None))
+        Err(Failure::rejected(Rejection::NodeInUse { node, holds, next }, None))
     })
 }

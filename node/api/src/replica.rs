@@ -58,5 +58,5 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ReplicaQuer
     });
     let mut replicas: Vec<ReplicaView> = views.collect();
     replicas.sort_by_key(|replica| (replica.role == "learner", replica.label.clone()));
-    Ok(reading.answer(&ReplicaList { replicas }))
+    Ok(reading.respond(&ReplicaList { replicas }))
 }

@@ -58,7 +58,7 @@ pub fn render_invoice(state: &State, now: Timestamp, request: &InvoiceRequest) -
     let text = match request.format {
         Format::Json => json(&invoice),
         Format::Table => invoice::text::table(&invoice, style),
-        Format::Csv => sheet::marked(invoice::text::csv(&invoice, style), &style.policy),
+        Format::Csv => sheet::with_bom(invoice::text::csv(&invoice, style), &style.policy),
         Format::Html => invoice::html::page(&invoice, style),
         Format::Focus => invoice::focus::csv(&invoice, style),
         Format::Hledger => invoice::journal::journal(&invoice, style, &source.entries),

@@ -29,7 +29,7 @@ use holdfast_storage::machine::state::{RequestName, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Named;
+use crate::body::IdempotencyKey;
 use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::order::{conditions, resources, tenant_of};
@@ -47,7 +47,7 @@ use crate::read::{Reading, fresh};
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Resolved(order): Resolved<ReservationOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
@@ -59,7 +59,7 @@ pub async fn create(
     let allocations = match reading.state.requests.contains_key(&name) {
         // A retry gets the recorded outcome. Planning again would conflict with its own reservation.
         true => Vec::new(),
-        false => planned(&reading, &order, window)?,
+        false => plan_allocations(&reading, &order, window)?,
     };
     let reserve = ReserveDevices {
         tenant,
@@ -80,7 +80,7 @@ pub async fn create(
         reservation: ReservationId(done.index),
         index: done.index,
     };
-    Ok(done.answer(StatusCode::CREATED, &accepted))
+    Ok(done.respond(StatusCode::CREATED, &accepted))
 }
 
 /// Previews a reservation's GPUs and cost without creating it.
@@ -94,11 +94,11 @@ pub async fn quote(
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;
     let window = window(&reading, &order)?;
-    let allocations = planned(&reading, &order, window)?;
+    let allocations = plan_allocations(&reading, &order, window)?;
     let state = &reading.state;
     let micros_per_hour = state
         .reservation_rate(&tenant, &allocations, order.months)
-        .map_err(refused)?;
+        .map_err(rejected)?;
     let (currency, fees) = (
         state.currency(state.cluster.tariff),
         fees(state, &tenant, Span(0), Span(0)),
@@ -131,22 +131,22 @@ pub async fn quote(
         fees,
     };
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
-    reading.mark(&mut response);
+    reading.add_headers(&mut response);
     Ok(response)
 }
 
 /// How far in the past a reservation may start, to allow for request latency and clock skew.
-const LATE: Span = Span(60_000);
+const START_TOLERANCE: Span = Span(60_000);
 
-fn refused(rejection: Rejection) -> Failure {
-    Failure::refused(rejection, None)
+fn rejected(rejection: Rejection) -> Failure {
+    Failure::rejected(rejection, None)
 }
 
 fn window(reading: &Reading, order: &ReservationOrder) -> Result<Window, Failure> {
     let mut length = Span(order.duration_ms);
     if let Some(months) = order.months {
         require_billing(&reading.state)?;
-        within("months", months, 1..=COMMITMENT_MONTHS_MAX).map_err(refused)?;
+        within("months", months, 1..=COMMITMENT_MONTHS_MAX).map_err(rejected)?;
         length = Span(STANDARD_MONTH.0 * u64::from(months));
         if ![0, length.0].contains(&order.duration_ms) {
             return Err(Failure::bad_request(
@@ -166,14 +166,14 @@ fn window(reading: &Reading, order: &ReservationOrder) -> Result<Window, Failure
 }
 
 /// Picks GPUs that are free throughout the window.
-fn planned(reading: &Reading, order: &ReservationOrder, window: Window) -> Result<Vec<Allocation>, Failure> {
+fn plan_allocations(reading: &Reading, order: &ReservationOrder, window: Window) -> Result<Vec<Allocation>, Failure> {
     let (state, shape) = (&reading.state, order.shape());
     if let Some(from) = order
         .from_ms
         .map(Timestamp)
-        .filter(|from| from.plus(LATE) < reading.now)
+        .filter(|from| from.plus(START_TOLERANCE) < reading.now)
     {
-        return Err(refused(Rejection::OutOfRange {
+        return Err(rejected(Rejection::OutOfRange {
             field: "begin".to_owned(),
             given: from.to_string(),
             allowed: format!("{} or later", reading.now),
@@ -182,14 +182,14 @@ fn planned(reading: &Reading, order: &ReservationOrder, window: Window) -> Resul
     let present = state.models();
     if !order.models.is_empty() && !order.models.iter().any(|model| present.contains(model)) {
         let asked = order.models.clone();
-        return Err(refused(Rejection::ModelUnknown { asked, present }));
+        return Err(rejected(Rejection::ModelUnknown { asked, present }));
     }
     let conditions = conditions(&shape);
     let found = book(state, (&resources(shape), &conditions), window, reading.now);
-    found.map_err(|instead| refused(not_free(order, window, instead)))
+    found.map_err(|instead| rejected(conflict(order, window, instead)))
 }
 
-fn not_free(order: &ReservationOrder, window: Window, instead: Alternatives) -> Rejection {
+fn conflict(order: &ReservationOrder, window: Window, instead: Alternatives) -> Rejection {
     let models: Vec<&str> = order.models.iter().map(ModelName::as_str).collect();
     let models = match models.is_empty() {
         true => "GPUs".to_owned(),
@@ -214,26 +214,26 @@ fn not_free(order: &ReservationOrder, window: Window, instead: Alternatives) -> 
     responses((status = 200, description = "Reservations", body = ReservationList)))]
 pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
-    let seen = state
+    let visible = state
         .reservations
         .values()
         .filter(|one| caller.sees_common(&one.made.tenant));
-    let mut reservations: Vec<ReservationView> = seen.map(|one| view(state, one, reading.now)).collect();
+    let mut reservations: Vec<ReservationView> = visible.map(|one| view(state, one, reading.now)).collect();
     for one in &mut reservations {
         one.leases.retain(|id| caller.sees_lease(state, &one.tenant, *id));
     }
     reservations.sort_by_key(|one| (one.from_ms, one.id));
-    Ok(reading.answer(&ReservationList { reservations }))
+    Ok(reading.respond(&ReservationList { reservations }))
 }
 
-fn view(state: &Machine, one: &ReservationRecord, now: Timestamp) -> ReservationView {
-    let made = &one.made;
+fn view(state: &Machine, reserved: &ReservationRecord, now: Timestamp) -> ReservationView {
+    let made = &reserved.made;
     let price = |span| made.price_micros(span).unwrap_or(u64::MAX);
-    let (had, remaining) = (
-        state.served(one, now),
+    let (elapsed, remaining) = (
+        state.served(reserved, now),
         made.window.until.since(now.max(made.window.from)),
     );
-    let (available, mut parts) = (state.available_to(one), made.allocations.clone());
+    let (available, mut parts) = (state.available_to(reserved), made.allocations.clone());
     parts.retain_mut(|part| {
         // Keep listing the GPUs of a node that is restarting or briefly unreachable.
         let node = state
@@ -262,9 +262,9 @@ fn view(state: &Machine, one: &ReservationRecord, now: Timestamp) -> Reservation
         leases: state.claimants(made.reservation).map(|lease| lease.id()).collect(),
         currency: state.reservation_currency(made.reservation).to_owned(),
         micros_per_hour: made.micros_per_hour,
-        so_far_micros: price(had),
-        total_micros: price(Span(had.0 + remaining.0)),
-        cancelled_micros: state.cancellation_micros(one, now).max(price(had)),
+        so_far_micros: price(elapsed),
+        total_micros: price(Span(elapsed.0 + remaining.0)),
+        cancelled_micros: state.cancellation_micros(reserved, now).max(price(elapsed)),
         months: state.commitment_months(made.reservation),
     }
 }
@@ -277,7 +277,7 @@ fn view(state: &Machine, one: &ReservationRecord, now: Timestamp) -> Reservation
 pub async fn cancel(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
     end(&api, &caller, request, id.parse()?, Fields::default()).await
@@ -290,7 +290,7 @@ pub async fn cancel(
 pub(crate) async fn waive(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
     let mut fields = Fields::default();
@@ -320,5 +320,5 @@ async fn end(
         index: done.index,
         charged_micros: charged,
     };
-    Ok(done.answer(StatusCode::OK, &cancelled))
+    Ok(done.respond(StatusCode::OK, &cancelled))
 }

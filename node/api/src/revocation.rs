@@ -12,7 +12,7 @@ use holdfast_proto::fields::Entity;
 use holdfast_proto::volume::VolumeName;
 
 use crate::Api;
-use crate::auth::{Caller, holds_for, token_time};
+use crate::auth::{Caller, remaining_validity, token_time};
 use crate::volume::kind_in;
 
 /// How often an idle stream checks its token. Waking every stream for every commit would cost more.
@@ -46,7 +46,7 @@ pub(crate) const UNSHARED: &str = "it is no longer shared with you";
 
 fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static str> {
     let state = api.parts().committed.state();
-    holds_for(&state, caller, token_time(api)).ok_or("the token was revoked or has expired")?;
+    remaining_validity(&state, caller, token_time(api)).ok_or("the token was revoked or has expired")?;
     match &subject.0 {
         // An import may be about to create it.
         Some(Entity::Volume(name)) if state.volume(name).is_err() => Ok(()),

@@ -24,7 +24,7 @@ use utoipa::openapi::{RefOr, Schema};
 
 use self::parameter::Parameters;
 use crate::array::{rerun, task};
-use crate::auth::{Needs, require};
+use crate::auth::{AuthPolicy, require};
 use crate::list::table::List;
 use crate::member;
 use crate::payment::{self, stripe, top_up};
@@ -48,7 +48,7 @@ pub struct Route {
     /// HTTP method.
     pub method: HttpMethod,
     /// Required permission.
-    pub needs: Needs,
+    pub needs: AuthPolicy,
     /// OpenAPI operation.
     pub operation: Operation,
     /// Schemas that the operation references.
@@ -84,32 +84,32 @@ pub fn table() -> Vec<Route> {
 #[rustfmt::skip]
 fn workspace_routes() -> Vec<Route> {
     let mut routes = vec![
-        route::<lifecycle::__path_create, _, _>(Needs::Leases, lifecycle::create),
-        route::<lifecycle::__path_start, _, _>(Needs::Leases, lifecycle::start),
-        route::<lifecycle::__path_stop, _, _>(Needs::Leases, lifecycle::stop),
-        route::<workspace::__path_fork, _, _>(Needs::Leases, workspace::fork),
-        route::<workspace::__path_save_image, _, _>(Needs::Leases, workspace::save_image),
-        route::<workspace::__path_create_volume, _, _>(Needs::Leases, workspace::create_volume),
-        route::<workspace::__path_list, _, _>(Needs::Reads, workspace::list),
-        route::<workspace::__path_list_volumes, _, _>(Needs::Reads, workspace::list_volumes),
-        route::<workspace::__path_list_images, _, _>(Needs::Reads, workspace::list_images),
+        route::<lifecycle::__path_create, _, _>(AuthPolicy::Leases, lifecycle::create),
+        route::<lifecycle::__path_start, _, _>(AuthPolicy::Leases, lifecycle::start),
+        route::<lifecycle::__path_stop, _, _>(AuthPolicy::Leases, lifecycle::stop),
+        route::<workspace::__path_fork, _, _>(AuthPolicy::Leases, workspace::fork),
+        route::<workspace::__path_save_image, _, _>(AuthPolicy::Leases, workspace::save_image),
+        route::<workspace::__path_create_volume, _, _>(AuthPolicy::Leases, workspace::create_volume),
+        route::<workspace::__path_list, _, _>(AuthPolicy::Reads, workspace::list),
+        route::<workspace::__path_list_volumes, _, _>(AuthPolicy::Reads, workspace::list_volumes),
+        route::<workspace::__path_list_images, _, _>(AuthPolicy::Reads, workspace::list_images),
     ];
     for collection in ["workspaces", "volumes", "saved-images"] {
         let mut shared = vec![
-            route::<workspace::__path_show, _, _>(Needs::Reads, workspace::show),
-            route::<workspace::__path_delete, _, _>(Needs::Leases, workspace::delete),
+            route::<workspace::__path_show, _, _>(AuthPolicy::Reads, workspace::show),
+            route::<workspace::__path_delete, _, _>(AuthPolicy::Leases, workspace::delete),
         ];
         if collection != "saved-images" {
             shared.extend([
-                route::<workspace::__path_snapshots, _, _>(Needs::Reads, workspace::snapshots),
-                route::<workspace::__path_take_snapshot, _, _>(Needs::Leases, workspace::take_snapshot),
-                route::<workspace::__path_delete_snapshots, _, _>(Needs::Leases, workspace::delete_snapshots),
-                route::<workspace::__path_delete_snapshot, _, _>(Needs::Leases, workspace::delete_snapshot),
-                route::<workspace::__path_restore, _, _>(Needs::Leases, workspace::restore),
-                route::<volume_files::__path_download, _, _>(Needs::Leases, volume_files::download),
-                route::<volume_files::__path_import, _, _>(Needs::Leases, volume_files::import),
-                route::<mirror::__path_set, _, _>(Needs::Leases, mirror::set),
-                route::<mirror::__path_check, _, _>(Needs::Leases, mirror::check),
+                route::<workspace::__path_snapshots, _, _>(AuthPolicy::Reads, workspace::snapshots),
+                route::<workspace::__path_take_snapshot, _, _>(AuthPolicy::Leases, workspace::take_snapshot),
+                route::<workspace::__path_delete_snapshots, _, _>(AuthPolicy::Leases, workspace::delete_snapshots),
+                route::<workspace::__path_delete_snapshot, _, _>(AuthPolicy::Leases, workspace::delete_snapshot),
+                route::<workspace::__path_restore, _, _>(AuthPolicy::Leases, workspace::restore),
+                route::<volume_files::__path_download, _, _>(AuthPolicy::Leases, volume_files::download),
+                route::<volume_files::__path_import, _, _>(AuthPolicy::Leases, volume_files::import),
+                route::<mirror::__path_set, _, _>(AuthPolicy::Leases, mirror::set),
+                route::<mirror::__path_check, _, _>(AuthPolicy::Leases, mirror::check),
             ]);
         }
         routes.extend(shared.into_iter().map(|route| Route { path: route.path.replace("workspaces", collection), ..route }));
@@ -120,65 +120,65 @@ fn workspace_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn array_routes() -> Vec<Route> {
     vec![
-        route::<task::__path_list, _, _>(Needs::Reads, task::list),
-        route::<task::__path_show, _, _>(Needs::Reads, task::show),
-        route::<task::__path_release, _, _>(Needs::Leases, task::release),
-        route::<rerun::__path_create, _, _>(Needs::Leases, rerun::create),
-        route::<rerun::__path_quote, _, _>(Needs::Leases, rerun::quote),
+        route::<task::__path_list, _, _>(AuthPolicy::Reads, task::list),
+        route::<task::__path_show, _, _>(AuthPolicy::Reads, task::show),
+        route::<task::__path_release, _, _>(AuthPolicy::Leases, task::release),
+        route::<rerun::__path_create, _, _>(AuthPolicy::Leases, rerun::create),
+        route::<rerun::__path_quote, _, _>(AuthPolicy::Leases, rerun::quote),
     ]
 }
 
 #[rustfmt::skip]
 fn member_routes() -> Vec<Route> {
     vec![
-        route::<member::__path_list, _, _>(Needs::Reads, member::list),
-        route::<member::__path_set, _, _>(Needs::Leases, member::set),
-        route::<member::__path_remove, _, _>(Needs::Leases, member::remove),
-        route::<member::__path_create_token, _, _>(Needs::Leases, member::create_token),
-        route::<member::__path_share, _, _>(Needs::Leases, member::share),
+        route::<member::__path_list, _, _>(AuthPolicy::Reads, member::list),
+        route::<member::__path_set, _, _>(AuthPolicy::Leases, member::set),
+        route::<member::__path_remove, _, _>(AuthPolicy::Leases, member::remove),
+        route::<member::__path_create_token, _, _>(AuthPolicy::Leases, member::create_token),
+        route::<member::__path_share, _, _>(AuthPolicy::Leases, member::share),
     ]
 }
 
 #[rustfmt::skip]
 fn service_routes() -> Vec<Route> {
     vec![
-        route::<service::__path_create, _, _>(Needs::Leases, service::create),
-        route::<service::__path_list, _, _>(Needs::Reads, service::list),
-        route::<service::__path_show, _, _>(Needs::Reads, service::show),
-        route::<service::__path_update, _, _>(Needs::Leases, service::update),
-        route::<service::__path_rollback, _, _>(Needs::Leases, service::rollback),
-        route::<service::__path_delete, _, _>(Needs::Leases, service::delete),
-        route::<crate::link::__path_service_ticket, _, _>(Needs::Leases, crate::link::service_ticket),
-        route::<service::__path_create_key, _, _>(Needs::Leases, service::create_key),
-        route::<service::__path_revoke_key, _, _>(Needs::Leases, service::revoke_key),
+        route::<service::__path_create, _, _>(AuthPolicy::Leases, service::create),
+        route::<service::__path_list, _, _>(AuthPolicy::Reads, service::list),
+        route::<service::__path_show, _, _>(AuthPolicy::Reads, service::show),
+        route::<service::__path_update, _, _>(AuthPolicy::Leases, service::update),
+        route::<service::__path_rollback, _, _>(AuthPolicy::Leases, service::rollback),
+        route::<service::__path_delete, _, _>(AuthPolicy::Leases, service::delete),
+        route::<crate::link::__path_service_ticket, _, _>(AuthPolicy::Leases, crate::link::service_ticket),
+        route::<service::__path_create_key, _, _>(AuthPolicy::Leases, service::create_key),
+        route::<service::__path_revoke_key, _, _>(AuthPolicy::Leases, service::revoke_key),
     ]
 }
 
 #[rustfmt::skip]
 fn sign_in_routes() -> Vec<Route> {
     vec![
-        route::<session::__path_show, _, _>(Needs::AnyToken, session::show),
-        route::<session::__path_create, _, _>(Needs::AnyToken, session::create),
-        route::<session::__path_remove, _, _>(Needs::Nothing, session::remove),
-        route::<sign_in::__path_methods, _, _>(Needs::Nothing, sign_in::methods),
-        route::<sign_in::__path_start, _, _>(Needs::Nothing, sign_in::start),
-        route::<sign_in::__path_callback, _, _>(Needs::Nothing, sign_in::callback),
-        route::<sign_in::__path_start_device, _, _>(Needs::Nothing, sign_in::start_device),
-        route::<sign_in::__path_poll_device, _, _>(Needs::Nothing, sign_in::poll_device),
+        route::<session::__path_show, _, _>(AuthPolicy::AnyToken, session::show),
+        route::<session::__path_create, _, _>(AuthPolicy::AnyToken, session::create),
+        route::<session::__path_remove, _, _>(AuthPolicy::Nothing, session::remove),
+        route::<sign_in::__path_methods, _, _>(AuthPolicy::Nothing, sign_in::methods),
+        route::<sign_in::__path_start, _, _>(AuthPolicy::Nothing, sign_in::start),
+        route::<sign_in::__path_callback, _, _>(AuthPolicy::Nothing, sign_in::callback),
+        route::<sign_in::__path_start_device, _, _>(AuthPolicy::Nothing, sign_in::start_device),
+        route::<sign_in::__path_poll_device, _, _>(AuthPolicy::Nothing, sign_in::poll_device),
     ]
 }
 
 #[rustfmt::skip]
 fn storefront_routes() -> Vec<Route> {
     vec![
-        route::<storefront::public::__path_show, _, _>(Needs::Nothing, storefront::public::show),
-        route::<storefront::__path_show, _, _>(Needs::Operator, storefront::show),
-        route::<storefront::__path_set, _, _>(Needs::Operator, storefront::set),
-        route::<storefront::__path_sign_ups, _, _>(Needs::Operator, storefront::sign_ups),
-        route::<storefront::__path_approve, _, _>(Needs::Operator, storefront::approve),
-        route::<storefront::__path_reject, _, _>(Needs::Operator, storefront::reject),
-        route::<profile::__path_show, _, _>(Needs::AnyToken, profile::show),
-        route::<profile::__path_set, _, _>(Needs::AnyToken, profile::set),
+        route::<storefront::public::__path_show, _, _>(AuthPolicy::Nothing, storefront::public::show),
+        route::<storefront::__path_show, _, _>(AuthPolicy::Operator, storefront::show),
+        route::<storefront::__path_set, _, _>(AuthPolicy::Operator, storefront::set),
+        route::<storefront::__path_sign_ups, _, _>(AuthPolicy::Operator, storefront::sign_ups),
+        route::<storefront::__path_approve, _, _>(AuthPolicy::Operator, storefront::approve),
+        route::<storefront::__path_reject, _, _>(AuthPolicy::Operator, storefront::reject),
+        route::<profile::__path_show, _, _>(AuthPolicy::AnyToken, profile::show),
+        route::<profile::__path_set, _, _>(AuthPolicy::AnyToken, profile::set),
     ]
 }
 
@@ -186,21 +186,21 @@ fn storefront_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn monitoring_routes() -> Vec<Route> {
     vec![
-        route::<offer::__path_list, _, _>(Needs::Reads, offer::list),
-        route::<recipe::__path_list, _, _>(Needs::Reads, recipe::list),
-        route::<fleet::__path_health, _, _>(Needs::Fleet, fleet::health),
-        route::<fleet::__path_set_policy, _, _>(Needs::Operator, fleet::set_policy),
-        route::<fleet::__path_maintenance, _, _>(Needs::Fleet, fleet::maintenance),
-        route::<fleet::__path_start, _, _>(Needs::Operator, fleet::start),
-        route::<fleet::__path_stop, _, _>(Needs::Operator, fleet::stop),
-        route::<gpu_hours::__path_utilization, _, _>(Needs::Fleet, gpu_hours::utilization),
-        route::<telemetry::__path_latest, _, _>(Needs::Reads, telemetry::latest),
-        route::<telemetry::series::__path_of_gpu, _, _>(Needs::Reads, telemetry::series::of_gpu),
-        route::<telemetry::series::__path_of_lease, _, _>(Needs::Reads, telemetry::series::of_lease),
-        route::<replica::__path_list, _, _>(Needs::Reads, replica::list),
-        route::<support::__path_bundle, _, _>(Needs::Operator, support::bundle),
-        route::<audit::__path_recent, _, _>(Needs::AnyToken, audit::recent),
-        route::<audit::__path_audit, _, _>(Needs::Operator, audit::audit),
+        route::<offer::__path_list, _, _>(AuthPolicy::Reads, offer::list),
+        route::<recipe::__path_list, _, _>(AuthPolicy::Reads, recipe::list),
+        route::<fleet::__path_health, _, _>(AuthPolicy::Fleet, fleet::health),
+        route::<fleet::__path_set_policy, _, _>(AuthPolicy::Operator, fleet::set_policy),
+        route::<fleet::__path_maintenance, _, _>(AuthPolicy::Fleet, fleet::maintenance),
+        route::<fleet::__path_start, _, _>(AuthPolicy::Operator, fleet::start),
+        route::<fleet::__path_stop, _, _>(AuthPolicy::Operator, fleet::stop),
+        route::<gpu_hours::__path_utilization, _, _>(AuthPolicy::Fleet, gpu_hours::utilization),
+        route::<telemetry::__path_latest, _, _>(AuthPolicy::Reads, telemetry::latest),
+        route::<telemetry::series::__path_of_gpu, _, _>(AuthPolicy::Reads, telemetry::series::of_gpu),
+        route::<telemetry::series::__path_of_lease, _, _>(AuthPolicy::Reads, telemetry::series::of_lease),
+        route::<replica::__path_list, _, _>(AuthPolicy::Reads, replica::list),
+        route::<support::__path_bundle, _, _>(AuthPolicy::Operator, support::bundle),
+        route::<audit::__path_recent, _, _>(AuthPolicy::AnyToken, audit::recent),
+        route::<audit::__path_audit, _, _>(AuthPolicy::Operator, audit::audit),
     ]
 }
 
@@ -208,29 +208,29 @@ fn monitoring_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn report_routes() -> Vec<Route> {
     vec![
-        route::<report::__path_invoices, _, _>(Needs::Reads, report::invoices),
-        route::<report::__path_invoice, _, _>(Needs::Reads, report::invoice),
-        route::<report::__path_usage, _, _>(Needs::Reads, report::usage),
-        route::<report::__path_sla, _, _>(Needs::Reads, report::sla),
+        route::<report::__path_invoices, _, _>(AuthPolicy::Reads, report::invoices),
+        route::<report::__path_invoice, _, _>(AuthPolicy::Reads, report::invoice),
+        route::<report::__path_usage, _, _>(AuthPolicy::Reads, report::usage),
+        route::<report::__path_sla, _, _>(AuthPolicy::Reads, report::sla),
     ]
 }
 
 #[rustfmt::skip]
 fn account_routes() -> Vec<Route> {
     vec![
-        route::<account::__path_list, _, _>(Needs::Reads, account::list),
-        route::<account::__path_show, _, _>(Needs::Reads, account::show),
-        route::<account::__path_set_status, _, _>(Needs::Operator, account::set_status),
-        route::<account::__path_set_limit, _, _>(Needs::Operator, account::set_limit),
-        route::<account::__path_remove_limit, _, _>(Needs::Operator, account::remove_limit),
-        route::<account::__path_set_budget, _, _>(Needs::Operator, account::set_budget),
-        route::<account::__path_remove_budget, _, _>(Needs::Operator, account::remove_budget),
-        route::<account::__path_set_address, _, _>(Needs::Leases, account::set_address),
-        route::<crate::mail::__path_show, _, _>(Needs::Operator, crate::mail::show),
-        route::<crate::mail::__path_test, _, _>(Needs::Operator, crate::mail::test),
-        route::<crate::mail::__path_contact, _, _>(Needs::Operator, crate::mail::contact),
-        route::<crate::mail::__path_set_contact, _, _>(Needs::Operator, crate::mail::set_contact),
-        route::<account::transaction::__path_post, _, _>(Needs::Operator, account::transaction::post),
+        route::<account::__path_list, _, _>(AuthPolicy::Reads, account::list),
+        route::<account::__path_show, _, _>(AuthPolicy::Reads, account::show),
+        route::<account::__path_set_status, _, _>(AuthPolicy::Operator, account::set_status),
+        route::<account::__path_set_limit, _, _>(AuthPolicy::Operator, account::set_limit),
+        route::<account::__path_remove_limit, _, _>(AuthPolicy::Operator, account::remove_limit),
+        route::<account::__path_set_budget, _, _>(AuthPolicy::Operator, account::set_budget),
+        route::<account::__path_remove_budget, _, _>(AuthPolicy::Operator, account::remove_budget),
+        route::<account::__path_set_address, _, _>(AuthPolicy::Leases, account::set_address),
+        route::<crate::mail::__path_show, _, _>(AuthPolicy::Operator, crate::mail::show),
+        route::<crate::mail::__path_test, _, _>(AuthPolicy::Operator, crate::mail::test),
+        route::<crate::mail::__path_contact, _, _>(AuthPolicy::Operator, crate::mail::contact),
+        route::<crate::mail::__path_set_contact, _, _>(AuthPolicy::Operator, crate::mail::set_contact),
+        route::<account::transaction::__path_post, _, _>(AuthPolicy::Operator, account::transaction::post),
     ]
 }
 
@@ -238,11 +238,11 @@ fn account_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn payment_routes() -> Vec<Route> {
     vec![
-        route::<top_up::__path_methods, _, _>(Needs::Reads, top_up::methods),
-        route::<top_up::__path_create, _, _>(Needs::Leases, top_up::create),
-        route::<payment::list::__path_list, _, _>(Needs::Reads, payment::list::list),
-        route::<stripe::webhook::__path_receive, _, _>(Needs::Nothing, stripe::webhook::receive),
-        route::<payment::callback::__path_receive, _, _>(Needs::Nothing, payment::callback::receive),
+        route::<top_up::__path_methods, _, _>(AuthPolicy::Reads, top_up::methods),
+        route::<top_up::__path_create, _, _>(AuthPolicy::Leases, top_up::create),
+        route::<payment::list::__path_list, _, _>(AuthPolicy::Reads, payment::list::list),
+        route::<stripe::webhook::__path_receive, _, _>(AuthPolicy::Nothing, stripe::webhook::receive),
+        route::<payment::callback::__path_receive, _, _>(AuthPolicy::Nothing, payment::callback::receive),
     ]
 }
 
@@ -250,10 +250,10 @@ fn payment_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn pricing_routes() -> Vec<Route> {
     vec![
-        route::<pricing::__path_show, _, _>(Needs::AnyToken, pricing::show),
-        route::<pricing::__path_set, _, _>(Needs::Operator, pricing::set),
-        route::<pricing::__path_cancel, _, _>(Needs::Operator, pricing::cancel),
-        route::<quote::compare::__path_compare, _, _>(Needs::Reads, quote::compare::compare),
+        route::<pricing::__path_show, _, _>(AuthPolicy::AnyToken, pricing::show),
+        route::<pricing::__path_set, _, _>(AuthPolicy::Operator, pricing::set),
+        route::<pricing::__path_cancel, _, _>(AuthPolicy::Operator, pricing::cancel),
+        route::<quote::compare::__path_compare, _, _>(AuthPolicy::Reads, quote::compare::compare),
     ]
 }
 
@@ -261,102 +261,102 @@ fn pricing_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn job_routes() -> Vec<Route> {
     vec![
-        route::<connect::__path_connect, _, _>(Needs::Leases, connect::connect),
-        route::<files::__path_download, _, _>(Needs::Leases, files::download),
-        route::<upload::__path_stage, _, _>(Needs::Leases, upload::stage),
-        route::<upload::__path_chunks, _, _>(Needs::Leases, upload::chunks),
-        route::<storage::__path_show, _, _>(Needs::Leases, storage::show),
-        route::<storage::__path_delete_lease, _, _>(Needs::Leases, storage::delete_lease),
-        route::<storage::__path_delete_files, _, _>(Needs::Leases, storage::delete_files),
-        route::<ssh::__path_show, _, _>(Needs::Reads, ssh::show),
-        route::<ssh::__path_list, _, _>(Needs::Leases, ssh::list),
-        route::<ssh::__path_add, _, _>(Needs::Leases, ssh::add),
-        route::<ssh::__path_remove, _, _>(Needs::Leases, ssh::remove),
-        route::<secret::__path_list, _, _>(Needs::Leases, secret::list),
-        route::<secret::__path_set, _, _>(Needs::Leases, secret::set),
-        route::<secret::__path_remove, _, _>(Needs::Leases, secret::remove),
-        route::<crate::link::__path_list, _, _>(Needs::Reads, crate::link::list),
-        route::<crate::link::__path_ticket, _, _>(Needs::Leases, crate::link::ticket),
-        route::<crate::template::__path_list, _, _>(Needs::Reads, crate::template::list),
-        route::<crate::template::__path_show, _, _>(Needs::Reads, crate::template::show),
-        route::<crate::template::__path_set, _, _>(Needs::Operator, crate::template::set),
-        route::<crate::template::__path_delete, _, _>(Needs::Operator, crate::template::delete),
-        route::<image::__path_list, _, _>(Needs::Reads, image::list),
-        route::<image::__path_set, _, _>(Needs::Operator, image::set),
+        route::<connect::__path_connect, _, _>(AuthPolicy::Leases, connect::connect),
+        route::<files::__path_download, _, _>(AuthPolicy::Leases, files::download),
+        route::<upload::__path_stage, _, _>(AuthPolicy::Leases, upload::stage),
+        route::<upload::__path_chunks, _, _>(AuthPolicy::Leases, upload::chunks),
+        route::<storage::__path_show, _, _>(AuthPolicy::Leases, storage::show),
+        route::<storage::__path_delete_lease, _, _>(AuthPolicy::Leases, storage::delete_lease),
+        route::<storage::__path_delete_files, _, _>(AuthPolicy::Leases, storage::delete_files),
+        route::<ssh::__path_show, _, _>(AuthPolicy::Reads, ssh::show),
+        route::<ssh::__path_list, _, _>(AuthPolicy::Leases, ssh::list),
+        route::<ssh::__path_add, _, _>(AuthPolicy::Leases, ssh::add),
+        route::<ssh::__path_remove, _, _>(AuthPolicy::Leases, ssh::remove),
+        route::<secret::__path_list, _, _>(AuthPolicy::Leases, secret::list),
+        route::<secret::__path_set, _, _>(AuthPolicy::Leases, secret::set),
+        route::<secret::__path_remove, _, _>(AuthPolicy::Leases, secret::remove),
+        route::<crate::link::__path_list, _, _>(AuthPolicy::Reads, crate::link::list),
+        route::<crate::link::__path_ticket, _, _>(AuthPolicy::Leases, crate::link::ticket),
+        route::<crate::template::__path_list, _, _>(AuthPolicy::Reads, crate::template::list),
+        route::<crate::template::__path_show, _, _>(AuthPolicy::Reads, crate::template::show),
+        route::<crate::template::__path_set, _, _>(AuthPolicy::Operator, crate::template::set),
+        route::<crate::template::__path_delete, _, _>(AuthPolicy::Operator, crate::template::delete),
+        route::<image::__path_list, _, _>(AuthPolicy::Reads, image::list),
+        route::<image::__path_set, _, _>(AuthPolicy::Operator, image::set),
     ]
 }
 
 #[rustfmt::skip]
 fn cluster_routes() -> Vec<Route> {
     vec![
-        route::<lease::__path_create, _, _>(Needs::Leases, lease::create_with_options),
-        route::<lease::__path_list, _, _>(Needs::Reads, lease::list),
-        route::<lease::__path_show, _, _>(Needs::Reads, lease::show),
-        route::<lease::__path_release, _, _>(Needs::Leases, lease::release),
-        route::<lease::__path_renew, _, _>(Needs::Leases, lease::renew),
-        route::<lease::__path_resize, _, _>(Needs::Leases, lease::resize),
-        route::<lease::__path_migrate, _, _>(Needs::Leases, lease::migrate),
-        route::<checkpoint::__path_list, _, _>(Needs::Reads, checkpoint::list),
-        route::<checkpoint::__path_download, _, _>(Needs::Leases, checkpoint::download),
-        route::<checkpoint::__path_delete, _, _>(Needs::Leases, checkpoint::delete),
-        route::<checkpoint::__path_transfers, _, _>(Needs::Reads, checkpoint::transfers),
-        route::<lease::__path_history, _, _>(Needs::Reads, lease::history),
-        route::<log::__path_logs, _, _>(Needs::Reads, log::logs),
-        route::<bill::__path_bill, _, _>(Needs::Reads, bill::bill),
-        route::<queue::__path_page, _, _>(Needs::Reads, queue::page),
-        route::<quote::__path_quote, _, _>(Needs::Leases, quote::quote_with_options),
-        route::<preview::__path_preview, _, _>(Needs::Leases, preview::preview_with_options),
-        route::<preview::__path_of_lease, _, _>(Needs::Reads, preview::of_lease),
-        route::<reservation::__path_create, _, _>(Needs::Leases, reservation::create),
-        route::<reservation::__path_quote, _, _>(Needs::Leases, reservation::quote),
-        route::<reservation::__path_list, _, _>(Needs::Reads, reservation::list),
-        route::<reservation::__path_cancel, _, _>(Needs::Leases, reservation::cancel),
-        route::<reservation::__path_waive, _, _>(Needs::Operator, reservation::waive),
-        route::<node::__path_list, _, _>(Needs::Reads, node::list),
-        route::<node::__path_cordon, _, _>(Needs::Operator, node::cordon),
-        route::<node::__path_uncordon, _, _>(Needs::Operator, node::uncordon),
-        route::<drain::__path_drain, _, _>(Needs::Operator, drain::drain),
-        route::<drain::__path_drained, _, _>(Needs::Operator, drain::progress),
-        route::<node::__path_remove, _, _>(Needs::Operator, crate::removal::remove::<false>),
-route::<node::__path_abandon, _, _>(Needs::Operator, crate::removal::remove::<true>),
-        route::<gpu::__path_list, _, _>(Needs::Reads, gpu::list),
-        route::<gpu::__path_grade, _, _>(Needs::Operator, gpu::grade),
-route::<gpu::__path_check, _, _>(Needs::Operator, gpu::check),
-        route::<event::__path_events, _, _>(Needs::AnyToken, event::events),
-        route::<subscription::__path_create, _, _>(Needs::Subscribes, subscription::create),
-        route::<subscription::__path_list, _, _>(Needs::AnyToken, subscription::list),
-        route::<subscription::__path_show, _, _>(Needs::AnyToken, subscription::show),
-        route::<subscription::__path_acknowledge, _, _>(Needs::Subscribes, subscription::acknowledge),
-        route::<subscription::__path_remove, _, _>(Needs::Subscribes, subscription::remove),
-        route::<webhook::__path_create, _, _>(Needs::Subscribes, webhook::create),
-        route::<webhook::__path_list, _, _>(Needs::AnyToken, webhook::list),
-        route::<webhook::__path_show, _, _>(Needs::AnyToken, webhook::show),
-        route::<webhook::__path_remove, _, _>(Needs::Subscribes, webhook::remove),
-        route::<webhook::__path_rotate, _, _>(Needs::Subscribes, webhook::rotate),
-        route::<webhook::__path_test, _, _>(Needs::Subscribes, webhook::test),
-        route::<webhook::__path_retry, _, _>(Needs::Subscribes, webhook::retry),
-        route::<schema::__path_list, _, _>(Needs::Nothing, schema::list),
-        route::<schema::__path_show, _, _>(Needs::Nothing, schema::show),
-        route::<cluster::__path_status, _, _>(Needs::AnyToken, cluster::status),
-        route::<backup::__path_backup, _, _>(Needs::Operator, backup::backup),
-        route::<state::__path_state, _, _>(Needs::Reads, state::state),
-        route::<cluster::__path_note, _, _>(Needs::Operator, cluster::note),
-        route::<drill::__path_kill_leader, _, _>(Needs::Operator, drill::kill_leader),
-        route::<cluster::__path_tariff, _, _>(Needs::AnyToken, cluster::tariff),
-        route::<cluster::__path_set_tariff, _, _>(Needs::Operator, cluster::set_tariff),
-        route::<cluster::__path_set_preemption, _, _>(Needs::Operator, cluster::set_preemption),
- route::<clock::__path_set_time, _, _>(Needs::Operator, clock::set_time),
-        route::<token::__path_create, _, _>(Needs::Leases, token::create),
-        route::<token::__path_list_managed, _, _>(Needs::Leases, token::list_managed),
-        route::<token::__path_revoke, _, _>(Needs::Leases, token::revoke),
-        route::<tenant::__path_set, _, _>(Needs::Operator, tenant::set_with_options),
-        route::<tenant::__path_limit, _, _>(Needs::Operator, tenant::limit),
-        route::<tenant::__path_list, _, _>(Needs::Reads, tenant::list),
-        route::<join::__path_join, _, _>(Needs::Nothing, join::join),
-        route::<health::__path_healthz, _, _>(Needs::Nothing, health::healthz),
-        route::<health::__path_readyz, _, _>(Needs::Nothing, health::readyz),
-        route::<metrics::__path_metrics, _, _>(Needs::Everything, metrics::metrics),
-        route::<openapi::__path_document, _, _>(Needs::Nothing, openapi::document),
+        route::<lease::__path_create, _, _>(AuthPolicy::Leases, lease::create_with_options),
+        route::<lease::__path_list, _, _>(AuthPolicy::Reads, lease::list),
+        route::<lease::__path_show, _, _>(AuthPolicy::Reads, lease::show),
+        route::<lease::__path_release, _, _>(AuthPolicy::Leases, lease::release),
+        route::<lease::__path_renew, _, _>(AuthPolicy::Leases, lease::renew),
+        route::<lease::__path_resize, _, _>(AuthPolicy::Leases, lease::resize),
+        route::<lease::__path_migrate, _, _>(AuthPolicy::Leases, lease::migrate),
+        route::<checkpoint::__path_list, _, _>(AuthPolicy::Reads, checkpoint::list),
+        route::<checkpoint::__path_download, _, _>(AuthPolicy::Leases, checkpoint::download),
+        route::<checkpoint::__path_delete, _, _>(AuthPolicy::Leases, checkpoint::delete),
+        route::<checkpoint::__path_transfers, _, _>(AuthPolicy::Reads, checkpoint::transfers),
+        route::<lease::__path_history, _, _>(AuthPolicy::Reads, lease::history),
+        route::<log::__path_logs, _, _>(AuthPolicy::Reads, log::logs),
+        route::<bill::__path_bill, _, _>(AuthPolicy::Reads, bill::bill),
+        route::<queue::__path_page, _, _>(AuthPolicy::Reads, queue::page),
+        route::<quote::__path_quote, _, _>(AuthPolicy::Leases, quote::quote_with_options),
+        route::<preview::__path_preview, _, _>(AuthPolicy::Leases, preview::preview_with_options),
+        route::<preview::__path_of_lease, _, _>(AuthPolicy::Reads, preview::of_lease),
+        route::<reservation::__path_create, _, _>(AuthPolicy::Leases, reservation::create),
+        route::<reservation::__path_quote, _, _>(AuthPolicy::Leases, reservation::quote),
+        route::<reservation::__path_list, _, _>(AuthPolicy::Reads, reservation::list),
+        route::<reservation::__path_cancel, _, _>(AuthPolicy::Leases, reservation::cancel),
+        route::<reservation::__path_waive, _, _>(AuthPolicy::Operator, reservation::waive),
+        route::<node::__path_list, _, _>(AuthPolicy::Reads, node::list),
+        route::<node::__path_cordon, _, _>(AuthPolicy::Operator, node::cordon),
+        route::<node::__path_uncordon, _, _>(AuthPolicy::Operator, node::uncordon),
+        route::<drain::__path_drain, _, _>(AuthPolicy::Operator, drain::drain),
+        route::<drain::__path_drained, _, _>(AuthPolicy::Operator, drain::progress),
+        route::<node::__path_remove, _, _>(AuthPolicy::Operator, crate::removal::remove::<false>),
+route::<node::__path_abandon, _, _>(AuthPolicy::Operator, crate::removal::remove::<true>),
+        route::<gpu::__path_list, _, _>(AuthPolicy::Reads, gpu::list),
+        route::<gpu::__path_grade, _, _>(AuthPolicy::Operator, gpu::grade),
+route::<gpu::__path_check, _, _>(AuthPolicy::Operator, gpu::check),
+        route::<event::__path_events, _, _>(AuthPolicy::AnyToken, event::events),
+        route::<subscription::__path_create, _, _>(AuthPolicy::Subscribes, subscription::create),
+        route::<subscription::__path_list, _, _>(AuthPolicy::AnyToken, subscription::list),
+        route::<subscription::__path_show, _, _>(AuthPolicy::AnyToken, subscription::show),
+        route::<subscription::__path_acknowledge, _, _>(AuthPolicy::Subscribes, subscription::acknowledge),
+        route::<subscription::__path_remove, _, _>(AuthPolicy::Subscribes, subscription::remove),
+        route::<webhook::__path_create, _, _>(AuthPolicy::Subscribes, webhook::create),
+        route::<webhook::__path_list, _, _>(AuthPolicy::AnyToken, webhook::list),
+        route::<webhook::__path_show, _, _>(AuthPolicy::AnyToken, webhook::show),
+        route::<webhook::__path_remove, _, _>(AuthPolicy::Subscribes, webhook::remove),
+        route::<webhook::__path_rotate, _, _>(AuthPolicy::Subscribes, webhook::rotate),
+        route::<webhook::__path_test, _, _>(AuthPolicy::Subscribes, webhook::test),
+        route::<webhook::__path_retry, _, _>(AuthPolicy::Subscribes, webhook::retry),
+        route::<schema::__path_list, _, _>(AuthPolicy::Nothing, schema::list),
+        route::<schema::__path_show, _, _>(AuthPolicy::Nothing, schema::show),
+        route::<cluster::__path_status, _, _>(AuthPolicy::AnyToken, cluster::status),
+        route::<backup::__path_backup, _, _>(AuthPolicy::Operator, backup::backup),
+        route::<state::__path_state, _, _>(AuthPolicy::Reads, state::state),
+        route::<cluster::__path_note, _, _>(AuthPolicy::Operator, cluster::note),
+        route::<drill::__path_kill_leader, _, _>(AuthPolicy::Operator, drill::kill_leader),
+        route::<cluster::__path_tariff, _, _>(AuthPolicy::AnyToken, cluster::tariff),
+        route::<cluster::__path_set_tariff, _, _>(AuthPolicy::Operator, cluster::set_tariff),
+        route::<cluster::__path_set_preemption, _, _>(AuthPolicy::Operator, cluster::set_preemption),
+ route::<clock::__path_set_time, _, _>(AuthPolicy::Operator, clock::set_time),
+        route::<token::__path_create, _, _>(AuthPolicy::Leases, token::create),
+        route::<token::__path_list_managed, _, _>(AuthPolicy::Leases, token::list_managed),
+        route::<token::__path_revoke, _, _>(AuthPolicy::Leases, token::revoke),
+        route::<tenant::__path_set, _, _>(AuthPolicy::Operator, tenant::set_with_options),
+        route::<tenant::__path_limit, _, _>(AuthPolicy::Operator, tenant::limit),
+        route::<tenant::__path_list, _, _>(AuthPolicy::Reads, tenant::list),
+        route::<join::__path_join, _, _>(AuthPolicy::Nothing, join::join),
+        route::<health::__path_healthz, _, _>(AuthPolicy::Nothing, health::healthz),
+        route::<health::__path_readyz, _, _>(AuthPolicy::Nothing, health::readyz),
+        route::<metrics::__path_metrics, _, _>(AuthPolicy::Everything, metrics::metrics),
+        route::<openapi::__path_document, _, _>(AuthPolicy::Nothing, openapi::document),
     ]
 }
 
@@ -388,14 +388,14 @@ pub fn router(api: &Api) -> Router {
         })
         .layer(map_response(problem::normalize))
         .layer(DefaultBodyLimit::max(api.limits().body_bytes_max))
-        .layer(from_fn_with_state(api.compressors.clone(), gzip::squeeze))
-        .layer(from_fn_with_state(api.clone(), middleware::bound))
+        .layer(from_fn_with_state(api.compressors.clone(), gzip::compress_response))
+        .layer(from_fn_with_state(api.clone(), middleware::instrument))
         .layer(from_fn(middleware::harden))
         .layer(from_fn(middleware::sandbox))
         .with_state(api.clone())
 }
 
-fn route<P, H, T>(needs: Needs, endpoint: H) -> Route
+fn route<P, H, T>(needs: AuthPolicy, endpoint: H) -> Route
 where
     P: Path + SchemaReferences,
     H: Handler<T, Api>,

@@ -19,12 +19,12 @@ use utoipa::{PartialSchema, ToSchema};
 use crate::problem::Failure;
 
 /// `$ref` prefixes, as utoipa generates them and as they are served.
-const MADE: &str = "#/components/schemas/";
-const SERVED: &str = "#/$defs/";
+const OPENAPI_PREFIX: &str = "#/components/schemas/";
+const DEFS_PREFIX: &str = "#/$defs/";
 
 /// Serialized schemas by event type.
 static DOCUMENTS: LazyLock<BTreeMap<&'static str, Bytes>> = LazyLock::new(|| {
-    let parts = Parts::of_event();
+    let parts = EventSchemas::of_event();
     let names = Event::TABLE.iter().map(|(_, name, _)| *name);
     names
         .filter_map(|name| Some((name, parts.document(name)?.to_string().into())))
@@ -53,19 +53,19 @@ pub async fn show(Path(name): Path<String>) -> Result<Response, Failure> {
 }
 
 /// The schemas that utoipa derives for [`Event`].
-struct Parts {
+struct EventSchemas {
     /// One schema per event type.
     events: Vec<Value>,
     /// Referenced schemas, by name.
     named: BTreeMap<String, Value>,
 }
 
-impl Parts {
+impl EventSchemas {
     fn of_event() -> Self {
         let mut named = Vec::new();
         Event::schemas(&mut named);
-        let read = |(name, schema)| (name, served(serde_json::to_value(schema).unwrap_or_default()));
-        let whole = served(serde_json::to_value(Event::schema()).unwrap_or_default());
+        let read = |(name, schema)| (name, rewrite_refs(serde_json::to_value(schema).unwrap_or_default()));
+        let whole = rewrite_refs(serde_json::to_value(Event::schema()).unwrap_or_default());
         Self {
             events: whole["oneOf"].as_array().cloned().unwrap_or_default(),
             named: named.into_iter().map(read).collect(),
@@ -75,7 +75,7 @@ impl Parts {
     fn document(&self, name: &str) -> Option<Value> {
         let mut document = self.events.iter().find(|event| is_type(event, name))?.clone();
         let mut needed = BTreeSet::new();
-        self.follow(&document, &mut needed);
+        self.collect_refs(&document, &mut needed);
         let named = needed
             .into_iter()
             .filter_map(|name| Some((name.clone(), self.named.get(&name)?.clone())));
@@ -88,23 +88,23 @@ impl Parts {
     }
 
     /// Collects a schema's transitive references.
-    fn follow(&self, schema: &Value, needed: &mut BTreeSet<String>) {
+    fn collect_refs(&self, schema: &Value, needed: &mut BTreeSet<String>) {
         match schema {
             Value::Object(fields) => {
                 for (key, value) in fields {
-                    match value.as_str().and_then(|text| text.strip_prefix(SERVED)) {
+                    match value.as_str().and_then(|text| text.strip_prefix(DEFS_PREFIX)) {
                         Some(name) if key == "$ref" => {
                             if needed.insert(name.to_owned())
                                 && let Some(named) = self.named.get(name)
                             {
-                                self.follow(named, needed);
+                                self.collect_refs(named, needed);
                             }
                         }
-                        _ => self.follow(value, needed),
+                        _ => self.collect_refs(value, needed),
                     }
                 }
             }
-            Value::Array(items) => items.iter().for_each(|item| self.follow(item, needed)),
+            Value::Array(items) => items.iter().for_each(|item| self.collect_refs(item, needed)),
             _ => {}
         }
     }
@@ -118,12 +118,17 @@ fn is_type(schema: &Value, name: &str) -> bool {
 }
 
 /// Rewrites OpenAPI references to point into `$defs`.
-fn served(schema: Value) -> Value {
+fn rewrite_refs(schema: Value) -> Value {
     match schema {
-        Value::Object(fields) => Value::Object(fields.into_iter().map(|(key, value)| (key, served(value))).collect()),
-        Value::Array(items) => Value::Array(items.into_iter().map(served).collect()),
-        Value::String(text) => Value::String(match text.strip_prefix(MADE) {
-            Some(name) => format!("{SERVED}{name}"),
+        Value::Object(fields) => Value::Object(
+            fields
+                .into_iter()
+                .map(|(key, value)| (key, rewrite_refs(value)))
+                .collect(),
+        ),
+        Value::Array(items) => Value::Array(items.into_iter().map(rewrite_refs).collect()),
+        Value::String(text) => Value::String(match text.strip_prefix(OPENAPI_PREFIX) {
+            Some(name) => format!("{DEFS_PREFIX}{name}"),
             None => text,
         }),
         other => other,

@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::tenant_of;
 use crate::problem::Failure;
@@ -48,10 +48,10 @@ impl OfUser {
         let member = member_of(&state, caller);
         let user = self.user.as_deref().or(member).unwrap_or_default();
         if member.is_some_and(|own| own != user) {
-            return Err(Failure::refused(CustomerProblem::OwnerOnly.into(), None));
+            return Err(Failure::rejected(CustomerProblem::OwnerOnly.into(), None));
         }
         if state.membership(&tenant, user).is_none() {
-            return Err(Failure::refused(CustomerProblem::MemberUnknown.into(), None));
+            return Err(Failure::rejected(CustomerProblem::MemberUnknown.into(), None));
         }
         Ok((tenant, personal_secret(&name, user)))
     }
@@ -101,7 +101,7 @@ pub(crate) async fn list(caller: Caller, reading: Reading, Query(of): Query<List
         }
     }
     list.secrets.extend(usable);
-    Ok(reading.answer(&list))
+    Ok(reading.respond(&list))
 }
 
 /// Sets a secret. Running workloads keep the old value until they restart.
@@ -113,10 +113,10 @@ pub(crate) async fn list(caller: Caller, reading: Reading, Query(of): Query<List
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfUser>,
-    Posted(SecretOrder { value }): Posted<SecretOrder>,
+    JsonBody(SecretOrder { value }): JsonBody<SecretOrder>,
 ) -> Result<Response, Failure> {
     let (tenant, name) = of.locate(&api, &caller, name).await?;
     if value.len() > SECRET_BYTES_MAX || value.contains('\0') {
@@ -139,7 +139,7 @@ pub(crate) async fn set(
 pub(crate) async fn remove(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfUser>,
 ) -> Result<Response, Failure> {

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tower_layer::Layer;
 
 use crate::Api;
-use crate::unauthenticated::Stranger;
+use crate::unauthenticated::ConnectionAuth;
 
 /// Time for open requests to finish at shutdown, after which streams are closed.
 const STOP_GRACE: Duration = Duration::from_secs(2);
@@ -82,7 +82,7 @@ pub async fn serve_with(
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let Some(stranger) = Stranger::admit(&api.strangers, from.ip()) else {
+        let Some(permit) = ConnectionAuth::admit(&api.unauthenticated, from.ip()) else {
             continue;
         };
         // Nagle's algorithm would delay a terminal's echo.
@@ -92,9 +92,9 @@ pub async fn serve_with(
         connections.spawn(async move {
             let Ok((stream, router)) = handshake.await else { return };
             if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
-                return http2::serve(stream, router, stranger, limits, stopped).await;
+                return http2::serve(stream, router, permit, limits, stopped).await;
             }
-            let service = Extension(stranger).layer(router);
+            let service = Extension(permit).layer(router);
             let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
             let mut connection = pin!(connection.with_upgrades());
             tokio::select! {

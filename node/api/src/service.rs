@@ -22,7 +22,7 @@ use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::order::{OfTenant, tenant_of};
@@ -43,7 +43,7 @@ fn name_of(caller: &Caller, tenant: Option<TenantId>, name: &str) -> Result<Serv
 }
 
 fn unknown(name: &ServiceName) -> Failure {
-    Failure::refused(
+    Failure::rejected(
         Rejection::ServiceUnknown {
             service: name.to_string(),
         },
@@ -80,7 +80,7 @@ fn check_time_zones(settings: &ServiceSettings) -> Result<(), Failure> {
 pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceOrder, ServiceRequestOptions>>,
 ) -> Result<Response, Failure> {
     let ServiceOrder {
@@ -112,7 +112,7 @@ pub(crate) async fn create(
             .with_fields(fields_of(options)),
     )
     .await?;
-    Ok(done.answer(StatusCode::CREATED, &Applied { index: done.index }))
+    Ok(done.respond(StatusCode::CREATED, &Applied { index: done.index }))
 }
 
 /// Lists services.
@@ -129,7 +129,7 @@ pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Readin
     let services = visible
         .filter_map(|(name, service)| view::of(&api, &reading, &caller, name, service, &gateways))
         .collect();
-    reading.answer(&ServiceList { services })
+    reading.respond(&ServiceList { services })
 }
 
 /// Shows a service, with its requests of the last hour.
@@ -154,7 +154,7 @@ pub(crate) async fn show(
         .ok_or_else(|| unknown(&name))?;
     let gateways = view::gateways(&reading.state, api.parts().node);
     let shown = view::of(&api, &reading, &caller, &name, service, &gateways).ok_or_else(|| unknown(&name))?;
-    Ok(reading.answer(&ServiceView {
+    Ok(reading.respond(&ServiceView {
         minutes: view::minutes(service, reading.now),
         ..shown
     }))
@@ -168,7 +168,7 @@ pub(crate) async fn show(
 pub(crate) async fn update(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfTenant>,
     Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceUpdate, ServiceRequestOptions>>,
@@ -196,10 +196,10 @@ pub(crate) async fn update(
 pub(crate) async fn rollback(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfTenant>,
-    Posted(order): Posted<RollbackOrder>,
+    JsonBody(order): JsonBody<RollbackOrder>,
 ) -> Result<Response, Failure> {
     let command = ServiceAction::Rollback(order.revision).on(name_of(&caller, of.tenant, &name)?);
     Ok(issue(&api, &caller, request, command).await?.applied())
@@ -213,7 +213,7 @@ pub(crate) async fn rollback(
 pub(crate) async fn delete(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfTenant>,
 ) -> Result<Response, Failure> {
@@ -229,10 +229,10 @@ pub(crate) async fn delete(
 pub(crate) async fn create_key(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfTenant>,
-    Posted(KeyOrder { note }): Posted<KeyOrder>,
+    JsonBody(KeyOrder { note }): JsonBody<KeyOrder>,
 ) -> Result<Response, Failure> {
     let bearer = BearerToken::generate(&*api.parts().entropy);
     let action = ServiceAction::CreateKey {
@@ -245,7 +245,7 @@ pub(crate) async fn create_key(
         let detail = "an earlier copy of this request created a key whose secret cannot be shown again; revoke it and create another";
         return Err(Failure::new(StatusCode::CONFLICT, "key-already-created", detail));
     }
-    Ok(done.answer(
+    Ok(done.respond(
         StatusCode::CREATED,
         &KeyCreated {
             id: bearer.id,
@@ -263,7 +263,7 @@ pub(crate) async fn create_key(
 pub(crate) async fn revoke_key(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path((name, key)): Path<(String, String)>,
     Query(of): Query<OfTenant>,
 ) -> Result<Response, Failure> {

@@ -14,7 +14,7 @@ use holdfast_proto::setting::Setting;
 
 use crate::auth::cookie::{self, Cookie};
 use crate::auth::{self, Caller};
-use crate::body::Named;
+use crate::body::IdempotencyKey;
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::token::access_role_word;
@@ -32,7 +32,7 @@ pub(crate) async fn show(State(api): State<Api>, caller: Caller) -> Json<Session
     responses((status = 200, description = "The session; `Set-Cookie` holds its cookie", body = Session)))]
 pub(crate) async fn create(State(api): State<Api>, caller: Caller, headers: HeaderMap) -> Result<Response, Failure> {
     let session = describe(&api, &caller);
-    let cookie = cookie::session(&api, &auth::shown(&headers)?, session.expires_ms);
+    let cookie = cookie::session(&api, &auth::bearer_token(&headers)?, session.expires_ms);
     Ok(([(SET_COOKIE, cookie)], Json(session)).into_response())
 }
 
@@ -41,7 +41,7 @@ pub(crate) async fn create(State(api): State<Api>, caller: Caller, headers: Head
     responses((status = 200, description = "Signed out", body = SignedOut)))]
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Named(id): Named,
+    IdempotencyKey(id): IdempotencyKey,
     mut request: Request,
 ) -> Result<Response, Failure> {
     cookie::promote(&api, &mut request)?;
@@ -51,9 +51,9 @@ pub(crate) async fn remove(
 }
 
 async fn revoke(api: &Api, id: RequestId, request: Request) -> Result<Response, Failure> {
-    let bearer = auth::shown(request.headers());
+    let bearer = auth::bearer_token(request.headers());
     let caller = match bearer {
-        Ok(bearer) => auth::identify(api, &bearer).await.ok(),
+        Ok(bearer) => auth::authenticate(api, &bearer).await.ok(),
         Err(_) => None,
     };
     let Some(caller) = caller.filter(|caller| describe(api, caller).sso) else {

@@ -1,4 +1,4 @@
-//! Implements the API's [`Committed`] backend on a [`CommittedSource`] and the lease [`Index`], and keeps the index up
+//! Implements the API's [`CommittedState`] backend on a [`CommittedSource`] and the lease [`Index`], and keeps the index up
 //! to date.
 //!
 //! Disk reads run on the blocking pool. The index may lag or be corrupt, so lease history falls back to scanning the
@@ -15,35 +15,35 @@ use holdfast_storage::index::{EndedLease, Index, IndexError};
 use holdfast_storage::machine::state::State;
 use holdfast_storage::source::CommittedSource;
 
-use crate::backend::{Committed, HistoryError};
+use crate::backend::{CommittedState, HistoryError};
 
 /// Page size when scanning events that are not indexed yet.
 const SCAN_EVENTS: usize = 1_024;
 /// Delay that batches index updates. It must be short enough that a busy log's new events are still in memory, because
 /// reading them from disk costs more than indexing them.
-const FOLD_PAUSE: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed index update.
-const MEND_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A replica's committed state and event log, with its lease index.
-pub struct Indexed {
+pub struct IndexedSource {
     source: Arc<dyn CommittedSource>,
     index: Arc<Index>,
 }
 
-impl Indexed {
+impl IndexedSource {
     /// Spawns a task that indexes new events until the replica stops.
     pub fn start(source: Arc<dyn CommittedSource>, index: Index) -> Arc<Self> {
-        let here = Arc::new(Self {
+        let indexed = Arc::new(Self {
             source,
             index: Arc::new(index),
         });
-        tokio::spawn(keep_up(here.source.clone(), here.index.clone()));
-        here
+        tokio::spawn(run_indexer(indexed.source.clone(), indexed.index.clone()));
+        indexed
     }
 }
 
-async fn keep_up(source: Arc<dyn CommittedSource>, index: Arc<Index>) {
+async fn run_indexer(source: Arc<dyn CommittedSource>, index: Arc<Index>) {
     let mut applied = source.applied();
     loop {
         let fold = index.clone();
@@ -52,7 +52,7 @@ async fn keep_up(source: Arc<dyn CommittedSource>, index: Arc<Index>) {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
                 tracing::warn!(error = %error, "cannot update the index of ended leases; retrying");
-                tokio::time::sleep(MEND_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             Err(_) => return,
@@ -62,11 +62,11 @@ async fn keep_up(source: Arc<dyn CommittedSource>, index: Arc<Index>) {
             let _ = tokio::task::spawn_blocking(move || sync.sync()).await;
             return;
         }
-        tokio::time::sleep(FOLD_PAUSE).await;
+        tokio::time::sleep(BATCH_DELAY).await;
     }
 }
 
-impl Committed for Indexed {
+impl CommittedState for IndexedSource {
     fn state(&self) -> Arc<State> {
         self.source.state()
     }
@@ -85,12 +85,12 @@ impl Committed for Indexed {
             return Box::pin(std::future::ready(Ok(recent)));
         }
         let source = self.source.clone();
-        off_worker(move || read(source.as_ref(), after, limit))
+        run_blocking(move || read(source.as_ref(), after, limit))
     }
 
     fn raw_events(&self, after: Cursor, bytes: usize) -> BoxFuture<'_, Result<Option<Vec<RawEvent>>, HistoryError>> {
         let source = self.source.clone();
-        off_worker(move || source.raw_events(after, bytes).map_err(told))
+        run_blocking(move || source.raw_events(after, bytes).map_err(events_error))
     }
 
     fn floor(&self) -> Cursor {
@@ -119,7 +119,7 @@ impl Committed for Indexed {
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<Arc<EventRecord>>, HistoryError>> {
         let (source, index) = (self.source.clone(), self.index.clone());
-        off_worker(move || {
+        run_blocking(move || {
             history(
                 &index,
                 |at, count| read(source.as_ref(), at, count),
@@ -137,12 +137,12 @@ impl Committed for Indexed {
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<EndedLease>, HistoryError>> {
         let index = self.index.clone();
-        off_worker(move || index.ended(tenant.as_ref(), before, limit).map_err(damaged))
+        run_blocking(move || index.ended(tenant.as_ref(), before, limit).map_err(index_error))
     }
 
     fn ended_lease(&self, lease: LeaseId) -> BoxFuture<'_, Result<Option<EndedLease>, HistoryError>> {
         let index = self.index.clone();
-        off_worker(move || index.ended_lease(lease).map_err(damaged))
+        run_blocking(move || index.ended_lease(lease).map_err(index_error))
     }
 }
 
@@ -154,7 +154,7 @@ fn history(
     after: Cursor,
     limit: usize,
 ) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
-    let born = Cursor {
+    let created = Cursor {
         index: lease.index.saturating_sub(1),
         sub: u32::MAX,
     };
@@ -162,7 +162,7 @@ fn history(
         .position()
         .and_then(|(at, _)| Ok((at, index.events_of(lease, after, limit)?)));
     let (mut at, positions) = indexed.unwrap_or_default();
-    at = at.max(after).max(born);
+    at = at.max(after).max(created);
     let mut found = Vec::with_capacity(positions.len());
     for position in positions {
         found.extend(read(before(position), 1)?);
@@ -180,13 +180,13 @@ fn history(
             .is_ok_and(|all| all.is_empty())
     {
         // Its keys may have been pruned. This fails if the log no longer reaches back that far.
-        read(after.max(born), 1)?;
+        read(after.max(created), 1)?;
     }
     found.truncate(limit);
     Ok(found)
 }
 
-fn off_worker<T: Send + 'static>(
+fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, HistoryError> + Send + 'static,
 ) -> BoxFuture<'static, Result<T, HistoryError>> {
     Box::pin(async move {
@@ -200,10 +200,10 @@ fn off_worker<T: Send + 'static>(
 }
 
 fn read(source: &dyn CommittedSource, after: Cursor, limit: usize) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
-    source.events(after, limit).map_err(told)
+    source.events(after, limit).map_err(events_error)
 }
 
-fn told(error: EventsError) -> HistoryError {
+fn events_error(error: EventsError) -> HistoryError {
     match error {
         EventsError::Compacted { gone } => HistoryError::Compacted { through: gone },
         EventsError::Reset { gone } => HistoryError::Reset { through: gone },
@@ -213,7 +213,7 @@ fn told(error: EventsError) -> HistoryError {
     }
 }
 
-fn damaged(error: IndexError) -> HistoryError {
+fn index_error(error: IndexError) -> HistoryError {
     HistoryError::Failed {
         reason: holdfast_base::error::chain(&error),
     }
@@ -232,6 +232,8 @@ pub(crate) fn before(position: Cursor) -> Cursor {
         },
     }
 }
+
+released_names!(source);
 
 #[cfg(test)]
 mod tests {

@@ -20,7 +20,7 @@ use holdfast_storage::machine::state::Node;
 
 use crate::Api;
 use crate::auth::{Caller, token_time};
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
@@ -67,7 +67,7 @@ pub(crate) async fn show(reading: Reading) -> Response {
     let mut view = SshView::default();
     (view.host_key, view.fingerprint) = key.map(|key| (key.text, key.fingerprint)).unzip();
     view.addresses = addresses(&reading.state);
-    reading.answer(&view)
+    reading.respond(&view)
 }
 
 fn view(name: &Name, stored: &SshKey, owner: Option<&str>, active: bool) -> SshKeyView {
@@ -104,7 +104,7 @@ pub(crate) async fn list(
         })
         .filter(|key| caller.acts_for(state, key.owner.as_deref()))
         .collect();
-    Ok(reading.answer(&SshKeyList::new(tenant, keys)))
+    Ok(reading.respond(&SshKeyList::new(tenant, keys)))
 }
 
 /// Stores a public key, which may log in to all of the tenant's leases. Adding it again binds it to the caller's token.
@@ -114,9 +114,9 @@ pub(crate) async fn list(
 pub(crate) async fn add(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Query(of): Query<OfTenant>,
-    Posted(order): Posted<SshKeyOrder>,
+    JsonBody(order): JsonBody<SshKeyOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, of.tenant)?;
     let invalid = |error| {
@@ -147,7 +147,7 @@ pub(crate) async fn add(
         .ssh_key(&tenant, &name)
         .filter(|_| state.applied.index >= done.index);
     let shown = view(&name, applied.unwrap_or(&stored), state.user_of(caller.token), true);
-    Ok(done.answer(StatusCode::OK, &shown))
+    Ok(done.respond(StatusCode::OK, &shown))
 }
 
 /// Removes an SSH key, and closes the connections that used it.
@@ -158,7 +158,7 @@ pub(crate) async fn add(
 pub(crate) async fn remove(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(of): Query<OfTenant>,
 ) -> Result<Response, Failure> {

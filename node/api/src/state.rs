@@ -39,5 +39,5 @@ pub async fn state(State(api): State<Api>, caller: Caller, reading: Reading) -> 
             .map(|of| redacted_view(lease::view(state, of, reading.now), &caller))
             .collect(),
     };
-    Ok(reading.answer(&view))
+    Ok(reading.respond(&view))
 }

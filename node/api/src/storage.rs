@@ -18,7 +18,7 @@ use holdfast_storage::machine::array::Array;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Named;
+use crate::body::IdempotencyKey;
 use crate::command::issue;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
@@ -33,7 +33,7 @@ fn known_tenant(state: &Machine, caller: &Caller, of: OfTenant) -> Result<Tenant
     let tenant = tenant_of(caller, of.tenant)?;
     match state.tenants.contains_key(&tenant) {
         true => Ok(tenant),
-        false => Err(Failure::refused(Rejection::TenantUnknown { tenant }, None)),
+        false => Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None)),
     }
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn show(
         std::cmp::Reverse(kept.saturating_add(lease.upload_bytes))
     });
     view.leases.truncate(LEASES_MAX);
-    Ok(reading.answer(&view))
+    Ok(reading.respond(&view))
 }
 
 /// Makes a row for each lease, and one for all the runs and tasks of an array.
@@ -124,7 +124,7 @@ fn rows<'a>(state: &Machine, sets: impl Iterator<Item = (LeaseId, &'a Checkpoint
 pub(crate) async fn delete_lease(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(lease): Path<String>,
 ) -> Result<Response, Failure> {
     let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Purge));
@@ -163,7 +163,7 @@ pub(crate) async fn delete_lease(
         nodes.sort();
         nodes.dedup();
     }
-    Ok(done.answer(StatusCode::OK, &left))
+    Ok(done.respond(StatusCode::OK, &left))
 }
 
 /// Deletes a tenant's cache, its unpacked images, its uploads that no lease uses or its ended leases' scratch, on every node.

@@ -18,7 +18,7 @@ use serde_json::Value;
 use self::wire::{SignUpList, SignUpView};
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
@@ -28,7 +28,7 @@ use crate::read::{Reading, fresh};
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The settings", body = Storefront)))]
 pub(crate) async fn show(reading: Reading) -> Response {
-    reading.answer(&reading.state.storefront().cloned().unwrap_or_default())
+    reading.respond(&reading.state.storefront().cloned().unwrap_or_default())
 }
 
 /// Replaces the storefront's settings. Omitted members are turned off.
@@ -37,8 +37,8 @@ pub(crate) async fn show(reading: Reading) -> Response {
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(body): Posted<Value>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(body): JsonBody<Value>,
 ) -> Result<Response, Failure> {
     apply(
         &api,
@@ -63,7 +63,7 @@ pub(crate) async fn sign_ups(reading: Reading) -> Response {
         created_ms: application.created.0,
     }));
     sign_ups.sort_by_key(|view| view.created_ms);
-    reading.answer(&SignUpList { sign_ups })
+    reading.respond(&SignUpList { sign_ups })
 }
 
 /// Approves a pending or rejected sign-up, which creates its tenant.
@@ -73,7 +73,7 @@ pub(crate) async fn sign_ups(reading: Reading) -> Response {
 pub(crate) async fn approve(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(person): Path<String>,
 ) -> Result<Response, Failure> {
     let person = applicant(&api, &person).await?;
@@ -87,7 +87,7 @@ pub(crate) async fn approve(
 pub(crate) async fn reject(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(person): Path<String>,
 ) -> Result<Response, Failure> {
     let person = applicant(&api, &person).await?;

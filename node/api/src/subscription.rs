@@ -16,21 +16,21 @@ use holdfast_storage::machine::state::{State as Machine, SubscriptionState};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
-use crate::command::{Done, issue, issue_again};
-use crate::event::Beginning;
-use crate::event::durable::found;
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::{AppliedCommand, issue, issue_idempotent};
+use crate::event::StartPosition;
+use crate::event::durable::find;
 #[doc(hidden)]
-pub use crate::event::durable::{Owner, opened};
-use crate::event::filter::{Wishes, filter};
+pub use crate::event::durable::{Owner, load};
+use crate::event::filter::{FilterQuery, filter};
 use crate::parameter::Kind;
 use crate::problem::Failure;
 use crate::read::Reading;
 
 /// Extracts a subscription's key from the path and `?owner=`, and checks that the caller may access it.
-pub struct Meant(pub SubscriptionKey);
+pub struct SubscriptionTarget(pub SubscriptionKey);
 
-impl FromRequestParts<Api> for Meant {
+impl FromRequestParts<Api> for SubscriptionTarget {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
@@ -43,7 +43,7 @@ impl FromRequestParts<Api> for Meant {
 }
 
 /// The request context needed to issue a command on a subscription or webhook.
-pub struct Order {
+pub struct SubscriptionContext {
     /// Shared API state.
     pub api: Api,
     /// The authenticated caller.
@@ -54,12 +54,12 @@ pub struct Order {
     pub key: SubscriptionKey,
 }
 
-impl FromRequestParts<Api> for Order {
+impl FromRequestParts<Api> for SubscriptionContext {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
-        let Meant(key) = Meant::from_request_parts(parts, api).await?;
-        let Named(request) = Named::from_request_parts(parts, api).await?;
+        let SubscriptionTarget(key) = SubscriptionTarget::from_request_parts(parts, api).await?;
+        let IdempotencyKey(request) = IdempotencyKey::from_request_parts(parts, api).await?;
         Ok(Self {
             api: api.clone(),
             caller: Caller::from_request_parts(parts, api).await?,
@@ -69,9 +69,9 @@ impl FromRequestParts<Api> for Order {
     }
 }
 
-impl Order {
+impl SubscriptionContext {
     /// Builds the command from the key and proposes it.
-    pub async fn issue(self, command: impl FnOnce(SubscriptionKey) -> Command) -> Result<Done, Failure> {
+    pub async fn issue(self, command: impl FnOnce(SubscriptionKey) -> Command) -> Result<AppliedCommand, Failure> {
         issue(&self.api, &self.caller, self.request, command(self.key)).await
     }
 }
@@ -83,39 +83,50 @@ impl Order {
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Query(owner): Query<Owner>,
-    Posted(order): Posted<SubscriptionOrder>,
+    JsonBody(order): JsonBody<SubscriptionOrder>,
 ) -> Result<Response, Failure> {
-    let made = ordered(&api, &caller, &owner, order)?;
-    let done = issue(&api, &caller, request, Command::CreateSubscription(Box::new(made))).await?;
-    Ok(done.answer(StatusCode::CREATED, &Applied { index: done.index }))
+    let subscription = build_subscription(&api, &caller, &owner, order)?;
+    let done = issue(
+        &api,
+        &caller,
+        request,
+        Command::CreateSubscription(Box::new(subscription)),
+    )
+    .await?;
+    Ok(done.respond(StatusCode::CREATED, &Applied { index: done.index }))
 }
 
 /// Validates a creation request and builds its subscription.
-pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrder) -> Result<Subscription, Failure> {
+pub fn build_subscription(
+    api: &Api,
+    caller: &Caller,
+    owner: &Owner,
+    order: SubscriptionOrder,
+) -> Result<Subscription, Failure> {
     let key = owner.key(caller, order.name.as_str())?;
-    let members = [
+    let fields = [
         ("from", &order.from),
         ("lease", &order.lease),
         ("tenant", &order.tenant),
         ("node", &order.node),
     ];
-    for (name, text) in members {
+    for (name, text) in fields {
         if let Some((kind, text)) = Kind::of("/v1/subscriptions", name).zip(text.as_ref()) {
             kind.parse("field", name, text)?;
         }
     }
-    let wishes = Wishes {
+    let parameters = FilterQuery {
         topic: order.topic,
         kind: order.kind,
         lease: order.lease,
         tenant: order.tenant,
         node: order.node,
     };
-    let filter = filter(caller, &wishes)?;
+    let filter = filter(caller, &parameters)?;
     // On a lagging replica, `now` resolves to an earlier cursor. That delivers extra events but misses none.
-    let beginning = Beginning::from_word(order.from.as_deref().unwrap_or("now"))?;
+    let beginning = StartPosition::from_word(order.from.as_deref().unwrap_or("now"))?;
     let after = beginning.resolve(api, false);
     Ok(Subscription { key, filter, after })
 }
@@ -126,12 +137,12 @@ pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrd
     responses((status = 200, description = "Subscriptions", body = SubscriptionList)))]
 pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
-    let seen = state.subscriptions.iter().filter(|(key, _)| match &key.tenant {
+    let visible = state.subscriptions.iter().filter(|(key, _)| match &key.tenant {
         Some(tenant) => caller.sees(tenant),
         None => caller.sees_all(),
     });
-    let subscriptions = seen.map(|(key, one)| view(state, key, one)).collect();
-    Ok(reading.answer(&SubscriptionList { subscriptions }))
+    let subscriptions = visible.map(|(key, stored)| view(state, key, stored)).collect();
+    Ok(reading.respond(&SubscriptionList { subscriptions }))
 }
 
 /// Shows a subscription.
@@ -140,9 +151,9 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The subscription", body = SubscriptionView)))]
-pub async fn show(Meant(key): Meant, reading: Reading) -> Result<Response, Failure> {
-    let one = found(&reading.state, &key)?;
-    Ok(reading.answer(&view(&reading.state, &key, one)))
+pub async fn show(SubscriptionTarget(key): SubscriptionTarget, reading: Reading) -> Result<Response, Failure> {
+    let stored = find(&reading.state, &key)?;
+    Ok(reading.respond(&view(&reading.state, &key, stored)))
 }
 
 /// Acknowledges all events up to a position. Repeating the last position is accepted; an earlier one is rejected.
@@ -151,14 +162,14 @@ pub async fn show(Meant(key): Meant, reading: Reading) -> Result<Response, Failu
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Events acknowledged; they are not redelivered", body = Applied)))]
 pub async fn acknowledge(
-    order: Order,
-    Posted(Acknowledgement { through }): Posted<Acknowledgement>,
+    context: SubscriptionContext,
+    JsonBody(Acknowledgement { through }): JsonBody<Acknowledgement>,
 ) -> Result<Response, Failure> {
     let command = Command::AcknowledgeEvents {
-        key: order.key,
+        key: context.key,
         through,
     };
-    let done = issue_again(&order.api, &order.caller, order.request, command).await?;
+    let done = issue_idempotent(&context.api, &context.caller, context.request, command).await?;
     Ok(done.applied())
 }
 
@@ -167,24 +178,26 @@ pub async fn acknowledge(
     params(("name" = String, Path, description = "Subscription name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Subscription deleted", body = Applied)))]
-pub async fn remove(order: Order) -> Result<Response, Failure> {
-    let done = order.issue(|key| Command::RemoveSubscription { key }).await?;
+pub async fn remove(context: SubscriptionContext) -> Result<Response, Failure> {
+    let done = context.issue(|key| Command::RemoveSubscription { key }).await?;
     Ok(done.applied())
 }
 
-fn view(state: &Machine, key: &SubscriptionKey, one: &SubscriptionState) -> SubscriptionView {
+fn view(state: &Machine, key: &SubscriptionKey, stored: &SubscriptionState) -> SubscriptionView {
     SubscriptionView {
         name: key.subscription.clone(),
         owner: key.tenant.clone(),
-        filter: one.filter.clone(),
-        acknowledged: one.acknowledged,
-        behind: behind(state, one),
-        created_ms: one.created.0,
-        acknowledged_ms: one.acknowledged_at.0,
+        filter: stored.filter.clone(),
+        acknowledged: stored.acknowledged,
+        behind: lag_entries(state, stored),
+        created_ms: stored.created.0,
+        acknowledged_ms: stored.acknowledged_at.0,
     }
 }
 
 /// Returns the number of log entries after a subscription's acknowledged cursor.
-pub fn behind(state: &Machine, one: &SubscriptionState) -> u64 {
-    state.cluster.cursor.index.saturating_sub(one.acknowledged.index)
+pub fn lag_entries(state: &Machine, stored: &SubscriptionState) -> u64 {
+    state.cluster.cursor.index.saturating_sub(stored.acknowledged.index)
 }
+
+released_names!(subscription);

@@ -39,7 +39,7 @@ pub(crate) struct TelemetryQuery {
 }
 
 /// A GPU that the caller may watch.
-struct Watched {
+struct VisibleGpu {
     gpu: DeviceId,
     node: NodeId,
     /// The lease that entitles the caller, unless it sees every tenant.
@@ -67,7 +67,7 @@ pub(crate) async fn latest(
             .collect(),
         None => state.devices.values().collect(),
     };
-    let watched: Vec<Watched> = slots.iter().filter_map(|slot| watch(state, slot, &caller)).collect();
+    let watched: Vec<VisibleGpu> = slots.iter().filter_map(|slot| watch(state, slot, &caller)).collect();
     let nodes: BTreeSet<NodeId> = watched.iter().map(|one| one.node).collect();
     let replies = peer::latest(&api, &Vec::from_iter(nodes)).await;
 
@@ -82,10 +82,10 @@ pub(crate) async fn latest(
     if !unreported.is_empty() {
         readings.extend(rolled_up(&api, &unreported).await?);
     }
-    Ok(reading.answer(&GpuReadings { readings }))
+    Ok(reading.respond(&GpuReadings { readings }))
 }
 
-fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<Watched> {
+fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<VisibleGpu> {
     let (gpu, node) = (slot.device.id, slot.node);
     let (lease, since_ms) = match caller.sees_all() {
         true => (None, 0),
@@ -96,7 +96,7 @@ fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<Watched> {
             is_own.then_some((Some(holder.lease), placement.granted.0))
         })?,
     };
-    Some(Watched {
+    Some(VisibleGpu {
         gpu,
         node,
         lease,
@@ -104,7 +104,7 @@ fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<Watched> {
     })
 }
 
-fn sampled(watched: &Watched, reported_ms: u64, report: &peer::Report) -> Option<GpuReading> {
+fn sampled(watched: &VisibleGpu, reported_ms: u64, report: &peer::Report) -> Option<GpuReading> {
     let report = report.gpus.iter().find(|report| report.gpu == watched.gpu)?;
     let (age_ms, figures) = *report.samples.last()?;
     let at_ms = reported_ms.saturating_sub(age_ms);
@@ -113,13 +113,13 @@ fn sampled(watched: &Watched, reported_ms: u64, report: &peer::Report) -> Option
         .then(|| view(watched.gpu, at_ms, figures))
 }
 
-async fn rolled_up(api: &Api, watched: &[Watched]) -> Result<Vec<GpuReading>, Failure> {
+async fn rolled_up(api: &Api, watched: &[VisibleGpu]) -> Result<Vec<GpuReading>, Failure> {
     let now_ms = peer::cluster_ms(api);
     let oldest_ms = now_ms.saturating_sub(ROLLUP_AGE_MS_MAX);
     let gpus: Vec<DeviceId> = watched.iter().map(|one| one.gpu).collect();
     let log = &*api.parts().committed;
     let found = api.rollups.find(log, &gpus, oldest_ms..now_ms, READ_WITHIN).await?;
-    let last = |one: &Watched| {
+    let last = |one: &VisibleGpu| {
         let (span, figures) = found.by_gpu.get(&one.gpu)?.iter().max_by_key(|(span, _)| span.end)?;
         (span.end >= oldest_ms && span.start >= one.since_ms).then(|| view(one.gpu, span.end, *figures))
     };

@@ -17,7 +17,7 @@ use holdfast_storage::machine::State as Machine;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
@@ -73,7 +73,7 @@ pub(crate) async fn list(reading: Reading) -> Response {
     list.templates = all
         .map(|(name, template)| view(&reading.state, name, template))
         .collect();
-    reading.answer(&list)
+    reading.respond(&list)
 }
 
 /// Shows a template.
@@ -83,7 +83,7 @@ pub(crate) async fn list(reading: Reading) -> Response {
     responses((status = 200, description = "The template", body = TemplateView)))]
 pub(crate) async fn show(reading: Reading, Path(name): Path<Name>) -> Result<Response, Failure> {
     let template = find(&reading.state, &name).ok_or_else(|| unknown(StatusCode::NOT_FOUND, &name))?;
-    Ok(reading.answer(&view(&reading.state, &name, template)))
+    Ok(reading.respond(&view(&reading.state, &name, template)))
 }
 
 /// Adds or replaces a template. Existing leases keep the version that they have.
@@ -93,9 +93,9 @@ pub(crate) async fn show(reading: Reading, Path(name): Path<Name>) -> Result<Res
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<Name>,
-    Posted(template): Posted<Template>,
+    JsonBody(template): JsonBody<Template>,
 ) -> Result<Response, Failure> {
     let setting = Box::new(Setting::Template(name, Some(Box::new(template))));
     Ok(issue(&api, &caller, request, Command::Set { setting }).await?.applied())
@@ -108,7 +108,7 @@ pub(crate) async fn set(
 pub(crate) async fn delete(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<Name>,
 ) -> Result<Response, Failure> {
     let setting = Box::new(Setting::Template(name, None));

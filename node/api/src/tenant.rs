@@ -17,7 +17,7 @@ use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::problem::Failure;
@@ -30,36 +30,36 @@ use crate::read::{Reading, fresh};
 pub async fn set(
     api: State<Api>,
     caller: Caller,
-    request: Named,
+    request: IdempotencyKey,
     name: Path<String>,
-    Posted(order): Posted<TenantOrder>,
+    JsonBody(order): JsonBody<TenantOrder>,
 ) -> Result<Response, Failure> {
     let order = TenantRequest::new(order, TenantOptions::default());
-    set_with_options(api, caller, request, name, Posted(order)).await
+    set_with_options(api, caller, request, name, JsonBody(order)).await
 }
 
 pub(crate) async fn set_with_options(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Posted(TenantRequest { order, options, .. }): Posted<TenantRequest>,
+    JsonBody(TenantRequest { order, options, .. }): JsonBody<TenantRequest>,
 ) -> Result<Response, Failure> {
     let tenant: TenantId = name.parse()?;
     let state = fresh(&api).await?.state;
-    let known = state.tenants.get(&tenant);
+    let existing = state.tenants.get(&tenant);
     let initial = state.current_policy().new_tenant_devices_max.unwrap_or(u32::MAX);
     let devices_max = match order.devices_max {
-        Some(said) => said.unwrap_or(u32::MAX),
+        Some(requested) => requested.unwrap_or(u32::MAX),
         // An omitted quota is unchanged.
-        None => known.map_or(initial, |known| known.quota.devices_max),
+        None => existing.map_or(initial, |existing| existing.quota.devices_max),
     };
     let has_sandboxes = state.cluster.level >= version::JOBS;
-    let is_stranger = has_sandboxes && known.is_none() && tenant.as_str() != "default";
+    let sandbox_by_default = has_sandboxes && existing.is_none() && tenant.as_str() != "default";
     let mut fields = options.fields();
     fields.sandboxed = match order.trusted {
         Some(trusted) => Some(!trusted).filter(|sandboxed| *sandboxed || has_sandboxes),
-        None => is_stranger.then_some(true),
+        None => sandbox_by_default.then_some(true),
     };
     let quota = Quota { devices_max };
     let command = Command::SetTenant { tenant, quota }.with_fields(fields);
@@ -73,7 +73,7 @@ pub(crate) async fn set_with_options(
 pub async fn limit(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Resolved(order): Resolved<LimitsOrder>,
 ) -> Result<Response, Failure> {
@@ -106,29 +106,29 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
         tenant,
     };
     let tenants = views(&reading.state, &caller).into_iter().map(with_status).collect();
-    Ok(reading.answer(&TenantStatusList { tenants }))
+    Ok(reading.respond(&TenantStatusList { tenants }))
 }
 
 /// Returns the number of GPUs currently allocated to each tenant.
 pub fn devices_of(state: &Machine) -> BTreeMap<&TenantId, u32> {
-    let mut has = BTreeMap::new();
+    let mut allocated = BTreeMap::new();
     for lease in state.live_leases() {
-        *has.entry(&lease.requested.tenant).or_default() += lease.devices_now();
+        *allocated.entry(&lease.requested.tenant).or_default() += lease.devices_now();
     }
-    has
+    allocated
 }
 
 /// Builds the views of the tenants visible to `caller`.
 pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
-    let seen = state.tenants.iter().filter(|(name, _)| caller.sees_common(name));
+    let visible = state.tenants.iter().filter(|(name, _)| caller.sees_common(name));
     // One pass over all leases, however many tenants there are.
     let mut used: BTreeMap<&TenantId, LimitUsage> = BTreeMap::new();
-    let has = devices_of(state);
+    let allocated = devices_of(state);
     for lease in state.live_leases() {
         let tenant = &lease.requested.tenant;
         used.entry(tenant).or_default().add(&state.used(lease));
     }
-    let views = seen.map(|(name, tenant)| {
+    let views = visible.map(|(name, tenant)| {
         let mut used = used.remove(name).unwrap_or_default();
         used.add(&state.reserved_by(name));
         let held = |model: &Name| used.models.get(model).copied().unwrap_or(0);
@@ -154,7 +154,7 @@ pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
             trusted: state.sandbox_uid(name).is_none(),
             devices_max: Some(tenant.quota.devices_max).filter(|most| *most != u32::MAX),
             devices_held: tenant.held,
-            devices: has.get(name).copied().unwrap_or(0),
+            devices: allocated.get(name).copied().unwrap_or(0),
             models: limits.iter().filter_map(model).collect(),
             micros_per_hour_max: limits.iter().find_map(spend),
             priority_max: limits.iter().find_map(priority),

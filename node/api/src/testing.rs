@@ -39,18 +39,18 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::{Notify, watch};
 
 use crate::backend::{
-    Admit, AdmitError, Committed, Footprint, HistoryError, Leadership, LogChunk, LogError, LogRequest, Logs, Signing,
-    Standing,
+    Admit, AdmitError, CommittedState, ConsensusStatus, Footprint, HistoryError, Leadership, LogChunk, LogError,
+    LogRequest, Logs, Signing,
 };
 use crate::delivery::SigningSecret;
 use crate::delivery::egress::EgressPolicy;
-use crate::delivery::outlet::HttpOutlet;
+use crate::delivery::sender::HttpSender;
 use crate::{Api, Limits, Parts, dispatcher, forward, server};
 
 /// Number of GPUs on the node.
 pub const DEVICES: u8 = 8;
 
-type Written = (Vec<u8>, bool);
+type WorkloadLog = (Vec<u8>, bool);
 
 /// A single-node cluster and its API server.
 pub struct World {
@@ -59,7 +59,7 @@ pub struct World {
     compacted: Mutex<Option<Cursor>>,
     telemetry_floor: OnceLock<Cursor>,
     /// Events were dropped by a snapshot install rather than by retention.
-    stepped_over: AtomicBool,
+    snapshot_installed: AtomicBool,
     applied: watch::Sender<u64>,
     /// Simulates having no leader: writes have an unknown outcome, and linearizable reads fail.
     pub leaderless: AtomicBool,
@@ -69,8 +69,8 @@ pub struct World {
     pub mute: AtomicBool,
     ahead_ms: AtomicU64,
     frozen_at: OnceLock<Timestamp>,
-    written: Mutex<BTreeMap<(LeaseId, Epoch), Written>>,
-    wrote: watch::Sender<u64>,
+    logs: Mutex<BTreeMap<(LeaseId, Epoch), WorkloadLog>>,
+    log_writes: watch::Sender<u64>,
     pub node: NodeId,
     pub operator: BearerToken,
     pub cluster: ClusterId,
@@ -80,7 +80,7 @@ pub struct World {
     /// Notified when a drill would kill the process.
     pub killed: Notify,
     api: OnceLock<Api>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Clock for World {
@@ -138,7 +138,7 @@ impl Footprint for World {
     }
 }
 
-impl Standing for World {
+impl ConsensusStatus for World {
     fn leadership(&self) -> Leadership {
         let leads = !self.leaderless.load(Ordering::SeqCst);
         Leadership {
@@ -154,7 +154,7 @@ impl Standing for World {
     }
 }
 
-impl Committed for World {
+impl CommittedState for World {
     fn state(&self) -> Arc<State> {
         Arc::new(self.machine.lock().unwrap().state().clone())
     }
@@ -171,7 +171,7 @@ impl Committed for World {
             if let Some(through) = *self.compacted.lock().unwrap()
                 && after < through
             {
-                return Err(match self.stepped_over.load(Ordering::SeqCst) {
+                return Err(match self.snapshot_installed.load(Ordering::SeqCst) {
                     true => HistoryError::Reset { through },
                     false => HistoryError::Compacted { through },
                 });
@@ -207,11 +207,11 @@ impl Committed for World {
 impl Logs for World {
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>> {
         Box::pin(async move {
-            let mut wrote = self.wrote.subscribe();
+            let mut wrote = self.log_writes.subscribe();
             loop {
                 wrote.mark_unchanged();
                 let chunk = {
-                    let written = self.written.lock().unwrap();
+                    let written = self.logs.lock().unwrap();
                     let absent = LogError::Absent { lease: request.lease };
                     let (bytes, ended) = written.get(&(request.lease, request.epoch)).ok_or(absent)?;
                     let from = usize::try_from(request.after).unwrap().min(bytes.len());
@@ -256,8 +256,8 @@ impl World {
     }
 
     pub async fn start_with(limits: Limits) -> Arc<Self> {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDir::create(&folder.path().join("data"), None).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = DataDir::create(&directory.path().join("data"), None).unwrap();
         let hosts = ["127.0.0.1".to_owned()];
         let (identity, _) = Identity::bootstrap(&data, "n1", &hosts, OsClock.wall_ms(), &OsEntropy).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -267,15 +267,15 @@ impl World {
             records: Mutex::default(),
             compacted: Mutex::default(),
             telemetry_floor: OnceLock::new(),
-            stepped_over: AtomicBool::new(false),
+            snapshot_installed: AtomicBool::new(false),
             applied: watch::Sender::new(0),
             leaderless: AtomicBool::new(false),
             lacks: Mutex::default(),
             mute: AtomicBool::new(false),
             ahead_ms: AtomicU64::new(0),
             frozen_at: OnceLock::new(),
-            written: Mutex::default(),
-            wrote: watch::Sender::new(0),
+            logs: Mutex::default(),
+            log_writes: watch::Sender::new(0),
             node: identity.node,
             operator: BearerToken::generate(&OsEntropy),
             cluster: identity.cluster,
@@ -284,10 +284,10 @@ impl World {
             limits,
             killed: Notify::new(),
             api: OnceLock::new(),
-            _folder: folder,
+            _directory: directory,
         });
-        world.found(address.port());
-        let api = world.interface();
+        world.bootstrap(address.port());
+        let api = world.build_api();
         assert!(world.api.set(api.clone()).is_ok());
         dispatcher::start(&api);
         let tls = https_server(&identity).unwrap();
@@ -300,7 +300,7 @@ impl World {
         self.api.get().unwrap().clone()
     }
 
-    fn interface(self: &Arc<Self>) -> Api {
+    fn build_api(self: &Arc<Self>) -> Api {
         let tls = https_client(&self.authority, self.cluster).unwrap();
         let killed = Arc::downgrade(self);
         Api::new(Parts {
@@ -315,7 +315,7 @@ impl World {
             admit: self.clone(),
             signing: self.clone(),
             // Test receivers listen on loopback, which the egress policy blocks by default.
-            outlet: Arc::new(HttpOutlet::new(EgressPolicy {
+            outlet: Arc::new(HttpSender::new(EgressPolicy {
                 networks: vec!["127.0.0.1/32".parse().unwrap()],
             })),
             metrics: Vec::new(),
@@ -351,7 +351,7 @@ impl World {
     }
 
     /// Applies a command as the node, and returns its index. Panics if it is rejected.
-    pub fn say(&self, command: Command) -> u64 {
+    pub fn apply_as_node(&self, command: Command) -> u64 {
         let envelope = Envelope {
             stamp: Timestamp(0),
             principal: Principal::Node(self.node),
@@ -367,7 +367,7 @@ impl World {
     }
 
     /// Initializes the cluster and registers its node.
-    fn found(&self, port: u16) {
+    fn bootstrap(&self, port: u16) {
         let address = NodeAddress {
             host: "127.0.0.1".to_owned(),
             main_port: port,
@@ -381,10 +381,10 @@ impl World {
             operator: self.operator_token(),
             tariff: tariff(),
         };
-        self.say(Command::InitCluster(Box::new(init)));
+        self.apply_as_node(Command::InitCluster(Box::new(init)));
 
         let (node, incarnation) = (self.node, Incarnation(1));
-        self.say(Command::RegisterNode {
+        self.apply_as_node(Command::RegisterNode {
             node,
             incarnation,
             replaces: None,
@@ -394,7 +394,7 @@ impl World {
             },
             address,
         });
-        self.say(Command::ReportInventory {
+        self.apply_as_node(Command::ReportInventory {
             node,
             incarnation,
             inventory: inventory(),
@@ -444,19 +444,19 @@ impl World {
             memory_mib: requested.request.memory_mib_per_device * count,
         };
         let (node, incarnation, epoch, attempt) = (self.node, Incarnation(1), Epoch(1), Attempt(1));
-        self.say(Command::CommitPlacement {
+        self.apply_as_node(Command::CommitPlacement {
             lease,
             epoch,
             allocations: vec![allocation],
         });
-        self.say(Command::ReportPrepared {
+        self.apply_as_node(Command::ReportPrepared {
             lease,
             epoch,
             follows: Attempt(0),
             node,
             incarnation,
         });
-        self.say(Command::ReportStarted {
+        self.apply_as_node(Command::ReportStarted {
             lease,
             epoch,
             attempt,
@@ -470,7 +470,7 @@ impl World {
     pub fn finish(&self, lease: LeaseId, code: i32) {
         let (node, epoch, attempt) = (self.node, Epoch(1), Attempt(1));
         self.write(lease, epoch, "", true);
-        self.say(Command::ReportExited {
+        self.apply_as_node(Command::ReportExited {
             lease,
             epoch,
             attempt,
@@ -481,12 +481,12 @@ impl World {
 
     /// Appends to a workload's log.
     pub fn write(&self, lease: LeaseId, epoch: Epoch, text: &str, ended: bool) {
-        let mut written = self.written.lock().unwrap();
+        let mut written = self.logs.lock().unwrap();
         let entry = written.entry((lease, epoch)).or_default();
         entry.0.extend_from_slice(text.as_bytes());
         entry.1 = ended;
         drop(written);
-        self.wrote.send_modify(|count| *count += 1);
+        self.log_writes.send_modify(|count| *count += 1);
     }
 
     /// Creates an access token.
@@ -524,7 +524,7 @@ impl World {
     }
 
     /// Appends events to the event log, bypassing the state machine.
-    pub fn tell(&self, records: impl IntoIterator<Item = EventRecord>) {
+    pub fn append_events(&self, records: impl IntoIterator<Item = EventRecord>) {
         self.records.lock().unwrap().extend(records.into_iter().map(Arc::new));
     }
 
@@ -549,8 +549,8 @@ impl World {
     }
 
     /// Drops events up to a position, as installing a snapshot would.
-    pub fn step_over(&self, through: Cursor) {
-        self.stepped_over.store(true, Ordering::SeqCst);
+    pub fn install_snapshot(&self, through: Cursor) {
+        self.snapshot_installed.store(true, Ordering::SeqCst);
         self.compact(through);
     }
 
@@ -609,7 +609,7 @@ pub fn name(text: &str) -> Name {
 }
 
 /// Returns the `Authorization` header value for a token.
-pub fn shown(bearer: &BearerToken) -> String {
+pub fn auth_header(bearer: &BearerToken) -> String {
     format!("Bearer {}", bearer.reveal().expose())
 }
 

@@ -25,8 +25,8 @@ use holdfast_storage::machine::state::{Access, Join, State as Machine};
 
 use crate::Api;
 use crate::auth::{Caller, token_time};
-use crate::body::{Named, Posted};
-use crate::command::{Done, issue};
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::{AppliedCommand, issue};
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -38,8 +38,8 @@ use crate::read::Reading;
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
-    Posted(TokenRequest { order, uses }): Posted<TokenRequest>,
+    IdempotencyKey(request): IdempotencyKey,
+    JsonBody(TokenRequest { order, uses }): JsonBody<TokenRequest>,
 ) -> Result<Response, Failure> {
     let parts = api.parts();
     match order {
@@ -56,16 +56,16 @@ pub async fn create(
                 life,
             };
             let done = issue(&api, &caller, request, command.with_fields(fields)).await?;
-            let expires_ms = made(&done, token.id)?;
+            let expires_ms = created_token_expiry(&done, token.id)?;
             let join_line = Some(join_line(&parts.committed.state(), parts.node, &token));
-            let answer = TokenMade {
+            let body = TokenMade {
                 id: token.id,
                 token: token.reveal(),
                 expires_ms,
                 join_line,
                 invitation: None,
             };
-            Ok(done.answer(StatusCode::CREATED, &answer))
+            Ok(done.respond(StatusCode::CREATED, &body))
         }
         TokenOrder::Access { role: Role::Member, .. } if !caller.is_member() => {
             let detail = "a member's token belongs to a user; create it with `holdfast member invite USER --token`";
@@ -100,22 +100,22 @@ pub async fn create(
 }
 
 /// Responds with a new access token's secret.
-pub(crate) fn reveal(api: &Api, done: &Done, token: &BearerToken) -> Result<Response, Failure> {
-    let answer = TokenMade {
+pub(crate) fn reveal(api: &Api, done: &AppliedCommand, token: &BearerToken) -> Result<Response, Failure> {
+    let body = TokenMade {
         id: token.id,
         token: token.reveal().expose().clone(),
-        expires_ms: made(done, token.id)?,
+        expires_ms: created_token_expiry(done, token.id)?,
         join_line: None,
         invitation: Some(crate::invitation::line(api, Some(token))),
     };
-    Ok(done.answer(StatusCode::CREATED, &answer))
+    Ok(done.respond(StatusCode::CREATED, &body))
 }
 
 /// Returns the expiry of the token that this request created.
 ///
 /// Fails if the request was deduplicated: an earlier attempt created a different token, whose secret cannot be
 /// recovered.
-fn made(done: &Done, token: TokenId) -> Result<Option<u64>, Failure> {
+fn created_token_expiry(done: &AppliedCommand, token: TokenId) -> Result<Option<u64>, Failure> {
     let expires = done.events.iter().find_map(|event| match event {
         Event::JoinTokenCreated(join) if join.token == token => Some(Some(join.expires.0)),
         Event::AccessTokenCreated(access) if access.token == token => Some(access.expires.map(|at| at.0)),
@@ -156,8 +156,8 @@ pub(crate) async fn list_managed(
     let (state, now) = (&reading.state, token_time(&api).0);
     let all = state.access_tokens.values();
     let managed = all.filter(|other| state.manages_token(caller.token, other.token.token));
-    let tokens = managed.map(|token| access(state, token, now)).collect();
-    Ok(reading.answer(&newest_first(tokens)))
+    let tokens = managed.map(|token| access_token_view(state, token, now)).collect();
+    Ok(reading.respond(&newest_first(tokens)))
 }
 
 /// Lists every token, for an operator.
@@ -167,10 +167,15 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
     let mut tokens: Vec<TokenView> = state
         .access_tokens
         .values()
-        .map(|token| access(state, token, now))
+        .map(|token| access_token_view(state, token, now))
         .collect();
-    tokens.extend(state.join_tokens.values().map(|token| join(state, token, now)));
-    Ok(reading.answer(&newest_first(tokens)))
+    tokens.extend(
+        state
+            .join_tokens
+            .values()
+            .map(|token| join_token_view(state, token, now)),
+    );
+    Ok(reading.respond(&newest_first(tokens)))
 }
 
 fn newest_first(mut tokens: Vec<TokenView>) -> TokenList {
@@ -185,7 +190,7 @@ fn newest_first(mut tokens: Vec<TokenView>) -> TokenList {
 pub async fn revoke(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
     let token = id.parse()?;
@@ -210,7 +215,7 @@ pub fn access_role_word(role: Role) -> &'static str {
     }
 }
 
-fn access(state: &Machine, access: &Access, now: u64) -> TokenView {
+fn access_token_view(state: &Machine, access: &Access, now: u64) -> TokenView {
     let token = &access.token;
     TokenView {
         owner: state.user_of(token.token).map(str::to_owned),
@@ -222,7 +227,7 @@ fn access(state: &Machine, access: &Access, now: u64) -> TokenView {
         note: token.note.clone(),
         created_ms: access.created.0,
         expires_ms: token.expires.map(|at| at.0),
-        state: standing(access.revoked, false, token.expires.map(|at| at.0), now),
+        state: token_status(access.revoked, false, token.expires.map(|at| at.0), now),
         used_by: None,
         uses_left: None,
         person: state.person_of(token.token).map(str::to_owned),
@@ -230,7 +235,7 @@ fn access(state: &Machine, access: &Access, now: u64) -> TokenView {
     }
 }
 
-fn join(state: &Machine, join: &Join, now: u64) -> TokenView {
+fn join_token_view(state: &Machine, join: &Join, now: u64) -> TokenView {
     let uses_left = state.fleet_token(join.token.token).map(|(used, uses)| uses - used);
     let used = uses_left.map_or(join.used_by.is_some(), |left| left == 0);
     let role: NodeRole = join.token.role;
@@ -244,7 +249,7 @@ fn join(state: &Machine, join: &Join, now: u64) -> TokenView {
         note: String::new(),
         created_ms: join.created.0,
         expires_ms: Some(join.token.expires.0),
-        state: standing(join.revoked, used, Some(join.token.expires.0), now),
+        state: token_status(join.revoked, used, Some(join.token.expires.0), now),
         used_by: join.used_by,
         uses_left,
         person: None,
@@ -252,12 +257,12 @@ fn join(state: &Machine, join: &Join, now: u64) -> TokenView {
     }
 }
 
-fn standing(revoked: bool, used: bool, expires_ms: Option<u64>, now: u64) -> String {
-    let word = match (revoked, used, expires_ms.is_some_and(|at| at <= now)) {
+fn token_status(revoked: bool, used: bool, expires_ms: Option<u64>, now: u64) -> String {
+    let status = match (revoked, used, expires_ms.is_some_and(|at| at <= now)) {
         (true, _, _) => "revoked",
         (_, true, _) => "used",
         (_, _, true) => "expired",
         _ => "valid",
     };
-    word.to_owned()
+    status.to_owned()
 }

@@ -11,33 +11,33 @@ use holdfast_net::connection_limit::{ConnectionLimit, ConnectionPermit};
 
 /// A connection's authentication state. Holds a permit until the connection authenticates or closes.
 #[derive(Debug, Clone)]
-pub(crate) struct Stranger {
-    place: Arc<Mutex<Option<ConnectionPermit>>>,
-    places: Arc<ConnectionLimit>,
+pub(crate) struct ConnectionAuth {
+    permit: Arc<Mutex<Option<ConnectionPermit>>>,
+    limit: Arc<ConnectionLimit>,
     from: IpAddr,
 }
 
-impl Stranger {
+impl ConnectionAuth {
     /// Admits a connection, unless the limit is reached.
-    pub(crate) fn admit(places: &Arc<ConnectionLimit>, from: IpAddr) -> Option<Self> {
+    pub(crate) fn admit(limit: &Arc<ConnectionLimit>, from: IpAddr) -> Option<Self> {
         Some(Self {
-            place: Arc::new(Mutex::new(Some(places.take(from)?))),
-            places: places.clone(),
+            permit: Arc::new(Mutex::new(Some(limit.take(from)?))),
+            limit: limit.clone(),
             from,
         })
     }
 
     /// Releases the permit, after a valid token.
-    pub(crate) fn is_known(&self) {
-        drop(self.place.lock().unwrap_or_else(PoisonError::into_inner).take());
+    pub(crate) fn mark_authenticated(&self) {
+        drop(self.permit.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 
     pub(crate) fn has_token(&self) -> bool {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+        self.permit.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
     /// Takes a permit for an additional concurrent request on this connection.
-    pub(crate) fn another_place(&self) -> Option<ConnectionPermit> {
-        self.places.take(self.from)
+    pub(crate) fn extra_permit(&self) -> Option<ConnectionPermit> {
+        self.limit.take(self.from)
     }
 }

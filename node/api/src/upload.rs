@@ -41,7 +41,7 @@ async fn read(
         return Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail));
     }
     if !state.tenants.contains_key(&tenant) {
-        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+        return Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None));
     }
     drop(state);
     require_active(api, &tenant).await?;

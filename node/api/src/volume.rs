@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::command::{Done, issue};
+use crate::command::{AppliedCommand, issue};
 use crate::order::tenant_of;
 use crate::problem::Failure;
 use crate::read::fresh;
@@ -74,12 +74,12 @@ impl Step {
 }
 
 /// Returns the outcome of a request that the log has already decided.
-pub(crate) fn outcome(state: &State, caller: &Caller, request: RequestId) -> Option<Result<Done, Failure>> {
-    let answer = state.requests.get(&RequestName::of(&caller.principal(), request))?;
-    let (index, events) = (answer.index, Vec::new());
-    Some(match answer.refused.clone() {
-        Some(rejection) => Err(Failure::refused(*rejection, Some(index))),
-        None => Ok(Done { request, index, events }),
+pub(crate) fn outcome(state: &State, caller: &Caller, request: RequestId) -> Option<Result<AppliedCommand, Failure>> {
+    let outcome = state.requests.get(&RequestName::of(&caller.principal(), request))?;
+    let (index, events) = (outcome.index, Vec::new());
+    Some(match outcome.refused.clone() {
+        Some(rejection) => Err(Failure::rejected(*rejection, Some(index))),
+        None => Ok(AppliedCommand { request, index, events }),
     })
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn kind_in(path: &str) -> Option<VolumeKind> {
 pub(crate) fn find<'a>(state: &'a State, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
     state
         .volume(name)
-        .map_err(|rejection| Failure::refused(rejection, None))
+        .map_err(|rejection| Failure::rejected(rejection, None))
 }
 
 /// Like [`find`], but a colleague's private volume looks like none.
@@ -123,7 +123,7 @@ fn find_usable<'a>(state: &'a State, user: Option<&str>, name: &VolumeName) -> R
 fn find_if<'a>(state: &'a State, name: &VolumeName, is_visible: bool) -> Result<VolumeRef<'a>, Failure> {
     if !is_visible {
         let volume = Box::new(name.clone());
-        return Err(Failure::refused(Rejection::VolumeUnknown { volume }, None));
+        return Err(Failure::rejected(Rejection::VolumeUnknown { volume }, None));
     }
     find(state, name)
 }
@@ -134,7 +134,7 @@ pub(crate) async fn act(
     request: RequestId,
     name: &VolumeName,
     action: VolumeAction,
-) -> Result<Done, Failure> {
+) -> Result<AppliedCommand, Failure> {
     issue(api, caller, request, action.on(name.clone())).await
 }
 

@@ -20,7 +20,7 @@ use serde::Deserialize;
 
 use crate::auth::{Caller, grant};
 use crate::backend::VolumePath;
-use crate::command::{Done, rehearse};
+use crate::command::{AppliedCommand, dry_run};
 use crate::connect::{accept, splice};
 use crate::problem::Failure;
 use crate::read::Reading;
@@ -63,7 +63,7 @@ pub(crate) async fn download(
         find_for(&reading.state, &caller, &name)?,
     );
     if let Some(id) = query.snapshot.filter(|id| volume.snapshot(*id).is_none()) {
-        return Err(Failure::refused(
+        return Err(Failure::rejected(
             volume.conflict(VolumeProblem::SnapshotUnknown(id)),
             None,
         ));
@@ -110,7 +110,7 @@ pub(crate) async fn import(
     mut request: Request,
 ) -> Result<Response, Failure> {
     let (slot, state, bytes) = (api.admit_stream(&caller.party())?, &reading.state, query.bytes);
-    if grant::is_shown(request.headers()) {
+    if grant::is_present(request.headers()) {
         // The node that has the client calls the volume by its ID, and commits what this one builds.
         let volume = state
             .volume_by_id(name.name.as_str().parse()?)
@@ -135,7 +135,7 @@ pub(crate) async fn import(
                 request: String::new(),
                 source: None,
             };
-            rehearse(&api, &caller, state, create.on(name.clone())).map(|()| None)?
+            dry_run(&api, &caller, state, create.on(name.clone())).map(|()| None)?
         }
         (_, false) => Some(find_for(state, &caller, &name)?),
     };
@@ -195,7 +195,7 @@ fn check_writable(api: &Api, caller: &Caller, state: &Machine, volume: VolumeRef
             shared_bytes: 0,
         },
     );
-    rehearse(api, caller, state, nothing.on(volume.name.clone())).map_err(|failure| {
+    dry_run(api, caller, state, nothing.on(volume.name.clone())).map_err(|failure| {
         let writer = state
             .writer_of(volume)
             .filter(|lease| lease.end_reason().is_none() && caller.sees_lease(state, &volume.name.tenant, lease.id()))
@@ -203,7 +203,7 @@ fn check_writable(api: &Api, caller: &Caller, state: &Machine, volume: VolumeRef
         let mut mounts = writer.into_iter().flat_map(|lease| state.mounts_of(lease));
         match writer.zip(mounts.find(|mount| !mount.is_root() && mount.name == volume.name.name)) {
             Some((lease, mount)) => {
-                failure.saying(&format!("; to add files now, copy them to {lease}:{}/", mount.target))
+                failure.append_detail(&format!("; to add files now, copy them to {lease}:{}/", mount.target))
             }
             None => failure,
         }
@@ -220,7 +220,7 @@ struct Import {
 
 impl Import {
     /// Repeats a command while its outcome is unknown, so that an election does not waste a long transfer.
-    async fn commit(&self, action: VolumeAction) -> Result<Done, Failure> {
+    async fn commit(&self, action: VolumeAction) -> Result<AppliedCommand, Failure> {
         let (parts, mut tries) = (self.api.parts(), 1..COMMIT_TRIES);
         let request = RequestId {
             client_ms: parts.clock.wall_ms(),

@@ -24,16 +24,16 @@ use holdfast_storage::machine::state::{FailedDelivery, State as Machine, Webhook
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
-use crate::command::{Done, issue};
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::{AppliedCommand, issue};
 use crate::delivery::lifecycle::{is_paused, next_try};
 use crate::delivery::{SigningSecret, fragment};
-use crate::dispatcher::{Hindrance, hindrance};
+use crate::dispatcher::{BlockReason, block_reason};
 use crate::event::durable::Owner;
 use crate::middleware::voters;
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::subscription::{Meant, Order, behind, ordered};
+use crate::subscription::{SubscriptionContext, SubscriptionTarget, build_subscription, lag_entries};
 
 /// Creates a webhook. Events are posted to its URL in order, at least once, each with a stable `webhook-id`.
 ///
@@ -48,16 +48,16 @@ use crate::subscription::{Meant, Order, behind, ordered};
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Query(owner): Query<Owner>,
-    Posted(order): Posted<WebhookOrder>,
+    JsonBody(order): JsonBody<WebhookOrder>,
 ) -> Result<Response, Failure> {
     let parts = api.parts();
     parts.outlet.check(&order.url).map_err(Failure::bad_request)?;
     fragment::version(&order.url).map_err(Failure::bad_request)?;
-    let subscription = ordered(&api, &caller, &owner, order.subscription)?;
+    let subscription = build_subscription(&api, &caller, &owner, order.subscription)?;
     let name = subscription.key.subscription.clone();
-    let (salt, secret) = drawn(&api, &caller, request)?;
+    let (salt, secret) = derive_secret(&api, &caller, request)?;
     let command = Command::CreateWebhook(Box::new(CreateWebhook {
         subscription,
         url: order.url,
@@ -65,19 +65,19 @@ pub async fn create(
         secret: secret.digest(),
     }));
     let done = issue(&api, &caller, request, command).await?;
-    Ok(done.answer(StatusCode::CREATED, &made(&done, name, &secret)))
+    Ok(done.respond(StatusCode::CREATED, &secret_response(&done, name, &secret)))
 }
 
 /// Derives a salt and a signing secret. The salt depends only on the token and request IDs, so a retry gets the same
 /// secret.
-fn drawn(api: &Api, caller: &Caller, request: RequestId) -> Result<(Digest, SigningSecret), Failure> {
+fn derive_secret(api: &Api, caller: &Caller, request: RequestId) -> Result<(Digest, SigningSecret), Failure> {
     let salt = blake3::hash(format!("{} {request}", caller.token).as_bytes());
     let salt = Digest(*salt.as_bytes());
-    let secret = api.parts().signing.secret(&salt).ok_or_else(|| elsewhere(api))?;
+    let secret = api.parts().signing.secret(&salt).ok_or_else(|| misdirected(api))?;
     Ok((salt, secret))
 }
 
-fn made(done: &Done, name: Name, secret: &SigningSecret) -> WebhookMade {
+fn secret_response(done: &AppliedCommand, name: Name, secret: &SigningSecret) -> WebhookMade {
     WebhookMade {
         index: done.index,
         name,
@@ -85,7 +85,7 @@ fn made(done: &Done, name: Name, secret: &SigningSecret) -> WebhookMade {
     }
 }
 
-fn elsewhere(api: &Api) -> Failure {
+fn misdirected(api: &Api) -> Failure {
     let state = api.parts().committed.state();
     let detail = format!(
         "this node lacks the key from which signing secrets are derived; send the request to a voter: {}",
@@ -100,12 +100,12 @@ fn elsewhere(api: &Api) -> Failure {
     responses((status = 200, description = "Webhooks", body = WebhookList)))]
 pub async fn list(State(api): State<Api>, caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
-    let seen = state.webhooks.iter().filter(|(key, _)| match &key.tenant {
+    let visible = state.webhooks.iter().filter(|(key, _)| match &key.tenant {
         Some(tenant) => caller.sees(tenant),
         None => caller.sees_all(),
     });
-    let webhooks = seen.filter_map(|(key, hook)| view(&api, state, key, hook)).collect();
-    Ok(reading.answer(&WebhookList { webhooks }))
+    let webhooks = visible.filter_map(|(key, hook)| view(&api, state, key, hook)).collect();
+    Ok(reading.respond(&WebhookList { webhooks }))
 }
 
 /// Returns a webhook's delivery position, backlog and dead letters.
@@ -114,10 +114,14 @@ pub async fn list(State(api): State<Api>, caller: Caller, reading: Reading) -> R
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The webhook", body = WebhookView)))]
-pub async fn show(State(api): State<Api>, Meant(key): Meant, reading: Reading) -> Result<Response, Failure> {
-    let hook = found(&reading.state, &key)?;
+pub async fn show(
+    State(api): State<Api>,
+    SubscriptionTarget(key): SubscriptionTarget,
+    reading: Reading,
+) -> Result<Response, Failure> {
+    let hook = find(&reading.state, &key)?;
     let view = view(&api, &reading.state, &key, hook).ok_or_else(|| unknown(&key))?;
-    Ok(reading.answer(&view))
+    Ok(reading.respond(&view))
 }
 
 /// Deletes a webhook and its delivery position.
@@ -125,8 +129,8 @@ pub async fn show(State(api): State<Api>, Meant(key): Meant, reading: Reading) -
     params(("webhook" = String, Path, description = "Webhook name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Webhook deleted", body = Applied)))]
-pub async fn remove(order: Order) -> Result<Response, Failure> {
-    found(&order.api.parts().committed.state(), &order.key)?;
+pub async fn remove(order: SubscriptionContext) -> Result<Response, Failure> {
+    find(&order.api.parts().committed.state(), &order.key)?;
     let done = order.issue(|key| Command::RemoveSubscription { key }).await?;
     Ok(done.applied())
 }
@@ -149,7 +153,7 @@ pub struct Rotation {
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
         ("overlap_ms" = Option<u64>, Query, maximum = 2_592_000_000_u64, description = "How long old secrets keep signing (default: a day)")),
     responses((status = 200, description = "Secret rotated", body = WebhookRotated)))]
-pub async fn rotate(Query(rotation): Query<Rotation>, order: Order) -> Result<Response, Failure> {
+pub async fn rotate(Query(rotation): Query<Rotation>, order: SubscriptionContext) -> Result<Response, Failure> {
     let overlaps = order.api.parts().committed.state().cluster.level >= version::FLEETS;
     let mut fields = Fields::default();
     // Without the field there is no overlap, at any cluster version.
@@ -157,7 +161,7 @@ pub async fn rotate(Query(rotation): Query<Rotation>, order: Order) -> Result<Re
         .overlap_ms
         .unwrap_or(if overlaps { OVERLAP_DEFAULT.0 } else { 0 });
     fields.overlap = (overlap_ms > 0).then_some(Span(overlap_ms));
-    let (salt, secret) = drawn(&order.api, &order.caller, order.request)?;
+    let (salt, secret) = derive_secret(&order.api, &order.caller, order.request)?;
     let name = order.key.subscription.clone();
     let digest = secret.digest();
     let command = |key| {
@@ -169,8 +173,8 @@ pub async fn rotate(Query(rotation): Query<Rotation>, order: Order) -> Result<Re
         .with_fields(fields)
     };
     let done = order.issue(command).await?;
-    let made = made(&done, name, &secret);
-    Ok(done.answer(StatusCode::OK, &WebhookRotated { made, overlap_ms }))
+    let made = secret_response(&done, name, &secret);
+    Ok(done.respond(StatusCode::OK, &WebhookRotated { made, overlap_ms }))
 }
 
 /// Queues a `webhook-tested` event after the backlog and runs any pending retry immediately. The webhook's
@@ -179,7 +183,7 @@ pub async fn rotate(Query(rotation): Query<Rotation>, order: Order) -> Result<Re
     params(("webhook" = String, Path, description = "Webhook name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Test event queued", body = Applied)))]
-pub async fn test(order: Order) -> Result<Response, Failure> {
+pub async fn test(order: SubscriptionContext) -> Result<Response, Failure> {
     Ok(order.issue(|key| Command::TestWebhook { key }).await?.applied())
 }
 
@@ -188,24 +192,24 @@ pub async fn test(order: Order) -> Result<Response, Failure> {
     params(("webhook" = String, Path, description = "Webhook name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Dead letters queued for redelivery", body = Applied)))]
-pub async fn retry(order: Order) -> Result<Response, Failure> {
+pub async fn retry(order: SubscriptionContext) -> Result<Response, Failure> {
     Ok(order.issue(|key| Command::RetryDeliveries { key }).await?.applied())
 }
 
-fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a WebhookState, Failure> {
+fn find<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a WebhookState, Failure> {
     state.webhooks.get(key).map(AsRef::as_ref).ok_or_else(|| unknown(key))
 }
 
 fn unknown(key: &SubscriptionKey) -> Failure {
     let webhook = key.subscription.clone();
-    Failure::refused(Rejection::WebhookUnknown { webhook }, None)
+    Failure::rejected(Rejection::WebhookUnknown { webhook }, None)
 }
 
 fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &WebhookState) -> Option<WebhookView> {
     let subscribed = state.subscriptions.get(key)?;
-    let status = match hindrance(api.parts(), state, hook) {
-        Some(Hindrance::TokenEnded) => "token-ended",
-        Some(Hindrance::SecretLost) => "secret-lost",
+    let status = match block_reason(api.parts(), state, hook) {
+        Some(BlockReason::TokenEnded) => "token-ended",
+        Some(BlockReason::SecretLost) => "secret-lost",
         None if hook.failing.as_ref().is_some_and(is_paused) => "gone",
         None if hook.failing.is_some() => "retrying",
         None => "delivering",
@@ -221,7 +225,7 @@ fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &WebhookState) 
         filter: subscribed.filter.clone(),
         status: status.to_owned(),
         acknowledged: subscribed.acknowledged,
-        behind: behind(state, subscribed),
+        behind: lag_entries(state, subscribed),
         token: hook.token,
         created_ms: subscribed.created.0,
         waiting,
@@ -229,12 +233,12 @@ fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &WebhookState) 
     })
 }
 
-fn undelivered(refused: &FailedDelivery) -> UndeliveredView {
+fn undelivered(failure: &FailedDelivery) -> UndeliveredView {
     UndeliveredView {
-        event: refused.event,
-        attempts: refused.attempts,
-        reason: wording::reason(&refused.reason),
-        at_ms: refused.at.0,
+        event: failure.event,
+        attempts: failure.attempts,
+        reason: wording::reason(&failure.reason),
+        at_ms: failure.at.0,
         next_ms: None,
     }
 }

@@ -19,8 +19,8 @@ use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
-use crate::command::Done;
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::AppliedCommand;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
@@ -53,13 +53,13 @@ impl FromRequestParts<Api> for Target {
     }
 }
 
-fn created(done: &Done) -> Response {
-    done.answer(StatusCode::CREATED, &Applied { index: done.index })
+fn created(done: &AppliedCommand) -> Response {
+    done.respond(StatusCode::CREATED, &Applied { index: done.index })
 }
 
 /// The response to a request that needed no command.
 fn unchanged(request: RequestId, index: u64) -> Response {
-    Done {
+    AppliedCommand {
         request,
         index,
         events: Vec::new(),
@@ -73,7 +73,7 @@ fn unchanged(request: RequestId, index: u64) -> Response {
     responses((status = 200, description = "Workspaces", body = WorkspaceList)))]
 pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Reading) -> Response {
     let workspaces = view::all(&api, &caller, &reading, VolumeKind::Workspace);
-    reading.answer(&WorkspaceList { workspaces })
+    reading.respond(&WorkspaceList { workspaces })
 }
 
 /// Lists volumes.
@@ -82,7 +82,7 @@ pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Readin
     responses((status = 200, description = "Volumes", body = VolumeList)))]
 pub(crate) async fn list_volumes(State(api): State<Api>, caller: Caller, reading: Reading) -> Response {
     let volumes = view::all(&api, &caller, &reading, VolumeKind::Volume);
-    reading.answer(&VolumeList { volumes })
+    reading.respond(&VolumeList { volumes })
 }
 
 /// Lists the images that were saved from workspaces.
@@ -91,7 +91,7 @@ pub(crate) async fn list_volumes(State(api): State<Api>, caller: Caller, reading
     responses((status = 200, description = "Saved images", body = SavedImageList)))]
 pub(crate) async fn list_images(State(api): State<Api>, caller: Caller, reading: Reading) -> Response {
     let images = view::all(&api, &caller, &reading, VolumeKind::Image);
-    reading.answer(&SavedImageList { images })
+    reading.respond(&SavedImageList { images })
 }
 
 /// Creates an empty volume.
@@ -101,9 +101,9 @@ pub(crate) async fn list_images(State(api): State<Api>, caller: Caller, reading:
 pub(crate) async fn create_volume(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Query(of): Query<OfTenant>,
-    Posted(order): Posted<VolumeOrder>,
+    JsonBody(order): JsonBody<VolumeOrder>,
 ) -> Result<Response, Failure> {
     let name = VolumeName::new(&tenant_of(&caller, of.tenant)?, VolumeKind::Volume, &order.name);
     let action = VolumeAction::Create {
@@ -122,9 +122,9 @@ pub(crate) async fn create_volume(
 pub(crate) async fn fork(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(source): Target,
-    Posted(order): Posted<CopyOrder>,
+    JsonBody(order): JsonBody<CopyOrder>,
 ) -> Result<Response, Failure> {
     copy(&api, &caller, request, source, VolumeKind::Workspace, order).await
 }
@@ -137,9 +137,9 @@ pub(crate) async fn fork(
 pub(crate) async fn save_image(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(source): Target,
-    Posted(order): Posted<CopyOrder>,
+    JsonBody(order): JsonBody<CopyOrder>,
 ) -> Result<Response, Failure> {
     if crate::image::is_listed(&api.parts().committed.state(), &order.name) {
         let detail = format!("the catalog has an image named {}; choose another name", order.name);
@@ -202,7 +202,7 @@ pub(crate) async fn show(
     Target(name): Target,
 ) -> Result<Response, Failure> {
     let volume = find_for(&reading.state, &caller, &name)?;
-    Ok(reading.answer(&view::one(&api, &caller, &reading, volume).await))
+    Ok(reading.respond(&view::one(&api, &caller, &reading, volume).await))
 }
 
 /// Deletes a workspace, volume or saved image with all its snapshots, unless it is in use.
@@ -213,7 +213,7 @@ pub(crate) async fn show(
 pub(crate) async fn delete(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
 ) -> Result<Response, Failure> {
     Ok(act(&api, &caller, request, &name, VolumeAction::Delete)
@@ -231,7 +231,7 @@ pub(crate) async fn snapshots(caller: Caller, reading: Reading, Target(name): Ta
     let volume = find_for(&reading.state, &caller, &name)?;
     let all = volume.files.list.iter().rev();
     let snapshots = all.map(|one| view::snapshot(&reading.state, volume, one)).collect();
-    Ok(reading.answer(&SnapshotList { snapshots }))
+    Ok(reading.respond(&SnapshotList { snapshots }))
 }
 
 /// Returns once the current snapshot has everything that was written before the request.
@@ -242,7 +242,7 @@ pub(crate) async fn snapshots(caller: Caller, reading: Reading, Target(name): Ta
 pub(crate) async fn take_snapshot(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
 ) -> Result<Response, Failure> {
     Ok(unchanged(
@@ -259,7 +259,7 @@ pub(crate) async fn take_snapshot(
 pub(crate) async fn delete_snapshots(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
 ) -> Result<Response, Failure> {
     let action = VolumeAction::DeleteSnapshots(None);
@@ -279,7 +279,7 @@ pub(crate) struct SnapshotPath {
 pub(crate) async fn delete_snapshot(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
     Path(path): Path<SnapshotPath>,
 ) -> Result<Response, Failure> {
@@ -295,9 +295,9 @@ pub(crate) async fn delete_snapshot(
 pub(crate) async fn restore(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
-    Posted(order): Posted<RestoreOrder>,
+    JsonBody(order): JsonBody<RestoreOrder>,
 ) -> Result<Response, Failure> {
     let action = VolumeAction::Restore(order.snapshot);
     Ok(act(&api, &caller, request, &name, action).await?.applied())

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::middleware::from_fn;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
-use holdfast_api::gzip::takes_gzip;
+use holdfast_api::gzip::accepts_gzip;
 use holdfast_api::middleware::{harden, sandbox};
 use holdfast_base::env::{Entropy, OsEntropy};
 
@@ -80,7 +80,7 @@ async fn asset(State(bundle): State<Bundle>, Path(name): Path<String>, request: 
         (CACHE_CONTROL, "public, max-age=31536000, immutable"),
         (VARY, "accept-encoding"),
     ];
-    match takes_gzip(&request) {
+    match accepts_gzip(&request) {
         true => (headers, [(CONTENT_ENCODING, "gzip")], asset.gzip).into_response(),
         false => (headers, asset.plain).into_response(),
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use holdfast_api::backend::{Admit, AdmitError, LogChunk, LogError, LogRequest, Logs, MetricSource, Signing};
 use holdfast_api::delivery::SigningSecret;
-use holdfast_api::delivery::outlet::HttpOutlet;
+use holdfast_api::delivery::sender::HttpSender;
 use holdfast_api::lane::LaneService;
-use holdfast_api::source::Indexed;
+use holdfast_api::source::IndexedSource;
 use holdfast_api::{Api, Kill, Limits, Parts, dispatcher, forward};
 use holdfast_base::env::Clock;
 use holdfast_base::exposition::{Exposition, Kind};
@@ -143,7 +143,7 @@ fn build(
         authority: identity.ca_fingerprint().map_err(|error| failed(&error))?,
         propose: shared.replica.clone(),
         linearize: shared.replica.clone(),
-        committed: Indexed::start(shared.source.clone(), index),
+        committed: IndexedSource::start(shared.source.clone(), index),
         standing: shared.replica.clone(),
         footprint: Arc::new(DiskHere {
             data: beginning.folder.root().to_owned(),
@@ -154,7 +154,7 @@ fn build(
         logs: Arc::new(LogsHere::new(&beginning.folder, shared.me, shared.state.clone())),
         admit: Arc::new(AdmitHere::new(beginning, shared)),
         signing: Arc::new(AuthorityHere::new(&beginning.folder, identity.clone())),
-        outlet: Arc::new(HttpOutlet::new(EgressPolicy {
+        outlet: Arc::new(HttpSender::new(EgressPolicy {
             networks: config.webhooks.networks.clone(),
         })),
         metrics,

@@ -8,8 +8,8 @@ use std::ffi::OsString;
 use std::io::Cursor;
 use std::sync::Arc;
 
-use holdfast_api::backend::Committed;
-use holdfast_api::testing::{World, shown};
+use holdfast_api::backend::CommittedState;
+use holdfast_api::testing::{World, auth_header};
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_base::identity::pem as pem_of;
@@ -212,7 +212,7 @@ async fn errors_have_their_exit_code_in_text_and_json() {
             "nodes",
             person
                 .clone()
-                .with("HOLDFAST_TOKEN", &shown(&BearerToken::generate(&OsEntropy))[7..]),
+                .with("HOLDFAST_TOKEN", &auth_header(&BearerToken::generate(&OsEntropy))[7..]),
             code::NO_RIGHTS,
             "token-unknown",
         ),
@@ -474,7 +474,7 @@ async fn a_reservation_is_quoted_claimed_and_cancelled() {
     let early = person.run("reserve 2xh100 --for 4h --yes").await;
     assert!(early.err.contains("requires cluster version 4"), "{early:?}");
     for level in 2..=4 {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     person.is_terminal = true;
     person.types = "y\n".to_owned();
@@ -624,7 +624,7 @@ fn help_lists_every_exit_code_and_completions_are_generated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_command_prints_the_callers_token() {
     let (world, person) = operator().await;
-    let text = shown(&world.operator);
+    let text = auth_header(&world.operator);
     let secret = text.rsplit('.').next().unwrap();
     let broken = person.clone().with("HOLDFAST_TOKEN", &format!("hfa.{secret}"));
     for line in [
@@ -705,7 +705,7 @@ fn credentials_are_owner_only_and_overridden_by_the_environment() {
 async fn a_subscription_redelivers_only_unacknowledged_events() {
     let (world, person) = operator().await;
     for level in [2, 3] {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let first = person.run("note tests before").await;
     assert_eq!(first.code, code::DONE, "{first:?}");

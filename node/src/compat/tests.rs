@@ -34,7 +34,7 @@ impl Program {
     async fn start() -> Self {
         let world = World::start().await;
         for level in 2..=version::LATEST {
-            world.say(Command::RaiseMachineLevel { level });
+            world.apply_as_node(Command::RaiseMachineLevel { level });
         }
         Self(world)
     }

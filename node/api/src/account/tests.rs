@@ -12,15 +12,15 @@ use holdfast_proto::version::BILLING;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
-use crate::testing::{World, name, shown};
+use crate::backend::CommittedState;
+use crate::testing::{World, auth_header, name};
 
 const TRANSACTIONS: &str = "POST /v1/tenants/blue/transactions";
 
 async fn world() -> Arc<World> {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=BILLING {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     for tenant in ["blue", "red"].map(name) {
         let quota = Quota { devices_max: 8 };
@@ -33,7 +33,11 @@ async fn world() -> Arc<World> {
 async fn send_as(world: &World, bearer: &BearerToken, line: &str, body: Value) -> Value {
     let (method, path) = line.split_once(' ').unwrap();
     let request = world.http().request(method.parse().unwrap(), world.url(path));
-    let response = request.header("authorization", shown(bearer)).json(&body).send().await;
+    let response = request
+        .header("authorization", auth_header(bearer))
+        .json(&body)
+        .send()
+        .await;
     response.unwrap().json().await.unwrap()
 }
 

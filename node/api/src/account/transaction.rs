@@ -17,7 +17,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_storage::machine::state::State as Machine;
 
 use super::{Target, open_month};
-use crate::body::Posted;
+use crate::body::JsonBody;
 use crate::problem::Failure;
 use crate::read::fresh;
 
@@ -27,7 +27,7 @@ use crate::read::fresh;
     responses((status = 200, description = "Transaction recorded", body = Applied)))]
 pub(crate) async fn post(
     target: Target,
-    Posted(request): Posted<WithOptions<TransactionOrder, TransactionOptions>>,
+    JsonBody(request): JsonBody<WithOptions<TransactionOrder, TransactionOptions>>,
 ) -> Result<Response, Failure> {
     let (order, fields) = (request.order, request.options.fields());
     if fields.tax_ppm.is_some() && order.month.is_none() {
@@ -86,7 +86,7 @@ async fn refund_of(
     let (owner, billed_in) = recorded
         .map(|item| (&item.tenant, item.currency.as_str()))
         .or(remembered.map(|requested| (&requested.tenant, state.currency(requested.tariff))))
-        .ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))?;
+        .ok_or_else(|| Failure::rejected(Rejection::LeaseUnknown { lease }, None))?;
     check_equal("tenant", tenant.as_str(), owner.as_str(), lease)?;
     check_equal("currency", currency, billed_in, lease)?;
     let months = entries.clone().map(|entry| entry.month);
@@ -115,5 +115,5 @@ fn check_equal(field: &str, given: &str, expected: &str, lease: LeaseId) -> Resu
         given: format!("{given:.64}"),
         allowed: format!("{expected}, the {field} of {lease}"),
     };
-    Err(Failure::refused(rejection, None))
+    Err(Failure::rejected(rejection, None))
 }

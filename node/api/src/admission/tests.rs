@@ -55,7 +55,7 @@ async fn tenants_leave_room_for_each_other_and_for_operators() {
 async fn streams_and_queued_leases_are_limited_per_tenant() {
     let world = World::start().await;
     for level in 2..=holdfast_proto::version::LATEST {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let api = world.api().with_tenant_limits(TenantLimits {
         streams_max: 1,

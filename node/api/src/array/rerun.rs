@@ -19,11 +19,11 @@ use holdfast_storage::machine::array::Array;
 
 use super::{Rerun, find};
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
-use crate::command::{issue, rehearse};
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::{dry_run, issue};
 use crate::order::accepted;
 use crate::problem::Failure;
-use crate::quote::{limited, price_tasks, require_billed, within};
+use crate::quote::{explain_constraints, price_tasks, require_billed, within};
 use crate::read::fresh;
 use crate::{Api, gate, upload, volume};
 
@@ -35,9 +35,9 @@ use crate::{Api, gate, upload, volume};
 pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(id): Path<String>,
-    Posted(changes): Posted<Rerun>,
+    JsonBody(changes): JsonBody<Rerun>,
 ) -> Result<Response, Failure> {
     let state = fresh(&api).await?.state;
     if let Some(done) = volume::outcome(&state, &caller, request) {
@@ -71,7 +71,7 @@ pub(crate) async fn quote(
     State(api): State<Api>,
     caller: Caller,
     Path(id): Path<String>,
-    Posted(changes): Posted<Rerun>,
+    JsonBody(changes): JsonBody<Rerun>,
 ) -> Result<Response, Failure> {
     let reading = fresh(&api).await?;
     let (state, array) = (&reading.state, find(&reading.state, &caller, id.parse()?)?);
@@ -83,21 +83,21 @@ pub(crate) async fn quote(
         let mut image = job.image.iter_mut().flat_map(|image| &mut image.archive);
         image.try_for_each(|shard| locate(state, array, shard))?;
     }
-    rehearse(&api, &run.caller, state, run.command()).map_err(|failure| run.explain(state, failure))?;
-    Ok(reading.answer(&price_tasks(state, run.order(), run.tasks)?))
+    dry_run(&api, &run.caller, state, run.command()).map_err(|failure| run.explain(state, failure))?;
+    Ok(reading.respond(&price_tasks(state, run.order(), run.tasks)?))
 }
 
 /// Fills in the nodes that currently store an upload.
 fn locate(state: &Machine, array: &Array, shard: &mut Shard) -> Result<(), Failure> {
-    let mut kept = state.uploads_of(array.id).1.iter();
-    let Some(kept) = kept.find(|kept| kept.root == shard.root && state.is_stored(kept)) else {
+    let mut stored = state.uploads_of(array.id).1.iter();
+    let Some(stored) = stored.find(|stored| stored.root == shard.root && state.is_stored(stored)) else {
         let detail = format!(
             "the uploaded files of {} have expired or were lost; submit the tasks again",
             array.id
         );
         return Err(Failure::new(StatusCode::GONE, "upload-expired", detail));
     };
-    shard.holders.clone_from(&kept.holders);
+    shard.holders.clone_from(&stored.holders);
     shard.holders.retain(|id| {
         state
             .nodes
@@ -134,7 +134,7 @@ impl Run {
             )));
         }
         caller.project = requested.project;
-        let tasks = remaining(state, array).map_err(|problem| Failure::refused(problem.into(), None))?;
+        let tasks = remaining(state, array).map_err(|problem| Failure::rejected(problem.into(), None))?;
         let (mut terms, mut request, mut fields) = (requested.terms, requested.request, next_fields(state, array));
         terms.duration = changes.duration_ms.map_or(terms.duration, Span);
         terms.cap_micros = changes.cap_micros.or(terms.cap_micros);
@@ -142,7 +142,7 @@ impl Run {
             (request.memory_mib_per_device, fields.memory_share) = (mib, None);
         }
         if let Some((spec, most)) = fields.array.as_mut().zip(changes.running_max) {
-            within("running_max", most, 1..=u32::MAX).map_err(|rejection| Failure::refused(rejection, None))?;
+            within("running_max", most, 1..=u32::MAX).map_err(|rejection| Failure::rejected(rejection, None))?;
             spec.running_max = Some(most);
         }
         gate::resolve(api, &caller, state, &requested.tenant, &mut fields).await?;
@@ -187,7 +187,7 @@ impl Run {
     }
 
     fn explain(&self, state: &Machine, failure: Failure) -> Failure {
-        limited(state, &self.lease.request, &self.conditions, failure)
+        explain_constraints(state, &self.lease.request, &self.conditions, failure)
     }
 
     /// Returns an order with everything that a task's price depends on.

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::{TaskList, find};
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Named;
+use crate::body::IdempotencyKey;
 use crate::command::issue;
 use crate::event::redact::{REDACTED, is_entitled};
 use crate::problem::Failure;
@@ -75,7 +75,7 @@ pub(crate) async fn list(
                 .sum::<usize>();
             page.tasks.push(task);
         }
-        Ok(reading.answer(&page))
+        Ok(reading.respond(&page))
     })
     .await
 }
@@ -94,8 +94,8 @@ pub(crate) async fn show(
     let task = parse(path)?;
     let array = find(&reading.state, &caller, task.array)?;
     match array.spec().contains(task.index) {
-        true => Ok(reading.answer(&view(&reading, &caller, array, task.index))),
-        false => Err(Failure::refused(GateProblem::NoTask(task).into(), None)),
+        true => Ok(reading.respond(&view(&reading, &caller, array, task.index))),
+        false => Err(Failure::rejected(GateProblem::NoTask(task).into(), None)),
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn show(
 pub(crate) async fn release(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Path(path): Path<(String, String)>,
 ) -> Result<Response, Failure> {
     let action = GateAction::ReleaseTask(parse(path)?);

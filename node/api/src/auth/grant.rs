@@ -19,7 +19,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::version;
 use serde::{Deserialize, Serialize};
 
-use super::{Caller, holds_for, identify, shown, state_with};
+use super::{Caller, authenticate, bearer_token, remaining_validity, state_with};
 use crate::Api;
 use crate::problem::Failure;
 
@@ -107,8 +107,8 @@ pub(crate) async fn exchange(
 }
 
 async fn issue(api: &Api, authorization: &HeaderValue, node: NodeId, lease: LeaseId) -> Option<String> {
-    let bearer = shown(&HeaderMap::from_iter([(AUTHORIZATION, authorization.clone())])).ok()?;
-    issue_for(api, identify(api, &bearer).await.ok()?.token, node, lease).await
+    let bearer = bearer_token(&HeaderMap::from_iter([(AUTHORIZATION, authorization.clone())])).ok()?;
+    issue_for(api, authenticate(api, &bearer).await.ok()?.token, node, lease).await
 }
 
 /// As [`exchange`], for a caller that this node has authenticated by an SSH key. The other node rejects it from a worker.
@@ -168,7 +168,7 @@ fn lease_of(request: &Request) -> Option<LeaseId> {
 }
 
 /// Whether an authenticated request came with a grant, and so from a node.
-pub(crate) fn is_shown(headers: &HeaderMap) -> bool {
+pub(crate) fn is_present(headers: &HeaderMap) -> bool {
     headers
         .get(AUTHORIZATION)
         .is_some_and(|value| value.as_bytes().starts_with(SCHEME.as_bytes()))
@@ -193,7 +193,7 @@ pub(super) async fn caller(api: &Api, token: TokenId) -> Result<Caller, Failure>
     let caller = state.access_tokens.get(&token).map(|access| Caller::of(access));
     let now = super::token_time(api);
     caller
-        .filter(|caller| holds_for(&state, caller, now).is_some())
+        .filter(|caller| remaining_validity(&state, caller, now).is_some())
         .ok_or_else(invalid)
 }
 

@@ -18,7 +18,7 @@ impl Caller {
 
     pub(crate) fn reject_member(&self) -> Result<(), Failure> {
         match self.is_member() {
-            true => Err(Failure::refused(CustomerProblem::AdministratorOnly.into(), None)),
+            true => Err(Failure::rejected(CustomerProblem::AdministratorOnly.into(), None)),
             false => Ok(()),
         }
     }

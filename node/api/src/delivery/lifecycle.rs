@@ -16,10 +16,10 @@ pub const ATTEMPTS_MAX: u32 = 36;
 const BACKOFF_MAX: Span = Span::seconds(3_600);
 
 /// Interval between commits of the delivery position. A failover redelivers the events since the last one.
-const TELL_EVERY: Span = Span::seconds(1);
+const COMMIT_INTERVAL: Span = Span::seconds(1);
 /// Log entries without a matching event after which the position is committed anyway. Far fewer than a compaction
 /// removes.
-const PASSED_ENTRIES: u64 = 4_096;
+const SKIPPED_ENTRIES_MAX: u64 = 4_096;
 
 /// Maximum length of a stored failure reason.
 const REASON_CHARS: usize = 300;
@@ -39,14 +39,14 @@ pub enum Step {
 
 /// The leader's in-memory delivery state for one webhook.
 #[derive(Debug, Default)]
-pub struct Course {
+pub struct DeliveryState {
     /// All events through this position are handled. The committed position may lag behind it.
-    done: Cursor,
+    position: Cursor,
     next: Next,
     /// When to commit the position.
-    tell_at: Option<Timestamp>,
+    commit_at: Option<Timestamp>,
     /// A report that must be committed before any other step.
-    untold: Option<Delivery>,
+    pending_report: Option<Delivery>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -57,21 +57,21 @@ enum Next {
     Event(Cursor),
 }
 
-impl Course {
+impl DeliveryState {
     /// Returns the next step, given the webhook's committed state.
-    pub fn step(&mut self, logged: &SubscriptionState, hook: &WebhookState, now: Timestamp) -> Step {
-        if logged.acknowledged > self.done {
-            (self.done, self.next) = (logged.acknowledged, Next::Unknown);
+    pub fn step(&mut self, subscription: &SubscriptionState, hook: &WebhookState, now: Timestamp) -> Step {
+        if subscription.acknowledged > self.position {
+            (self.position, self.next) = (subscription.acknowledged, Next::Unknown);
         }
-        if let Some(untold) = &self.untold {
-            return Step::Tell(untold.clone());
+        if let Some(report) = &self.pending_report {
+            return Step::Tell(report.clone());
         }
         // The deadline is this far ahead only after a rewind of cluster time.
         if self
-            .tell_at
-            .is_some_and(|at| at <= now || at.since(now).0 > 2 * TELL_EVERY.0)
+            .commit_at
+            .is_some_and(|at| at <= now || at.since(now).0 > 2 * COMMIT_INTERVAL.0)
         {
-            return Step::Tell(Delivery::Through(self.done));
+            return Step::Tell(Delivery::Through(self.position));
         }
         if let Some(letter) = hook.letters.iter().find(|letter| letter.due) {
             return Step::Post(letter.event);
@@ -79,15 +79,15 @@ impl Course {
         if hook
             .failing
             .as_ref()
-            .is_some_and(|failing| failing.event > self.done && is_paused(failing))
+            .is_some_and(|failing| failing.event > self.position && is_paused(failing))
         {
-            return Step::Wait(self.tell_at);
+            return Step::Wait(self.commit_at);
         }
         match self.next {
-            Next::Unknown => Step::Find(self.done),
-            Next::None => Step::Wait(self.tell_at),
-            Next::Event(event) => match tried(hook, event).and_then(next_try).filter(|at| *at > now) {
-                Some(at) => Step::Wait(Some(self.tell_at.map_or(at, |tell| tell.min(at)))),
+            Next::Unknown => Step::Find(self.position),
+            Next::None => Step::Wait(self.commit_at),
+            Next::Event(event) => match failure_of(hook, event).and_then(next_try).filter(|at| *at > now) {
+                Some(at) => Step::Wait(Some(self.commit_at.map_or(at, |commit| commit.min(at)))),
                 None => Step::Post(event),
             },
         }
@@ -99,10 +99,10 @@ impl Course {
     }
 
     /// Records that no event through this position matches.
-    pub fn passed(&mut self, through: Cursor, logged: &SubscriptionState, now: Timestamp) {
-        self.done = self.done.max(through);
-        if self.done.index.saturating_sub(logged.acknowledged.index) >= PASSED_ENTRIES {
-            self.tell_at.get_or_insert(now);
+    pub fn passed(&mut self, through: Cursor, subscription: &SubscriptionState, now: Timestamp) {
+        self.position = self.position.max(through);
+        if self.position.index.saturating_sub(subscription.acknowledged.index) >= SKIPPED_ENTRIES_MAX {
+            self.commit_at.get_or_insert(now);
         }
     }
 
@@ -120,7 +120,7 @@ impl Course {
 
     /// Records undelivered events that were compacted as a dead letter, so that the loss is visible.
     pub fn lost(&mut self, through: Cursor, reason: String) {
-        self.untold = Some(Delivery::GivenUp(Box::new(Undelivered {
+        self.pending_report = Some(Delivery::GivenUp(Box::new(Undelivered {
             event: through,
             attempts: 0,
             reason,
@@ -129,16 +129,16 @@ impl Course {
 
     /// Records the result of a delivery attempt.
     pub fn posted(&mut self, event: Cursor, result: Result<(), String>, hook: &WebhookState, now: Timestamp) {
-        let is_letter = hook.letters.iter().any(|letter| letter.event == event);
+        let is_dead_letter = hook.letters.iter().any(|letter| letter.event == event);
         match result {
-            Ok(()) if is_letter => self.untold = Some(Delivery::Recovered(event)),
+            Ok(()) if is_dead_letter => self.pending_report = Some(Delivery::Recovered(event)),
             Ok(()) => {
-                (self.done, self.next) = (event, Next::Unknown);
-                self.tell_at.get_or_insert(now.plus(TELL_EVERY));
+                (self.position, self.next) = (event, Next::Unknown);
+                self.commit_at.get_or_insert(now.plus(COMMIT_INTERVAL));
             }
             Err(reason) => {
-                let attempts = tried(hook, event)
-                    .map_or(0, |refused| refused.attempts)
+                let attempts = failure_of(hook, event)
+                    .map_or(0, |failure| failure.attempts)
                     .saturating_add(1);
                 let undelivered = Box::new(Undelivered {
                     event,
@@ -147,8 +147,8 @@ impl Course {
                 });
                 // If the dead-letter queue is full, keep retrying.
                 let exhausted = attempts >= ATTEMPTS_MAX && !advice::is_gone(&reason);
-                let gives_up = is_letter || (exhausted && hook.letters.len() < DEAD_LETTERS_MAX);
-                self.untold = Some(match gives_up {
+                let gives_up = is_dead_letter || (exhausted && hook.letters.len() < DEAD_LETTERS_MAX);
+                self.pending_report = Some(match gives_up {
                     true => Delivery::GivenUp(undelivered),
                     false => Delivery::Failed(undelivered),
                 });
@@ -157,32 +157,32 @@ impl Course {
     }
 
     /// Records that the last report was applied or rejected.
-    pub fn told(&mut self) {
-        if self.untold.take().is_none() {
-            self.tell_at = None;
+    pub fn reported(&mut self) {
+        if self.pending_report.take().is_none() {
+            self.commit_at = None;
         }
     }
 }
 
 /// Returns the committed record of an event's failed attempts.
-fn tried(hook: &WebhookState, event: Cursor) -> Option<&FailedDelivery> {
+fn failure_of(hook: &WebhookState, event: Cursor) -> Option<&FailedDelivery> {
     let mut all = hook.failing.iter().chain(&hook.letters);
-    all.find(|refused| refused.event == event)
+    all.find(|failure| failure.event == event)
 }
 
 /// Whether the receiver returned 410 Gone and no retry has been requested since.
-pub(crate) fn is_paused(refused: &FailedDelivery) -> bool {
-    advice::is_gone(&refused.reason) && !refused.due
+pub(crate) fn is_paused(failure: &FailedDelivery) -> bool {
+    advice::is_gone(&failure.reason) && !failure.due
 }
 
 /// Returns when to retry a failed event, or `None` to retry immediately.
-pub fn next_try(refused: &FailedDelivery) -> Option<Timestamp> {
+pub fn next_try(failure: &FailedDelivery) -> Option<Timestamp> {
     let doubled = 1_u64
-        .checked_shl(refused.attempts.saturating_sub(1))
+        .checked_shl(failure.attempts.saturating_sub(1))
         .unwrap_or(u64::MAX);
     let backoff = Span::seconds(doubled).min(BACKOFF_MAX);
-    let backoff = backoff.max(advice::retry_after(&refused.reason).unwrap_or(Span(0)));
-    (!refused.due).then(|| refused.at.plus(backoff))
+    let backoff = backoff.max(advice::retry_after(&failure.reason).unwrap_or(Span(0)));
+    (!failure.due).then(|| failure.at.plus(backoff))
 }
 
 /// Reduces a reason to one line of bounded length, as the state machine requires.
@@ -190,6 +190,8 @@ fn shortened(reason: &str) -> String {
     let plain = |c: char| if c.is_control() { ' ' } else { c };
     reason.chars().take(REASON_CHARS).map(plain).collect()
 }
+
+released_names!(delivery::lifecycle);
 
 #[cfg(test)]
 mod tests {
@@ -205,14 +207,14 @@ mod tests {
 
     /// A fake log that applies delivery reports as the state machine does.
     struct Log {
-        logged: SubscriptionState,
+        subscription: SubscriptionState,
         hook: WebhookState,
         now: Timestamp,
     }
 
     impl Log {
         fn new() -> Self {
-            let logged = SubscriptionState {
+            let subscription = SubscriptionState {
                 filter: EventFilter::default(),
                 created: Timestamp(0),
                 acknowledged: at(10),
@@ -227,11 +229,15 @@ mod tests {
                 letters: Vec::new(),
             };
             let now = Timestamp(1_000_000);
-            Self { logged, hook, now }
+            Self {
+                subscription,
+                hook,
+                now,
+            }
         }
 
-        fn take(&mut self, delivery: Delivery) {
-            let refused = |undelivered: Undelivered, now| FailedDelivery {
+        fn apply(&mut self, delivery: Delivery) {
+            let failure = |undelivered: Undelivered, now| FailedDelivery {
                 event: undelivered.event,
                 attempts: undelivered.attempts,
                 reason: undelivered.reason,
@@ -239,12 +245,12 @@ mod tests {
                 due: false,
             };
             match delivery {
-                Delivery::Through(position) => self.logged.acknowledged = position,
-                Delivery::Failed(undelivered) => self.hook.failing = Some(refused(*undelivered, self.now)),
+                Delivery::Through(position) => self.subscription.acknowledged = position,
+                Delivery::Failed(undelivered) => self.hook.failing = Some(failure(*undelivered, self.now)),
                 Delivery::GivenUp(undelivered) => {
                     self.hook.letters.retain(|letter| letter.event != undelivered.event);
-                    self.logged.acknowledged = self.logged.acknowledged.max(undelivered.event);
-                    self.hook.letters.push(refused(*undelivered, self.now));
+                    self.subscription.acknowledged = self.subscription.acknowledged.max(undelivered.event);
+                    self.hook.letters.push(failure(*undelivered, self.now));
                     self.hook.failing = None;
                 }
                 Delivery::Recovered(event) => self.hook.letters.retain(|letter| letter.event != event),
@@ -253,28 +259,34 @@ mod tests {
 
         /// Runs delivery over `events` until it waits, and returns the posted ones. Can advance the clock through timed
         /// waits.
-        fn run(&mut self, course: &mut Course, events: &[u64], patient: bool, takes: impl Fn(u64) -> bool) -> Vec<u64> {
+        fn run(
+            &mut self,
+            state: &mut DeliveryState,
+            events: &[u64],
+            advance_clock: bool,
+            accepts: impl Fn(u64) -> bool,
+        ) -> Vec<u64> {
             let mut posted = Vec::new();
             loop {
-                match course.step(&self.logged, &self.hook, self.now) {
+                match state.step(&self.subscription, &self.hook, self.now) {
                     Step::Find(after) => match events.iter().find(|event| at(**event) > after) {
-                        Some(event) => course.found(at(*event)),
-                        None => course.ended(),
+                        Some(event) => state.found(at(*event)),
+                        None => state.ended(),
                     },
                     Step::Post(event) => {
                         posted.push(event.index);
-                        let result = if takes(event.index) {
+                        let result = if accepts(event.index) {
                             Ok(())
                         } else {
                             Err("no\nroom".to_owned())
                         };
-                        course.posted(event, result, &self.hook, self.now);
+                        state.posted(event, result, &self.hook, self.now);
                     }
                     Step::Tell(delivery) => {
-                        self.take(delivery);
-                        course.told();
+                        self.apply(delivery);
+                        state.reported();
                     }
-                    Step::Wait(Some(until)) if patient => self.now = until,
+                    Step::Wait(Some(until)) if advance_clock => self.now = until,
                     Step::Wait(_) => return posted,
                 }
             }
@@ -284,20 +296,23 @@ mod tests {
     #[test]
     fn posts_in_order_and_batches_position_commits() {
         let mut log = Log::new();
-        let mut course = Course::default();
-        assert_eq!(log.run(&mut course, &[5, 11, 12, 14], false, |_| true), [11, 12, 14]);
-        assert_eq!(log.logged.acknowledged, at(10), "a second has not passed");
-        assert_eq!(log.run(&mut course, &[11, 12, 14], true, |_| true), [0; 0]);
-        assert_eq!(log.logged.acknowledged, at(14));
+        let mut state = DeliveryState::default();
+        assert_eq!(log.run(&mut state, &[5, 11, 12, 14], false, |_| true), [11, 12, 14]);
+        assert_eq!(log.subscription.acknowledged, at(10), "a second has not passed");
+        assert_eq!(log.run(&mut state, &[11, 12, 14], true, |_| true), [0; 0]);
+        assert_eq!(log.subscription.acknowledged, at(14));
         // A new leader resumes from the committed position.
-        assert_eq!(log.run(&mut Course::default(), &[11, 12, 14, 15], true, |_| true), [15]);
+        assert_eq!(
+            log.run(&mut DeliveryState::default(), &[11, 12, 14, 15], true, |_| true),
+            [15]
+        );
     }
 
     #[test]
     fn failed_event_is_retried_for_a_day_then_dead_lettered() {
         let mut log = Log::new();
         let began = log.now;
-        let posted = log.run(&mut Course::default(), &[11, 12], true, |event| event != 11);
+        let posted = log.run(&mut DeliveryState::default(), &[11, 12], true, |event| event != 11);
         assert_eq!(
             posted.iter().filter(|event| **event == 11).count(),
             ATTEMPTS_MAX as usize
@@ -307,9 +322,12 @@ mod tests {
         assert!((24..27).contains(&hours), "{hours} hours");
         assert_eq!(log.hook.letters[0].reason, "no room");
         // Manual retries: the first fails, the second succeeds.
-        for (takes, left) in [(false, 1), (true, 0)] {
+        for (accepts, left) in [(false, 1), (true, 0)] {
             log.hook.letters[0].due = true;
-            assert_eq!(log.run(&mut Course::default(), &[11, 12], true, |_| takes), [11]);
+            assert_eq!(
+                log.run(&mut DeliveryState::default(), &[11, 12], true, |_| accepts),
+                [11]
+            );
             assert_eq!(log.hook.letters.len(), left);
         }
     }
@@ -318,11 +336,11 @@ mod tests {
     fn new_leader_keeps_attempt_count_and_backoff() {
         let mut log = Log::new();
         for attempts in 1..6 {
-            assert_eq!(log.run(&mut Course::default(), &[11], false, |_| false), [11]);
+            assert_eq!(log.run(&mut DeliveryState::default(), &[11], false, |_| false), [11]);
             let failing = log.hook.failing.clone().unwrap();
             assert_eq!(failing.attempts, attempts);
             assert_eq!(
-                log.run(&mut Course::default(), &[11], false, |_| false),
+                log.run(&mut DeliveryState::default(), &[11], false, |_| false),
                 [0; 0],
                 "too early"
             );
@@ -331,7 +349,7 @@ mod tests {
         log.hook.failing.as_mut().unwrap().due = true;
         log.now = Timestamp(log.now.0 - 5);
         assert_eq!(
-            log.run(&mut Course::default(), &[11], false, |_| true),
+            log.run(&mut DeliveryState::default(), &[11], false, |_| true),
             [11],
             "a manual retry skips the backoff"
         );
@@ -341,9 +359,9 @@ mod tests {
     fn a_receiver_can_postpone_or_stop_delivery() {
         let mut log = Log::new();
         let fail = |log: &mut Log, status: u16, retry_after| {
-            let (mut course, status) = (Course::default(), status.try_into().unwrap());
-            course.posted(at(11), Err(advice::reason(status, retry_after, 0)), &log.hook, log.now);
-            assert_eq!(log.run(&mut course, &[11], false, |_| true), [0; 0]);
+            let (mut state, status) = (DeliveryState::default(), status.try_into().unwrap());
+            state.posted(at(11), Err(advice::reason(status, retry_after, 0)), &log.hook, log.now);
+            assert_eq!(log.run(&mut state, &[11], false, |_| true), [0; 0]);
         };
         fail(&mut log, 503, Some("7200"));
         let began = log.now;
@@ -355,10 +373,16 @@ mod tests {
         log.hook.failing.as_mut().unwrap().attempts = ATTEMPTS_MAX;
         fail(&mut log, 410, None);
         log.now = began.plus(Span::seconds(30 * 86_400));
-        assert_eq!(log.run(&mut Course::default(), &[11, 12], true, |_| true), [0; 0]);
+        assert_eq!(
+            log.run(&mut DeliveryState::default(), &[11, 12], true, |_| true),
+            [0; 0]
+        );
         assert!(log.hook.letters.is_empty());
         log.hook.failing.as_mut().unwrap().due = true;
-        assert_eq!(log.run(&mut Course::default(), &[11, 12], false, |_| true), [11, 12]);
+        assert_eq!(
+            log.run(&mut DeliveryState::default(), &[11, 12], false, |_| true),
+            [11, 12]
+        );
     }
 
     #[test]
@@ -384,9 +408,9 @@ mod tests {
             at: Timestamp(0),
             due: true,
         });
-        log.run(&mut Course::default(), &[11], false, |_| false);
+        log.run(&mut DeliveryState::default(), &[11], false, |_| false);
         assert_eq!(
-            (log.hook.letters.len(), log.logged.acknowledged),
+            (log.hook.letters.len(), log.subscription.acknowledged),
             (DEAD_LETTERS_MAX, at(10))
         );
     }
@@ -394,17 +418,17 @@ mod tests {
     #[test]
     fn commits_long_skips_and_dead_letters_compacted_events() {
         let mut log = Log::new();
-        let mut course = Course::default();
-        course.passed(at(11), &log.logged, log.now);
-        assert_eq!(log.run(&mut course, &[], false, |_| true), [0; 0]);
-        assert_eq!(log.logged.acknowledged, at(10));
-        course.passed(at(10 + PASSED_ENTRIES), &log.logged, log.now);
-        log.run(&mut course, &[], false, |_| true);
-        assert_eq!(log.logged.acknowledged, at(10 + PASSED_ENTRIES));
-        course.lost(at(9_000), "gone".to_owned());
-        log.run(&mut course, &[], false, |_| true);
+        let mut state = DeliveryState::default();
+        state.passed(at(11), &log.subscription, log.now);
+        assert_eq!(log.run(&mut state, &[], false, |_| true), [0; 0]);
+        assert_eq!(log.subscription.acknowledged, at(10));
+        state.passed(at(10 + SKIPPED_ENTRIES_MAX), &log.subscription, log.now);
+        log.run(&mut state, &[], false, |_| true);
+        assert_eq!(log.subscription.acknowledged, at(10 + SKIPPED_ENTRIES_MAX));
+        state.lost(at(9_000), "gone".to_owned());
+        log.run(&mut state, &[], false, |_| true);
         assert_eq!(
-            (log.logged.acknowledged, log.hook.letters[0].event),
+            (log.subscription.acknowledged, log.hook.letters[0].event),
             (at(9_000), at(9_000))
         );
     }

@@ -10,9 +10,9 @@ use holdfast_net::{Channel, FrameSource};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc::Receiver;
 
-use super::filter::Wishes;
-use super::stream::{Form, Piece, feed};
-use super::{EventQuery, asked};
+use super::filter::FilterQuery;
+use super::stream::{StreamChunk, StreamFormat, feed};
+use super::{EventQuery, resolve_request};
 use crate::Api;
 use crate::auth::Caller;
 use crate::problem::Failure;
@@ -21,7 +21,7 @@ use crate::problem::Failure;
 const PATH: &str = "client-lane-events";
 
 /// Opens a stream. Each chunk is a complete frame.
-pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Piece>, Failure> {
+pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<StreamChunk>, Failure> {
     let opened = begin(api, caller, query).await;
     let status = match &opened {
         Ok(_) => StatusCode::OK,
@@ -31,17 +31,17 @@ pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Pie
     opened
 }
 
-async fn begin(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Piece>, Failure> {
-    let (place, wishes): (EventQuery, Wishes) = (parsed(query)?, parsed(query)?);
-    if place.limit.is_some() {
+async fn begin(api: &Api, caller: Caller, query: &str) -> Result<Receiver<StreamChunk>, Failure> {
+    let (params, filters): (EventQuery, FilterQuery) = (parse_query(query)?, parse_query(query)?);
+    if params.limit.is_some() {
         return Err(Failure::bad_request("subscriptions are not paginated; omit `limit`"));
     }
-    let (filter, after) = asked(api, caller, None, &place, &wishes).await?;
-    feed(api, filter, Form::Frames, after)
+    let (filter, after) = resolve_request(api, caller, None, &params, &filters).await?;
+    feed(api, filter, StreamFormat::Frames, after)
 }
 
 /// Parses a query string as the HTTP API does.
-fn parsed<T: DeserializeOwned>(query: &str) -> Result<T, Failure> {
+fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, Failure> {
     let malformed = |error: String| Failure::bad_request(format!("invalid query: {error}"));
     let uri = Uri::builder().path_and_query(format!("/v1/events?{query}")).build();
     let uri = uri.map_err(|error| malformed(error.to_string()))?;
@@ -50,11 +50,11 @@ fn parsed<T: DeserializeOwned>(query: &str) -> Result<T, Failure> {
 }
 
 /// Writes chunks to the channel until the stream ends or the subscriber disconnects.
-pub async fn carry(channel: Channel, mut pieces: Receiver<Piece>) {
+pub async fn forward(channel: Channel, mut chunks: Receiver<StreamChunk>) {
     let Channel { mut sink, mut source } = channel;
     let writing = async {
-        while let Some(piece) = pieces.recv().await {
-            if sink.send(piece.bytes).await.is_err() {
+        while let Some(chunk) = chunks.recv().await {
+            if sink.send(chunk.bytes).await.is_err() {
                 return;
             }
         }
@@ -63,11 +63,13 @@ pub async fn carry(channel: Channel, mut pieces: Receiver<Piece>) {
     };
     tokio::select! {
         () = writing => {}
-        () = gone(&mut *source) => {}
+        () = closed(&mut *source) => {}
     }
 }
 
 /// Waits until the subscriber closes the channel or sends another frame, which violates the protocol.
-async fn gone(source: &mut dyn FrameSource) {
+async fn closed(source: &mut dyn FrameSource) {
     let _ = source.next().await;
 }
+
+released_names!(event::channel);

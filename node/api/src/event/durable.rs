@@ -40,17 +40,19 @@ impl Owner {
 
 /// Loads a subscription with a linearizable read, falling back to local state. A stale position only causes redelivery,
 /// which readers must tolerate anyway.
-pub async fn opened(api: &Api, key: &SubscriptionKey) -> Result<SubscriptionState, Failure> {
+pub async fn load(api: &Api, key: &SubscriptionKey) -> Result<SubscriptionState, Failure> {
     match fresh(api).await {
-        Ok(reading) => found(&reading.state, key).cloned(),
-        Err(failure) => found(&stale(api).state, key).cloned().map_err(|_| failure),
+        Ok(reading) => find(&reading.state, key).cloned(),
+        Err(failure) => find(&stale(api).state, key).cloned().map_err(|_| failure),
     }
 }
 
-pub(crate) fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a SubscriptionState, Failure> {
+pub(crate) fn find<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a SubscriptionState, Failure> {
     let unknown = || {
         let subscription = key.subscription.clone();
-        Failure::refused(Rejection::SubscriptionUnknown { subscription }, None)
+        Failure::rejected(Rejection::SubscriptionUnknown { subscription }, None)
     };
     state.subscriptions.get(key).map(AsRef::as_ref).ok_or_else(unknown)
 }
+
+released_names!(event::durable);

@@ -31,7 +31,7 @@ const NO_TAG: u16 = u16::MAX;
 
 /// Filter parameters. An event must match all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-pub struct Wishes {
+pub struct FilterQuery {
     /// Comma-separated topics.
     pub topic: Option<String>,
     /// Comma-separated event types.
@@ -59,7 +59,7 @@ pub struct Filter {
     /// acknowledge.
     no_bookkeeping: bool,
     /// The selected tenant's leases, learned from their request events.
-    passed: BTreeSet<LeaseId>,
+    tenant_leases: BTreeSet<LeaseId>,
     /// The matching tags, if the tag alone decides and events need not be decoded.
     tags: Option<BTreeSet<u16>>,
     /// Newer events are omitted unless named by type: the reader could not decode them.
@@ -80,8 +80,8 @@ fn volume_owner(event: &Event) -> Option<&TenantId> {
 
 impl Filter {
     /// Builds a filter from query parameters.
-    pub fn new(caller: Caller, wishes: &Wishes) -> Result<Self, Failure> {
-        let wanted = filter(&caller, wishes)?;
+    pub fn new(caller: Caller, query: &FilterQuery) -> Result<Self, Failure> {
+        let wanted = filter(&caller, query)?;
         Ok(Self::of(caller, &wanted))
     }
 
@@ -102,7 +102,7 @@ impl Filter {
             tenant: wanted.tenant.clone(),
             node: wanted.node,
             no_bookkeeping: false,
-            passed: BTreeSet::new(),
+            tenant_leases: BTreeSet::new(),
             tags: None,
             reader_version: version::READER_DEFAULT,
             strict: false,
@@ -124,8 +124,8 @@ impl Filter {
     }
 
     fn with_tags(mut self) -> Self {
-        let looks_inside = self.lease.is_some() || self.tenant.is_some() || self.node.is_some();
-        self.tags = (self.caller.sees_all() && !looks_inside).then(|| {
+        let needs_payload = self.lease.is_some() || self.tenant.is_some() || self.node.is_some();
+        self.tags = (self.caller.sees_all() && !needs_payload).then(|| {
             let wanted = Event::TABLE
                 .iter()
                 .filter(|(tag, _, topic)| self.wants_kind(*tag, *topic));
@@ -135,7 +135,7 @@ impl Filter {
     }
 
     /// Returns the matching tags, if the tag alone decides whether an event matches.
-    pub fn judges_by_tag(&self) -> Option<&BTreeSet<u16>> {
+    pub fn matching_tags(&self) -> Option<&BTreeSet<u16>> {
         self.tags.as_ref()
     }
 
@@ -226,7 +226,7 @@ impl Filter {
         match state.leases.get(&lease) {
             Some(found) => found.requested.tenant == *tenant,
             None if let Some(array) = state.enclosing_array(lease) => array.template.requested.tenant == *tenant,
-            None => self.passed.contains(&lease),
+            None => self.tenant_leases.contains(&lease),
         }
     }
 
@@ -248,7 +248,7 @@ impl Filter {
     }
 
     /// The only tenant whose events pass, if there is one.
-    pub(crate) fn looked_for(&self) -> Option<&TenantId> {
+    pub(crate) fn selected_tenant(&self) -> Option<&TenantId> {
         match self.caller.sees_all() {
             true => self.tenant.as_ref(),
             false => self.caller.tenant.as_ref(),
@@ -257,7 +257,7 @@ impl Filter {
 
     /// Whether a lease's tenant decides if its events pass.
     pub(crate) fn depends_on_tenant_of(&self, lease: LeaseId) -> bool {
-        self.looked_for().is_some() && self.lease.is_none_or(|wanted| wanted == lease)
+        self.selected_tenant().is_some() && self.lease.is_none_or(|wanted| wanted == lease)
     }
 
     fn remember(&mut self, event: &Event) {
@@ -268,28 +268,28 @@ impl Filter {
 
     /// Records the tenant of a lease, which may be archived.
     pub(crate) fn learn(&mut self, lease: LeaseId, tenant: &TenantId) {
-        if self.looked_for() == Some(tenant) {
-            self.passed.insert(lease);
-            if self.passed.len() > OWN_LEASES_MAX {
-                self.passed.pop_first();
+        if self.selected_tenant() == Some(tenant) {
+            self.tenant_leases.insert(lease);
+            if self.tenant_leases.len() > OWN_LEASES_MAX {
+                self.tenant_leases.pop_first();
             }
         }
     }
 }
 
-fn words(text: &Option<String>) -> impl Iterator<Item = &str> {
+fn split_commas(text: &Option<String>) -> impl Iterator<Item = &str> {
     text.iter()
         .flat_map(|text| text.split(','))
         .filter(|word| !word.is_empty())
 }
 
 /// Parses filter parameters. Rejects a tenant that the caller may not see.
-pub fn filter(caller: &Caller, wishes: &Wishes) -> Result<EventFilter, Failure> {
-    let topics: BTreeSet<Topic> = words(&wishes.topic).map(topic).collect::<Result<_, _>>()?;
-    let types: BTreeSet<&str> = words(&wishes.kind)
+pub fn filter(caller: &Caller, query: &FilterQuery) -> Result<EventFilter, Failure> {
+    let topics: BTreeSet<Topic> = split_commas(&query.topic).map(topic).collect::<Result<_, _>>()?;
+    let types: BTreeSet<&str> = split_commas(&query.kind)
         .map(|text| kind(text).map(|(_, name)| name))
         .collect::<Result<_, _>>()?;
-    let tenant: Option<TenantId> = wishes.tenant.as_deref().map(str::parse).transpose()?;
+    let tenant: Option<TenantId> = query.tenant.as_deref().map(str::parse).transpose()?;
     if let Some(tenant) = tenant.as_ref().filter(|tenant| !caller.sees_common(tenant)) {
         return Err(Failure::not_allowed(format!(
             "this token cannot access tenant {tenant}"
@@ -298,9 +298,9 @@ pub fn filter(caller: &Caller, wishes: &Wishes) -> Result<EventFilter, Failure> 
     Ok(EventFilter {
         topics: topics.into_iter().collect(),
         types: types.into_iter().map(str::parse).collect::<Result<_, _>>()?,
-        lease: wishes.lease.as_deref().map(str::parse).transpose()?,
+        lease: query.lease.as_deref().map(str::parse).transpose()?,
         tenant,
-        node: wishes.node.as_deref().map(str::parse).transpose()?,
+        node: query.node.as_deref().map(str::parse).transpose()?,
     })
 }
 
@@ -361,3 +361,5 @@ fn mentions(event: &Event, wanted: NodeId) -> bool {
         _ => false,
     }
 }
+
+released_names!(event::filter);

@@ -12,16 +12,16 @@ use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 
 use crate::auth::Caller;
-use crate::backend::{Committed, HistoryError};
+use crate::backend::{CommittedState, HistoryError};
 
 /// Approximate capacity of the ring.
 const RING_BYTES: usize = 24 << 20;
 /// Approximate size of an event's encodings relative to its frame: the frame, plus JSON of twice its length.
-const FORMS: usize = 3;
+const SIZE_FACTOR: usize = 3;
 
 /// An event with its lazily computed encodings.
 #[derive(Debug)]
-pub struct Line {
+pub struct CachedEvent {
     /// The event.
     pub record: Arc<EventRecord>,
     source: Arc<str>,
@@ -30,7 +30,7 @@ pub struct Line {
     frame: OnceLock<Bytes>,
 }
 
-impl Line {
+impl CachedEvent {
     fn new(record: Arc<EventRecord>, source: Arc<str>) -> Self {
         Self {
             record,
@@ -41,7 +41,7 @@ impl Line {
     }
 
     /// Returns the event itself, or a copy redacted for `reader`.
-    pub(super) fn shown_to(self: &Arc<Self>, reader: &Caller) -> Arc<Self> {
+    pub(super) fn for_reader(self: &Arc<Self>, reader: &Caller) -> Arc<Self> {
         let copy = |record| Arc::new(Self::new(Arc::new(record), self.source.clone()));
         super::redact::redacted(&self.record, Some(reader)).map_or_else(|| self.clone(), copy)
     }
@@ -65,21 +65,21 @@ impl Line {
 
     /// Estimates the size of all encodings, in bytes.
     fn weight(&self) -> usize {
-        self.frame().len() * FORMS
+        self.frame().len() * SIZE_FACTOR
     }
 }
 
 /// A node's cache of recent events.
 #[derive(Debug, Default)]
 pub struct Ring {
-    kept: Mutex<Kept>,
+    buffer: Mutex<Buffer>,
     /// Held while extending the ring, so that only one subscriber reads new events from the log.
-    reading: tokio::sync::Mutex<()>,
+    fill_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
-    lines: VecDeque<Arc<Line>>,
+struct Buffer {
+    events: VecDeque<Arc<CachedEvent>>,
     /// The buffer holds every event in `(after, last]`.
     after: Cursor,
     last: Cursor,
@@ -93,70 +93,76 @@ impl Ring {
     /// Fails if events after the position are no longer available, or the log cannot be read.
     pub async fn read(
         &self,
-        committed: &dyn Committed,
+        committed: &dyn CommittedState,
         after: Cursor,
         limit: usize,
-    ) -> Result<Vec<Arc<Line>>, HistoryError> {
-        if let Some(lines) = self.held().after(after, limit) {
-            return Ok(lines);
+    ) -> Result<Vec<Arc<CachedEvent>>, HistoryError> {
+        if let Some(events) = self.lock().after(after, limit) {
+            return Ok(events);
         }
-        if after < self.held().last {
-            return read_lines(committed, after, limit).await;
+        if after < self.lock().last {
+            return read_log(committed, after, limit).await;
         }
-        let _reading = self.reading.lock().await;
+        let _guard = self.fill_lock.lock().await;
         // Another subscriber may have extended the ring while we waited.
-        if let Some(lines) = self.held().after(after, limit) {
-            return Ok(lines);
+        if let Some(events) = self.lock().after(after, limit) {
+            return Ok(events);
         }
-        let lines = read_lines(committed, after, limit).await?;
-        self.held().extend(after, &lines, lines.len() < limit);
-        Ok(lines)
+        let events = read_log(committed, after, limit).await?;
+        self.lock().extend(after, &events, events.len() < limit);
+        Ok(events)
     }
 
-    fn held(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Buffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn read_lines(committed: &dyn Committed, after: Cursor, limit: usize) -> Result<Vec<Arc<Line>>, HistoryError> {
+async fn read_log(
+    committed: &dyn CommittedState,
+    after: Cursor,
+    limit: usize,
+) -> Result<Vec<Arc<CachedEvent>>, HistoryError> {
     let records = committed.events(after, limit).await?;
     let source: Arc<str> = source(committed.state().cluster.id).into();
-    let line = |record| Arc::new(Line::new(record, source.clone()));
-    Ok(records.into_iter().map(line).collect())
+    let cached = |record| Arc::new(CachedEvent::new(record, source.clone()));
+    Ok(records.into_iter().map(cached).collect())
 }
 
-impl Kept {
+impl Buffer {
     /// Returns the buffered events after a position, or `None` on a cache miss.
-    fn after(&self, after: Cursor, limit: usize) -> Option<Vec<Arc<Line>>> {
+    fn after(&self, after: Cursor, limit: usize) -> Option<Vec<Arc<CachedEvent>>> {
         if after < self.after || after >= self.last {
             return None;
         }
-        let start = self.lines.partition_point(|line| line.record.cursor <= after);
-        Some(self.lines.range(start..).take(limit).cloned().collect())
+        let start = self.events.partition_point(|event| event.record.cursor <= after);
+        Some(self.events.range(start..).take(limit).cloned().collect())
     }
 
     /// Appends the events that follow `after`. Non-contiguous events replace the buffer if they reach the end of the
     /// log, and are ignored otherwise.
-    fn extend(&mut self, after: Cursor, lines: &[Arc<Line>], at_end: bool) {
-        let Some(last) = lines.last() else { return };
+    fn extend(&mut self, after: Cursor, events: &[Arc<CachedEvent>], at_end: bool) {
+        let Some(last) = events.last() else { return };
         if after != self.last {
             if !at_end {
                 return;
             }
-            self.lines.clear();
+            self.events.clear();
             self.bytes = 0;
             self.after = after;
         }
         self.last = last.record.cursor;
-        self.bytes += lines.iter().map(|line| line.weight()).sum::<usize>();
-        self.lines.extend(lines.iter().cloned());
+        self.bytes += events.iter().map(|event| event.weight()).sum::<usize>();
+        self.events.extend(events.iter().cloned());
         while self.bytes > RING_BYTES {
-            let Some(oldest) = self.lines.pop_front() else { break };
+            let Some(oldest) = self.events.pop_front() else { break };
             self.bytes -= oldest.weight();
             self.after = oldest.record.cursor;
         }
     }
 }
+
+released_names!(event::ring);
 
 #[cfg(test)]
 mod tests {
@@ -171,7 +177,7 @@ mod tests {
         Cursor { index, sub: 0 }
     }
 
-    fn line(index: u64, bytes: usize) -> Arc<Line> {
+    fn event_at(index: u64, bytes: usize) -> Arc<CachedEvent> {
         let event = Event::TokenRevoked { token: TokenId(index) };
         let record = EventRecord {
             cursor: at(index),
@@ -179,43 +185,43 @@ mod tests {
             request: None,
             event,
         };
-        let line = Line::new(Arc::new(record), source(None).into());
-        line.frame.set(vec![b' '; bytes].into()).unwrap();
-        Arc::new(line)
+        let cached = CachedEvent::new(Arc::new(record), source(None).into());
+        cached.frame.set(vec![b' '; bytes].into()).unwrap();
+        Arc::new(cached)
     }
 
-    fn indexes(lines: Option<Vec<Arc<Line>>>) -> Option<Vec<u64>> {
-        Some(lines?.iter().map(|line| line.record.cursor.index).collect())
+    fn indexes(events: Option<Vec<Arc<CachedEvent>>>) -> Option<Vec<u64>> {
+        Some(events?.iter().map(|event| event.record.cursor.index).collect())
     }
 
     #[test]
     fn serves_only_contiguous_ranges() {
-        let mut kept = Kept::default();
-        kept.extend(at(7), &[line(8, 1), line(9, 1)], true);
-        assert_eq!(indexes(kept.after(at(6), 9)), None, "event 7 may be missing");
-        assert_eq!(indexes(kept.after(at(7), 9)), Some(vec![8, 9]));
-        assert_eq!(indexes(kept.after(at(8), 9)), Some(vec![9]));
-        assert_eq!(indexes(kept.after(at(9), 9)), None, "later events are not buffered");
+        let mut buffer = Buffer::default();
+        buffer.extend(at(7), &[event_at(8, 1), event_at(9, 1)], true);
+        assert_eq!(indexes(buffer.after(at(6), 9)), None, "event 7 may be missing");
+        assert_eq!(indexes(buffer.after(at(7), 9)), Some(vec![8, 9]));
+        assert_eq!(indexes(buffer.after(at(8), 9)), Some(vec![9]));
+        assert_eq!(indexes(buffer.after(at(9), 9)), None, "later events are not buffered");
     }
 
     #[test]
     fn gap_resets_the_ring_only_at_the_end_of_the_log() {
-        let mut kept = Kept::default();
-        kept.extend(at(0), &[line(1, 1)], true);
-        kept.extend(at(50), &[line(51, 1)], false);
-        assert_eq!(indexes(kept.after(at(0), 9)), Some(vec![1]));
-        kept.extend(at(50), &[line(51, 1)], true);
-        assert_eq!(indexes(kept.after(at(0), 9)), None);
-        assert_eq!(indexes(kept.after(at(50), 9)), Some(vec![51]));
+        let mut buffer = Buffer::default();
+        buffer.extend(at(0), &[event_at(1, 1)], true);
+        buffer.extend(at(50), &[event_at(51, 1)], false);
+        assert_eq!(indexes(buffer.after(at(0), 9)), Some(vec![1]));
+        buffer.extend(at(50), &[event_at(51, 1)], true);
+        assert_eq!(indexes(buffer.after(at(0), 9)), None);
+        assert_eq!(indexes(buffer.after(at(50), 9)), Some(vec![51]));
     }
 
     #[test]
     fn evicts_oldest_events_beyond_capacity() {
-        let mut kept = Kept::default();
-        let half = RING_BYTES / FORMS / 2;
-        kept.extend(at(0), &[line(1, half), line(2, half)], true);
-        kept.extend(at(2), &[line(3, half)], true);
-        assert_eq!(indexes(kept.after(at(0), 9)), None);
-        assert_eq!(indexes(kept.after(at(1), 9)), Some(vec![2, 3]));
+        let mut buffer = Buffer::default();
+        let half = RING_BYTES / SIZE_FACTOR / 2;
+        buffer.extend(at(0), &[event_at(1, half), event_at(2, half)], true);
+        buffer.extend(at(2), &[event_at(3, half)], true);
+        assert_eq!(indexes(buffer.after(at(0), 9)), None);
+        assert_eq!(indexes(buffer.after(at(1), 9)), Some(vec![2, 3]));
     }
 }

@@ -6,7 +6,7 @@ use holdfast_proto::event::EventRecord;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
 
-use crate::backend::{Committed, HistoryError};
+use crate::backend::{CommittedState, HistoryError};
 
 /// Size of one batch from disk, and of one from memory.
 const BATCH_BYTES: usize = 256 << 10;
@@ -22,7 +22,7 @@ pub(crate) struct Batch {
 
 /// Reads some events after a position; `None` at the end of the log.
 pub(crate) async fn batch(
-    log: &dyn Committed,
+    log: &dyn CommittedState,
     after: Cursor,
     is_wanted: impl Fn(u16) -> bool,
 ) -> Result<Option<Batch>, HistoryError> {
@@ -53,7 +53,7 @@ pub(crate) fn end_of(index: u64) -> Cursor {
 }
 
 /// Finds the position before the first retained event at or after a time, by bisection.
-pub(crate) async fn seek(log: &dyn Committed, at_ms: u64) -> Result<Cursor, HistoryError> {
+pub(crate) async fn seek(log: &dyn CommittedState, at_ms: u64) -> Result<Cursor, HistoryError> {
     let (mut before, mut high) = (log.floor(), log.state().cluster.cursor.index);
     while before.index + 1 < high {
         let middle = before.index.midpoint(high);

@@ -1,7 +1,7 @@
 //! Streams events to one subscriber.
 //!
 //! A task reads the ring buffer or the event log into a short queue, which the response body drains. Backpressure
-//! leaves unsent events in the log, so a slow subscriber costs only its queue. Under load, [`super::beat`] batches the
+//! leaves unsent events in the log, so a slow subscriber costs only its queue. Under load, [`super::pacer`] batches the
 //! writes.
 //!
 //! A stream never skips events. Unless a side closes it or the log is unreadable, it ends with a resume position and a
@@ -28,10 +28,10 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::ring::Line;
-use super::{Filter, far, member};
+use super::ring::CachedEvent;
+use super::{Filter, catch_up, member};
 use crate::Api;
-use crate::auth::{holds_for, token_time};
+use crate::auth::{remaining_validity, token_time};
 use crate::backend::HistoryError;
 use crate::problem::Failure;
 use crate::read::stale;
@@ -40,18 +40,18 @@ use crate::read::stale;
 const BATCH_EVENTS: usize = 128;
 
 /// Maximum catch-up chunks queued across this node's readers. Each is a few hundred kilobytes.
-pub const PIECES_MAX: usize = 64;
+pub const CATCH_UP_CHUNKS_MAX: usize = 64;
 /// Events per catch-up chunk.
-const PIECE_EVENTS: usize = 1_024;
+const CATCH_UP_EVENTS: usize = 1_024;
 /// Size of a catch-up chunk of undecoded events.
-const PIECE_BYTES: usize = 256 << 10;
+const CATCH_UP_BYTES: usize = 256 << 10;
 
 /// Maximum framing overhead per event.
 const FRAME_BYTES: usize = 48;
 
 /// A stream's wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum StreamFormat {
     /// `text/event-stream`.
     ServerSent,
     /// NDJSON.
@@ -61,37 +61,37 @@ pub enum Form {
 }
 
 /// One write to a subscriber.
-pub struct Piece {
+pub struct StreamChunk {
     /// The encoded events or note.
     pub bytes: Bytes,
     /// A catch-up chunk holds a permit until it is sent.
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Opens a stream strictly after a position, as an HTTP response.
-pub fn open(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Response, Failure> {
-    let pieces = feed(api, filter, form, after)?;
-    let kind = match form {
-        Form::ServerSent => "text/event-stream",
-        Form::Lines => "application/x-ndjson",
-        Form::Frames => "application/octet-stream",
+pub fn open(api: &Api, filter: Filter, format: StreamFormat, after: Cursor) -> Result<Response, Failure> {
+    let chunks = feed(api, filter, format, after)?;
+    let kind = match format {
+        StreamFormat::ServerSent => "text/event-stream",
+        StreamFormat::Lines => "application/x-ndjson",
+        StreamFormat::Frames => "application/octet-stream",
     };
-    let mut response = ([(CONTENT_TYPE, kind)], body(pieces)).into_response();
-    stale(api).mark(&mut response);
+    let mut response = ([(CONTENT_TYPE, kind)], body(chunks)).into_response();
+    stale(api).add_headers(&mut response);
     Ok(response)
 }
 
 /// Spawns a task that reads events strictly after a position, and returns its chunks in order.
-pub fn feed(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Receiver<Piece>, Failure> {
+pub fn feed(api: &Api, filter: Filter, format: StreamFormat, after: Cursor) -> Result<Receiver<StreamChunk>, Failure> {
     let permit = api.admit_stream(&filter.caller().party())?;
     // The extra slot is reserved for the final note.
     let (sender, receiver) = channel(api.limits().queue_batches.saturating_add(1));
     let feed = Feed {
         api: api.clone(),
         filter,
-        form,
+        format,
         after,
-        far: false,
+        catching_up: false,
         sender,
         _permit: permit,
     };
@@ -99,19 +99,19 @@ pub fn feed(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Rece
     Ok(receiver)
 }
 
-fn body(receiver: Receiver<Piece>) -> Body {
-    let bytes = ReceiverStream::new(receiver).map(|piece| piece.bytes);
+fn body(receiver: Receiver<StreamChunk>) -> Body {
+    let bytes = ReceiverStream::new(receiver).map(|chunk| chunk.bytes);
     Body::from_stream(bytes.map(Ok::<_, Infallible>))
 }
 
 struct Feed {
     api: Api,
     filter: Filter,
-    form: Form,
+    format: StreamFormat,
     after: Cursor,
     /// Whether the last read stopped short of the end of the log.
-    far: bool,
-    sender: Sender<Piece>,
+    catching_up: bool,
+    sender: Sender<StreamChunk>,
     _permit: crate::admission::Slot,
 }
 
@@ -142,40 +142,40 @@ impl Stop {
 }
 
 /// Returns the time since the last write.
-fn quiet(clock: &dyn Clock, told_ms: u64) -> Duration {
-    Duration::from_millis(clock.boot_ms().saturating_sub(told_ms))
+fn idle_time(clock: &dyn Clock, last_sent_ms: u64) -> Duration {
+    Duration::from_millis(clock.boot_ms().saturating_sub(last_sent_ms))
 }
 
-impl Form {
+impl StreamFormat {
     /// Encodes a batch of events. Returns `None` if it is empty.
-    fn write<'a>(self, lines: impl Iterator<Item = &'a Line> + Clone, strict: bool) -> Option<Bytes> {
-        let bytes = lines
+    fn write<'a>(self, events: impl Iterator<Item = &'a CachedEvent> + Clone, strict: bool) -> Option<Bytes> {
+        let bytes = events
             .clone()
-            .map(|line| self.bytes_of(line, strict).len() + FRAME_BYTES)
+            .map(|event| self.bytes_of(event, strict).len() + FRAME_BYTES)
             .sum();
         if bytes == 0 {
             return None;
         }
         if self == Self::Frames {
             let mut out = deliver::begin(bytes);
-            lines.for_each(|line| deliver::put(line.frame(), &mut out));
+            events.for_each(|event| deliver::put(event.frame(), &mut out));
             return Some(frame::seal(deliver::kind::DELIVERED, out));
         }
         let mut text = Vec::with_capacity(bytes);
-        for line in lines {
+        for event in events {
             if self == Self::ServerSent {
-                text.extend_from_slice(format!("id: {}\ndata: ", line.record.cursor).as_bytes());
+                text.extend_from_slice(format!("id: {}\ndata: ", event.record.cursor).as_bytes());
             }
-            text.extend_from_slice(line.json_as(strict));
+            text.extend_from_slice(event.json_as(strict));
             text.extend_from_slice(if self == Self::ServerSent { b"\n\n" } else { b"\n" });
         }
         Some(text.into())
     }
 
-    fn bytes_of(self, line: &Line, strict: bool) -> &Bytes {
+    fn bytes_of(self, event: &CachedEvent, strict: bool) -> &Bytes {
         match self {
-            Self::ServerSent | Self::Lines => line.json_as(strict),
-            Self::Frames => line.frame(),
+            Self::ServerSent | Self::Lines => event.json_as(strict),
+            Self::Frames => event.frame(),
         }
     }
 
@@ -193,7 +193,7 @@ impl Form {
 
 impl Feed {
     async fn run(mut self) {
-        let Ok(last_word) = self.sender.clone().try_reserve_owned() else {
+        let Ok(final_slot) = self.sender.clone().try_reserve_owned() else {
             return;
         };
         // Send a bookmark immediately, so that the client and any proxies see that the stream has started.
@@ -208,13 +208,13 @@ impl Feed {
             Stop::Compacted(through) => (Note::Compacted, through),
             Stop::Reset(through) => (Note::Reset, through),
         };
-        drop(last_word.send(self.note(note, next)));
+        drop(final_slot.send(self.note(note, next)));
     }
 
-    fn note(&self, note: Note, next: Cursor) -> Piece {
-        Piece {
-            bytes: self.form.note(note, next),
-            _place: None,
+    fn note(&self, note: Note, next: Cursor) -> StreamChunk {
+        StreamChunk {
+            bytes: self.format.note(note, next),
+            _permit: None,
         }
     }
 
@@ -222,19 +222,19 @@ impl Feed {
     async fn feed(&mut self) -> Stop {
         let clock = self.api.parts().clock.clone();
         let bookmark_every = self.api.limits().bookmark_every;
-        let mut told_ms = clock.boot_ms();
+        let mut last_sent_ms = clock.boot_ms();
         loop {
             let Some(token_left) = self.token_left() else {
                 return Stop::TokenEnded;
             };
-            let left = bookmark_every.saturating_sub(quiet(&*clock, told_ms));
+            let left = bookmark_every.saturating_sub(idle_time(&*clock, last_sent_ms));
             match self.step(&*clock, left.min(token_left)).await {
-                Ok(true) => told_ms = clock.boot_ms(),
-                Ok(false) if quiet(&*clock, told_ms) >= bookmark_every => {
+                Ok(true) => last_sent_ms = clock.boot_ms(),
+                Ok(false) if idle_time(&*clock, last_sent_ms) >= bookmark_every => {
                     if let Err(stop) = self.send(self.note(Note::Bookmark, self.after)).await {
                         return stop;
                     }
-                    told_ms = clock.boot_ms();
+                    last_sent_ms = clock.boot_ms();
                 }
                 Ok(false) => {}
                 Err(stop) => return stop,
@@ -244,35 +244,39 @@ impl Feed {
 
     /// Reads and sends one batch, or waits up to `left` for new events. Returns whether anything was sent.
     async fn step(&mut self, clock: &dyn Clock, left: Duration) -> Result<bool, Stop> {
-        let pieces = self.api.pieces.clone();
+        let permits = self.api.catch_up_permits.clone();
         // Without a permit, the reader still makes progress in small batches.
-        let place = self.far.then(|| pieces.try_acquire_owned().ok()).flatten();
-        if place.is_some() && self.form == Form::Frames && self.filter.judges_by_tag().is_some() {
-            let read = self.api.parts().committed.raw_events(self.after, PIECE_BYTES).await;
+        let permit = self.catching_up.then(|| permits.try_acquire_owned().ok()).flatten();
+        if permit.is_some() && self.format == StreamFormat::Frames && self.filter.matching_tags().is_some() {
+            let read = self.api.parts().committed.raw_events(self.after, CATCH_UP_BYTES).await;
             if let Some(events) = read.map_err(Stop::of)?
                 && self.lost_telemetry(events.last().map(|event| event.cursor)).is_none()
             {
-                return self.pass_raw(&events, place).await;
+                return self.send_raw(&events, permit).await;
             }
         }
-        let limit = if place.is_some() { PIECE_EVENTS } else { BATCH_EVENTS };
+        let limit = if permit.is_some() {
+            CATCH_UP_EVENTS
+        } else {
+            BATCH_EVENTS
+        };
         let committed = &self.api.parts().committed;
-        let lines = self
+        let cached = self
             .api
             .ring
             .read(&**committed, self.after, limit)
             .await
             .map_err(Stop::of)?;
-        self.far = lines.len() == limit;
-        if lines.is_empty() {
+        self.catching_up = cached.len() == limit;
+        if cached.is_empty() {
             return self.idle(left).await;
         }
-        if let Some(floor) = self.lost_telemetry(lines.last().map(|line| line.record.cursor)) {
-            let below = lines.partition_point(|line| line.record.cursor < floor);
-            self.pass_on(clock, &lines[..below], place).await?;
+        if let Some(floor) = self.lost_telemetry(cached.last().map(|line| line.record.cursor)) {
+            let below = cached.partition_point(|line| line.record.cursor < floor);
+            self.send_matching(clock, &cached[..below], permit).await?;
             return Err(Stop::Compacted(floor));
         }
-        self.pass_on(clock, &lines, place).await
+        self.send_matching(clock, &cached, permit).await
     }
 
     fn lost_telemetry(&self, last: Option<Cursor>) -> Option<Cursor> {
@@ -283,61 +287,61 @@ impl Feed {
     /// Returns how long the stream's token remains valid, or `None` if it no longer is.
     fn token_left(&self) -> Option<Duration> {
         let state = self.api.parts().committed.state();
-        holds_for(&state, self.filter.caller(), token_time(&self.api))
+        remaining_validity(&state, self.filter.caller(), token_time(&self.api))
     }
 
     /// Sends the matching events. Returns whether there were any.
-    async fn pass_on(
+    async fn send_matching(
         &mut self,
         clock: &dyn Clock,
-        lines: &[Arc<Line>],
-        place: Option<OwnedSemaphorePermit>,
+        events: &[Arc<CachedEvent>],
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Result<bool, Stop> {
-        let last = lines.last().map(|line| line.record.cursor);
+        let last = events.last().map(|event| event.record.cursor);
         let state = member::state_at(&self.api, self.filter.caller(), last).await;
         // Enforce revocation in log order, so that even a lagging subscriber sees nothing after it.
         let token = self.filter.caller().token;
-        let revoked = |line: &Arc<Line>| line.record.event == Event::TokenRevoked { token };
-        let end = lines.iter().position(revoked).unwrap_or(lines.len());
+        let revoked = |event: &Arc<CachedEvent>| event.record.event == Event::TokenRevoked { token };
+        let end = events.iter().position(revoked).unwrap_or(events.len());
         let mut passed = Vec::with_capacity(end);
-        for line in &lines[..end] {
-            if self.filter.passes(&state, &line.record) {
-                passed.push(line.shown_to(self.filter.caller()));
+        for event in &events[..end] {
+            if self.filter.passes(&state, &event.record) {
+                passed.push(event.for_reader(self.filter.caller()));
             }
         }
-        let bytes = self.form.write(passed.iter().map(Arc::as_ref), self.filter.strict);
+        let bytes = self.format.write(passed.iter().map(Arc::as_ref), self.filter.strict);
         let any = bytes.is_some();
         if let Some(bytes) = bytes {
-            self.send(Piece { bytes, _place: place }).await?;
+            self.send(StreamChunk { bytes, _permit: permit }).await?;
         }
-        self.after = lines[..end].last().map_or(self.after, |line| line.record.cursor);
-        if end < lines.len() {
+        self.after = events[..end].last().map_or(self.after, |event| event.record.cursor);
+        if end < events.len() {
             return Err(Stop::TokenEnded);
         }
-        if any && !self.far {
-            let rest = self.api.beat.rest(clock.boot_ms(), self.api.limits().gather);
-            if !rest.is_zero() {
-                sleep(rest).await;
+        if any && !self.catching_up {
+            let delay = self.api.pacer.delay(clock.boot_ms(), self.api.limits().gather);
+            if !delay.is_zero() {
+                sleep(delay).await;
             }
         }
         Ok(any)
     }
 
-    /// Like `pass_on`, for undecoded events.
-    async fn pass_raw(&mut self, events: &[RawEvent], place: Option<OwnedSemaphorePermit>) -> Result<bool, Stop> {
-        let Some(wanted) = self.filter.judges_by_tag() else {
+    /// Like `send_matching`, for undecoded events.
+    async fn send_raw(&mut self, events: &[RawEvent], permit: Option<OwnedSemaphorePermit>) -> Result<bool, Stop> {
+        let Some(wanted) = self.filter.matching_tags() else {
             return Err(Stop::Broken);
         };
-        let taken = far::take(events, wanted, self.filter.caller(), |event| {
+        let batch = catch_up::filter_batch(events, wanted, self.filter.caller(), |event| {
             self.filter.is_too_new(event)
         })
         .map_err(|_| Stop::Broken)?;
-        let any = taken.piece.is_some();
-        if let Some(bytes) = taken.piece {
-            self.send(Piece { bytes, _place: place }).await?;
+        let any = batch.chunk.is_some();
+        if let Some(bytes) = batch.chunk {
+            self.send(StreamChunk { bytes, _permit: permit }).await?;
         }
-        self.after = taken.last.unwrap_or(self.after);
-        if taken.token_ended {
+        self.after = batch.last.unwrap_or(self.after);
+        if batch.token_ended {
             return Err(Stop::TokenEnded);
         }
         Ok(any)
@@ -353,11 +357,13 @@ impl Feed {
         }
     }
 
-    async fn send(&self, piece: Piece) -> Result<(), Stop> {
-        match timeout(self.api.limits().slow_after, self.sender.send(piece)).await {
+    async fn send(&self, chunk: StreamChunk) -> Result<(), Stop> {
+        match timeout(self.api.limits().slow_after, self.sender.send(chunk)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(mpsc::error::SendError(_))) => Err(Stop::Closed),
             Err(_) => Err(Stop::TooSlow),
         }
     }
 }
+
+released_names!(event::stream);

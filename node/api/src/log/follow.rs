@@ -27,14 +27,14 @@ use crate::forward::member_log;
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1_024;
 /// Delay before retrying an empty read or an unreachable node.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to keep following after the lease ends. The remaining output is then read without a time limit.
-const LAST_READ: Duration = Duration::from_secs(5);
+const FOLLOW_GRACE: Duration = Duration::from_secs(5);
 
 /// Timeout for a node's response headers. A hung node accepts the connection but never responds.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout of a remote stream. A healthy node sends a keepalive every 5 s.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum events scanned for a lease's earlier placements.
 const EVENTS_MAX: usize = 10_000;
 /// Why a log ends in a gap. Eviction and failed writes both leave an empty segment.
@@ -42,7 +42,7 @@ const EVICTED: &str = "output was deleted because the node was short of disk spa
 
 /// A read position in one rank's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct LogPosition {
     /// Epoch of the placement that wrote the log.
     pub epoch: Epoch,
     /// Bytes read.
@@ -50,7 +50,7 @@ pub struct Place {
 }
 
 /// Streams one lease's logs to one client.
-pub struct Follow {
+pub struct LogFollower {
     /// Shared API state.
     pub api: Api,
     /// The lease.
@@ -60,7 +60,7 @@ pub struct Follow {
     /// Keeps streaming until the lease ends.
     pub follow: bool,
     /// The client's read position for each rank.
-    pub places: Mutex<BTreeMap<u32, Place>>,
+    pub places: Mutex<BTreeMap<u32, LogPosition>>,
     /// The client's credentials, exchanged for a grant when reading from another node.
     pub authorization: Option<HeaderValue>,
     /// Channel to the client.
@@ -68,13 +68,13 @@ pub struct Follow {
 }
 
 /// The parts of a lease whose change may bring new output.
-type Seen = (Epoch, Attempt, LeaseStatus);
+type LeaseProgress = (Epoch, Attempt, LeaseStatus);
 /// Ranks and their nodes.
-type Members = Vec<(u32, NodeId)>;
+type RankNodes = Vec<(u32, NodeId)>;
 /// Where `tail` and `since` make each log start, by epoch and rank; or why they cannot be applied to it.
 type Starts = BTreeMap<(Epoch, u32), Result<Start, String>>;
 
-impl Follow {
+impl LogFollower {
     /// Streams all ranks one placement at a time, starting at the client's position.
     pub async fn run(&self) {
         self.read(LogOptions::default()).await;
@@ -82,33 +82,33 @@ impl Follow {
 
     /// As [`Self::run`], with options.
     pub(super) async fn read(&self, options: LogOptions) {
-        let (mut shown, raw) = (self.known(), options.raw);
+        let (mut shown, raw) = (self.last_read_epoch(), options.raw);
         let mut unread = shown.unwrap_or_default();
         let mut starts = self.starts(unread, options).await;
-        while let Some((seen, members)) = self.last_placement().await {
-            for (epoch, mut members) in self.earlier(unread, seen.0).await {
+        while let Some((progress, members)) = self.last_placement().await {
+            for (epoch, mut members) in self.earlier_placements(unread, progress.0).await {
                 members.retain(|(rank, _)| !matches!(starts.get(&(epoch, *rank)), Some(Ok(start)) if start.empty));
                 self.seek(&mut starts, epoch, &members, raw).await;
-                self.head(&mut shown, epoch, &members).await;
-                self.members(&members, epoch, false, raw).await;
+                self.send_heading(&mut shown, epoch, &members).await;
+                self.stream_ranks(&members, epoch, false, raw).await;
             }
-            unread = seen.0;
+            unread = progress.0;
             if !members.is_empty() {
-                self.seek(&mut starts, seen.0, &members, raw).await;
-                self.head(&mut shown, seen.0, &members).await;
+                self.seek(&mut starts, progress.0, &members, raw).await;
+                self.send_heading(&mut shown, progress.0, &members).await;
                 tokio::select! {
-                    () = self.members(&members, seen.0, self.follow, raw) => {}
+                    () = self.stream_ranks(&members, progress.0, self.follow, raw) => {}
                     // A slow client may still be far behind.
-                    () = self.overtaken(seen.0), if self.follow => self.members(&members, seen.0, false, raw).await,
+                    () = self.superseded(progress.0), if self.follow => self.stream_ranks(&members, progress.0, false, raw).await,
                     () = self.out.closed() => return,
                 }
-                unread = seen.0.next();
+                unread = progress.0.next();
             }
-            if seen.2.is_ended() || !self.follow {
+            if progress.2.is_ended() || !self.follow {
                 return;
             }
             tokio::select! {
-                () = self.changed(seen) => {}
+                () = self.changed(progress) => {}
                 () = self.out.closed() => return,
             }
         }
@@ -120,12 +120,12 @@ impl Follow {
         if !options.filters() {
             return starts;
         }
-        let Some((seen, members)) = self.last_placement().await else {
+        let Some((progress, members)) = self.last_placement().await else {
             return starts;
         };
         let resumed = self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut placements = self.earlier(first, seen.0).await;
-        placements.push((seen.0, members));
+        let mut placements = self.earlier_placements(first, progress.0).await;
+        placements.push((progress.0, members));
         let mut counted = BTreeMap::<u32, u64>::new();
         for (epoch, mut members) in placements.into_iter().rev() {
             members.retain(|(rank, _)| !resumed.contains_key(rank));
@@ -134,7 +134,7 @@ impl Follow {
                     .tail
                     .map(|tail| tail.saturating_sub(counted.get(&rank).copied().unwrap_or(0)));
                 async move {
-                    if tail == Some(0) && epoch < seen.0 {
+                    if tail == Some(0) && epoch < progress.0 {
                         return (
                             rank,
                             Ok(Start {
@@ -170,13 +170,13 @@ impl Follow {
         let unreachable = || format!("{label} is unreachable");
         let query = format!("&locate=true{}", options.query());
         let response = self
-            .ask(rank, node, epoch, false, &query)
+            .fetch(rank, node, epoch, false, &query)
             .await
             .ok_or_else(unreachable)?;
         if !response.headers().contains_key(FILTERS) {
             return Err(format!("{label} runs an older version"));
         }
-        timeout(ANSWER_WITHIN, response.json())
+        timeout(RESPONSE_TIMEOUT, response.json())
             .await
             .ok()
             .and_then(Result::ok)
@@ -188,8 +188,8 @@ impl Follow {
         for &(rank, _) in members {
             match starts.remove(&(epoch, rank)) {
                 // The empty record lets a client resume from here, even if this rank writes nothing before it reconnects.
-                Some(Ok(start)) if raw => _ = self.give(LogLine::output(rank, epoch.0, start.position, b"")).await,
-                Some(Ok(Start { position, .. })) => self.advance(rank, Place { epoch, position }),
+                Some(Ok(start)) if raw => _ = self.emit(LogLine::output(rank, epoch.0, start.position, b"")).await,
+                Some(Ok(Start { position, .. })) => self.advance(rank, LogPosition { epoch, position }),
                 Some(Err(why)) => {
                     let text = format!("cannot apply tail or since to rank {rank} of epoch {epoch}: {why}");
                     self.note(rank, epoch, text).await;
@@ -200,12 +200,12 @@ impl Follow {
     }
 
     /// Reads the output that was written on this node.
-    pub async fn here(&self, rank: u32, epoch: Epoch, follow: bool) {
-        self.local(rank, epoch, follow, false).await;
+    pub async fn read_local(&self, rank: u32, epoch: Epoch, follow: bool) {
+        self.stream_local(rank, epoch, follow, false).await;
     }
 
-    /// As [`Self::here`]; when `raw`, in chunks of exact bytes instead of lines.
-    pub(super) async fn local(&self, rank: u32, epoch: Epoch, follow: bool, raw: bool) {
+    /// As [`Self::read_local`]; when `raw`, in chunks of exact bytes instead of lines.
+    pub(super) async fn stream_local(&self, rank: u32, epoch: Epoch, follow: bool, raw: bool) {
         let text = |(position, text): (u64, String)| LogLine::output(rank, epoch.0, position, text.as_bytes());
         let exact = |(position, bytes): (u64, Vec<u8>)| LogLine::output(rank, epoch.0, position, &bytes);
         let mut lines = Lines::from(self.position(rank, epoch));
@@ -238,7 +238,7 @@ impl Follow {
                 false => lines.push(bytes).into_iter().map(text).collect(),
             };
             for record in records {
-                if !self.give(record).await {
+                if !self.emit(record).await {
                     return;
                 }
             }
@@ -246,7 +246,7 @@ impl Follow {
                 if chunk.ended || !follow {
                     break;
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
         let rest = match raw {
@@ -254,18 +254,18 @@ impl Follow {
             false => lines.finish().map(text),
         };
         if let Some(rest) = rest {
-            self.give(rest).await;
+            self.emit(rest).await;
         }
     }
 
     /// Returns the latest epoch that the client has read.
-    fn known(&self) -> Option<Epoch> {
+    fn last_read_epoch(&self) -> Option<Epoch> {
         let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
         places.values().map(|place| place.epoch).max()
     }
 
     /// Returns the placements from epoch `known` up to but excluding `current`.
-    async fn earlier(&self, known: Epoch, current: Epoch) -> Vec<(Epoch, Members)> {
+    async fn earlier_placements(&self, known: Epoch, current: Epoch) -> Vec<(Epoch, RankNodes)> {
         if current.0 <= 1 || known >= current {
             return Vec::new();
         }
@@ -284,7 +284,7 @@ impl Follow {
     }
 
     /// Sends a heading with the epoch and its nodes, unless the lease has had only one placement.
-    async fn head(&self, shown: &mut Option<Epoch>, epoch: Epoch, members: &[(u32, NodeId)]) {
+    async fn send_heading(&self, shown: &mut Option<Epoch>, epoch: Epoch, members: &[(u32, NodeId)]) {
         let moved = shown
             .replace(epoch)
             .map_or(epoch.0 > 1 || self.has_moved(epoch), |last| last != epoch);
@@ -299,7 +299,7 @@ impl Follow {
 
     /// Whether the lease has a placement after `epoch`.
     fn has_moved(&self, epoch: Epoch) -> bool {
-        self.look().is_some_and(|(seen, _)| seen.0 > epoch)
+        self.current_placement().is_some_and(|(progress, _)| progress.0 > epoch)
     }
 
     /// Sends the client a status note, separate from the workload's output.
@@ -319,19 +319,19 @@ impl Follow {
             .await;
     }
 
-    /// As [`Self::look`], but falls back to the event log for a pruned lease. The end reason is then a placeholder.
-    pub(super) async fn last_placement(&self) -> Option<(Seen, Members)> {
-        if let Some(found) = self.look() {
+    /// As [`Self::current_placement`], but falls back to the event log for a pruned lease. The end reason is then a placeholder.
+    pub(super) async fn last_placement(&self) -> Option<(LeaseProgress, RankNodes)> {
+        if let Some(found) = self.current_placement() {
             return Some(found);
         }
-        let (epoch, members) = self.earlier(Epoch(0), Epoch(u32::MAX)).await.pop()?;
+        let (epoch, members) = self.earlier_placements(Epoch(0), Epoch(u32::MAX)).await.pop()?;
         Some((
             (epoch, Attempt::default(), LeaseStatus::Ended(EndReason::Completed)),
             members,
         ))
     }
 
-    fn look(&self) -> Option<(Seen, Members)> {
+    fn current_placement(&self) -> Option<(LeaseProgress, RankNodes)> {
         let state = self.api.parts().committed.state();
         let lease = state.leases.get(&self.lease)?;
         let placement = lease.placement.as_ref();
@@ -345,67 +345,80 @@ impl Follow {
     }
 
     /// Waits until the lease's epoch, attempt or status changes, or the lease is pruned.
-    async fn changed(&self, seen: Seen) {
+    async fn changed(&self, progress: LeaseProgress) {
         let committed = &self.api.parts().committed;
         loop {
             let index = committed.state().applied.index;
-            match self.look() {
-                Some((now, _)) if now == seen => committed.advanced(index).await,
+            match self.current_placement() {
+                Some((now, _)) if now == progress => committed.advanced(index).await,
                 _ => return,
             }
         }
     }
 
-    /// Waits until the placement is replaced or pruned, or until [`LAST_READ`] after the lease ends.
-    async fn overtaken(&self, epoch: Epoch) {
+    /// Waits until the placement is replaced or pruned, or until [`FOLLOW_GRACE`] after the lease ends.
+    async fn superseded(&self, epoch: Epoch) {
         let committed = &self.api.parts().committed;
         loop {
             let index = committed.state().applied.index;
-            match self.look() {
-                Some((seen, _)) if seen.0 == epoch && seen.2.is_ended() => return sleep(LAST_READ).await,
-                Some((seen, _)) if seen.0 == epoch => committed.advanced(index).await,
+            match self.current_placement() {
+                Some((progress, _)) if progress.0 == epoch && progress.2.is_ended() => {
+                    return sleep(FOLLOW_GRACE).await;
+                }
+                Some((progress, _)) if progress.0 == epoch => committed.advanced(index).await,
                 _ => return,
             }
         }
     }
 
-    async fn members(&self, members: &[(u32, NodeId)], epoch: Epoch, follow: bool, raw: bool) {
+    async fn stream_ranks(&self, members: &[(u32, NodeId)], epoch: Epoch, follow: bool, raw: bool) {
         join_all(
             members
                 .iter()
-                .map(|(rank, node)| self.member(*rank, *node, epoch, follow, raw)),
+                .map(|(rank, node)| self.stream_rank(*rank, *node, epoch, follow, raw)),
         )
         .await;
     }
 
-    async fn member(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) {
+    async fn stream_rank(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) {
         if node == self.api.parts().node {
-            return self.local(rank, epoch, follow, raw).await;
+            return self.stream_local(rank, epoch, follow, raw).await;
         }
-        let mut told = false;
+        let mut notified = false;
         loop {
-            let Err(why) = self.remote(rank, node, epoch, follow, raw).await else {
+            let Err(why) = self.stream_remote(rank, node, epoch, follow, raw).await else {
                 return;
             };
-            if !told {
-                let going = if follow {
+            if !notified {
+                let consequence = if follow {
                     "waiting for it"
                 } else {
                     "that part is missing"
                 };
-                self.note(rank, epoch, format!("the output of epoch {epoch} is on {why}; {going}"))
-                    .await;
-                told = true;
+                self.note(
+                    rank,
+                    epoch,
+                    format!("the output of epoch {epoch} is on {why}; {consequence}"),
+                )
+                .await;
+                notified = true;
             }
             if !follow || self.out.is_closed() {
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Streams a rank's log from another node. The error names the node and explains why the stream is incomplete.
-    async fn remote(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) -> Result<(), String> {
+    async fn stream_remote(
+        &self,
+        rank: u32,
+        node: NodeId,
+        epoch: Epoch,
+        follow: bool,
+        raw: bool,
+    ) -> Result<(), String> {
         let state = self.api.parts().committed.state();
         let label = label(&state, node);
         let known = state.nodes.get(&node).map(|known| (known.status, known.since));
@@ -418,19 +431,19 @@ impl Follow {
             Some((NodeStatus::Joined | NodeStatus::Ready, _)) => format!("{label}, which is not responding"),
         };
         let response = self
-            .ask(rank, node, epoch, follow, &format!("&raw={raw}"))
+            .fetch(rank, node, epoch, follow, &format!("&raw={raw}"))
             .await
             .ok_or_else(why)?;
         let mut bytes = response.bytes_stream();
         let mut lines = Lines::of_json();
-        while let Some(chunk) = timeout(SILENCE_MAX, bytes.next()).await.map_err(|_| why())? {
+        while let Some(chunk) = timeout(IDLE_TIMEOUT, bytes.next()).await.map_err(|_| why())? {
             let chunk = chunk.map_err(|_| why())?;
             for (_, text) in lines.push(&chunk) {
                 if text.trim_end().is_empty() {
                     continue; // Keepalive.
                 }
                 let line = serde_json::from_str::<LogLine>(&text).map_err(|_| why())?;
-                if !self.give(line).await {
+                if !self.emit(line).await {
                     return Ok(());
                 }
             }
@@ -439,7 +452,14 @@ impl Follow {
     }
 
     /// Sends a log request to a rank's node, falling back to a node that received a copy during a drain.
-    async fn ask(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
+    async fn fetch(
+        &self,
+        rank: u32,
+        node: NodeId,
+        epoch: Epoch,
+        follow: bool,
+        more: &str,
+    ) -> Option<reqwest::Response> {
         let copy = || async move {
             // A rank that may still be running has no copy. Skip the search, because following clients retry often.
             if self.api.parts().committed.state().leases_on(node).contains(&self.lease) {
@@ -480,8 +500,8 @@ impl Follow {
             let grant = crate::auth::grant::exchange(&self.api, authorization, node, self.lease).await?;
             request.headers_mut().insert(AUTHORIZATION, grant);
         }
-        let answered = timeout(ANSWER_WITHIN, parts.peers.execute(request)).await.ok()?;
-        answered.and_then(reqwest::Response::error_for_status).ok()
+        let response = timeout(RESPONSE_TIMEOUT, parts.peers.execute(request)).await.ok()?;
+        response.and_then(reqwest::Response::error_for_status).ok()
     }
 
     fn request(&self, epoch: Epoch, after: u64, follow: bool) -> LogRequest {
@@ -504,8 +524,8 @@ impl Follow {
     }
 
     /// Sends a line and advances the position. Returns false if the client has disconnected.
-    async fn give(&self, line: LogLine) -> bool {
-        let place = Place {
+    async fn emit(&self, line: LogLine) -> bool {
+        let place = LogPosition {
             epoch: Epoch(line.epoch),
             position: line.position,
         };
@@ -517,7 +537,7 @@ impl Follow {
         sent
     }
 
-    fn advance(&self, rank: u32, place: Place) {
+    fn advance(&self, rank: u32, place: LogPosition) {
         self.places
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -530,3 +550,5 @@ fn label(state: &Machine, node: NodeId) -> String {
     let known = state.nodes.get(&node);
     known.map_or_else(|| node.to_string(), |known| known.spec.label.to_string())
 }
+
+released_names!(log::follow);

@@ -7,7 +7,7 @@ const LINE_BYTES_MAX: usize = 64 * 1_024;
 #[derive(Debug)]
 pub struct Lines {
     position: u64,
-    rest: Vec<u8>,
+    buffer: Vec<u8>,
     bytes_max: usize,
 }
 
@@ -16,7 +16,7 @@ impl Lines {
     pub fn from(position: u64) -> Self {
         Self {
             position,
-            rest: Vec::new(),
+            buffer: Vec::new(),
             bytes_max: LINE_BYTES_MAX,
         }
     }
@@ -31,48 +31,48 @@ impl Lines {
 
     /// Returns the position after the last byte pushed.
     pub fn end(&self) -> u64 {
-        self.position.saturating_add(self.rest.len() as u64)
+        self.position.saturating_add(self.buffer.len() as u64)
     }
 
     /// Discards the buffer and skips over a gap left by log rotation.
     pub fn skip_to(&mut self, position: u64) {
-        self.rest.clear();
+        self.buffer.clear();
         self.position = position;
     }
 
     /// Appends bytes, and returns each completed line with its end position.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<(u64, String)> {
-        self.rest.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
         let mut lines = Vec::new();
         let mut begin = 0;
-        while let Some(length) = line_length(&self.rest[begin..], self.bytes_max) {
+        while let Some(length) = line_length(&self.buffer[begin..], self.bytes_max) {
             lines.push(self.cut(begin, length));
             begin += length;
         }
-        self.rest.drain(..begin);
+        self.buffer.drain(..begin);
         lines
     }
 
     /// Appends bytes, and returns the buffer without waiting for a newline. Holds back an incomplete character unless
     /// `last` is set.
     pub(super) fn push_raw(&mut self, bytes: &[u8], last: bool) -> Option<(u64, Vec<u8>)> {
-        self.rest.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
         let length = if last {
-            self.rest.len()
+            self.buffer.len()
         } else {
-            whole_characters(&self.rest)
+            whole_characters(&self.buffer)
         };
         self.position = self.position.saturating_add(length as u64);
-        let rest = self.rest.split_off(length);
-        let taken = std::mem::replace(&mut self.rest, rest);
+        let rest = self.buffer.split_off(length);
+        let taken = std::mem::replace(&mut self.buffer, rest);
         (length > 0).then_some((self.position, taken))
     }
 
     /// Returns the final, unterminated line, if any.
     pub fn finish(&mut self) -> Option<(u64, String)> {
-        let length = self.rest.len();
+        let length = self.buffer.len();
         let line = (length > 0).then(|| self.cut(0, length));
-        self.rest.clear();
+        self.buffer.clear();
         line
     }
 
@@ -80,7 +80,7 @@ impl Lines {
         self.position = self.position.saturating_add(length as u64);
         (
             self.position,
-            String::from_utf8_lossy(&self.rest[begin..begin + length]).into_owned(),
+            String::from_utf8_lossy(&self.buffer[begin..begin + length]).into_owned(),
         )
     }
 }

@@ -19,7 +19,7 @@ use holdfast_storage::machine::state::State as Machine;
 use serde::de::DeserializeOwned;
 
 use crate::Api;
-use crate::body::Posted;
+use crate::body::JsonBody;
 use crate::problem::Failure;
 
 /// Bounds the cost of one request. The state machine rejects longer lists anyway.
@@ -39,7 +39,7 @@ impl<T: DeserializeOwned + NamesModels> FromRequest<Api> for Resolved<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
-        let Posted(body) = Posted::<T>::from_request(request, api).await?;
+        let JsonBody(body) = JsonBody::<T>::from_request(request, api).await?;
         Ok(Self::new(api, body))
     }
 }

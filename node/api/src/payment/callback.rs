@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_proto::billing::money::minor_unit;
 
 use super::config::read_secrets;
-use super::ledger::{self, Received};
+use super::ledger::{self, ReportedPayment};
 use super::off;
 use super::signature::{self, SECRET_PREFIX};
 use super::top_up::check_amount;
@@ -60,7 +60,7 @@ pub(crate) async fn receive(
     Ok(Json(PaymentAcknowledgement { recorded: true }).into_response())
 }
 
-fn validate(id: &str, callback: PaymentCallback) -> Result<Received, Failure> {
+fn validate(id: &str, callback: PaymentCallback) -> Result<ReportedPayment, Failure> {
     let PaymentCallback {
         provider,
         reference,
@@ -78,7 +78,7 @@ fn validate(id: &str, callback: PaymentCallback) -> Result<Received, Failure> {
     } else if currency.len() != 3 || !currency.bytes().all(|byte| byte.is_ascii_alphabetic()) {
         "`currency` must be an ISO 4217 code such as USD".to_owned()
     } else {
-        return Ok(Received {
+        return Ok(ReportedPayment {
             reference: format!("{id}:{reference}"),
             tenant,
             micros: amount_micros,

@@ -21,7 +21,7 @@ use crate::problem::Failure;
 const UNCREDITED_MAX: usize = 1_000;
 
 /// A payment as its provider reports it.
-pub(super) struct Received {
+pub(super) struct ReportedPayment {
     /// `METHOD:ID`. No method's ID has a colon, so providers cannot collide.
     pub reference: String,
     pub tenant: String,
@@ -58,7 +58,7 @@ pub(super) fn resolve(state: &State, reference: &str) -> String {
     second.unwrap_or_else(|| reference.to_owned())
 }
 
-impl Received {
+impl ReportedPayment {
     /// Names its record as uncredited money.
     fn name(&self, cause: &str) -> String {
         let mut name = format!("{cause}:{}", self.tenant.escape_debug());
@@ -118,7 +118,7 @@ pub(super) async fn commit(api: &Api, action: CustomerAction) -> Result<(), Fail
     let proposal = parts.propose.propose(by_node(parts.node, Command::Set { setting }));
     match tokio::time::timeout(parts.limits.propose_timeout, proposal).await {
         Ok(Outcome::Applied { .. }) => Ok(()),
-        Ok(Outcome::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
+        Ok(Outcome::Refused { rejection, index }) => Err(Failure::rejected(rejection, Some(index))),
         Ok(Outcome::Unknown { .. }) | Err(_) => {
             let detail = "the cluster has not confirmed this report; send it again";
             Err(Failure::new(
@@ -131,8 +131,8 @@ pub(super) async fn commit(api: &Api, action: CustomerAction) -> Result<(), Fail
 }
 
 /// Credits a payment once. `checked` is the result of the provider's own rules, which do not apply to a repeat.
-pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), Failure>) -> Result<(), Failure> {
-    let Received {
+pub(super) async fn credit(api: &Api, received: &ReportedPayment, checked: Result<(), Failure>) -> Result<(), Failure> {
+    let ReportedPayment {
         reference,
         tenant,
         micros,
@@ -144,7 +144,7 @@ pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), F
     let attempt = async {
         if receipt(&api.parts().committed.state(), reference).is_some() {
             let reference = reference.clone();
-            return Err(Failure::refused(Rejection::ReferenceUsed { reference }, None));
+            return Err(Failure::rejected(Rejection::ReferenceUsed { reference }, None));
         }
         checked?;
         let receipt = Receipt {
@@ -187,7 +187,7 @@ pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), F
     Err(failure)
 }
 
-async fn keep_uncredited(api: &Api, reference: &str, received: &Received, cause: &str) -> Result<(), Failure> {
+async fn keep_uncredited(api: &Api, reference: &str, received: &ReportedPayment, cause: &str) -> Result<(), Failure> {
     let (state, payment) = (api.parts().committed.state(), format!("{UNCREDITED}:{reference}"));
     let count = uncredited(&state)
         .filter(|other| method_of(&other.reference) == method_of(&received.reference))

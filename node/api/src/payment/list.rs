@@ -62,7 +62,7 @@ pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Readin
         let uncredited = ledger::uncredited(state)
             .filter(|payment| caller.role == Role::Operator && !is_settled(state, payment))
             .collect();
-        Ok(reading.answer(&PaymentList { payments, uncredited }))
+        Ok(reading.respond(&PaymentList { payments, uncredited }))
     })
     .await
 }

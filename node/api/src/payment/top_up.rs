@@ -21,7 +21,7 @@ use super::config::{PLACEHOLDERS, Provider, Settings};
 use super::wire::{TopUpMethod, TopUpMethods, TopUpOrder, TopUpPage};
 use super::{invalid_amount, ledger, off, stripe};
 use crate::auth::Caller;
-use crate::body::Named;
+use crate::body::IdempotencyKey;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::voter::{is_voter, relay};
@@ -153,7 +153,7 @@ pub(crate) async fn methods(State(api): State<Api>, request: Request) -> Result<
 pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(id): Named,
+    IdempotencyKey(id): IdempotencyKey,
     Query(of): Query<OfTenant>,
     request: Request,
 ) -> Result<Response, Failure> {
@@ -165,11 +165,11 @@ pub(crate) async fn create(
     let (settings, currency) = (&api.payments.config.0, state.currency(state.cluster.tariff));
     let (origin, methods) = offered(settings, &state)?;
     if !state.tenants.contains_key(&tenant) {
-        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+        return Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None));
     }
     if state.books.account(&tenant).status == Status::Closed {
         let cause = Cause::Closed;
-        return Err(Failure::refused(Rejection::AccountBlocked { tenant, cause }, None));
+        return Err(Failure::rejected(Rejection::AccountBlocked { tenant, cause }, None));
     }
     check_amount(order.amount_micros, currency, &settings.limits(currency)?)?;
     let person = state.person_of(caller.token).filter(|_| !caller.sees_all());

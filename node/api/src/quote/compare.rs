@@ -27,7 +27,7 @@ use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::State as Machine;
 
 use super::cost::{TimeCost, fees, unit_prices};
-use super::{check, offered, too_costly, unpriced, within};
+use super::{check, models_to_price, quote_failure, too_costly, within};
 use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
@@ -60,7 +60,7 @@ pub(crate) async fn compare(
         ..LeaseOrder::new(order.devices, order.duration_ms, Vec::new())
     };
     let compared = comparison(state, tenant, &order, &lease);
-    Ok(reading.answer(&compared.map_err(|rejection| unpriced(state, lease, rejection))?))
+    Ok(reading.respond(&compared.map_err(|rejection| quote_failure(state, lease, rejection))?))
 }
 
 fn comparison(
@@ -89,7 +89,7 @@ fn comparison(
         fees,
     };
     let mut plans = Vec::new();
-    let models = offered(state, &usage.tenant, lease)?;
+    let models = models_to_price(state, &usage.tenant, lease)?;
     state.check_tenancy(
         &usage.tenant,
         &resources(lease.clone()),
@@ -103,7 +103,7 @@ fn comparison(
         };
         if order.devices == 0 {
             plans.extend(usage.metered(model, Plan::OnDemand).transpose()?);
-        } else if offered(state, &usage.tenant, &alone).is_ok() {
+        } else if models_to_price(state, &usage.tenant, &alone).is_ok() {
             plans.extend(usage.metered(model, Plan::OnDemand).transpose()?);
             plans.extend(usage.metered(model, Plan::Spot).transpose()?);
             for months in usage.terms(model) {

@@ -21,7 +21,7 @@ use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
+use crate::backend::CommittedState;
 use crate::testing::{World, name};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -38,7 +38,7 @@ impl Shop {
     async fn open(mut policy: Value) -> Self {
         let world = World::start().await;
         for level in 2..=LEVEL_MAX {
-            world.say(Command::RaiseMachineLevel { level });
+            world.apply_as_node(Command::RaiseMachineLevel { level });
         }
         world.load(State::clone(&world.state()), Vec::new());
         world.leaderless.store(false, std::sync::atomic::Ordering::SeqCst);
@@ -96,7 +96,7 @@ impl Shop {
     fn run_for(&self, seconds: u64) {
         for _ in 0..seconds {
             self.world.jump(Duration::from_secs(1));
-            self.world.say(Command::KeepTime);
+            self.world.apply_as_node(Command::KeepTime);
         }
     }
 
@@ -105,7 +105,7 @@ impl Shop {
             EndReason::Expired,
             self.world.state().leases.get(&lease).unwrap().renewal,
         );
-        self.world.say(Command::EndLease { lease, reason, renewal });
+        self.world.apply_as_node(Command::EndLease { lease, reason, renewal });
     }
 
     fn checkpoint(&self, lease: LeaseId, step: u8, bytes: u64) {
@@ -131,13 +131,13 @@ impl Shop {
                 contents: None,
             },
         });
-        self.world.say(Command::ChangeCheckpoints { lease, change });
+        self.world.apply_as_node(Command::ChangeCheckpoints { lease, change });
     }
 
     /// Closes the month, and returns the ledger's sum of each kind of entry.
     fn ledger(&self) -> BTreeMap<Kind, u64> {
         self.world.jump(Duration::from_secs(32 * 86_400));
-        self.world.say(Action::Tick.into());
+        self.world.apply_as_node(Action::Tick.into());
         let (books, mut sums) = (&self.world.state().books, BTreeMap::new());
         for month in books.first_month().unwrap().0..=books.month().unwrap().0 {
             let add = |record| {
@@ -172,7 +172,7 @@ fn start_month(shop: &Shop) {
     let now = shop.world.state().applied.stamp;
     shop.world
         .jump(Duration::from_millis(Month::of(now).end().since(now).0));
-    shop.world.say(Action::Tick.into());
+    shop.world.apply_as_node(Action::Tick.into());
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn the_ledger_equals_the_quote_on_demand_and_as_spot() {
         shop.world.finish(lease, 0);
         shop.world.jump(Duration::from_millis(48 * HOUR_MS));
         let change = Box::new(CheckpointChange::Expire);
-        shop.world.say(Command::ChangeCheckpoints { lease, change });
+        shop.world.apply_as_node(Command::ChangeCheckpoints { lease, change });
 
         let quoted = [
             (Kind::Gpu, cost.gpu_micros),
@@ -251,8 +251,8 @@ async fn the_ledger_equals_the_quote_of_a_commitment_kept_or_cancelled() {
             shop.world.operate(Command::CancelReservation { reservation });
         } else {
             shop.world.keep_time(Duration::from_millis(8_760 * HOUR_MS));
-            shop.world.say(Action::Tick.into());
-            shop.world.say(Command::EndReservation { reservation });
+            shop.world.apply_as_node(Action::Tick.into());
+            shop.world.apply_as_node(Command::EndReservation { reservation });
         }
         let mut ledger = shop.ledger();
         // Each of the 13 invoices rounds its own tax.
@@ -297,7 +297,7 @@ async fn floating_spot_is_quoted_up_to_the_list_price_or_the_ceiling() {
         assert_eq!(shop.world.state().lease_fields(lease).spot_ceiling_micros, ceiling);
     }
     let (model, micros) = (name("h100"), 590_000);
-    shop.world.say(Action::AnnounceSpot { model, micros }.into());
+    shop.world.apply_as_node(Action::AnnounceSpot { model, micros }.into());
     let spot = shop
         .blue
         .get::<PricingView>("/v1/pricing")
@@ -320,9 +320,9 @@ async fn spot_price_change_does_not_reset_progress_at_risk() {
     shop.run_for(5);
     shop.checkpoint(lease, 1, 1);
     let (model, micros) = (name("h100"), 590_000);
-    shop.world.say(Action::AnnounceSpot { model, micros }.into());
+    shop.world.apply_as_node(Action::AnnounceSpot { model, micros }.into());
     shop.run_for(12);
-    shop.world.say(Action::Tick.into());
+    shop.world.apply_as_node(Action::Tick.into());
     let state = shop.world.state();
     let lease = state.leases.get(&lease).unwrap();
     let failover = crate::checkpoint::failover(&state, lease, state.applied.stamp).unwrap();

@@ -19,7 +19,7 @@ const PAGE: usize = 4_096;
 
 /// Caches the most recently rebuilt state.
 #[derive(Debug, Default)]
-pub struct Past(tokio::sync::Mutex<Option<Arc<State>>>);
+pub struct ReplayCache(tokio::sync::Mutex<Option<Arc<State>>>);
 
 /// Returns the state after entry `index`.
 pub async fn at(api: &Api, index: u64) -> Result<Arc<State>, Failure> {
@@ -39,20 +39,23 @@ pub async fn at(api: &Api, index: u64) -> Result<Arc<State>, Failure> {
         return Ok(present);
     }
     // Serialize these reads, because each may replay the whole log.
-    let mut kept = api.past.0.lock().await;
-    let start = kept.take().filter(|state| state.applied.index <= index);
-    let state = fold(api, start.unwrap_or_default(), index).await?;
-    *kept = Some(state.clone());
+    let mut cached = api.past.0.lock().await;
+    let start = cached.take().filter(|state| state.applied.index <= index);
+    let state = replay(api, start.unwrap_or_default(), index).await?;
+    *cached = Some(state.clone());
     Ok(state)
 }
 
-async fn fold(api: &Api, mut state: Arc<State>, index: u64) -> Result<Arc<State>, Failure> {
+async fn replay(api: &Api, mut state: Arc<State>, index: u64) -> Result<Arc<State>, Failure> {
     let committed = &api.parts().committed;
     loop {
-        let records = committed.events(state.cluster.cursor, PAGE).await.map_err(gone)?;
+        let records = committed
+            .events(state.cluster.cursor, PAGE)
+            .await
+            .map_err(history_failure)?;
         let through = committed.telemetry_floor();
         if state.cluster.cursor < through {
-            return Err(gone(HistoryError::Compacted { through }));
+            return Err(history_failure(HistoryError::Compacted { through }));
         }
         let past = Arc::make_mut(&mut state);
         let mut ended = records.is_empty();
@@ -72,7 +75,7 @@ async fn fold(api: &Api, mut state: Arc<State>, index: u64) -> Result<Arc<State>
     }
 }
 
-fn gone(error: HistoryError) -> Failure {
+fn history_failure(error: HistoryError) -> Failure {
     match error {
         HistoryError::Compacted { through } | HistoryError::Reset { through } => {
             let detail = format!(
@@ -84,3 +87,5 @@ fn gone(error: HistoryError) -> Failure {
         error => error.into(),
     }
 }
+
+released_names!(read::past);

@@ -23,7 +23,7 @@ fn scope(caller: &Caller, state: &State, named: Scope) -> Result<Scope, Failure>
     if caller.sees_all() {
         return match named.tenant {
             Some(tenant) if !state.tenants.contains_key(&tenant) => {
-                Err(Failure::refused(Rejection::TenantUnknown { tenant }, None))
+                Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None))
             }
             _ => Ok(named),
         };
@@ -73,7 +73,7 @@ fn respond(reading: &Reading, format: Format, name: &str, body: String) -> Respo
         (CONTENT_SECURITY_POLICY, POLICY),
     ];
     let mut response = (headers, body).into_response();
-    reading.mark(&mut response);
+    reading.add_headers(&mut response);
     response
 }
 
@@ -172,7 +172,7 @@ pub(crate) async fn invoices(
             ListFormat::Table => (Format::Table, sheet::table(columns, rows)),
             ListFormat::Csv => (
                 Format::Csv,
-                sheet::marked(sheet::csv(columns, rows), reading.state.current_policy()),
+                sheet::with_bom(sheet::csv(columns, rows), reading.state.current_policy()),
             ),
         };
         Ok(respond(&reading, format, "invoices", text))
@@ -232,7 +232,7 @@ pub(crate) async fn usage(
             ListFormat::Table => (Format::Table, usage::table(&report, &by)),
             ListFormat::Csv => (
                 Format::Csv,
-                sheet::marked(usage::csv(&report, &by), reading.state.current_policy()),
+                sheet::with_bom(usage::csv(&report, &by), reading.state.current_policy()),
             ),
         };
         Ok(respond(&reading, format, &format!("usage-{first}"), text))
@@ -273,7 +273,7 @@ pub(crate) async fn sla(caller: Caller, reading: Reading, Query(query): Query<Sl
             ListFormat::Table => (Format::Table, sla::table(&report)),
             ListFormat::Csv => (
                 Format::Csv,
-                sheet::marked(sla::csv(&report), reading.state.current_policy()),
+                sheet::with_bom(sla::csv(&report), reading.state.current_policy()),
             ),
         };
         Ok(respond(&reading, format, "sla", text))

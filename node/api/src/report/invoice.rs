@@ -252,13 +252,13 @@ fn choose<'a>(
     request: &InvoiceRequest,
     month: Month,
 ) -> Result<String, Failure> {
-    let Some(asked) = &request.currency else {
+    let Some(requested) = &request.currency else {
         return Ok(known.next().unwrap_or_default().to_owned());
     };
-    if known.clone().any(|currency| currency == asked) {
-        return Ok(asked.clone());
+    if known.clone().any(|currency| currency == requested) {
+        return Ok(requested.clone());
     }
-    let mut detail = format!("tenant {} has no invoice in {asked} for {month}", request.tenant);
+    let mut detail = format!("tenant {} has no invoice in {requested} for {month}", request.tenant);
     let others = Vec::from_iter(known.collect::<BTreeSet<_>>());
     if !others.is_empty() {
         detail += &format!("; use {}", others.join(" or "));

@@ -54,7 +54,7 @@ pub(super) fn csv(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<Str
     write(columns.iter().map(|column| column.title().to_owned()).collect());
     for row in rows {
         let cells = row.into_iter().zip(columns).map(|(cell, column)| match column {
-            Column::Text(_) => defused(&cell),
+            Column::Text(_) => escape_formulas(&cell),
             Column::Number(_) => cell,
         });
         write(cells.collect());
@@ -64,7 +64,7 @@ pub(super) fn csv(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<Str
 }
 
 /// Prepends a byte-order mark if the policy requires one. Without it, Excel assumes the system's code page.
-pub(super) fn marked(mut csv: String, policy: &Policy) -> String {
+pub(super) fn with_bom(mut csv: String, policy: &Policy) -> String {
     if policy.csv_bom || policy.language == Some(Language::Zh) {
         csv.insert(0, '\u{feff}');
     }
@@ -72,7 +72,7 @@ pub(super) fn marked(mut csv: String, policy: &Policy) -> String {
 }
 
 /// Puts an apostrophe before whatever a spreadsheet could take for a formula, also in locales that split cells at `;`.
-fn defused(text: &str) -> String {
+fn escape_formulas(text: &str) -> String {
     let (mut safe, mut starts_cell) = (String::with_capacity(text.len()), true);
     for letter in plain(text).chars() {
         if starts_cell && matches!(letter, '=' | '+' | '-' | '@' | '＝' | '＋' | '－' | '＠') {

@@ -155,7 +155,7 @@ pub(super) fn of_lease(
     records.retain(|record| scope.has_record(record));
     let known = ledger.state.leases.get(&lease).map(|lease| &lease.requested);
     if records.is_empty() && !known.is_some_and(|known| scope.has_project(&known.tenant, &known.project)) {
-        return Err(Failure::refused(Rejection::LeaseUnknown { lease }, None));
+        return Err(Failure::rejected(Rejection::LeaseUnknown { lease }, None));
     }
     let mut rows = Rows::default();
     records.into_iter().for_each(|record| rows.record(record));

@@ -27,8 +27,8 @@ use holdfast_storage::machine::LEVEL_MAX;
 use holdfast_storage::machine::billing::import::Importer;
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
-use crate::testing::{World, name, shown};
+use crate::backend::CommittedState;
+use crate::testing::{World, auth_header, name};
 
 /// A GPU costs 1.00 a second.
 const PRICE_MICROS: u64 = 3_600_000_000;
@@ -61,10 +61,11 @@ impl Rental {
     /// Opens the books and imports these records.
     fn upgrade_with(&self, records: Vec<Record>) {
         for level in self.0.state().cluster.level + 1..=LEVEL_MAX {
-            self.0.say(Command::RaiseMachineLevel { level });
+            self.0.apply_as_node(Command::RaiseMachineLevel { level });
         }
         let import = Importer::default().finish(&self.0.state()).unwrap();
-        self.0.say(Action::Import(Import { records, ..import }).into());
+        self.0
+            .apply_as_node(Action::Import(Import { records, ..import }).into());
     }
 
     fn tariff(&self, currency: &str, change: impl FnOnce(&mut Policy)) {
@@ -90,7 +91,7 @@ impl Rental {
         self.0
             .jump(Duration::from_millis(Month::of(now).end().since(now).0 + 1_000));
         if self.0.state().books.month().is_some() {
-            self.0.say(Action::Tick.into());
+            self.0.apply_as_node(Action::Tick.into());
         }
         Month::of(now)
     }
@@ -98,7 +99,7 @@ impl Rental {
     /// Lets time pass. From 5 s on, the cluster counts as having had no quorum.
     fn pass(&self, seconds: u64) {
         self.0.jump(Duration::from_secs(seconds));
-        self.0.say(Action::Tick.into());
+        self.0.apply_as_node(Action::Tick.into());
     }
 
     fn request(&self, tenant: &str, project: Option<&str>, devices: u32) -> LeaseId {
@@ -135,7 +136,11 @@ impl Rental {
 
     async fn get_as(&self, bearer: &BearerToken, path: &str) -> (u16, String) {
         let request = self.0.http().get(self.0.url(path));
-        let response = request.header("authorization", shown(bearer)).send().await.unwrap();
+        let response = request
+            .header("authorization", auth_header(bearer))
+            .send()
+            .await
+            .unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     }
 
@@ -391,7 +396,7 @@ async fn below_billing_a_bill_is_explained_past_ten_thousand_events() {
         .find(|record| matches!(record.event, Event::LeaseCharged(_)));
     let at = |sub| Cursor { index: 1_000, sub };
     // The last charge of a line counts.
-    rental.0.tell((0..=10_000).map(|sub| EventRecord {
+    rental.0.append_events((0..=10_000).map(|sub| EventRecord {
         cursor: at(sub),
         ..EventRecord::clone(if sub < 10_000 { &records[0] } else { charge.unwrap() })
     }));

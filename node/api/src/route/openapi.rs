@@ -14,7 +14,7 @@ use utoipa::openapi::{
 };
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::auth::Needs;
+use crate::auth::AuthPolicy;
 use crate::list::PAGE_MAX;
 use crate::list::table::List;
 use crate::parameter::Kind;
@@ -114,7 +114,7 @@ pub fn openapi() -> OpenApi {
         for (name, schema) in &route.schemas {
             components = components.schema(name.clone(), schema.clone());
         }
-        let (path, method, operation) = documented(route);
+        let (path, method, operation) = complete_operation(route);
         paths.add_path_operation(path, vec![method], operation);
     }
     OpenApiBuilder::new()
@@ -133,9 +133,9 @@ pub fn openapi() -> OpenApi {
 }
 
 /// Adds the parts common to all operations: the ID, the error response and the security requirement.
-fn documented(route: Route) -> (String, HttpMethod, Operation) {
+fn complete_operation(route: Route) -> (String, HttpMethod, Operation) {
     let mut operation = route.operation;
-    operation.operation_id = Some(name_of(&route.method, &route.path));
+    operation.operation_id = Some(operation_id(&route.method, &route.path));
     let problem = ContentBuilder::new()
         .schema(Some(Ref::from_schema_name("Problem")))
         .build();
@@ -147,7 +147,7 @@ fn documented(route: Route) -> (String, HttpMethod, Operation) {
         .responses
         .responses
         .insert("default".to_owned(), response.into());
-    if route.needs != Needs::Nothing {
+    if route.needs != AuthPolicy::Nothing {
         operation.security = Some(vec![SecurityRequirement::new("bearer", Vec::<String>::new())]);
     }
     (route.path, route.method, operation)
@@ -163,7 +163,7 @@ pub(super) fn verb(method: &HttpMethod) -> &'static str {
 }
 
 /// Derives an operation ID from the method and path. Generated clients use it as the function name.
-fn name_of(method: &HttpMethod, path: &str) -> String {
+fn operation_id(method: &HttpMethod, path: &str) -> String {
     let words = path
         .split(|c: char| !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty() && *word != "v1");

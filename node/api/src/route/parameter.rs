@@ -8,7 +8,7 @@ use axum::response::Response;
 use serde_json::json;
 
 use super::Route;
-use crate::auth::Needs;
+use crate::auth::AuthPolicy;
 use crate::parameter::Kind;
 use crate::problem::Failure;
 use crate::{Api, body};
@@ -34,7 +34,7 @@ impl Parameters {
             typed: typed.chain(filters).collect(),
             is_list: route.list().is_some(),
             buffers_body: route.operation.request_body.is_some()
-                && route.needs != Needs::Nothing
+                && route.needs != AuthPolicy::Nothing
                 && !route.path.starts_with("/v1/uploads"),
         }
     }

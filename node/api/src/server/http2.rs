@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use super::{HEAD_BYTES_MAX, STOP_GRACE};
 use crate::Limits;
 use crate::middleware::busy;
-use crate::unauthenticated::Stranger;
+use crate::unauthenticated::ConnectionAuth;
 
 /// Most concurrent requests on one connection; RFC 9113 recommends at least 100.
 const STREAMS_MAX: u32 = 128;
@@ -34,7 +34,7 @@ const STREAMS_MAX: u32 = 128;
 pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
-    stranger: Stranger,
+    stranger: ConnectionAuth,
     limits: Limits,
     mut stopped: watch::Receiver<()>,
 ) {
@@ -77,12 +77,12 @@ async fn idle(mut count: watch::Receiver<usize>, limit: Duration) {
 
 async fn respond(
     router: Router,
-    stranger: Stranger,
+    stranger: ConnectionAuth,
     mut open: Open,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     if !open.is_first && !stranger.has_token() {
-        open.place = stranger.another_place();
+        open.place = stranger.extra_permit();
         if open.place.is_none() {
             return Ok(busy().into_response());
         }
@@ -92,7 +92,7 @@ async fn respond(
     let response = TowerToHyperService::new(router).call(request).await?;
     open.place.take_if(|_| stranger.has_token());
     let open = Arc::new(open);
-    Ok(response.map(|body| Body::new(Counted { body, open })))
+    Ok(response.map(|body| Body::new(TrackedBody { body, open })))
 }
 
 /// Gives endpoints and relays one `Host` and one `Cookie` header, as RFC 9113 sections 8.2.3 and 8.3.1 require.
@@ -138,7 +138,7 @@ impl Drop for Open {
     }
 }
 
-struct Counted {
+struct TrackedBody {
     body: Body,
     open: Arc<Open>,
 }
@@ -155,7 +155,7 @@ impl AsRef<[u8]> for Unsent {
     }
 }
 
-impl hyper::body::Body for Counted {
+impl hyper::body::Body for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

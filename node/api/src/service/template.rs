@@ -8,7 +8,7 @@ use holdfast_proto::service::{HealthCheck, InstanceTemplate, ServiceName};
 use holdfast_proto::version;
 use holdfast_proto::volume::Mount;
 
-use crate::order::{conditions, fields, plain, shares};
+use crate::order::{base_command, conditions, fields, shares};
 use crate::problem::Failure;
 
 pub(super) fn of_order(
@@ -25,7 +25,7 @@ pub(super) fn of_order(
     let (conditions, mut fields) = (conditions(&order), fields(&order));
     fields.merge(&shares(&order, version::SERVICES));
     Ok(Box::new(InstanceTemplate {
-        lease: plain(order, name.tenant.clone()),
+        lease: base_command(order, name.tenant.clone()),
         conditions,
         fields,
         health,

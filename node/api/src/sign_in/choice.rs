@@ -72,15 +72,15 @@ pub(super) fn choose<'a>(state: &'a State, who: &'a Identity, intent: &Intent) -
         return Ok(Choice::Rule(rule));
     }
     // A tenant's creator keeps it when their address changes or becomes verified.
-    let founded = Vec::from_iter(applications(state, who).map(|(person, own)| (&own.tenant, person)));
-    let is_founder = |seat: &Seat<'_>| founded.contains(&(seat.tenant, seat.user));
+    let created = Vec::from_iter(applications(state, who).map(|(person, own)| (&own.tenant, person)));
+    let is_creator = |seat: &Seat<'_>| created.contains(&(seat.tenant, seat.user));
     let mut own = Vec::from_iter(
-        seats(state).filter(|seat| !seat.member.is_mapped && (who.has_name(seat.user) || is_founder(seat))),
+        seats(state).filter(|seat| !seat.member.is_mapped && (who.has_name(seat.user) || is_creator(seat))),
     );
     own.sort_by_key(|seat| {
         (
             seat.is_open(state),
-            intent.sign_up && is_founder(seat),
+            intent.sign_up && is_creator(seat),
             seat.member.signed_in,
         )
     });

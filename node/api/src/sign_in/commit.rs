@@ -123,12 +123,12 @@ async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), F
         .apply_without_response(reading.state.applied.index + 1, &trial)
         .outcome
     {
-        return Err(Failure::refused(rejection, None));
+        return Err(Failure::rejected(rejection, None));
     }
     let proposal = parts.propose.propose(by_node(parts.node, command));
     match tokio::time::timeout(parts.limits.propose_timeout, proposal).await {
         Ok(Outcome::Applied { .. }) => Ok(()),
-        Ok(Outcome::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
+        Ok(Outcome::Refused { rejection, index }) => Err(Failure::rejected(rejection, Some(index))),
         // The code is used up, so repeating the request cannot help.
         Ok(Outcome::Unknown { .. }) | Err(_) => Err(SignInError::NoQuorum.into()),
     }

@@ -10,7 +10,7 @@ use holdfast_storage::machine::State as Machine;
 
 use super::catalog::{self, Share};
 use super::wire::{CommitmentPrice, PublicModel, PublicPage};
-use crate::auth::{self, Caller, Needs, cookie};
+use crate::auth::{self, AuthPolicy, Caller, cookie};
 use crate::{Api, offer, read};
 
 /// Anonymous callers learn whether a node's worth of GPUs is free, but not the fleet's size or utilization.
@@ -61,8 +61,13 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Json<Publi
 /// A token that is not valid counts as none, because a browser with an expired session also shows this page.
 fn caller(api: &Api, state: &Machine, mut request: Request) -> Option<Caller> {
     cookie::promote(api, &mut request).ok()?;
-    let caller = auth::judge(state, &auth::shown(request.headers()).ok()?, auth::token_time(api)).ok()?;
-    caller.check(Needs::Reads).is_ok().then_some(caller)
+    let caller = auth::verify(
+        state,
+        &auth::bearer_token(request.headers()).ok()?,
+        auth::token_time(api),
+    )
+    .ok()?;
+    caller.check(AuthPolicy::Reads).is_ok().then_some(caller)
 }
 
 fn priced(state: &Machine, tenant: Option<&TenantId>, gpu: &GpuOffer, share: &Share) -> PublicModel {

@@ -52,7 +52,7 @@ pub(super) fn parse(body: &Value) -> Result<Storefront, Failure> {
 
 fn invalid(field: &str, given: &str, allowed: &str) -> Failure {
     let (field, given, allowed) = (field.to_owned(), format!("{given:.100}"), allowed.to_owned());
-    Failure::refused(Rejection::OutOfRange { field, given, allowed }, None)
+    Failure::rejected(Rejection::OutOfRange { field, given, allowed }, None)
 }
 
 fn present(text: Option<&str>) -> Option<&str> {

@@ -7,7 +7,7 @@ use holdfast_proto::id::Cursor;
 
 use super::{Content, FILE_TIMEOUT, bounded, redact};
 use crate::auth::Caller;
-use crate::backend::{Committed, HistoryError};
+use crate::backend::{CommittedState, HistoryError};
 use crate::event::scan;
 use crate::problem::Failure;
 use crate::read::stale;
@@ -64,7 +64,7 @@ async fn events(api: Api) -> Content {
     Ok(lines.into_iter().take(EVENTS_MAX).rev().collect())
 }
 
-async fn window(log: &dyn Committed, mut after: Cursor, through: Cursor) -> Result<Vec<String>, HistoryError> {
+async fn window(log: &dyn CommittedState, mut after: Cursor, through: Cursor) -> Result<Vec<String>, HistoryError> {
     let (mut tags, mut lines) = (Vec::new(), Vec::new());
     for (tag, name, _) in Event::TABLE {
         tags.extend(redact::lists(redact::EVENT_TYPES, name).then_some(*tag));

@@ -7,7 +7,7 @@ use holdfast_proto::id::{Cursor, DeviceId, Epoch, LeaseId, NodeId};
 use holdfast_proto::placement::Allocation;
 use holdfast_storage::machine::state::{Holder, Lease, State as Machine};
 
-use crate::backend::{Committed, HistoryError};
+use crate::backend::{CommittedState, HistoryError};
 
 /// Events of a lease that are read at once.
 const PAGE_EVENTS: usize = 10_000;
@@ -49,7 +49,11 @@ pub(super) fn current(lease: &Lease) -> Vec<Holding> {
 }
 
 /// Every holding of a lease as of `state`. Only current ones remain once the lease's first events have expired.
-pub(super) async fn all(log: &dyn Committed, state: &Machine, lease: LeaseId) -> Result<Vec<Holding>, HistoryError> {
+pub(super) async fn all(
+    log: &dyn CommittedState,
+    state: &Machine,
+    lease: LeaseId,
+) -> Result<Vec<Holding>, HistoryError> {
     let known = state.leases.get(&lease);
     let is_first = known.is_some_and(|lease| {
         let mut members = lease.placements().flat_map(|placement| &placement.members);
@@ -72,7 +76,7 @@ pub(super) async fn all(log: &dyn Committed, state: &Machine, lease: LeaseId) ->
     Ok(holdings)
 }
 
-async fn replay(log: &dyn Committed, lease: LeaseId, through: Cursor) -> Result<Vec<Holding>, HistoryError> {
+async fn replay(log: &dyn CommittedState, lease: LeaseId, through: Cursor) -> Result<Vec<Holding>, HistoryError> {
     let (mut holdings, mut after) = (Vec::new(), Cursor::default());
     loop {
         let page = log.lease_events(lease, after, PAGE_EVENTS).await?;

@@ -12,7 +12,7 @@ use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, DeviceId};
 use holdfast_proto::telemetry::Rollup;
 
-use crate::backend::{Committed, HistoryError};
+use crate::backend::{CommittedState, HistoryError};
 use crate::event::scan;
 use crate::peer::Figures;
 
@@ -33,7 +33,7 @@ struct Point {
     /// End of the period, from the start of the hour.
     end_ms: u32,
     span_s: u16,
-    utilisation: u16,
+    utilization: u16,
     temperature: i16,
     power: u16,
     memory: u32,
@@ -46,7 +46,7 @@ impl Point {
         Self {
             end_ms,
             span_s: rollup.span.0.div_ceil(1_000).try_into().unwrap_or(u16::MAX),
-            utilisation: rollup.utilisation_permille.unwrap_or(u16::MAX),
+            utilization: rollup.utilisation_permille.unwrap_or(u16::MAX),
             temperature: temperature.unwrap_or(i16::MAX),
             power: power.and_then(|power| power.try_into().ok()).unwrap_or(u16::MAX),
             memory: rollup.memory_used_mib.unwrap_or(u32::MAX),
@@ -56,7 +56,7 @@ impl Point {
     fn measured(self, hour: u64) -> Measured {
         let end = hour * HOUR_MS + u64::from(self.end_ms);
         let figures = [
-            (self.utilisation != u16::MAX).then_some(self.utilisation.into()),
+            (self.utilization != u16::MAX).then_some(self.utilization.into()),
             (self.temperature != i16::MAX).then_some(self.temperature.into()),
             (self.power != u16::MAX).then_some(i64::from(self.power) * POWER_UNIT_MW),
             (self.memory != u32::MAX).then_some(self.memory.into()),
@@ -77,7 +77,7 @@ struct Hour {
 
 impl Hour {
     /// Continues reading to the end of the hour or of the log. If cancelled, it keeps its progress.
-    async fn catch_up(&mut self, log: &dyn Committed, hour: u64) -> Result<(), HistoryError> {
+    async fn catch_up(&mut self, log: &dyn CommittedState, hour: u64) -> Result<(), HistoryError> {
         let (start, floor) = (hour * HOUR_MS, log.floor());
         if floor < self.floor {
             *self = Self::default();
@@ -114,7 +114,7 @@ pub(crate) struct Rollups(Mutex<VecDeque<(u64, Arc<tokio::sync::Mutex<Hour>>)>>)
 
 /// The rollups of some GPUs, in no particular order.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct RollupSet {
     pub(super) by_gpu: BTreeMap<DeviceId, Vec<Measured>>,
     /// Time ran out before the oldest hours were read.
     pub(super) is_partial: bool,
@@ -124,12 +124,12 @@ impl Rollups {
     /// Returns the rollups that entered the log in the hours that `period` touches.
     pub(super) async fn find(
         &self,
-        log: &dyn Committed,
+        log: &dyn CommittedState,
         gpus: &[DeviceId],
         period: Range<u64>,
         within: Duration,
-    ) -> Result<Found, HistoryError> {
-        let mut found = Found::default();
+    ) -> Result<RollupSet, HistoryError> {
+        let mut found = RollupSet::default();
         let reading = async {
             for hour in (period.start / HOUR_MS..=period.end / HOUR_MS).rev() {
                 let cached = self.hour(hour);

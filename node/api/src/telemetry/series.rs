@@ -19,7 +19,7 @@ use serde::Deserialize;
 use super::grid::{Grid, PERIOD_MS_MAX, SAMPLED_MS};
 use super::holding::{self, Holding};
 use super::rollups::Measured;
-use crate::auth::{Caller, Needs};
+use crate::auth::{AuthPolicy, Caller};
 use crate::problem::Failure;
 use crate::read::read;
 use crate::{Api, peer};
@@ -56,7 +56,7 @@ pub(crate) async fn of_gpu(
     Query(query): Query<SeriesQuery>,
 ) -> Result<Response, Failure> {
     // The history spans every tenant that held the GPU.
-    caller.check(Needs::Everything)?;
+    caller.check(AuthPolicy::Everything)?;
     let (gpu, reading): (DeviceId, _) = (id.parse()?, read(&api, query.consistency.as_deref()).await?);
     let slot = reading.state.devices.get(&gpu).ok_or_else(|| {
         let detail = format!("device {gpu} not found; list devices with `holdfast gpu list`");
@@ -68,7 +68,7 @@ pub(crate) async fn of_gpu(
         periods: std::iter::once(0..u64::MAX).collect(),
     };
     let period = bounded(query.since_ms.unwrap_or(0)..peer::cluster_ms(&api));
-    Ok(reading.answer(&chart(&api, &reading.state, &[subject], period, None).await?))
+    Ok(reading.respond(&chart(&api, &reading.state, &[subject], period, None).await?))
 }
 
 /// Returns the utilization, temperature, power and memory of a lease's GPUs while it held them.
@@ -101,7 +101,7 @@ pub(crate) async fn of_lease(
     subjects.truncate(SERIES_MAX);
     let mut set = chart(&api, state, &subjects, period, Some(lease)).await?;
     set.series.sort_by(|left, right| left.label.cmp(&right.label));
-    Ok(reading.answer(&SeriesSet { total, ..set }))
+    Ok(reading.respond(&SeriesSet { total, ..set }))
 }
 
 fn bounded(period: Range<u64>) -> Range<u64> {
@@ -199,13 +199,13 @@ async fn samples(
             by_node.entry(*node).or_default().push(*gpu);
         }
     }
-    let ask = |(node, gpus)| async move {
+    let fetch = |(node, gpus)| async move {
         (
             node,
             peer::samples(api, node, gpus, now_ms.saturating_sub(from_ms)).await,
         )
     };
-    let replies: BTreeMap<_, _> = join_all(by_node.into_iter().map(ask)).await.into_iter().collect();
+    let replies: BTreeMap<_, _> = join_all(by_node.into_iter().map(fetch)).await.into_iter().collect();
     let of_subject = |subject: &Subject| {
         let reply = replies.get(&subject.node)?.as_ref()?;
         let report = reply

@@ -47,7 +47,7 @@ fn roll_up(world: &World, after: Duration, permille: u16) {
     let rollup = json!({ "device": GPU, "span": 60_000, "samples": 60, "utilisation_permille": permille,
         "temperature_c": range(-5), "power_mw": range(700_000) });
     let rollups = vec![serde_json::from_value(rollup).unwrap()];
-    world.say(Command::ReportRollup {
+    world.apply_as_node(Command::ReportRollup {
         node: world.node,
         rollups,
     });
@@ -141,8 +141,8 @@ async fn a_tenant_reads_only_the_gpus_that_it_holds_now() {
     world.api().peers.telemetry.get_or_init(|| shared);
 
     let read = async |client: &Client, query: &str| {
-        let answer = client.get::<GpuReadings>(&format!("/v1/telemetry{query}")).await;
-        let readings = answer.unwrap().body.readings.into_iter();
+        let response = client.get::<GpuReadings>(&format!("/v1/telemetry{query}")).await;
+        let readings = response.unwrap().body.readings.into_iter();
         Vec::from_iter(readings.map(|one| (one.gpu, one.utilisation_permille)))
     };
     let operator = world.client(Some(&world.operator));
@@ -166,7 +166,7 @@ async fn the_last_rollup_stands_in_for_two_minutes() {
     roll_up(&world, MINUTE, 100);
     roll_up(&world, MINUTE, 200);
     let read = async |since_ms| {
-        let watched = [Watched {
+        let watched = [VisibleGpu {
             gpu: GPU,
             node: world.node,
             lease: None,

@@ -29,7 +29,7 @@ use holdfast_storage::machine::{LEVEL_MAX, State};
 use reqwest::Method;
 
 use crate::Limits;
-use crate::backend::Committed;
+use crate::backend::CommittedState;
 use crate::lane::LaneService;
 use crate::testing::{World, name};
 use crate::tests::client_lane::{pair, pair_of};
@@ -45,8 +45,8 @@ fn at(index: u64, sub: u32) -> Cursor {
     Cursor { index, sub }
 }
 
-fn text(told: &ReceivedEvent) -> String {
-    match &told.data {
+fn text(event: &ReceivedEvent) -> String {
+    match &event.data {
         Event::Annotated { text, .. } => text.clone(),
         other => other.name().to_owned(),
     }
@@ -56,20 +56,20 @@ fn text(told: &ReceivedEvent) -> String {
 type Serve = Box<dyn FnOnce(Channel) -> BoxFuture<'static, ()> + Send>;
 
 /// A server that behaves normally.
-fn honest(world: &Arc<World>) -> Serve {
+fn healthy_server(world: &Arc<World>) -> Serve {
     let service = Arc::new(LaneService::new(&world.api()));
     Box::new(|theirs| ClientService::serve(service, theirs, Arc::new(|| ())))
 }
 
 /// A server that crashes after sending `frames` frames.
-fn dying(world: &Arc<World>, frames: usize) -> Serve {
-    let serve = honest(world);
+fn crashing_server(world: &Arc<World>, frames: usize) -> Serve {
+    let serve = healthy_server(world);
     Box::new(move |theirs| {
         Box::pin(async move {
-            let (near, far) = pair();
-            let serving = tokio::spawn(serve(far));
-            let (Channel { mut sink, mut source }, mut from) = (theirs, near.source);
-            let mut to = near.sink;
+            let (proxy, backend) = pair();
+            let serving = tokio::spawn(serve(backend));
+            let (Channel { mut sink, mut source }, mut from) = (theirs, proxy.source);
+            let mut to = proxy.sink;
             to.send(source.next().await.unwrap().unwrap()).await.unwrap();
             for _ in 0..frames {
                 let Ok(Some(piece)) = from.next().await else { break };
@@ -83,7 +83,7 @@ fn dying(world: &Arc<World>, frames: usize) -> Serve {
 }
 
 /// A server that ignores the request and sends these frames.
-fn saying(frames: Vec<Bytes>) -> Serve {
+fn scripted_server(frames: Vec<Bytes>) -> Serve {
     Box::new(move |mut theirs| {
         Box::pin(async move {
             let _request = theirs.source.next().await;
@@ -122,34 +122,34 @@ fn client(world: &Arc<World>, bearer: &BearerToken, dials: Vec<Serve>) -> Client
 }
 
 async fn events_until(stream: &mut EventStream<'_>, last: &str) -> Vec<ReceivedEvent> {
-    let mut told: Vec<ReceivedEvent> = Vec::new();
-    while told.last().is_none_or(|told| text(told) != last) {
+    let mut received: Vec<ReceivedEvent> = Vec::new();
+    while received.last().is_none_or(|received| text(received) != last) {
         if let Item::Event(event) = stream.next().await.unwrap() {
-            told.push(*event);
+            received.push(*event);
         }
     }
-    told
+    received
 }
 
 #[tokio::test]
 async fn lane_and_https_deliver_the_same_events_once() {
     let world = World::start().await;
-    let over_lane = client(&world, &world.operator, vec![honest(&world)]);
+    let over_lane = client(&world, &world.operator, vec![healthy_server(&world)]);
     let over_https = world.client(Some(&world.operator));
-    let mut ours = over_lane.events("", Some(Cursor::default()));
-    let mut theirs = over_https.events("", Some(Cursor::default()));
+    let mut lane_stream = over_lane.events("", Some(Cursor::default()));
+    let mut https_stream = over_https.events("", Some(Cursor::default()));
     for round in 0..300 {
         note(&world, &format!("round {round}"));
     }
-    let mut ours_told = events_until(&mut ours, "round 299").await;
-    assert!(ours.on_lane() && !theirs.on_lane());
-    let theirs_told = events_until(&mut theirs, "round 299").await;
-    assert!(ours_told.windows(2).all(|pair| pair[0].id < pair[1].id));
+    let mut lane_events = events_until(&mut lane_stream, "round 299").await;
+    assert!(lane_stream.on_lane() && !https_stream.on_lane());
+    let https_events = events_until(&mut https_stream, "round 299").await;
+    assert!(lane_events.windows(2).all(|pair| pair[0].id < pair[1].id));
     // The lane takes the cluster ID from the credentials, which are fake here.
-    let cluster = theirs_told[0].cluster;
-    ours_told.iter_mut().for_each(|told| told.cluster = cluster);
-    assert_eq!(ours_told, theirs_told);
-    assert_eq!(CloudEvent::from(ours_told[0].clone()).cluster(), cluster);
+    let cluster = https_events[0].cluster;
+    lane_events.iter_mut().for_each(|event| event.cluster = cluster);
+    assert_eq!(lane_events, https_events);
+    assert_eq!(CloudEvent::from(lane_events[0].clone()).cluster(), cluster);
 }
 
 #[tokio::test]
@@ -159,15 +159,15 @@ async fn stream_resumes_after_its_last_event_across_node_crashes() {
         note(&world, &format!("round {round}"));
     }
     let dials = (1..6)
-        .map(|frames| dying(&world, frames))
-        .chain([honest(&world)])
+        .map(|frames| crashing_server(&world, frames))
+        .chain([healthy_server(&world)])
         .collect();
     let client = client(&world, &world.operator, dials);
     let mut stream = client.events("type=annotated", Some(Cursor::default()));
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     for round in 40..80 {
         note(&world, &format!("round {round}"));
-        told.extend(
+        received.extend(
             events_until(&mut stream, &format!("round {round}"))
                 .await
                 .iter()
@@ -175,7 +175,7 @@ async fn stream_resumes_after_its_last_event_across_node_crashes() {
         );
     }
     let all: Vec<String> = (0..80).map(|round| format!("round {round}")).collect();
-    assert_eq!(told, all);
+    assert_eq!(received, all);
 }
 
 /// Some networks block UDP. Without a fallback, their clients would only see timeouts.
@@ -183,7 +183,7 @@ async fn stream_resumes_after_its_last_event_across_node_crashes() {
 async fn stream_falls_back_to_https_when_udp_is_blocked() {
     let world = World::start().await;
     note(&world, "one");
-    let client = client(&world, &world.operator, vec![dying(&world, 2)]);
+    let client = client(&world, &world.operator, vec![crashing_server(&world, 2)]);
     let mut stream = client.events("type=annotated", Some(Cursor::default()));
     note(&world, "two");
     assert_eq!(events_until(&mut stream, "two").await.len(), 2);
@@ -227,13 +227,13 @@ async fn duplicate_and_reordered_events_are_delivered_once() {
     };
     let second = [record(1_001, "a"), record(1_002, "b"), record(1_003, "c")];
     let dials = vec![
-        saying(vec![delivered(&first), frame::encode(kind::NOTED, &back)]),
-        saying(vec![delivered(&second)]),
+        scripted_server(vec![delivered(&first), frame::encode(kind::NOTED, &back)]),
+        scripted_server(vec![delivered(&second)]),
     ];
     let client = client(&world, &world.operator, dials);
     let mut stream = client.events("", Some(at(1_000, 0)));
-    let told = events_until(&mut stream, "c").await;
-    assert_eq!(told.iter().map(text).collect::<Vec<_>>(), ["a", "b", "c"]);
+    let received = events_until(&mut stream, "c").await;
+    assert_eq!(received.iter().map(text).collect::<Vec<_>>(), ["a", "b", "c"]);
     assert_eq!(stream.position(), Some(at(1_003, 0)));
 }
 
@@ -246,8 +246,8 @@ async fn stream_reconnects_after_a_malformed_frame_and_reports_compaction() {
     let through = world.state_cursor();
     world.compact(through);
     note(&world, "after");
-    let garbled = saying(vec![Bytes::from_static(b"rubbish")]);
-    let healthy = || honest(&world);
+    let garbled = scripted_server(vec![Bytes::from_static(b"rubbish")]);
+    let healthy = || healthy_server(&world);
     let client = client(&world, &world.operator, vec![garbled, healthy(), healthy()]);
     let mut stream = client.events("", Some(Cursor::default()));
     let compacted = loop {
@@ -266,35 +266,35 @@ async fn stream_reconnects_after_a_malformed_frame_and_reports_compaction() {
 async fn streams_are_scoped_to_the_tenant_and_end_on_revocation() {
     let world = World::start().await;
     let bearer = world.token(Role::Subscriber, None, None);
-    let dials = vec![honest(&world), honest(&world)];
+    let dials = vec![healthy_server(&world), healthy_server(&world)];
     let all = client(&world, &bearer, dials);
     let tenant = world.token(Role::Subscriber, Some("default"), None);
-    let own = client(&world, &tenant, vec![honest(&world), honest(&world)]);
+    let own = client(&world, &tenant, vec![healthy_server(&world), healthy_server(&world)]);
     let mut stream = all.events("type=annotated,token-revoked", Some(Cursor::default()));
-    let mut few = own.events("", Some(Cursor::default()));
-    few.next().await.unwrap();
+    let mut tenant_stream = own.events("", Some(Cursor::default()));
+    tenant_stream.next().await.unwrap();
     note(&world, "before");
     events_until(&mut stream, "before").await;
     world.operate(Command::RevokeToken { token: bearer.id });
     note(&world, "after");
-    let refused = loop {
+    let rejected = loop {
         match stream.next().await {
             Ok(Item::Event(event)) => panic!("{event:?}"),
             Ok(_) => {}
             Err(error) => break error,
         }
     };
-    assert_eq!(refused.problem().unwrap().code, "token-revoked");
+    assert_eq!(rejected.problem().unwrap().code, "token-revoked");
     // The tenant receives no notes, and its stream stays open until its own token is revoked.
     world.operate(Command::RevokeToken { token: tenant.id });
-    let refused = loop {
-        match few.next().await {
+    let rejected = loop {
+        match tenant_stream.next().await {
             Ok(Item::Event(event)) => assert!(event.data.topic().name() != "cluster", "{event:?}"),
             Ok(_) => {}
             Err(error) => break error,
         }
     };
-    assert_eq!(refused.problem().unwrap().code, "token-revoked");
+    assert_eq!(rejected.problem().unwrap().code, "token-revoked");
 }
 
 #[tokio::test]
@@ -302,7 +302,7 @@ async fn invalid_requests_are_rejected_as_over_https() {
     let world = World::start().await;
     let newest = world.state_cursor();
     let future = format!("after={}", at(newest.index + 100, 0));
-    for (query, code, said) in [
+    for (query, code, expected) in [
         ("topic=weather", "bad-request", "valid topics: lease, placement"),
         ("type=rain", "bad-request", "unknown event type"),
         ("after=one", "bad-request", ""),
@@ -321,18 +321,18 @@ async fn invalid_requests_are_rejected_as_over_https() {
             "omit the filter parameters",
         ),
     ] {
-        let client = client(&world, &world.operator, vec![honest(&world)]);
-        let refused = client.events(query, None).next().await.unwrap_err();
-        let problem = refused.problem().unwrap_or_else(|| panic!("{query}: {refused}"));
+        let client = client(&world, &world.operator, vec![healthy_server(&world)]);
+        let rejected = client.events(query, None).next().await.unwrap_err();
+        let problem = rejected.problem().unwrap_or_else(|| panic!("{query}: {rejected}"));
         assert!(
-            problem.code == code && problem.detail.contains(said),
+            problem.code == code && problem.detail.contains(expected),
             "{query}: {problem:?}"
         );
     }
-    let stranger = BearerToken::generate(&holdfast_base::env::OsEntropy);
-    let client = client(&world, &stranger, vec![honest(&world)]);
-    let refused = client.events("", None).next().await.unwrap_err();
-    assert_eq!(refused.problem().unwrap().code, "token-unknown");
+    let unknown_token = BearerToken::generate(&holdfast_base::env::OsEntropy);
+    let client = client(&world, &unknown_token, vec![healthy_server(&world)]);
+    let rejected = client.events("", None).next().await.unwrap_err();
+    assert_eq!(rejected.problem().unwrap().code, "token-unknown");
 }
 
 #[tokio::test]
@@ -348,19 +348,19 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
         note(&world, &format!("note {at}"));
     }
     let (mut ours, theirs) = pair_of(1);
-    let serving = tokio::spawn(honest(&world)(theirs));
-    let ask = Subscribe {
+    let serving = tokio::spawn(healthy_server(&world)(theirs));
+    let request = Subscribe {
         token: world.operator.reveal().expose().clone(),
         query: "type=annotated&from=start".to_owned(),
     };
-    ours.sink.send(frame::encode(kind::SUBSCRIBE, &ask)).await.unwrap();
+    ours.sink.send(frame::encode(kind::SUBSCRIBE, &request)).await.unwrap();
     while world.open_streams() == 0 {
         tokio::task::yield_now().await;
     }
     while world.open_streams() > 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let (mut events, mut last, mut said) = (0, Cursor::default(), None);
+    let (mut events, mut last, mut last_note) = (0, Cursor::default(), None);
     while let Some(bytes) = ours.source.next().await.unwrap() {
         match frame::open(&bytes).unwrap() {
             (kind::DELIVERED, payload) => {
@@ -370,14 +370,14 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
                     (events, last) = (events + 1, record.cursor);
                 }
             }
-            (kind::NOTED, payload) => said = Some(frame::decode_payload::<NoteFrame>(payload).unwrap()),
+            (kind::NOTED, payload) => last_note = Some(frame::decode_payload::<NoteFrame>(payload).unwrap()),
             (other, _) => assert_eq!(other, lane_kind::HELLO_RESPONSE),
         }
     }
     serving.await.unwrap();
     let next = last;
     assert_eq!(
-        said,
+        last_note,
         Some(NoteFrame {
             note: Note::TooSlow,
             next
@@ -391,7 +391,7 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
 async fn replaying_the_stream_reproduces_the_state_hash() {
     let world = World::start().await;
     for level in 2..=LEVEL_MAX {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let operator = world.client(Some(&world.operator));
     for finishes in [true, false] {
@@ -405,12 +405,12 @@ async fn replaying_the_stream_reproduces_the_state_hash() {
     }
     note(&world, "the last");
     let (mut ours, theirs) = pair();
-    tokio::spawn(honest(&world)(theirs));
-    let ask = Subscribe {
+    tokio::spawn(healthy_server(&world)(theirs));
+    let request = Subscribe {
         token: world.operator.reveal().expose().clone(),
         query: format!("from=start&version={LEVEL_MAX}"),
     };
-    ours.sink.send(frame::encode(kind::SUBSCRIBE, &ask)).await.unwrap();
+    ours.sink.send(frame::encode(kind::SUBSCRIBE, &request)).await.unwrap();
     let mut folded = State::default();
     while folded.cluster.cursor < world.state_cursor() {
         let bytes = ours.source.next().await.unwrap().unwrap();
@@ -445,12 +445,12 @@ async fn environment_values_reach_only_their_tenant_and_operators() {
     for (bearer, expected) in readers {
         for client in [
             world.client(Some(&bearer)),
-            client(&world, &bearer, vec![honest(&world)]),
+            client(&world, &bearer, vec![healthy_server(&world)]),
         ] {
             let mut stream = client.events("type=lease-requested", Some(Cursor::default()));
-            let told = events_until(&mut stream, "lease-requested").await;
-            let Event::LeaseRequested(requested) = &told[0].data else {
-                panic!("{told:?}")
+            let received = events_until(&mut stream, "lease-requested").await;
+            let Event::LeaseRequested(requested) = &received[0].data else {
+                panic!("{received:?}")
             };
             assert_eq!(
                 requested.workload.environment,

@@ -25,18 +25,18 @@ use crate::Limits;
 use crate::lane::LaneService;
 use crate::testing::World;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One direction of an in-memory channel.
 struct Ends(mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>);
 
-struct Sending(Option<mpsc::Sender<Bytes>>);
+struct MemorySink(Option<mpsc::Sender<Bytes>>);
 
-impl FrameSink for Sending {
+impl FrameSink for MemorySink {
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async move {
             let sent = self.0.as_ref().unwrap().send(frame).await;
-            sent.map_err(|_| cut())
+            sent.map_err(|_| connection_lost())
         })
     }
 
@@ -46,15 +46,15 @@ impl FrameSink for Sending {
     }
 }
 
-struct Receiving(mpsc::Receiver<Bytes>);
+struct MemorySource(mpsc::Receiver<Bytes>);
 
-impl FrameSource for Receiving {
+impl FrameSource for MemorySource {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, NetError>> {
         Box::pin(async move { Ok(self.0.recv().await) })
     }
 }
 
-fn cut() -> NetError {
+fn connection_lost() -> NetError {
     NetError::Lost {
         node: NodeId(0),
         why: "cut".to_owned(),
@@ -70,21 +70,21 @@ pub(crate) fn pair() -> (Channel, Channel) {
 pub(crate) fn pair_of(frames: usize) -> (Channel, Channel) {
     let [Ends(a_in, a_out), Ends(b_in, b_out)] = [(), ()].map(|()| mpsc::channel(frames)).map(|(i, o)| Ends(i, o));
     let channel = |into, from| Channel {
-        sink: Box::new(Sending(Some(into))),
-        source: Box::new(Receiving(from)),
+        sink: Box::new(MemorySink(Some(into))),
+        source: Box::new(MemorySource(from)),
     };
     (channel(a_in, b_out), channel(b_in, a_out))
 }
 
 /// Connects the address `leader` to the test cluster, and `follower` to a stub that redirects there. The first `cuts`
 /// connections to the leader deliver one frame of commands and then close without a response.
-struct Wires {
+struct TestDialer {
     world: Arc<World>,
     cuts: AtomicUsize,
     dials: Arc<AtomicUsize>,
 }
 
-impl Dial for Wires {
+impl Dial for TestDialer {
     async fn dial(&self, address: &str) -> Result<Channel, String> {
         self.dials.fetch_add(1, Ordering::SeqCst);
         let (ours, theirs) = pair();
@@ -97,7 +97,7 @@ impl Dial for Wires {
                 Ok(ours)
             }
             "follower" => {
-                tokio::spawn(point_to_leader(theirs));
+                tokio::spawn(redirect_to_leader(theirs));
                 Ok(ours)
             }
             other => Err(format!("nobody listens at {other}")),
@@ -111,19 +111,19 @@ async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
         return ClientService::serve(service, theirs, Arc::new(|| ())).await;
     }
     let Channel { mut sink, mut source } = theirs;
-    let (mut near, far) = pair();
-    let serving = tokio::spawn(ClientService::serve(service, far, Arc::new(|| ())));
+    let (mut proxy, backend) = pair();
+    let serving = tokio::spawn(ClientService::serve(service, backend, Arc::new(|| ())));
     for _ in 0..2 {
-        near.sink.send(source.next().await.unwrap().unwrap()).await.unwrap();
-        let answer = near.source.next().await.unwrap().unwrap();
-        if frame::open(&answer).unwrap().0 == kind::HELLO_RESPONSE {
-            sink.send(answer).await.unwrap();
+        proxy.sink.send(source.next().await.unwrap().unwrap()).await.unwrap();
+        let response = proxy.source.next().await.unwrap().unwrap();
+        if frame::open(&response).unwrap().0 == kind::HELLO_RESPONSE {
+            sink.send(response).await.unwrap();
         }
     }
     serving.abort();
 }
 
-async fn point_to_leader(mut theirs: Channel) {
+async fn redirect_to_leader(mut theirs: Channel) {
     let _hello = theirs.source.next().await;
     let welcome = HelloResponse::Welcome {
         node: NodeId(9),
@@ -152,18 +152,18 @@ impl Setup {
         }
     }
 
-    fn lane(&self, bearer: &BearerToken, addresses: &[&str], cuts: usize, patience: Duration) -> Lane {
-        let wires = Wires {
+    fn lane(&self, bearer: &BearerToken, addresses: &[&str], cuts: usize, timeout: Duration) -> Lane {
+        let dialer = TestDialer {
             world: self.world.clone(),
             cuts: AtomicUsize::new(cuts),
             dials: self.dials.clone(),
         };
         let addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
         Lane::over(
-            wires,
+            dialer,
             bearer,
             addresses,
-            patience,
+            timeout,
             Arc::new(OsClock),
             Arc::new(OsEntropy),
         )
@@ -180,19 +180,22 @@ fn note(text: &str) -> Command {
 #[tokio::test]
 async fn concurrent_commands_each_get_their_own_outcome() {
     let setup = Setup::new(Limits::default()).await;
-    let lane = setup.lane(&setup.world.operator, &["leader"], 0, PATIENCE);
-    let landed = join_all((0..300).map(|at| {
+    let lane = setup.lane(&setup.world.operator, &["leader"], 0, TIMEOUT);
+    let outcome = join_all((0..300).map(|at| {
         let lane = lane.clone();
         async move {
-            let asked = lane.new_request_id();
-            let landed = lane.issue_as(asked, note(&format!("note {at}")), true).await.unwrap();
-            assert_eq!(landed.request, asked);
-            assert!(format!("{:?}", landed.events).contains(&format!("note {at}\"")));
-            landed.index
+            let request_id = lane.new_request_id();
+            let outcome = lane
+                .issue_as(request_id, note(&format!("note {at}")), true)
+                .await
+                .unwrap();
+            assert_eq!(outcome.request, request_id);
+            assert!(format!("{:?}", outcome.events).contains(&format!("note {at}\"")));
+            outcome.index
         }
     }))
     .await;
-    assert_eq!(landed.into_iter().collect::<BTreeSet<_>>().len(), 300);
+    assert_eq!(outcome.into_iter().collect::<BTreeSet<_>>().len(), 300);
     assert_eq!(setup.dials.load(Ordering::SeqCst), 1);
 }
 
@@ -200,9 +203,9 @@ async fn concurrent_commands_each_get_their_own_outcome() {
 async fn command_is_retried_after_a_disconnect_and_applied_once() {
     let setup = Setup::new(Limits::default()).await;
     let before = setup.world.api().parts().committed.state().applied.index;
-    let lane = setup.lane(&setup.world.operator, &["leader"], 1, PATIENCE);
-    let landed = lane.issue(note("once")).await.unwrap();
-    assert_eq!(landed.index, before + 1, "the first try took effect");
+    let lane = setup.lane(&setup.world.operator, &["leader"], 1, TIMEOUT);
+    let outcome = lane.issue(note("once")).await.unwrap();
+    assert_eq!(outcome.index, before + 1, "the first try took effect");
     assert_eq!(setup.dials.load(Ordering::SeqCst), 2);
 }
 
@@ -211,14 +214,14 @@ async fn unknown_outcome_is_retried() {
     let setup = Setup::new(Limits::default()).await;
     let before = setup.world.api().parts().committed.state().applied.index;
     setup.world.mute.store(true, Ordering::SeqCst);
-    let lane = setup.lane(&setup.world.operator, &["leader"], 0, PATIENCE);
+    let lane = setup.lane(&setup.world.operator, &["leader"], 0, TIMEOUT);
     assert_eq!(lane.issue(note("once")).await.unwrap().index, before + 1);
 }
 
 #[tokio::test]
 async fn lane_follows_a_redirect_to_the_leader() {
     let setup = Setup::new(Limits::default()).await;
-    let lane = setup.lane(&setup.world.operator, &["follower"], 0, PATIENCE);
+    let lane = setup.lane(&setup.world.operator, &["follower"], 0, TIMEOUT);
     lane.issue(note("moved")).await.unwrap();
     assert_eq!(setup.dials.load(Ordering::SeqCst), 2);
 }
@@ -227,16 +230,16 @@ async fn lane_follows_a_redirect_to_the_leader() {
 async fn unauthorized_commands_are_rejected_as_over_http() {
     let setup = Setup::new(Limits::default()).await;
     let tenant = setup.world.token(Role::Tenant, Some("default"), None);
-    let refused_with = async |bearer: &BearerToken| {
-        let lane = setup.lane(bearer, &["leader"], 0, PATIENCE);
+    let rejection_for = async |bearer: &BearerToken| {
+        let lane = setup.lane(bearer, &["leader"], 0, TIMEOUT);
         match lane.issue(note("x")).await {
             Err(LaneError::Refused { refused }) => (refused.status, refused.code),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(refused_with(&tenant).await, (403, "not-allowed".to_owned()));
-    let stranger = BearerToken::generate(&OsEntropy);
-    assert_eq!(refused_with(&stranger).await, (401, "token-unknown".to_owned()));
+    assert_eq!(rejection_for(&tenant).await, (403, "not-allowed".to_owned()));
+    let unknown_token = BearerToken::generate(&OsEntropy);
+    assert_eq!(rejection_for(&unknown_token).await, (401, "token-unknown".to_owned()));
 }
 
 #[tokio::test]
@@ -246,18 +249,18 @@ async fn busy_node_is_retried() {
         ..Limits::default()
     })
     .await;
-    let lane = setup.lane(&setup.world.operator, &["leader"], 0, PATIENCE);
-    let landed = join_all((0..9).map(|_| lane.issue(note("x")))).await;
-    assert!(landed.iter().all(Result::is_ok), "{landed:?}");
+    let lane = setup.lane(&setup.world.operator, &["leader"], 0, TIMEOUT);
+    let outcome = join_all((0..9).map(|_| lane.issue(note("x")))).await;
+    assert!(outcome.iter().all(Result::is_ok), "{outcome:?}");
 }
 
 #[tokio::test]
 async fn timeout_is_unreachable_if_unsent_and_unknown_if_sent() {
     let setup = Setup::new(Limits::default()).await;
     let short = Duration::from_millis(300);
-    let nobody = setup.lane(&setup.world.operator, &["nowhere"], 0, short);
+    let disconnected = setup.lane(&setup.world.operator, &["nowhere"], 0, short);
     assert!(matches!(
-        nobody.issue(note("x")).await,
+        disconnected.issue(note("x")).await,
         Err(LaneError::Unreachable { .. })
     ));
     let lossy = setup.lane(&setup.world.operator, &["leader"], usize::MAX, short);

@@ -19,29 +19,29 @@ use holdfast_storage::machine::LEVEL_MAX;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
+use crate::backend::CommittedState;
 use crate::route::openapi::served;
 use crate::route::table;
-use crate::testing::{World, name, shown};
+use crate::testing::{World, auth_header, name};
 
 /// Validates a value against a schema of the document, and returns all mismatches.
-fn mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
+fn mismatches(document: &Value, schema: &Value, value: &Value, location: &str) -> Vec<String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = document
             .pointer(reference.trim_start_matches('#'))
             .unwrap_or(&Value::Null);
         assert!(!target.is_null(), "{reference} is not in the document");
-        return mismatches(document, target, value, place);
+        return mismatches(document, target, value, location);
     }
     for word in ["oneOf", "anyOf"] {
         if let Some(choices) = schema[word].as_array() {
             let fits = choices
                 .iter()
-                .any(|choice| mismatches(document, choice, value, place).is_empty());
+                .any(|choice| mismatches(document, choice, value, location).is_empty());
             return if fits {
                 Vec::new()
             } else {
-                vec![format!("{place}: {value} fits none of {word}")]
+                vec![format!("{location}: {value} fits none of {word}")]
             };
         }
     }
@@ -58,11 +58,11 @@ fn mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> V
         "number" => value.is_number(),
         "boolean" => value.is_boolean(),
         "null" => value.is_null(),
-        other => panic!("{place}: the document uses the type {other}"),
+        other => panic!("{location}: the document uses the type {other}"),
     };
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     if !kinds.is_empty() && !kinds.iter().any(|kind| is(kind)) {
-        wrong.push(format!("{place}: {value} is not {kinds:?}"));
+        errors.push(format!("{location}: {value} is not {kinds:?}"));
     }
     if let (Some(object), Some(properties)) = (value.as_object(), schema["properties"].as_object()) {
         for required in schema["required"]
@@ -72,31 +72,31 @@ fn mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> V
             .filter_map(Value::as_str)
         {
             if !object.contains_key(required) {
-                wrong.push(format!("{place}: {required} is missing"));
+                errors.push(format!("{location}: {required} is missing"));
             }
         }
         for (name, member) in object {
             match properties.get(name) {
-                Some(schema) => wrong.extend(mismatches(document, schema, member, &format!("{place}.{name}"))),
-                None => wrong.push(format!("{place}: {name} is not documented")),
+                Some(schema) => errors.extend(mismatches(document, schema, member, &format!("{location}.{name}"))),
+                None => errors.push(format!("{location}: {name} is not documented")),
             }
         }
     }
     if let Some(members) = value.as_array() {
         for (at, member) in members.iter().enumerate() {
-            wrong.extend(mismatches(
+            errors.extend(mismatches(
                 document,
                 &schema["items"],
                 member,
-                &format!("{place}[{at}]"),
+                &format!("{location}[{at}]"),
             ));
         }
     }
-    wrong
+    errors
 }
 
 /// Returns a sample path and body for an operation.
-fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, Option<Value>) {
+fn sample_request(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, Option<Value>) {
     let order = serde_json::to_value(LeaseOrder::new(1, 60_000, vec!["true".to_owned()])).unwrap();
     let body = match (method, path) {
         ("post", "/v1/services") => Some(json!({ "name": "new", "instance": order })),
@@ -199,7 +199,7 @@ fn template(name: &str) -> Command {
     Command::Set { setting }
 }
 
-async fn accepted(world: &World) -> LeaseId {
+async fn create_lease(world: &World) -> LeaseId {
     let mut order = json!(LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]));
     order["public_ports"] = json!([80]);
     let client = world.client(Some(&world.operator));
@@ -250,12 +250,12 @@ fn passed_check(world: &World) -> Command {
 }
 
 /// Starts a cluster with resources for every operation. Also returns a running lease and a lease to delete.
-pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
+pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
-    let (lease, ending) = (accepted(&world).await, accepted(&world).await);
+    let (lease, ending) = (create_lease(&world).await, create_lease(&world).await);
     let epoch = world.run(lease);
     // One is cancelled, and the fee of the other is waived.
     for days in 0..2 {
@@ -269,7 +269,7 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
         reason: "fan".to_owned(),
     });
     world.write(lease, epoch, "hello\n", true);
-    world.say(passed_check(&world));
+    world.apply_as_node(passed_check(&world));
     let secret = json!({ "secret": { "tenant": "default", "name": "gone", "sealed": { "key": "k", "data": "AAAA" } } });
     world.operate(Command::Set {
         setting: serde_json::from_value(secret).unwrap(),
@@ -353,7 +353,7 @@ fn fails(method: &str, path: &str) -> bool {
 
 #[tokio::test]
 async fn every_response_matches_the_openapi_document() {
-    let (world, lease, ending) = furnished().await;
+    let (world, lease, ending) = populated_world().await;
     let arrays = [array(&world, false), array(&world, true), array(&world, true)];
     let http = world.http();
     let document: Value = http
@@ -372,13 +372,13 @@ async fn every_response_matches_the_openapi_document() {
                 .iter()
                 .position(|part| path.contains(part));
             let (lease, ending) = array.map_or((lease, ending), |at| (arrays[at], arrays[at]));
-            let (filled, body) = call(method, path, lease, ending);
+            let (filled, body) = sample_request(method, path, lease, ending);
             let reservation = world.state().reservations.keys().next().map(ToString::to_string);
             let filled = filled.replace("{reservation}", &reservation.unwrap_or_default());
             let verb = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
             let mut request = http
                 .request(verb, world.url(&filled))
-                .header("authorization", shown(&world.operator));
+                .header("authorization", auth_header(&world.operator));
             if let Some(body) = body {
                 request = request.json(&body);
             }
@@ -395,9 +395,9 @@ async fn every_response_matches_the_openapi_document() {
                 "{method} {path}: {status} {}",
                 String::from_utf8_lossy(&bytes)
             );
-            let answers = &operation["responses"];
-            let answer = answers.get(status.as_str()).unwrap_or(&answers["default"]);
-            let schema = &answer["content"][kind]["schema"];
+            let responses = &operation["responses"];
+            let documented = responses.get(status.as_str()).unwrap_or(&responses["default"]);
+            let schema = &documented["content"][kind]["schema"];
             assert!(!schema.is_null(), "{method} {path}: {status} {kind} is not documented");
             if kind.ends_with("json") {
                 let value: Value = serde_json::from_slice(&bytes).unwrap();
@@ -459,7 +459,7 @@ async fn unknown_paths_and_methods_return_problem_documents() {
     ] {
         let response = http
             .request(method, world.url(path))
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
             .send()
             .await
             .unwrap();

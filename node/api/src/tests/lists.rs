@@ -6,8 +6,8 @@ use holdfast_proto::id::LeaseId;
 use holdfast_proto::tenant::{Quota, Role};
 use serde_json::{Value, json};
 
-use super::document::furnished;
-use crate::backend::Committed;
+use super::document::populated_world;
+use crate::backend::CommittedState;
 use crate::list::table::{LISTS, Sort};
 use crate::parameter::Kind;
 use crate::route::openapi::served;
@@ -36,7 +36,7 @@ fn column(page: &Value, member: &str) -> Vec<Value> {
 
 #[tokio::test]
 async fn the_pages_of_every_list_add_up_to_the_whole() {
-    let (world, lease, _) = furnished().await;
+    let (world, lease, _) = populated_world().await;
     for tenant in ["red", "blue", "red"] {
         request(&world, tenant, "job");
         world.token(Role::Tenant, Some(tenant), None);
@@ -116,7 +116,7 @@ fn filters_and_orders_name_members_of_the_items() {
 
 #[tokio::test]
 async fn filters_select_what_they_name() {
-    let (world, lease, _) = furnished().await;
+    let (world, lease, _) = populated_world().await;
     let (_, released) = (request(&world, "red", "train"), request(&world, "blue", "train"));
     world.operate(Command::ReleaseLease { lease: released });
     let last = world.state().leases.get(&released).unwrap().requested_at.0;
@@ -160,7 +160,7 @@ async fn filters_select_what_they_name() {
 
 #[tokio::test]
 async fn search_finds_a_part_of_a_name_or_the_start_of_an_id() {
-    let (world, _, _) = furnished().await;
+    let (world, _, _) = populated_world().await;
     let tune = request(&world, "red", "Llama-Tune");
     let released = request(&world, "blue", "llama-eval");
     world.operate(Command::ReleaseLease { lease: released });

@@ -9,9 +9,9 @@ use holdfast_proto::id::{LeaseId, RequestId};
 use reqwest::Method;
 use serde_json::json;
 
-use super::document::furnished;
-use crate::auth::identify;
-use crate::backend::Committed;
+use super::document::populated_world;
+use crate::auth::authenticate;
+use crate::backend::CommittedState;
 use crate::command::issue_many;
 use crate::event::channel;
 use crate::testing::name;
@@ -19,14 +19,14 @@ use crate::{member, order};
 
 #[tokio::test]
 async fn the_lane_keeps_a_member_to_their_own_leases() {
-    let (world, private, _) = furnished().await;
+    let (world, private, _) = populated_world().await;
     let (api, operator) = (world.api(), world.client(Some(&world.operator)));
     let made: TokenMade = operator
         .command(Method::POST, "/v1/members/kept/tokens", &json!({}))
         .await
         .unwrap()
         .body;
-    let caller = identify(&api, &made.token.parse().unwrap()).await.unwrap();
+    let caller = authenticate(&api, &made.token.parse().unwrap()).await.unwrap();
     let token = world.state().access_tokens.get(&made.id).unwrap().token.clone();
     let commands = [
         order::command(LeaseOrder::new(1, 60_000, vec!["true".to_owned()]), name("default")),

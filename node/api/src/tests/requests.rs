@@ -3,16 +3,16 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::document::furnished;
+use super::document::populated_world;
 use crate::route::openapi::served;
-use crate::testing::{World, shown};
+use crate::testing::{World, auth_header};
 
 /// Sends `METHOD PATH` and returns the problem, or null after a success.
 async fn problem(world: &World, line: &str, body: impl Into<reqwest::Body>) -> Value {
     let (method, path) = line.split_once(' ').unwrap();
     let request = world.http().request(method.parse::<Method>().unwrap(), world.url(path));
     let response = request
-        .header("authorization", shown(&world.operator))
+        .header("authorization", auth_header(&world.operator))
         .body(body)
         .send()
         .await
@@ -26,7 +26,7 @@ async fn problem(world: &World, line: &str, body: impl Into<reqwest::Body>) -> V
 
 #[tokio::test]
 async fn an_error_names_the_field() {
-    let (world, lease, _) = furnished().await;
+    let (world, lease, _) = populated_world().await;
     for (line, body, named) in [
         ("GET /v1/leases/{}/bill?explain=maybe", "", "`explain`"),
         ("GET /v1/leases/{}/events?after=x", "", "`after`"),
@@ -72,7 +72,7 @@ async fn a_body_may_have_a_bom_and_integers_with_a_decimal_point() {
     assert_eq!(problem(&world, "POST /v1/notes", note).await, Value::Null);
     let order = r#"{"devices":1.0,"duration_ms":5.4e6,"command":["true"]}"#;
     assert_eq!(problem(&world, "POST /v1/leases", order).await, Value::Null);
-    let state = crate::backend::Committed::state(&*world);
+    let state = crate::backend::CommittedState::state(&*world);
     assert_eq!(state.leases.first().unwrap().1.duration.0, 5_400_000);
     let utf16: Vec<u8> = note.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let problem = problem(&world, "POST /v1/notes", utf16).await;
@@ -81,7 +81,7 @@ async fn a_body_may_have_a_bom_and_integers_with_a_decimal_point() {
 
 #[tokio::test]
 async fn each_documented_range_ends_where_the_server_rejects() {
-    let (world, _, _) = furnished().await;
+    let (world, _, _) = populated_world().await;
     let document = served();
     let lease = json!({ "devices": 1, "duration_ms": 60_000, "command": ["true"], "checkpoints": true });
     let price = json!({ "model": "h100", "plan": "spot", "micros_per_device_hour": 1 });
@@ -114,7 +114,7 @@ async fn each_documented_range_ends_where_the_server_rejects() {
                 let mut body = valid.clone();
                 body.pointer_mut(parent).unwrap()[member] = json!(value);
                 if let Some(version) = body.pointer_mut("/tariff/version") {
-                    *version = json!(crate::backend::Committed::state(&*world).cluster.tariff + 1);
+                    *version = json!(crate::backend::CommittedState::state(&*world).cluster.tariff + 1);
                 }
                 let problem = problem(&world, line, body.to_string()).await;
                 // Other rejections, such as `cannot-fit`, depend on the cluster.

@@ -14,10 +14,10 @@ use holdfast_proto::time::Timestamp;
 use reqwest::Method;
 
 use super::client_lane::pair;
-use super::document::furnished;
+use super::document::populated_world;
 use crate::Limits;
 use crate::lane::LaneService;
-use crate::testing::{World, shown};
+use crate::testing::{World, auth_header};
 
 #[tokio::test]
 async fn followed_logs_break_off_when_their_token_is_revoked_or_expires() {
@@ -38,7 +38,11 @@ async fn followed_logs_break_off_when_their_token_is_revoked_or_expires() {
         if is_relayed {
             request = request.header(FORWARDED, "1");
         }
-        let mut response = request.header("authorization", shown(&reader)).send().await.unwrap();
+        let mut response = request
+            .header("authorization", auth_header(&reader))
+            .send()
+            .await
+            .unwrap();
         assert!(response.chunk().await.unwrap().is_some());
         if is_revoked {
             world.operate(Command::RevokeToken { token: reader.id });
@@ -79,7 +83,7 @@ async fn an_idle_lane_channel_is_closed_after_its_token() {
 
 #[tokio::test]
 async fn every_response_is_sandboxed_beside_its_own_policy() {
-    let (world, lease, _) = furnished().await;
+    let (world, lease, _) = populated_world().await;
     for (path, own) in [
         (format!("/v1/leases/{lease}/logs"), "default-src 'none'"),
         ("/nothing".to_owned(), "default-src 'none'"),
@@ -90,7 +94,7 @@ async fn every_response_is_sandboxed_beside_its_own_policy() {
     ] {
         let request = world.http().get(world.url(&path));
         let response = request
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
             .send()
             .await
             .unwrap();

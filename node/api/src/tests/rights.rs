@@ -21,10 +21,10 @@ use tokio::net::TcpSocket;
 use utoipa::openapi::path::HttpMethod;
 
 use crate::Limits;
-use crate::auth::{Needs, judge};
-use crate::backend::Committed;
+use crate::auth::{AuthPolicy, verify};
+use crate::backend::CommittedState;
 use crate::route::table;
-use crate::testing::{World, name, shown};
+use crate::testing::{World, auth_header, name};
 
 fn method(method: &HttpMethod) -> Method {
     match method {
@@ -35,7 +35,7 @@ fn method(method: &HttpMethod) -> Method {
     }
 }
 
-fn filled(path: &str) -> String {
+fn example_path(path: &str) -> String {
     path.replace("{lease}", "lease-1")
         .replace("{port}", "80")
         .replace("{index}", "0")
@@ -50,7 +50,7 @@ fn filled(path: &str) -> String {
         .replace("{type}", "lease-ended")
 }
 
-fn order() -> LeaseOrder {
+fn lease_request() -> LeaseOrder {
     LeaseOrder::new(1, 60_000, vec!["true".to_owned()])
 }
 
@@ -65,31 +65,31 @@ async fn only_public_endpoints_work_without_a_valid_token() {
     let revoked = world.token(Role::Operator, None, None);
     world.operate(Command::RevokeToken { token: revoked.id });
     world.jump(Duration::from_secs(120));
-    let stranger = BearerToken::generate(&OsEntropy);
-    let wrong_secret = shown(&stranger).replace(&stranger.id.to_string()[4..], &world.operator.id.to_string()[4..]);
-    let shows = [
+    let unknown = BearerToken::generate(&OsEntropy);
+    let wrong_secret = auth_header(&unknown).replace(&unknown.id.to_string()[4..], &world.operator.id.to_string()[4..]);
+    let credentials = [
         None,
         Some("Basic b3BlcmF0b3I6".to_owned()),
         Some("Bearer nonsense".to_owned()),
-        Some(shown(&stranger)),
+        Some(auth_header(&unknown)),
         Some(wrong_secret),
-        Some(shown(&expired)),
-        Some(shown(&revoked)),
+        Some(auth_header(&expired)),
+        Some(auth_header(&revoked)),
     ];
     let http = world.http();
     let mut details = std::collections::BTreeSet::new();
     for route in table() {
-        for show in &shows {
-            let mut request = http.request(method(&route.method), world.url(&filled(&route.path)));
-            if let Some(show) = show {
-                request = request.header("authorization", show);
+        for credential in &credentials {
+            let mut request = http.request(method(&route.method), world.url(&example_path(&route.path)));
+            if let Some(credential) = credential {
+                request = request.header("authorization", credential);
             }
             let response = request.send().await.unwrap();
-            if route.needs == Needs::Nothing {
+            if route.needs == AuthPolicy::Nothing {
                 assert_ne!(response.status(), 401, "{}", route.path);
                 continue;
             }
-            assert_eq!(response.status(), 401, "{} with {show:?}", route.path);
+            assert_eq!(response.status(), 401, "{} with {credential:?}", route.path);
             assert!(response.headers().contains_key("www-authenticate"));
             let problem: Value = response.json().await.unwrap();
             if problem["code"] == "token-expired" {
@@ -128,16 +128,20 @@ async fn each_role_may_call_only_its_endpoints() {
         }
         for (role, bearer) in &tokens {
             let allowed = match route.needs {
-                Needs::Nothing | Needs::AnyToken => true,
-                Needs::Reads if route.path == "/v1/gpus/{gpu}/series" => *role == Role::ReadOnly,
-                Needs::Reads => *role != Role::Subscriber,
-                Needs::Leases => *role == Role::Tenant,
-                Needs::Subscribes => *role != Role::ReadOnly,
-                Needs::Operator => false,
-                Needs::Everything | Needs::Fleet => *role == Role::ReadOnly,
+                AuthPolicy::Nothing | AuthPolicy::AnyToken => true,
+                AuthPolicy::Reads if route.path == "/v1/gpus/{gpu}/series" => *role == Role::ReadOnly,
+                AuthPolicy::Reads => *role != Role::Subscriber,
+                AuthPolicy::Leases => *role == Role::Tenant,
+                AuthPolicy::Subscribes => *role != Role::ReadOnly,
+                AuthPolicy::Operator => false,
+                AuthPolicy::Everything | AuthPolicy::Fleet => *role == Role::ReadOnly,
             };
-            let request = http.request(method(&route.method), world.url(&filled(&route.path)));
-            let response = request.header("authorization", shown(bearer)).send().await.unwrap();
+            let request = http.request(method(&route.method), world.url(&example_path(&route.path)));
+            let response = request
+                .header("authorization", auth_header(bearer))
+                .send()
+                .await
+                .unwrap();
             let status = response.status().as_u16();
             assert_eq!(status != 403, allowed, "{:?} {role:?}: {status}", route.path);
         }
@@ -159,7 +163,7 @@ async fn tenant_accesses_only_its_own_resources() {
     );
     let (red, blue) = (world.client(Some(&red)), world.client(Some(&blue)));
     let lease = red
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order())
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &lease_request())
         .await
         .unwrap()
         .body
@@ -210,7 +214,7 @@ async fn tenant_accesses_only_its_own_resources() {
         ["blue"]
     );
 
-    let mut for_red = order();
+    let mut for_red = lease_request();
     for_red.tenant = Some(name("red"));
     assert_eq!(
         status_of(
@@ -236,7 +240,7 @@ async fn event_stream_hides_other_tenants() {
     let red = world.client(Some(&world.token(Role::Tenant, Some("red"), None)));
     let blue = world.client(Some(&world.token(Role::Subscriber, Some("blue"), None)));
     let lease = red
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order())
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &lease_request())
         .await
         .unwrap()
         .body
@@ -250,11 +254,11 @@ async fn event_stream_hides_other_tenants() {
         .unwrap()
         .body
         .events;
-    let about = |event: &holdfast_client::wire::event::CloudEvent| event.subject.clone().unwrap_or_default();
-    assert!(mine.iter().any(|event| about(event) == lease.to_string()));
+    let subject = |event: &holdfast_client::wire::event::CloudEvent| event.subject.clone().unwrap_or_default();
+    assert!(mine.iter().any(|event| subject(event) == lease.to_string()));
     assert!(
         mine.iter()
-            .all(|event| [lease.to_string(), "red".to_owned(), String::new()].contains(&about(event)))
+            .all(|event| [lease.to_string(), "red".to_owned(), String::new()].contains(&subject(event)))
     );
     for query in ["", "&topic=lease,placement,billing", &format!("&lease={lease}")] {
         let page = blue
@@ -276,13 +280,13 @@ async fn event_stream_hides_other_tenants() {
 #[tokio::test]
 async fn no_response_leaks_a_secret() {
     let world = World::start().await;
-    let marker = shown(&world.operator).rsplit('.').next().unwrap().to_owned();
+    let marker = auth_header(&world.operator).rsplit('.').next().unwrap().to_owned();
     let http = world.http();
     let mut texts = String::new();
     for route in table().into_iter().filter(|route| route.path != "/v1/events") {
-        let request = http.request(method(&route.method), world.url(&filled(&route.path)));
+        let request = http.request(method(&route.method), world.url(&example_path(&route.path)));
         let response = request
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
             .send()
             .await
             .unwrap();
@@ -310,7 +314,7 @@ async fn no_response_leaks_a_secret() {
         ] {
             let request = http
                 .post(world.url(path))
-                .header("authorization", shown(&world.operator))
+                .header("authorization", auth_header(&world.operator))
                 .body(body);
             texts.push_str(&request.send().await.unwrap().text().await.unwrap());
         }
@@ -333,22 +337,22 @@ async fn no_response_leaks_a_secret() {
 async fn unknown_token_and_wrong_secret_get_the_same_error() {
     let world = World::start().await;
     let now = Timestamp(world.wall_ms());
-    let stranger = BearerToken::generate(&OsEntropy);
-    let text = shown(&stranger).replace(
-        &format!("{:016x}", stranger.id.0),
+    let unknown = BearerToken::generate(&OsEntropy);
+    let text = auth_header(&unknown).replace(
+        &format!("{:016x}", unknown.id.0),
         &format!("{:016x}", world.operator.id.0),
     );
     let wrong: BearerToken = text.trim_start_matches("Bearer ").parse().unwrap();
     let state = holdfast_storage::machine::State::clone(&world.state());
-    let told = |bearer: &BearerToken| {
-        judge(&state, bearer, now)
+    let detail = |bearer: &BearerToken| {
+        verify(&state, bearer, now)
             .unwrap_err()
             .problem()
             .detail
             .replace(&bearer.id.to_string(), "ID")
     };
-    assert_eq!(told(&stranger), told(&wrong));
-    assert!(judge(&state, &world.operator, now).is_ok());
+    assert_eq!(detail(&unknown), detail(&wrong));
+    assert!(verify(&state, &world.operator, now).is_ok());
 }
 
 #[tokio::test]
@@ -359,29 +363,29 @@ async fn unauthenticated_connections_do_not_starve_authenticated_ones() {
     })
     .await;
     let address = world.address.parse().unwrap();
-    let mut crowd = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..500 {
         let socket = TcpSocket::new_v4().unwrap();
         // Use a different source address from the client below.
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-        crowd.push(socket.connect(address).await.unwrap());
+        connections.push(socket.connect(address).await.unwrap());
     }
     let client = world.client(Some(&world.operator));
     client.get::<Value>("/v1/cluster").await.unwrap();
-    let strangers = world.api().strangers.taken();
-    assert!(strangers <= 10, "{strangers} of 500 connections hold a permit");
-    drop(crowd);
+    let admitted = world.api().unauthenticated.taken();
+    assert!(admitted <= 10, "{admitted} of 500 connections hold a permit");
+    drop(connections);
 }
 
 #[tokio::test]
 async fn a_metrics_token_reads_metrics_and_nothing_else() {
     let world = World::start().await;
     for level in 2..=holdfast_proto::version::LATEST {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
-    let (token, http) = (shown(&world.token(Role::Metrics, None, None)), world.http());
-    for route in table().into_iter().filter(|route| route.needs != Needs::Nothing) {
-        let request = http.request(method(&route.method), world.url(&filled(&route.path)));
+    let (token, http) = (auth_header(&world.token(Role::Metrics, None, None)), world.http());
+    for route in table().into_iter().filter(|route| route.needs != AuthPolicy::Nothing) {
+        let request = http.request(method(&route.method), world.url(&example_path(&route.path)));
         let response = request.header("authorization", &token).send().await.unwrap();
         let expected = if route.path == "/metrics" { 200 } else { 403 };
         assert_eq!(response.status(), expected, "{}", route.path);

@@ -8,99 +8,106 @@ use holdfast_client::wire::event::{EventPage, SchemaList};
 use holdfast_proto::event::{Event, EventRecord};
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
+use crate::backend::CommittedState;
 use crate::event::present;
 use crate::testing::World;
 
 /// Validates a value against the subset of JSON Schema that the API uses. Unknown keywords fail, so that none is
 /// silently skipped.
-fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
-    let Some(words) = schema.as_object() else {
+fn validate(value: &Value, schema: &Value, root: &Value) -> Result<(), String> {
+    let Some(keywords) = schema.as_object() else {
         return if *schema == true {
             Ok(())
         } else {
             Err(format!("unexpected value {value}"))
         };
     };
-    for (word, said) in words {
-        let all = || said.as_array().unwrap().iter();
-        let fits = |schema: &&Value| adheres(value, schema, whole).is_ok();
-        match word.as_str() {
+    for (keyword, argument) in keywords {
+        let all = || argument.as_array().unwrap().iter();
+        let fits = |schema: &&Value| validate(value, schema, root).is_ok();
+        match keyword.as_str() {
             "$ref" => {
-                let place = said.as_str().unwrap().strip_prefix('#').unwrap();
-                adheres(
+                let pointer = argument.as_str().unwrap().strip_prefix('#').unwrap();
+                validate(
                     value,
-                    whole.pointer(place).ok_or(format!("unresolved reference {said}"))?,
-                    whole,
+                    root.pointer(pointer)
+                        .ok_or(format!("unresolved reference {argument}"))?,
+                    root,
                 )?;
             }
             "type" => {
-                let kinds = said.as_array().cloned().unwrap_or(vec![said.clone()]);
-                if !kinds.iter().any(|kind| is_a(value, kind.as_str().unwrap())) {
-                    return Err(format!("{value} is not of type {said}"));
+                let kinds = argument.as_array().cloned().unwrap_or(vec![argument.clone()]);
+                if !kinds.iter().any(|kind| has_type(value, kind.as_str().unwrap())) {
+                    return Err(format!("{value} is not of type {argument}"));
                 }
             }
-            "enum" if !all().any(|one| one == value) => return Err(format!("{value} is not in {said}")),
-            "allOf" => all().try_for_each(|part| adheres(value, part, whole))?,
+            "enum" if !all().any(|one| one == value) => return Err(format!("{value} is not in {argument}")),
+            "allOf" => all().try_for_each(|part| validate(value, part, root))?,
             "oneOf" if all().filter(fits).count() != 1 => {
-                return Err(format!("{value} does not match exactly one of {said}"));
+                return Err(format!("{value} does not match exactly one of {argument}"));
             }
-            "anyOf" if !all().any(|part| fits(&part)) => return Err(format!("{value} matches none of {said}")),
+            "anyOf" if !all().any(|part| fits(&part)) => return Err(format!("{value} matches none of {argument}")),
             "required" => {
                 if let Some(missing) = all().find(|name| value.get(name.as_str().unwrap()).is_none()) {
                     return Err(format!("{value} has no {missing}"));
                 }
             }
-            "properties" | "propertyNames" | "additionalProperties" => members_adhere(value, word, schema, whole)?,
+            "properties" | "propertyNames" | "additionalProperties" => {
+                validate_properties(value, keyword, schema, root)?
+            }
             "items" => {
                 let before = schema["prefixItems"].as_array().map_or(0, Vec::len);
                 for item in value.as_array().into_iter().flatten().skip(before) {
-                    adheres(item, said, whole)?;
+                    validate(item, argument, root)?;
                 }
             }
             "prefixItems" => {
                 for (item, schema) in value.as_array().into_iter().flatten().zip(all()) {
-                    adheres(item, schema, whole)?;
+                    validate(item, schema, root)?;
                 }
             }
-            "minimum" if value.as_f64().is_some_and(|value| value < said.as_f64().unwrap()) => {
-                return Err(format!("{value} is below {said}"));
+            "minimum" if value.as_f64().is_some_and(|value| value < argument.as_f64().unwrap()) => {
+                return Err(format!("{value} is below {argument}"));
             }
             "pattern" | "minLength" | "maxLength" => match value.as_str() {
-                Some(text) if !text_adheres(text, word, said) => return Err(format!("{value} violates {word} {said}")),
+                Some(text) if !is_valid_string(text, keyword, argument) => {
+                    return Err(format!("{value} violates {keyword} {argument}"));
+                }
                 _ => {}
             },
             "enum" | "oneOf" | "anyOf" | "minimum" | "maximum" | "format" | "description" | "title" | "$schema"
             | "$id" | "$defs" | "default" => {}
-            other => return Err(format!("unsupported keyword {other}: {said}")),
+            other => return Err(format!("unsupported keyword {other}: {argument}")),
         }
     }
     Ok(())
 }
 
-fn members_adhere(value: &Value, word: &str, schema: &Value, whole: &Value) -> Result<(), String> {
+fn validate_properties(value: &Value, keyword: &str, schema: &Value, root: &Value) -> Result<(), String> {
     for (name, member) in value.as_object().into_iter().flatten() {
-        let judged = match (word, schema["properties"].get(name)) {
-            ("propertyNames", _) => adheres(&json!(name), &schema[word], whole),
-            ("properties", Some(own)) => adheres(member, own, whole),
-            ("additionalProperties", None) => adheres(member, &schema[word], whole),
+        let result = match (keyword, schema["properties"].get(name)) {
+            ("propertyNames", _) => validate(&json!(name), &schema[keyword], root),
+            ("properties", Some(own)) => validate(member, own, root),
+            ("additionalProperties", None) => validate(member, &schema[keyword], root),
             _ => Ok(()),
         };
-        judged.map_err(|error| format!("{name}: {error}"))?;
+        result.map_err(|error| format!("{name}: {error}"))?;
     }
     Ok(())
 }
 
-fn text_adheres(text: &str, word: &str, said: &Value) -> bool {
+fn is_valid_string(text: &str, keyword: &str, argument: &Value) -> bool {
     let length = text.chars().count() as u64;
-    match word {
-        "pattern" => regex_lite::Regex::new(said.as_str().unwrap()).unwrap().is_match(text),
-        "minLength" => length >= said.as_u64().unwrap(),
-        _ => length <= said.as_u64().unwrap(),
+    match keyword {
+        "pattern" => regex_lite::Regex::new(argument.as_str().unwrap())
+            .unwrap()
+            .is_match(text),
+        "minLength" => length >= argument.as_u64().unwrap(),
+        _ => length <= argument.as_u64().unwrap(),
     }
 }
 
-fn is_a(value: &Value, kind: &str) -> bool {
+fn has_type(value: &Value, kind: &str) -> bool {
     match kind {
         "null" => value.is_null(),
         "boolean" => value.is_boolean(),
@@ -151,7 +158,7 @@ async fn every_event_matches_its_schema() {
         );
         let data = serde_json::to_value(&event.data).unwrap();
         let schema = &schemas[name];
-        adheres(&data, schema, schema).unwrap_or_else(|error| panic!("{name}: {error}\n{schema}"));
+        validate(&data, schema, schema).unwrap_or_else(|error| panic!("{name}: {error}\n{schema}"));
     }
 }
 
@@ -166,7 +173,7 @@ async fn schemas_reject_fields_of_the_wrong_type() {
             let mut wrong = data.clone();
             wrong[field] = if value.is_boolean() { json!(7) } else { json!(true) };
             assert!(
-                adheres(&wrong, schema, schema).is_err(),
+                validate(&wrong, schema, schema).is_err(),
                 "field {field} of {} accepts the wrong type",
                 record.event.name()
             );

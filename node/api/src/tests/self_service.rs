@@ -14,8 +14,8 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::LEVEL_MAX;
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
-use crate::testing::{World, name, shown};
+use crate::backend::CommittedState;
+use crate::testing::{World, auth_header, name};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -23,7 +23,7 @@ const DAY_MS: u64 = 86_400_000;
 async fn world() -> (Arc<World>, BearerToken, BearerToken) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let [red, blue] = ["red", "blue"].map(|tenant| {
         let quota = Quota { devices_max: 8 };
@@ -51,7 +51,7 @@ fn sign_in(world: &World, person: &str) -> BearerToken {
         token,
         person: person.to_owned(),
     });
-    world.say(Command::Set { setting });
+    world.apply_as_node(Command::Set { setting });
     bearer
 }
 
@@ -59,7 +59,11 @@ async fn send(world: &World, bearer: &BearerToken, line: &str, body: Value) -> (
     let (method, path) = line.split_once(' ').unwrap();
     let request = world.http().request(method.parse().unwrap(), world.url(path));
     let request = if body.is_null() { request } else { request.json(&body) };
-    let response = request.header("authorization", shown(bearer)).send().await.unwrap();
+    let response = request
+        .header("authorization", auth_header(bearer))
+        .send()
+        .await
+        .unwrap();
     (response.status().as_u16(), response.json().await.unwrap())
 }
 
@@ -70,8 +74,8 @@ async fn get(world: &World, bearer: &BearerToken, path: &str) -> Value {
 }
 
 async fn lease(world: &World, bearer: &BearerToken, devices: u32) -> Option<LeaseId> {
-    let order = json!({ "devices": devices, "duration_ms": 60_000, "command": ["true"] });
-    let (_, body) = send(world, bearer, "POST /v1/leases", order).await;
+    let request = json!({ "devices": devices, "duration_ms": 60_000, "command": ["true"] });
+    let (_, body) = send(world, bearer, "POST /v1/leases", request).await;
     body["lease"].as_str()?.parse().ok()
 }
 
@@ -122,9 +126,9 @@ async fn offers_count_what_a_new_lease_could_get_at_the_tenants_price() {
 async fn a_tenant_manages_only_its_own_tokens() {
     let (world, red, blue) = world().await;
     let session = sign_in(&world, "user@example.org");
-    let create = async |bearer: &BearerToken, mut order: Value| {
-        order["kind"] = json!(if order["role"] == "worker" { "join" } else { "access" });
-        send(&world, bearer, "POST /v1/tokens", order).await
+    let create = async |bearer: &BearerToken, mut request: Value| {
+        request["kind"] = json!(if request["role"] == "worker" { "join" } else { "access" });
+        send(&world, bearer, "POST /v1/tokens", request).await
     };
     let (_, of_red) = create(&red, json!({ "role": "tenant" })).await;
     let red_expires = world.state().access_tokens.get(&red.id).unwrap().token.expires;
@@ -137,7 +141,7 @@ async fn a_tenant_manages_only_its_own_tokens() {
         );
     }
     let child: BearerToken = of_red["token"].as_str().unwrap().parse().unwrap();
-    for (bearer, order, status, cause) in [
+    for (bearer, request, status, cause) in [
         (&red, json!({ "role": "operator" }), 403, "read-only or subscriber"),
         (&red, json!({ "role": "worker" }), 403, "only access tokens"),
         (
@@ -166,7 +170,7 @@ async fn a_tenant_manages_only_its_own_tokens() {
         ),
         (&child, json!({ "role": "tenant" }), 403, "cannot create others"),
     ] {
-        let (got, problem) = create(bearer, order).await;
+        let (got, problem) = create(bearer, request).await;
         assert!(
             got == status && problem["detail"].as_str().unwrap().contains(cause),
             "{problem}"
@@ -195,7 +199,7 @@ async fn recent_events_are_the_streams_in_reverse_at_any_page_size() {
         let lease = lease(&world, bearer, 1).await.unwrap();
         world.run(lease);
         for _ in 0..300 {
-            world.say(Command::KeepTime);
+            world.apply_as_node(Command::KeepTime);
         }
         world.finish(lease, 0);
     }
@@ -319,7 +323,7 @@ async fn the_audit_log_has_each_request_and_sign_in_once_and_no_digest() {
 async fn a_tenant_cannot_choose_the_id_of_its_token() {
     let (world, red, _) = world().await;
     let state = world.state();
-    let caller = crate::auth::judge(&state, &red, Timestamp(world.wall_ms())).unwrap();
+    let caller = crate::auth::verify(&state, &red, Timestamp(world.wall_ms())).unwrap();
     let chosen = AccessToken {
         token: holdfast_proto::id::TokenId(world.api().parts().node.0),
         ..state.access_tokens.get(&red.id).unwrap().token.clone()

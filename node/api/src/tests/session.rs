@@ -15,10 +15,10 @@ use holdfast_proto::time::Timestamp;
 use reqwest::{Method, Response};
 use serde_json::{Value, json};
 
-use super::document::furnished;
+use super::document::populated_world;
 use crate::auth::cookie::promote;
-use crate::backend::Committed;
-use crate::testing::{World, shown};
+use crate::backend::CommittedState;
+use crate::testing::{World, auth_header};
 
 async fn send(world: &World, method: Method, path: &str, headers: &[(&str, &str)]) -> Response {
     let mut request = world.http().request(method, world.url(path));
@@ -34,7 +34,13 @@ fn set_cookie(response: &Response) -> &str {
 
 /// Starts a session and returns its `name=value`.
 async fn sign_in(world: &World, bearer: &BearerToken) -> String {
-    let response = send(world, Method::POST, "/v1/session", &[("authorization", &shown(bearer))]).await;
+    let response = send(
+        world,
+        Method::POST,
+        "/v1/session",
+        &[("authorization", &auth_header(bearer))],
+    )
+    .await;
     let (cookie, attributes) = set_cookie(&response).split_once("; ").unwrap();
     assert!(cookie.starts_with("__Host-"), "{cookie}");
     assert!(attributes.starts_with("Path=/; Secure; HttpOnly; SameSite=Strict"));
@@ -66,7 +72,7 @@ fn sso_token(world: &World) -> BearerToken {
     };
     let person = "member@example.com".to_owned();
     let setting = Setting::SignIn { token, person }.into();
-    world.say(Command::Set { setting });
+    world.apply_as_node(Command::Set { setting });
     bearer
 }
 
@@ -124,7 +130,7 @@ async fn an_http2_request_has_its_authority_in_the_uri_and_several_cookie_header
         .body(Body::empty())
         .unwrap();
     promote(&world.api(), &mut request).unwrap();
-    assert_eq!(request.headers()["authorization"], shown(&world.operator));
+    assert_eq!(request.headers()["authorization"], auth_header(&world.operator));
 }
 
 #[tokio::test]
@@ -145,7 +151,7 @@ async fn clusters_on_one_host_keep_their_own_sessions_without_a_quorum() {
 
 #[tokio::test]
 async fn signing_out_always_clears_the_cookie_and_revokes_only_single_sign_on() {
-    let (world, ..) = furnished().await;
+    let (world, ..) = populated_world().await;
     let pasted = sign_in(&world, &world.operator).await;
     assert_eq!(sign_out(&world, &pasted).await.status(), 200);
     assert_eq!(show(&world, &pasted).await["role"], "operator");

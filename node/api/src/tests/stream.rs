@@ -19,7 +19,7 @@ use holdfast_proto::time::Timestamp;
 use reqwest::Method;
 
 use crate::Limits;
-use crate::testing::{World, name, shown};
+use crate::testing::{World, auth_header, name};
 
 fn note(world: &World, text: &str) {
     world.operate(Command::Annotate {
@@ -28,13 +28,13 @@ fn note(world: &World, text: &str) {
     });
 }
 
-/// Reads a stream until it ends or contains `seen`.
-async fn read_until(response: reqwest::Response, seen: &str) -> String {
+/// Reads a stream until it ends or contains `needle`.
+async fn read_until(response: reqwest::Response, needle: &str) -> String {
     let mut text = String::new();
     let mut bytes = response.bytes_stream();
     while let Some(chunk) = bytes.next().await {
         text.push_str(&String::from_utf8_lossy(&chunk.unwrap()));
-        if text.contains(seen) {
+        if text.contains(needle) {
             break;
         }
     }
@@ -51,12 +51,12 @@ async fn stream_resumes_after_its_last_event_without_a_leader() {
     let http = world.http();
     let open = || {
         http.get(world.url("/v1/events?after=0"))
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
     };
     let whole = read_until(open().send().await.unwrap(), "note 4").await;
     let ids: Vec<&str> = whole.lines().filter_map(|line| line.strip_prefix("id: ")).collect();
-    let place = ids.iter().position(|_| true).unwrap();
-    assert_eq!(place, 0);
+    let position = ids.iter().position(|_| true).unwrap();
+    assert_eq!(position, 0);
     // Resume from the ID of the event that carries `note 2`.
     let (before, _) = whole.split_once("note 2").unwrap();
     let last = before.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap();
@@ -126,7 +126,7 @@ async fn every_event_type_is_streamed_intact_under_its_topic() {
     let kinds: BTreeSet<&str> = written.iter().map(|record| record.event.name()).collect();
     let all: BTreeSet<&str> = Event::TABLE.iter().map(|(_, name, _)| *name).collect();
     assert_eq!(kinds, all, "the golden file must cover every event type");
-    world.tell(written.clone());
+    world.append_events(written.clone());
 
     let client = world.client(Some(&world.operator));
     let before = Cursor {
@@ -203,14 +203,14 @@ async fn cursor_at_the_compaction_boundary_misses_nothing() {
         note(&world, &format!("note {at}"));
     }
     let last = world.state_cursor();
-    let cut = Cursor {
+    let boundary = Cursor {
         index: last.index - 2,
         sub: 0,
     };
-    world.compact(cut);
+    world.compact(boundary);
     let client = world.client(Some(&world.operator));
-    let at_the_cut = format!("/v1/events?limit=9&after={cut}");
-    let page = client.get::<EventPage>(&at_the_cut);
+    let at_boundary = format!("/v1/events?limit=9&after={boundary}");
+    let page = client.get::<EventPage>(&at_boundary);
     let indexes: Vec<u64> = page
         .await
         .unwrap()
@@ -220,7 +220,7 @@ async fn cursor_at_the_compaction_boundary_misses_nothing() {
         .map(|event| event.id.index)
         .collect();
     assert_eq!(indexes, [last.index - 1, last.index]);
-    let before = format!("/v1/events?limit=9&after={}.0", cut.index - 1);
+    let before = format!("/v1/events?limit=9&after={}.0", boundary.index - 1);
     let error = client.get::<EventPage>(&before).await.unwrap_err();
     assert_eq!(error.problem().unwrap().code, "compacted");
 }
@@ -229,33 +229,33 @@ async fn cursor_at_the_compaction_boundary_misses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backlog_and_concurrent_writes_stream_without_a_gap() {
     const BACKLOG: usize = 3_000;
-    const MEANWHILE: usize = 600;
+    const CONCURRENT: usize = 600;
     let world = World::start().await;
     for at in 0..BACKLOG {
         note(&world, &format!("old {at}"));
     }
     let writes = world.clone();
     let writer = tokio::task::spawn_blocking(move || {
-        for at in 0..MEANWHILE {
+        for at in 0..CONCURRENT {
             note(&writes, &format!("new {at}"));
         }
     });
     let client = world.client(Some(&world.operator));
     let mut stream = client.events("type=annotated", Some(Cursor::default()));
-    let mut told = Vec::new();
-    while told.len() < BACKLOG + MEANWHILE {
+    let mut received = Vec::new();
+    while received.len() < BACKLOG + CONCURRENT {
         match stream.next().await.unwrap() {
-            Item::Event(event) => told.push(event),
+            Item::Event(event) => received.push(event),
             Item::Bookmark(_) => {}
             other @ Item::Compacted(_) => panic!("{other:?}"),
         }
     }
     writer.await.unwrap();
-    assert!(told.windows(2).all(|pair| pair[1].id.index == pair[0].id.index + 1));
-    let Event::Annotated { text, .. } = &told[BACKLOG + MEANWHILE - 1].data else {
-        panic!("{told:?}")
+    assert!(received.windows(2).all(|pair| pair[1].id.index == pair[0].id.index + 1));
+    let Event::Annotated { text, .. } = &received[BACKLOG + CONCURRENT - 1].data else {
+        panic!("{received:?}")
     };
-    assert_eq!(*text, format!("new {}", MEANWHILE - 1));
+    assert_eq!(*text, format!("new {}", CONCURRENT - 1));
 }
 
 /// A lagging node must catch up before it serves a page, or else report the page's age.
@@ -263,22 +263,22 @@ async fn backlog_and_concurrent_writes_stream_without_a_gap() {
 async fn page_includes_acknowledged_writes_or_reports_staleness() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let lacked = Command::Annotate {
+    let unapplied = Command::Annotate {
         subject: name("tests"),
         text: "acknowledged elsewhere".to_owned(),
     };
-    world.lacks.lock().unwrap().push(lacked);
-    let page = async |asked: &str| {
-        let path = format!("/v1/events?limit=9&after=0&type=annotated{asked}");
-        let answer = client.get::<EventPage>(&path).await;
-        answer.map(|answer| (answer.body.events.len(), answer.age_ms))
+    world.lacks.lock().unwrap().push(unapplied);
+    let page = async |query: &str| {
+        let path = format!("/v1/events?limit=9&after=0&type=annotated{query}");
+        let response = client.get::<EventPage>(&path).await;
+        response.map(|response| (response.body.events.len(), response.age_ms))
     };
     assert_eq!(page("&consistency=stale").await.unwrap(), (0, Some(0)));
     assert_eq!(page("").await.unwrap(), (1, None));
     world.leaderless.store(true, Ordering::SeqCst);
     assert_eq!(page("").await.unwrap(), (1, Some(7_000)));
-    let refused = page("&consistency=linearizable").await.unwrap_err();
-    assert_eq!(refused.problem().unwrap().code, "not-fresh");
+    let error = page("&consistency=linearizable").await.unwrap_err();
+    assert_eq!(error.problem().unwrap().code, "not-fresh");
 }
 
 /// Monitoring must not depend on the quorum that it monitors.
@@ -342,7 +342,7 @@ async fn stalled_subscriber_gets_a_resume_cursor() {
     let http = world.http();
     let open = http
         .get(world.url("/v1/events?after=0"))
-        .header("authorization", shown(&world.operator));
+        .header("authorization", auth_header(&world.operator));
     let response = open.send().await.unwrap();
     // Do not read until the server ends the stream: its queue and the socket buffers have then been full for
     // `slow_after`.
@@ -356,10 +356,10 @@ async fn stalled_subscriber_gets_a_resume_cursor() {
         .lines()
         .filter_map(|line| line.strip_prefix("id: ")?.parse().ok())
         .collect();
-    let (told, given) = ids.split_last().unwrap();
+    let (resume_after, received) = ids.split_last().unwrap();
     assert_eq!(
-        Some(told),
-        given.last(),
+        Some(resume_after),
+        received.last(),
         "the resume cursor must be that of the last delivered event"
     );
 }
@@ -383,18 +383,18 @@ async fn slow_subscriber_is_disconnected_and_resumes_without_loss() {
         .http()
         .get(world.url("/v1/events?after=0&type=annotated"))
         .header("accept", "application/x-ndjson")
-        .header("authorization", shown(&world.operator));
-    let mut pieces = open.send().await.unwrap().bytes_stream();
-    let mut given = Vec::new();
+        .header("authorization", auth_header(&world.operator));
+    let mut chunks = open.send().await.unwrap().bytes_stream();
+    let mut received = Vec::new();
     // Read slowly until the server ends the stream.
     while world.open_streams() > 0 {
-        given.extend_from_slice(&pieces.next().await.unwrap().unwrap());
+        received.extend_from_slice(&chunks.next().await.unwrap().unwrap());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    while let Some(piece) = pieces.next().await {
-        given.extend_from_slice(&piece.unwrap());
+    while let Some(chunk) = chunks.next().await {
+        received.extend_from_slice(&chunk.unwrap());
     }
-    let lines = String::from_utf8(given).unwrap();
+    let lines = String::from_utf8(received).unwrap();
     let lines: Vec<serde_json::Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let cursor = |text: &serde_json::Value| text.as_str().unwrap().parse::<Cursor>().unwrap();
     let events = lines.iter().filter(|line| line["note"].is_null());
@@ -436,14 +436,14 @@ async fn invalid_queries_are_rejected_with_a_hint() {
         ("topic=leases", "bad-request", "lease, placement"),
         ("consistency=new", "bad-request", "linearizable"),
     ];
-    for (query, code, says) in cases {
+    for (query, code, hint) in cases {
         let error = client
             .get::<EventPage>(&format!("/v1/events?limit=5&{query}"))
             .await
             .unwrap_err();
         let problem = error.problem().unwrap();
         assert!(
-            problem.code == code && problem.detail.contains(says),
+            problem.code == code && problem.detail.contains(hint),
             "{query}: {problem:?}"
         );
     }
@@ -473,7 +473,7 @@ async fn a_stream_ends_as_soon_as_its_token_is_revoked() {
     let open = world
         .http()
         .get(world.url("/v1/events?from=now"))
-        .header("authorization", shown(&reader));
+        .header("authorization", auth_header(&reader));
     let response = open.send().await.unwrap();
     note(&world, "seen");
     world.operate(Command::RevokeToken { token: reader.id });
@@ -490,7 +490,7 @@ async fn stream_ends_at_the_revocation_event_even_if_the_state_lags() {
     let world = World::start().await;
     let reader = world.token(Role::Subscriber, None, None);
     let before = world.state_cursor();
-    let told = |ahead: u64, event: Event| EventRecord {
+    let record = |ahead: u64, event: Event| EventRecord {
         cursor: Cursor {
             index: before.index + ahead,
             sub: 0,
@@ -499,19 +499,19 @@ async fn stream_ends_at_the_revocation_event_even_if_the_state_lags() {
         request: None,
         event,
     };
-    let noted = |text: &str| Event::Annotated {
+    let annotation = |text: &str| Event::Annotated {
         subject: name("tests"),
         text: text.to_owned(),
     };
-    world.tell([
-        told(1, noted("seen")),
-        told(2, Event::TokenRevoked { token: reader.id }),
-        told(3, noted("secret")),
+    world.append_events([
+        record(1, annotation("seen")),
+        record(2, Event::TokenRevoked { token: reader.id }),
+        record(3, annotation("secret")),
     ]);
     let open = world
         .http()
         .get(world.url(&format!("/v1/events?after={before}")))
-        .header("authorization", shown(&reader));
+        .header("authorization", auth_header(&reader));
     let whole = read_until(open.send().await.unwrap(), "event: token-ended").await;
     assert!(whole.contains("seen") && !whole.contains("secret"), "{whole}");
     let next = format!("event: token-ended\nid: {}.0\n", before.index + 1);
@@ -525,29 +525,29 @@ async fn events_skipped_by_every_node_are_reported_once() {
         note(&world, &format!("note {at}"));
     }
     let through = Cursor { index: 5, sub: 0 };
-    world.step_over(through);
+    world.install_snapshot(through);
     let client = world.client(Some(&world.operator));
     let error = client.get::<EventPage>("/v1/events?limit=5&after=0").await.unwrap_err();
     assert_eq!(error.problem().unwrap().code, "reset");
     let mut stream = client.events("", Some(Cursor::default()));
-    let mut told = Vec::new();
+    let mut gaps = Vec::new();
     loop {
         match stream.next().await.unwrap() {
-            Item::Compacted(next) => told.push(next),
+            Item::Compacted(next) => gaps.push(next),
             Item::Event(event) => break assert!(event.id > through),
             Item::Bookmark(_) => {}
         }
     }
-    assert_eq!(told, [through]);
+    assert_eq!(gaps, [through]);
 }
 
 #[tokio::test]
 async fn workload_log_is_followed_to_its_end() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+    let request = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
     let lease = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &request)
         .await
         .unwrap()
         .body
@@ -573,17 +573,17 @@ async fn workload_log_is_followed_to_its_end() {
     let raw = world
         .http()
         .get(world.url(&format!("/v1/leases/{lease}/logs?after=0:1:4")))
-        .header("authorization", shown(&world.operator));
+        .header("authorization", auth_header(&world.operator));
     assert_eq!(raw.send().await.unwrap().text().await.unwrap(), "two\nthree");
 }
 
-/// Reads a gzip stream until its decompressed text contains `seen`.
-async fn unzip_until(response: reqwest::Response, seen: &str) -> (Vec<u8>, String) {
+/// Reads a gzip stream until its decompressed text contains `needle`.
+async fn unzip_until(response: reqwest::Response, needle: &str) -> (Vec<u8>, String) {
     assert_eq!(response.headers()["content-encoding"], "gzip");
     assert_eq!(response.headers()["vary"], "accept-encoding");
     let (mut zipped, mut text) = (Vec::new(), String::new());
     let mut bytes = response.bytes_stream();
-    while !text.contains(seen) {
+    while !text.contains(needle) {
         zipped.extend_from_slice(&bytes.next().await.unwrap().unwrap());
         text = unzipped(&zipped);
     }
@@ -603,7 +603,7 @@ async fn gzip_flushes_each_event_and_shrinks_pages() {
     let world = World::start().await;
     let open = |path: &str| {
         let request = world.http().get(world.url(path));
-        request.header("authorization", shown(&world.operator))
+        request.header("authorization", auth_header(&world.operator))
     };
     let zip = |path: &str| open(path).header("accept-encoding", "gzip, br");
     for accept in ["text/event-stream", "application/x-ndjson"] {
@@ -641,30 +641,30 @@ async fn telemetry_expiry_is_reported_only_to_its_subscribers() {
     let floor = world.expire_telemetry();
     note(&world, "after");
     let client = world.client(Some(&world.operator));
-    for (query, told) in [
+    for (query, expected) in [
         ("", None),
         ("topic=cluster", None),
         ("topic=cluster,telemetry", Some(floor)),
         ("type=annotated,rollup-reported", Some(floor)),
     ] {
-        let (mut stream, mut seen) = (client.events(query, Some(Cursor::default())), Vec::new());
-        while seen.last().is_none_or(|text| text != "after") {
+        let (mut stream, mut needle) = (client.events(query, Some(Cursor::default())), Vec::new());
+        while needle.last().is_none_or(|text| text != "after") {
             match stream.next().await.unwrap() {
-                Item::Compacted(next) => seen.push(next.to_string()),
+                Item::Compacted(next) => needle.push(next.to_string()),
                 Item::Event(event) => {
                     if let Event::Annotated { text, .. } = event.data {
-                        seen.push(text);
+                        needle.push(text);
                     }
                 }
                 Item::Bookmark(_) => {}
             }
         }
         assert_eq!(
-            seen.concat(),
-            format!("before{}after", told.map(|at| at.to_string()).unwrap_or_default())
+            needle.concat(),
+            format!("before{}after", expected.map(|at| at.to_string()).unwrap_or_default())
         );
         let page: EventPage = client.get(&format!("/v1/events?limit=99&{query}")).await.unwrap().body;
-        assert_eq!(page.telemetry_expired, told);
+        assert_eq!(page.telemetry_expired, expected);
     }
     let error = client.get::<serde_json::Value>("/v1/state?at=2").await.unwrap_err();
     assert_eq!(error.problem().unwrap().code, "compacted");

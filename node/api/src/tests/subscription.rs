@@ -17,14 +17,14 @@ use holdfast_proto::tenant::{Quota, Role};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::backend::Committed;
+use crate::backend::CommittedState;
 use crate::testing::{World, name};
 
 /// Starts a test cluster at a version that supports subscriptions, and returns an operator's client.
 async fn world() -> (Arc<World>, Client) {
     let world = World::start().await;
     for level in [2, 3] {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let client = world.client(Some(&world.operator));
     (world, client)
@@ -44,15 +44,15 @@ fn text(event: &CloudEvent) -> String {
     }
 }
 
-async fn make(client: &Client, order: Value) -> Result<Applied, ClientError> {
-    let made = client.command::<Applied>(Method::POST, "/v1/subscriptions", &order);
-    Ok(made.await?.body)
+async fn create(client: &Client, request: Value) -> Result<Applied, ClientError> {
+    let response = client.command::<Applied>(Method::POST, "/v1/subscriptions", &request);
+    Ok(response.await?.body)
 }
 
 async fn acknowledge(client: &Client, name: &str, through: impl ToString) -> Result<u64, ClientError> {
-    let said = json!({ "through": through.to_string() });
+    let body = json!({ "through": through.to_string() });
     let path = format!("/v1/subscriptions/{name}/cursor");
-    Ok(client.command::<Applied>(Method::PUT, &path, &said).await?.body.index)
+    Ok(client.command::<Applied>(Method::PUT, &path, &body).await?.body.index)
 }
 
 /// Reads a subscription's unacknowledged events.
@@ -68,16 +68,16 @@ fn code_of(error: &ClientError) -> &str {
 #[tokio::test]
 async fn subscriber_resumes_after_its_acknowledged_cursor() {
     let (world, client) = world().await;
-    make(&client, json!({ "name": "notes", "type": "annotated" }))
+    create(&client, json!({ "name": "notes", "type": "annotated" }))
         .await
         .unwrap();
     for at in 0..5 {
         note(&world, &format!("note {at}"));
     }
-    let told = page(&client, "notes").await;
-    let texts: Vec<String> = told.events.iter().map(text).collect();
+    let delivered = page(&client, "notes").await;
+    let texts: Vec<String> = delivered.events.iter().map(text).collect();
     assert_eq!(texts, ["note 0", "note 1", "note 2", "note 3", "note 4"]);
-    acknowledge(&client, "notes", told.events[2].id).await.unwrap();
+    acknowledge(&client, "notes", delivered.events[2].id).await.unwrap();
 
     let mut stream = client.events("subscription=notes", None);
     let mut again = Vec::new();
@@ -87,8 +87,8 @@ async fn subscriber_resumes_after_its_acknowledged_cursor() {
         }
     }
     assert_eq!(again, ["note 3", "note 4"]);
-    let refused = acknowledge(&client, "notes", told.events[1].id).await.unwrap_err();
-    assert_eq!(code_of(&refused), "acknowledged-beyond");
+    let error = acknowledge(&client, "notes", delivered.events[1].id).await.unwrap_err();
+    assert_eq!(code_of(&error), "acknowledged-beyond");
     let later = world.state_cursor();
     let future = Cursor {
         index: later.index + 50,
@@ -103,7 +103,7 @@ async fn subscriber_resumes_after_its_acknowledged_cursor() {
 #[tokio::test]
 async fn subscription_is_served_without_a_leader() {
     let (world, client) = world().await;
-    make(&client, json!({ "name": "notes", "type": "annotated" }))
+    create(&client, json!({ "name": "notes", "type": "annotated" }))
         .await
         .unwrap();
     note(&world, "one");
@@ -120,8 +120,10 @@ async fn subscription_is_served_without_a_leader() {
 #[tokio::test]
 async fn acknowledgement_events_are_opt_in() {
     let (world, client) = world().await;
-    make(&client, json!({ "name": "all", "from": "start" })).await.unwrap();
-    make(&client, json!({ "name": "acks", "type": "events-acknowledged" }))
+    create(&client, json!({ "name": "all", "from": "start" }))
+        .await
+        .unwrap();
+    create(&client, json!({ "name": "acks", "type": "events-acknowledged" }))
         .await
         .unwrap();
     let remembered = world.state().requests.len();
@@ -157,17 +159,17 @@ async fn only_the_owning_tenant_or_an_operator_may_use_a_subscription() {
     let blue = world.client(Some(&world.token(Role::Subscriber, Some("blue"), None)));
     let other = world.client(Some(&world.token(Role::Tenant, Some("default"), None)));
     let reader = world.client(Some(&world.token(Role::ReadOnly, Some("blue"), None)));
-    make(&blue, json!({ "name": "mine" })).await.unwrap();
-    make(&operator, json!({ "name": "bills", "topic": "billing,lease" }))
+    create(&blue, json!({ "name": "mine" })).await.unwrap();
+    create(&operator, json!({ "name": "bills", "topic": "billing,lease" }))
         .await
         .unwrap();
 
     for others in ["default", "*"] {
-        let order = json!({ "name": "theirs", "tenant": others });
-        let refused = make(&blue, order).await.unwrap_err();
+        let request = json!({ "name": "theirs", "tenant": others });
+        let rejected = create(&blue, request).await.unwrap_err();
         assert!(
-            ["not-allowed", "bad-request"].contains(&code_of(&refused)),
-            "{refused:?}"
+            ["not-allowed", "bad-request"].contains(&code_of(&rejected)),
+            "{rejected:?}"
         );
     }
 
@@ -188,15 +190,15 @@ async fn only_the_owning_tenant_or_an_operator_may_use_a_subscription() {
     let at = world.state_cursor();
     let unknown = acknowledge(&other, "mine", at).await.unwrap_err();
     assert_eq!(code_of(&unknown), "subscription-unknown");
-    for (client, refused) in [(&other, "mine/cursor?owner=blue"), (&reader, "mine/cursor")] {
-        let path = format!("/v1/subscriptions/{refused}");
-        let said = json!({ "through": at.to_string() });
-        let error = client.command::<Applied>(Method::PUT, &path, &said).await.unwrap_err();
-        assert_eq!(code_of(&error), "not-allowed", "{refused}");
+    for (client, rejected) in [(&other, "mine/cursor?owner=blue"), (&reader, "mine/cursor")] {
+        let path = format!("/v1/subscriptions/{rejected}");
+        let body = json!({ "through": at.to_string() });
+        let error = client.command::<Applied>(Method::PUT, &path, &body).await.unwrap_err();
+        assert_eq!(code_of(&error), "not-allowed", "{rejected}");
     }
     let path = "/v1/subscriptions/mine/cursor?owner=blue";
-    let said = json!({ "through": at.to_string() });
-    operator.command::<Applied>(Method::PUT, path, &said).await.unwrap();
+    let body = json!({ "through": at.to_string() });
+    operator.command::<Applied>(Method::PUT, path, &body).await.unwrap();
     let shown = blue
         .get::<SubscriptionView>("/v1/subscriptions/mine")
         .await
@@ -209,9 +211,9 @@ async fn only_the_owning_tenant_or_an_operator_may_use_a_subscription() {
 async fn invalid_subscription_requests_are_rejected() {
     let (world, client) = world().await;
     let old = World::start().await;
-    let early = make(&old.client(Some(&old.operator)), json!({ "name": "early" })).await;
+    let early = create(&old.client(Some(&old.operator)), json!({ "name": "early" })).await;
     assert_eq!(code_of(&early.unwrap_err()), "level-too-low");
-    for (order, code) in [
+    for (request, code) in [
         (json!({ "name": "a", "topic": "leases" }), "bad-request"),
         (json!({ "name": "a", "type": "lease-over" }), "bad-request"),
         (json!({ "name": "a", "from": "yesterday" }), "bad-request"),
@@ -219,18 +221,18 @@ async fn invalid_subscription_requests_are_rejected() {
         (json!({ "name": "a", "colour": "red" }), "bad-request"),
         (json!({}), "bad-request"),
     ] {
-        let refused = make(&client, order.clone()).await.unwrap_err();
-        assert_eq!(code_of(&refused), code, "{order}");
+        let error = create(&client, request.clone()).await.unwrap_err();
+        assert_eq!(code_of(&error), code, "{request}");
     }
-    make(&client, json!({ "name": "a" })).await.unwrap();
-    let again = make(&client, json!({ "name": "a" })).await.unwrap_err();
+    create(&client, json!({ "name": "a" })).await.unwrap();
+    let again = create(&client, json!({ "name": "a" })).await.unwrap_err();
     assert_eq!(code_of(&again), "subscription-exists");
     for (path, code) in [
         ("/v1/events?limit=1&subscription=b", "subscription-unknown"),
         ("/v1/events?limit=1&subscription=a&topic=lease", "bad-request"),
     ] {
-        let refused = client.get::<EventPage>(path).await.unwrap_err();
-        assert_eq!(code_of(&refused), code, "{path}");
+        let error = client.get::<EventPage>(path).await.unwrap_err();
+        assert_eq!(code_of(&error), code, "{path}");
     }
     let (nothing, a) = (json!({}), "/v1/subscriptions/a");
     client.command::<Applied>(Method::DELETE, a, &nothing).await.unwrap();
@@ -240,7 +242,7 @@ async fn invalid_subscription_requests_are_rejected() {
 #[tokio::test]
 async fn subscription_lag_is_a_metric() {
     let (world, client) = world().await;
-    make(&client, json!({ "name": "bills", "from": "start" }))
+    create(&client, json!({ "name": "bills", "from": "start" }))
         .await
         .unwrap();
     acknowledge(&client, "bills", world.state_cursor()).await.unwrap();

@@ -33,16 +33,16 @@ use tokio::time::{sleep, timeout};
 use crate::delivery::SigningSecret;
 use crate::testing::{World, name};
 
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Posted {
+struct WebhookRequest {
     id: String,
     at_s: u64,
     signature: String,
     body: Bytes,
 }
 
-impl Posted {
+impl WebhookRequest {
     fn event(&self) -> Event {
         serde_json::from_slice::<CloudEvent>(&self.body).unwrap().data
     }
@@ -52,7 +52,7 @@ impl Posted {
 struct Receiver {
     url: String,
     status: Arc<AtomicU16>,
-    posts: UnboundedReceiver<Posted>,
+    posts: UnboundedReceiver<WebhookRequest>,
 }
 
 impl Receiver {
@@ -61,26 +61,26 @@ impl Receiver {
         let url = format!("http://{}/in", listener.local_addr().unwrap());
         let (sender, posts) = unbounded_channel();
         let status = Arc::new(AtomicU16::new(204));
-        let answer = status.clone();
-        let take = move |headers: HeaderMap, body: Bytes| {
+        let response_status = status.clone();
+        let handler = move |headers: HeaderMap, body: Bytes| {
             let text = |name: &str| headers[name].to_str().unwrap().to_owned();
-            let posted = Posted {
+            let posted = WebhookRequest {
                 id: text("webhook-id"),
                 at_s: text("webhook-timestamp").parse().unwrap(),
                 signature: text("webhook-signature"),
                 body,
             };
             let _ = sender.send(posted);
-            let status = StatusCode::from_u16(answer.load(Ordering::SeqCst)).unwrap();
+            let status = StatusCode::from_u16(response_status.load(Ordering::SeqCst)).unwrap();
             std::future::ready(status)
         };
-        let router = Router::new().route("/in", post(take));
+        let router = Router::new().route("/in", post(handler));
         tokio::spawn(async move { axum::serve(listener, router).await });
         Self { url, status, posts }
     }
 
-    async fn next(&mut self) -> Posted {
-        timeout(WITHIN, self.posts.recv())
+    async fn next(&mut self) -> WebhookRequest {
+        timeout(TIMEOUT, self.posts.recv())
             .await
             .expect("timed out waiting for a delivery")
             .unwrap()
@@ -90,7 +90,7 @@ impl Receiver {
 async fn world() -> (Arc<World>, Client) {
     let world = World::start().await;
     for level in 2..=LEVEL_MAX {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let client = world.client(Some(&world.operator));
     (world, client)
@@ -103,13 +103,13 @@ fn note(world: &World, text: &str) {
     });
 }
 
-async fn make(client: &Client, url: &str, subscription: Value) -> Result<WebhookMade, ClientError> {
-    let order = json!({ "url": url, "subscription": subscription });
-    Ok(client.command(Method::POST, "/v1/webhooks", &order).await?.body)
+async fn create(client: &Client, url: &str, subscription: Value) -> Result<WebhookMade, ClientError> {
+    let request = json!({ "url": url, "subscription": subscription });
+    Ok(client.command(Method::POST, "/v1/webhooks", &request).await?.body)
 }
 
-async fn say(client: &Client, webhook: &str, what: &str) {
-    let path = format!("/v1/webhooks/{webhook}/{what}");
+async fn post_action(client: &Client, webhook: &str, action: &str) {
+    let path = format!("/v1/webhooks/{webhook}/{action}");
     client
         .command::<Applied>(Method::POST, &path, &json!({}))
         .await
@@ -117,18 +117,18 @@ async fn say(client: &Client, webhook: &str, what: &str) {
 }
 
 /// Polls the webhook until it meets a condition.
-async fn until(client: &Client, webhook: &str, is: impl Fn(&WebhookView) -> bool) -> WebhookView {
+async fn wait_until(client: &Client, webhook: &str, condition: impl Fn(&WebhookView) -> bool) -> WebhookView {
     let path = format!("/v1/webhooks/{webhook}");
-    let asking = async {
+    let poll = async {
         loop {
             let view: WebhookView = client.get(&path).await.unwrap().body;
-            if is(&view) {
+            if condition(&view) {
                 return view;
             }
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(WITHIN, asking)
+    timeout(TIMEOUT, poll)
         .await
         .expect("timed out waiting for the webhook's state")
 }
@@ -137,8 +137,8 @@ async fn until(client: &Client, webhook: &str, is: impl Fn(&WebhookView) -> bool
 async fn events_are_delivered_in_order_and_signed() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
-    let made = make(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" })).await;
-    let secret = signing(&made.unwrap().secret);
+    let created = create(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" })).await;
+    let secret = parse_secret(&created.unwrap().secret);
     let mut ids = Vec::new();
     for at in 0..5 {
         note(&world, &format!("note {at}"));
@@ -152,7 +152,7 @@ async fn events_are_delivered_in_order_and_signed() {
     ids.dedup();
     assert_eq!(ids.len(), 5);
     let last = world.state_cursor();
-    until(&client, "notes", |view| {
+    wait_until(&client, "notes", |view| {
         view.acknowledged >= last && view.status == "delivering"
     })
     .await;
@@ -163,7 +163,7 @@ async fn rotation_changes_the_signature_and_keeps_the_cursor() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
     let subscription = json!({ "name": "notes", "type": "annotated" });
-    let old = make(&client, &receiver.url, subscription).await.unwrap().secret;
+    let old = create(&client, &receiver.url, subscription).await.unwrap().secret;
     note(&world, "signed as before");
     receiver.next().await;
 
@@ -177,7 +177,7 @@ async fn rotation_changes_the_signature_and_keeps_the_cursor() {
     while !matches!(posted.event(), Event::Annotated { text, .. } if text == "signed twice") {
         posted = receiver.next().await;
     }
-    let sign = |text: &str| signing(text).sign(&posted.id, posted.at_s, &posted.body);
+    let sign = |text: &str| parse_secret(text).sign(&posted.id, posted.at_s, &posted.body);
     assert_eq!(posted.signature, format!("{} {}", sign(&new), sign(&old)));
 
     // Without an overlap, no earlier secret signs.
@@ -187,7 +187,7 @@ async fn rotation_changes_the_signature_and_keeps_the_cursor() {
     while !matches!(posted.event(), Event::Annotated { text, .. } if text == "signed once") {
         posted = receiver.next().await;
     }
-    let secret = signing(&last.unwrap().body.secret);
+    let secret = parse_secret(&last.unwrap().body.secret);
     assert_eq!(posted.signature, secret.sign(&posted.id, posted.at_s, &posted.body));
 }
 
@@ -197,9 +197,9 @@ async fn a_receiver_that_is_gone_gets_nothing_until_a_retry() {
     let mut receiver = Receiver::listen().await;
     receiver.status.store(410, Ordering::SeqCst);
     let subscription = json!({ "name": "notes", "type": "annotated" });
-    make(&client, &receiver.url, subscription).await.unwrap();
+    create(&client, &receiver.url, subscription).await.unwrap();
     note(&world, "kept");
-    let refused = receiver.next().await;
+    let rejected = receiver.next().await;
     let paused = async {
         loop {
             let view: WebhookView = client.get("/v1/webhooks/notes").await.unwrap().body;
@@ -208,18 +208,18 @@ async fn a_receiver_that_is_gone_gets_nothing_until_a_retry() {
             }
         }
     };
-    let view = timeout(WITHIN, paused).await.unwrap();
+    let view = timeout(TIMEOUT, paused).await.unwrap();
     assert_eq!((view.status.as_str(), view.waiting.unwrap().next_ms), ("gone", None));
     receiver.status.store(204, Ordering::SeqCst);
     let retry = client
         .command::<Applied>(Method::POST, "/v1/webhooks/notes/retry", &())
         .await;
     retry.unwrap();
-    assert_eq!(receiver.next().await.id, refused.id);
+    assert_eq!(receiver.next().await.id, rejected.id);
 }
 
 /// Parses a secret in its `whsec_` form.
-fn signing(text: &str) -> SigningSecret {
+fn parse_secret(text: &str) -> SigningSecret {
     let secret = STANDARD.decode(text.strip_prefix("whsec_").unwrap()).unwrap();
     SigningSecret::new(Secret::new(secret.try_into().unwrap()))
 }
@@ -228,19 +228,19 @@ fn signing(text: &str) -> SigningSecret {
 async fn failed_delivery_blocks_later_events_and_keeps_its_id() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
-    make(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" }))
+    create(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" }))
         .await
         .unwrap();
     receiver.status.store(500, Ordering::SeqCst);
     note(&world, "first");
     note(&world, "second");
     let first = receiver.next().await.id;
-    let view = until(&client, "notes", |view| view.status == "retrying").await;
+    let view = wait_until(&client, "notes", |view| view.status == "retrying").await;
     let waiting = view.waiting.unwrap();
     assert!(waiting.reason.contains("status 500") && waiting.next_ms > Some(waiting.at_ms));
 
     receiver.status.store(200, Ordering::SeqCst);
-    say(&client, "notes", "test").await;
+    post_action(&client, "notes", "test").await;
     let mut posted = receiver.next().await;
     // Skip retries of the first event.
     while posted.id == first && !matches!(posted.event(), Event::Annotated { text, .. } if text == "second") {
@@ -253,7 +253,7 @@ async fn failed_delivery_blocks_later_events_and_keeps_its_id() {
     receiver.status.store(404, Ordering::SeqCst);
     note(&world, "third");
     let third = receiver.next().await.id;
-    let waiting = until(&client, "notes", |view| view.waiting.is_some())
+    let waiting = wait_until(&client, "notes", |view| view.waiting.is_some())
         .await
         .waiting
         .unwrap();
@@ -266,22 +266,22 @@ async fn failed_delivery_blocks_later_events_and_keeps_its_id() {
         attempts: 36,
         reason: waiting.reason,
     }));
-    world.say(Command::ReportDelivery { key, delivery });
+    world.apply_as_node(Command::ReportDelivery { key, delivery });
     receiver.status.store(200, Ordering::SeqCst);
-    assert_eq!(until(&client, "notes", |_| true).await.dead_letters.len(), 1);
-    say(&client, "notes", "retry").await;
+    assert_eq!(wait_until(&client, "notes", |_| true).await.dead_letters.len(), 1);
+    post_action(&client, "notes", "retry").await;
     while receiver.next().await.id != third {}
-    until(&client, "notes", |view| view.dead_letters.is_empty()).await;
+    wait_until(&client, "notes", |view| view.dead_letters.is_empty()).await;
 }
 
 #[tokio::test]
 async fn unresponsive_receiver_does_not_block_others() {
     let (world, client) = world().await;
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", silent.local_addr().unwrap());
+    let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", unresponsive.local_addr().unwrap());
     let mut receiver = Receiver::listen().await;
-    make(&client, &url, json!({ "name": "silent" })).await.unwrap();
-    make(&client, &receiver.url, json!({ "name": "well", "type": "annotated" }))
+    create(&client, &url, json!({ "name": "silent" })).await.unwrap();
+    create(&client, &receiver.url, json!({ "name": "well", "type": "annotated" }))
         .await
         .unwrap();
     for at in 0..300 {
@@ -303,7 +303,7 @@ async fn webhook_is_scoped_to_its_tenant_and_stops_with_its_token() {
     world.operate(quota(8));
     let token = world.token(Role::Subscriber, Some("blue"), None);
     let blue = world.client(Some(&token));
-    make(&blue, &receiver.url, json!({ "name": "mine" })).await.unwrap();
+    create(&blue, &receiver.url, json!({ "name": "mine" })).await.unwrap();
     note(&world, "not for blue");
     world.operate(quota(9));
     assert!(matches!(receiver.next().await.event(), Event::TenantSet { quota, .. } if quota.devices_max == 9));
@@ -324,14 +324,14 @@ async fn webhook_is_scoped_to_its_tenant_and_stops_with_its_token() {
 async fn invalid_webhook_requests_are_rejected_with_a_hint() {
     let (world, client) = world().await;
     let old = World::start().await;
-    let early = make(
+    let early = create(
         &old.client(Some(&old.operator)),
         "https://hooks.example/",
         json!({ "name": "a" }),
     )
     .await;
     assert_eq!(early.unwrap_err().problem().unwrap().code, "level-too-low");
-    for (url, subscription, code, says) in [
+    for (url, subscription, code, hint) in [
         ("https://10.0.0.1/", json!({ "name": "a" }), "bad-request", "networks"),
         (
             "https://169.254.169.254/",
@@ -359,19 +359,19 @@ async fn invalid_webhook_requests_are_rejected_with_a_hint() {
             "at most",
         ),
     ] {
-        let refused = make(&client, url, subscription).await.unwrap_err();
-        let problem = refused.problem().unwrap();
+        let rejected = create(&client, url, subscription).await.unwrap_err();
+        let problem = rejected.problem().unwrap();
         assert!(
-            problem.code == code && problem.detail.contains(says),
+            problem.code == code && problem.detail.contains(hint),
             "{url}: {problem:?}"
         );
     }
     // Errors that appear only on delivery are reported too.
-    make(&client, "http://127.0.0.1:1/", json!({ "name": "a" }))
+    create(&client, "http://127.0.0.1:1/", json!({ "name": "a" }))
         .await
         .unwrap();
     note(&world, "one");
-    let view = until(&client, "a", |view| view.waiting.is_some()).await;
+    let view = wait_until(&client, "a", |view| view.waiting.is_some()).await;
     assert!(view.waiting.unwrap().reason.contains("refused"));
     let metrics = client.text("/metrics").await.unwrap();
     let tries = "holdfast_webhook_failed_attempts{owner=\"\",subscription=\"a\"} ";
@@ -383,11 +383,11 @@ async fn a_receiver_gets_no_environment_values() {
     let (_world, client) = world().await;
     let mut receiver = Receiver::listen().await;
     let subscription = json!({ "name": "leases", "type": "lease-requested" });
-    make(&client, &receiver.url, subscription).await.unwrap();
-    let mut order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
-    order.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
+    create(&client, &receiver.url, subscription).await.unwrap();
+    let mut request = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+    request.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
     client
-        .command::<Value>(Method::POST, "/v1/leases", &order)
+        .command::<Value>(Method::POST, "/v1/leases", &request)
         .await
         .unwrap();
     let Event::LeaseRequested(requested) = receiver.next().await.event() else {
@@ -407,7 +407,7 @@ async fn expired_telemetry_is_one_dead_letter_for_its_subscribers() {
     note(&world, "after");
     for (name, types, letters) in [("notes", "annotated", 0), ("both", "annotated,rollup-reported", 1)] {
         let mut receiver = Receiver::listen().await;
-        make(
+        create(
             &client,
             &receiver.url,
             json!({ "name": name, "type": types, "from": "start" }),
@@ -417,6 +417,6 @@ async fn expired_telemetry_is_one_dead_letter_for_its_subscribers() {
         for expected in ["before", "after"] {
             assert!(matches!(receiver.next().await.event(), Event::Annotated { text, .. } if text == expected));
         }
-        until(&client, name, |view| view.dead_letters.len() == letters).await;
+        wait_until(&client, name, |view| view.dead_letters.len() == letters).await;
     }
 }

@@ -27,9 +27,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::Limits;
-use crate::testing::{DEVICES, World, shown};
+use crate::testing::{DEVICES, World, auth_header};
 
-fn order(devices: u32) -> LeaseOrder {
+fn lease_request(devices: u32) -> LeaseOrder {
     LeaseOrder::new(devices, 3_600_000, vec!["true".to_owned()])
 }
 
@@ -44,14 +44,14 @@ fn code_of(error: &ClientError) -> String {
 async fn lease_is_created_shown_renewed_and_released() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let answer = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order(2))
+    let response = client
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &lease_request(2))
         .await
         .unwrap();
-    let lease = answer.body.lease;
+    let lease = response.body.lease;
     assert_eq!(
-        (answer.index, lease.index),
-        (Some(answer.body.index), answer.body.index)
+        (response.index, lease.index),
+        (Some(response.body.index), response.body.index)
     );
 
     let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await.unwrap().body;
@@ -74,7 +74,7 @@ async fn lease_is_created_shown_renewed_and_released() {
         .await
         .unwrap()
         .body;
-    assert!(renewed.index > answer.body.index);
+    assert!(renewed.index > response.body.index);
     client
         .command::<Applied>(Method::DELETE, &format!("/v1/leases/{lease}"), &json!({}))
         .await
@@ -91,7 +91,7 @@ async fn lease_is_created_shown_renewed_and_released() {
     assert!(history.lines.iter().any(|line| line.text.contains("on n1")));
 }
 
-async fn leased(client: &Client, order: &LeaseOrder) -> Result<LeaseId, ClientError> {
+async fn create_lease(client: &Client, order: &LeaseOrder) -> Result<LeaseId, ClientError> {
     let accepted = client
         .command::<LeaseAccepted>(Method::POST, "/v1/leases", order)
         .await?;
@@ -113,19 +113,19 @@ async fn fractional_gpus_are_leased_shown_and_priced_from_cluster_version_2() {
     let client = world.client(Some(&world.operator));
     let part = |share_milli| LeaseOrder {
         share_milli: Some(share_milli),
-        ..order(1)
+        ..lease_request(1)
     };
     assert_eq!(
-        code_of(&leased(&client, &part(400)).await.unwrap_err()),
+        code_of(&create_lease(&client, &part(400)).await.unwrap_err()),
         code::LEVEL_TOO_LOW
     );
-    world.say(Command::RaiseMachineLevel { level: 2 });
+    world.apply_as_node(Command::RaiseMachineLevel { level: 2 });
     assert_eq!(
-        code_of(&leased(&client, &part(1000)).await.unwrap_err()),
+        code_of(&create_lease(&client, &part(1000)).await.unwrap_err()),
         "out-of-range"
     );
-    let first = leased(&client, &part(400)).await.unwrap();
-    let second = leased(&client, &part(600)).await.unwrap();
+    let first = create_lease(&client, &part(400)).await.unwrap();
+    let second = create_lease(&client, &part(600)).await.unwrap();
     world.run(first);
     world.run(second);
     let gpus: GpuList = client.get("/v1/gpus").await.unwrap().body;
@@ -138,7 +138,7 @@ async fn fractional_gpus_are_leased_shown_and_priced_from_cluster_version_2() {
     );
 
     let view: LeaseView = client.get(&format!("/v1/leases/{first}")).await.unwrap().body;
-    let (whole, quoted) = (rate(&client, &order(1)).await, rate(&client, &part(400)).await);
+    let (whole, quoted) = (rate(&client, &lease_request(1)).await, rate(&client, &part(400)).await);
     assert_eq!((view.share_milli, view.micros_per_hour), (Some(400), Some(quoted)));
     assert_eq!(quoted, whole * 4 / 10);
     let history: LeaseHistory = client.get(&format!("/v1/leases/{first}/events")).await.unwrap().body;
@@ -153,13 +153,13 @@ async fn fractional_gpus_are_leased_shown_and_priced_from_cluster_version_2() {
 async fn losing_a_leased_gpu_does_not_underflow_the_free_count() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let answer = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order(u32::from(DEVICES)))
+    let response = client
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &lease_request(u32::from(DEVICES)))
         .await
         .unwrap();
-    world.run(answer.body.lease);
+    world.run(response.body.lease);
     let lost = DeviceId([1; 16]);
-    world.say(Command::ReportHealth {
+    world.apply_as_node(Command::ReportHealth {
         node: world.node,
         edges: vec![HealthEdge {
             device: lost,
@@ -177,7 +177,7 @@ async fn losing_a_leased_gpu_does_not_underflow_the_free_count() {
     let gone = gpus.iter().find(|gpu| gpu.id == lost).unwrap();
     assert_eq!(
         (gone.grade, gone.xid, gone.lease),
-        (Grade::Missing, Some(79), Some(answer.body.lease))
+        (Grade::Missing, Some(79), Some(response.body.lease))
     );
     let metrics = client.text("/metrics").await.unwrap();
     assert!(
@@ -194,9 +194,15 @@ async fn losing_a_leased_gpu_does_not_underflow_the_free_count() {
         "{page:?}"
     );
     // The lost GPU no longer counts as capacity.
-    let refused = client.query::<Quote>("/v1/quotes", &order(u32::from(DEVICES))).await;
-    assert_eq!(code_of(&refused.unwrap_err()), "cannot-fit");
-    let quote = client.query::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
+    let rejected = client
+        .query::<Quote>("/v1/quotes", &lease_request(u32::from(DEVICES)))
+        .await;
+    assert_eq!(code_of(&rejected.unwrap_err()), "cannot-fit");
+    let quote = client
+        .query::<Quote>("/v1/quotes", &lease_request(1))
+        .await
+        .unwrap()
+        .body;
     assert_eq!(quote.offers[0].free, 0);
 }
 
@@ -204,15 +210,15 @@ async fn losing_a_leased_gpu_does_not_underflow_the_free_count() {
 async fn accrued_cost_stops_at_expiry_or_the_cap() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let mut capped = order(2);
+    let mut capped = lease_request(2);
     capped.cap_micros = Some(1_000_000);
     let mut leases = Vec::new();
-    for order in [order(2), capped] {
+    for order in [lease_request(2), capped] {
         let accepted: LeaseAccepted = client.command(Method::POST, "/v1/leases", &order).await.unwrap().body;
         world.run(accepted.lease);
         leases.push(accepted.lease);
     }
-    let seen = async |lease| {
+    let accrued = async |lease| {
         let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await.unwrap().body;
         let bill: Bill = client.get(&format!("/v1/leases/{lease}/bill")).await.unwrap().body;
         assert_eq!(
@@ -232,7 +238,7 @@ async fn accrued_cost_stops_at_expiry_or_the_cap() {
     // Two GPUs for 0.1 h at $2.50/h each.
     world.jump(Duration::from_secs(360));
     for lease in &leases {
-        let (so_far, ran_ms) = seen(*lease).await;
+        let (so_far, ran_ms) = accrued(*lease).await;
         assert!(
             ran_ms >= 360_000 && so_far.abs_diff(ran_ms * 5_000_000 / 3_600_000) <= 1,
             "{so_far} after {ran_ms}"
@@ -240,8 +246,8 @@ async fn accrued_cost_stops_at_expiry_or_the_cap() {
     }
     // Neither lease has been ended, but one has expired and the other has reached its cap.
     world.jump(Duration::from_secs(36_000));
-    assert_eq!(seen(leases[0]).await.0, 5_000_000);
-    assert_eq!(seen(leases[1]).await.0, 1_000_000);
+    assert_eq!(accrued(leases[0]).await.0, 5_000_000);
+    assert_eq!(accrued(leases[1]).await.0, 1_000_000);
     let list = client.get::<LeaseList>("/v1/leases").await.unwrap().body.leases;
     assert_eq!(list.iter().map(|lease| lease.so_far_micros).sum::<u64>(), 6_000_000);
     // Without a leader the node cannot know what still runs, so it reports the cost as of its last update.
@@ -261,11 +267,11 @@ async fn accrued_cost_stops_at_expiry_or_the_cap() {
 async fn cost_does_not_accrue_under_a_leader_without_quorum() {
     let world = World::start().await;
     for level in 2..=silence::LEVEL {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let client = world.client(Some(&world.operator));
     let accepted: LeaseAccepted = client
-        .command(Method::POST, "/v1/leases", &order(2))
+        .command(Method::POST, "/v1/leases", &lease_request(2))
         .await
         .unwrap()
         .body;
@@ -289,13 +295,17 @@ async fn devices_of_an_unreachable_node_are_not_free() {
     let free = async || {
         let node = client.get::<NodeList>("/v1/nodes").await.unwrap().body.nodes.remove(0);
         let cluster = client.get::<ClusterView>("/v1/cluster").await.unwrap().body;
-        let quote = client.query::<Quote>("/v1/quotes", &order(1)).await.unwrap().body;
+        let quote = client
+            .query::<Quote>("/v1/quotes", &lease_request(1))
+            .await
+            .unwrap()
+            .body;
         let metrics = client.text("/metrics").await.unwrap();
         let shown = metrics.contains("holdfast_devices{model=\"h100\",free=\"true\"} 8");
         (node.devices_free, cluster.devices_free, quote.offers[0].free, shown)
     };
     assert_eq!(free().await, (8, 8, 8, true));
-    world.say(Command::MarkNodeUnreachable {
+    world.apply_as_node(Command::MarkNodeUnreachable {
         node: world.node,
         generation: Generation(1),
     });
@@ -310,25 +320,25 @@ async fn devices_of_an_unreachable_node_are_not_free() {
 async fn unsatisfiable_request_names_the_blocking_constraint() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let mut zone = order(2);
+    let mut zone = lease_request(2);
     zone.zones = vec!["elsewhere".parse().unwrap()];
-    let mut memory = order(2);
+    let mut memory = lease_request(2);
     memory.memory_mib_per_device = 512_001;
-    let mut cpu = order(8);
+    let mut cpu = lease_request(8);
     cpu.cpu_milli_per_device = 64_000;
-    for (order, told) in [
+    for (order, expected) in [
         (zone, "8 would fit without \"zone elsewhere\""),
         (memory, "8 would fit without \"512001 MiB of memory per GPU\""),
         (cpu, "8 would fit without \"64000m CPU per GPU\""),
     ] {
         for path in ["/v1/leases", "/v1/quotes", "/v1/previews"] {
-            let refused = match path {
+            let rejected = match path {
                 "/v1/leases" => client.command::<Value>(Method::POST, path, &order).await,
                 path => client.query::<Value>(path, &order).await,
             };
-            let refused = refused.unwrap_err();
-            assert_eq!(code_of(&refused), "cannot-fit", "{path}");
-            assert!(refused.to_string().contains(told), "{path}: {refused}");
+            let rejected = rejected.unwrap_err();
+            assert_eq!(code_of(&rejected), "cannot-fit", "{path}");
+            assert!(rejected.to_string().contains(expected), "{path}: {rejected}");
         }
     }
 }
@@ -337,7 +347,7 @@ async fn unsatisfiable_request_names_the_blocking_constraint() {
 async fn omitted_quota_is_unchanged() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let holds = async |order: Value| {
+    let set_quota = async |order: Value| {
         client
             .command::<Applied>(Method::PUT, "/v1/tenants/blue", &order)
             .await
@@ -349,10 +359,10 @@ async fn omitted_quota_is_unchanged() {
             .unwrap()
             .devices_max
     };
-    assert_eq!(holds(json!({})).await, None, "a new tenant has no quota");
-    assert_eq!(holds(json!({ "devices_max": 4 })).await, Some(4));
-    assert_eq!(holds(json!({})).await, Some(4));
-    assert_eq!(holds(json!({ "devices_max": null })).await, None);
+    assert_eq!(set_quota(json!({})).await, None, "a new tenant has no quota");
+    assert_eq!(set_quota(json!({ "devices_max": 4 })).await, Some(4));
+    assert_eq!(set_quota(json!({})).await, Some(4));
+    assert_eq!(set_quota(json!({ "devices_max": null })).await, None);
     let page: EventPage = client
         .get("/v1/events?limit=1000&after=0&topic=security")
         .await
@@ -374,12 +384,12 @@ async fn a_retry_with_the_same_request_id_makes_no_second_lease() {
         random: 7,
     };
     let first: LeaseAccepted = client
-        .command_as(request, Method::POST, "/v1/leases", &order(1))
+        .command_as(request, Method::POST, "/v1/leases", &lease_request(1))
         .await
         .unwrap()
         .body;
     let second: LeaseAccepted = client
-        .command_as(request, Method::POST, "/v1/leases", &order(1))
+        .command_as(request, Method::POST, "/v1/leases", &lease_request(1))
         .await
         .unwrap()
         .body;
@@ -396,7 +406,7 @@ async fn lost_response_is_retried_and_the_command_applied_once() {
     world.mute.store(true, Ordering::SeqCst);
     let client = world.client(Some(&world.operator));
     let accepted = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order(1))
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &lease_request(1))
         .await
         .unwrap()
         .body;
@@ -411,19 +421,19 @@ async fn lost_response_is_retried_and_the_command_applied_once() {
 async fn retried_reservation_does_not_conflict_with_itself() {
     let world = World::start().await;
     for level in 2..=4 {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     world.mute.store(true, Ordering::SeqCst);
     let client = world.client(Some(&world.operator));
     let order = json!({ "devices": DEVICES, "duration_ms": 3_600_000 });
-    let made: ReservationAccepted = client
+    let created: ReservationAccepted = client
         .command(Method::POST, "/v1/reservations", &order)
         .await
         .unwrap()
         .body;
     let list: ReservationList = client.get("/v1/reservations").await.unwrap().body;
     let ids: Vec<_> = list.reservations.iter().map(|one| one.id).collect();
-    assert_eq!(ids, [made.reservation]);
+    assert_eq!(ids, [created.reservation]);
 }
 
 #[tokio::test]
@@ -435,18 +445,18 @@ async fn without_a_leader_writes_have_an_unknown_outcome_and_stale_reads_work() 
         .with_timeout(Duration::from_millis(1));
     let request = client.new_request_id();
     let error = client
-        .command_as::<LeaseAccepted>(request, Method::POST, "/v1/leases", &order(1))
+        .command_as::<LeaseAccepted>(request, Method::POST, "/v1/leases", &lease_request(1))
         .await
         .unwrap_err();
     assert!(
-        matches!(error, ClientError::Unknown { request: told, .. } if told == request),
+        matches!(error, ClientError::Unknown { request: reported, .. } if reported == request),
         "{error:?}"
     );
 
     let http = world.http();
     let get = |path: &str| {
         http.get(world.url(path))
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
             .send()
     };
     let fresh = get("/v1/cluster").await.unwrap();
@@ -462,7 +472,7 @@ async fn without_a_leader_writes_have_an_unknown_outcome_and_stale_reads_work() 
 
     world.leaderless.store(false, Ordering::SeqCst);
     let accepted: LeaseAccepted = client
-        .command_as(request, Method::POST, "/v1/leases", &order(1))
+        .command_as(request, Method::POST, "/v1/leases", &lease_request(1))
         .await
         .unwrap()
         .body;
@@ -474,18 +484,18 @@ async fn without_a_leader_writes_have_an_unknown_outcome_and_stale_reads_work() 
 async fn invalid_lease_requests_are_rejected_with_a_hint_and_no_effect() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let mut unknown = order(1);
+    let mut unknown = lease_request(1);
     unknown.models = vec!["h900".parse().unwrap()];
-    let mut zero_time = order(1);
+    let mut zero_time = lease_request(1);
     zero_time.duration_ms = 0;
-    let mut hostile = order(1);
+    let mut hostile = lease_request(1);
     hostile.command = vec!["a\0b".to_owned()];
-    let mut endless = order(1);
+    let mut endless = lease_request(1);
     endless.duration_ms = u64::MAX;
-    for (order, code, says) in [
-        (order(0), "out-of-range", "1"),
-        (order(u32::MAX), "out-of-range", "1024"),
-        (order(u32::from(DEVICES) + 1), "cannot-fit", "8"),
+    for (order, code, hint) in [
+        (lease_request(0), "out-of-range", "1"),
+        (lease_request(u32::MAX), "out-of-range", "1024"),
+        (lease_request(u32::from(DEVICES) + 1), "cannot-fit", "8"),
         (unknown, "model-unknown", "h100"),
         (zero_time, "out-of-range", "1"),
         (endless, "out-of-range", "9600h"),
@@ -496,7 +506,7 @@ async fn invalid_lease_requests_are_rejected_with_a_hint_and_no_effect() {
             .await
             .unwrap_err();
         assert_eq!(code_of(&error), code, "{error}");
-        assert!(error.to_string().contains(says), "{error}");
+        assert!(error.to_string().contains(hint), "{error}");
         assert!(!error.to_string().contains(['\0', '\u{1b}', '\n']), "{error:?}");
     }
     let http = world.http();
@@ -512,7 +522,7 @@ async fn invalid_lease_requests_are_rejected_with_a_hint_and_no_effect() {
     ] {
         let response = http
             .post(world.url("/v1/leases"))
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
             .body(body)
             .send()
             .await
@@ -539,7 +549,7 @@ async fn invalid_lease_requests_are_rejected_with_a_hint_and_no_effect() {
 async fn oversized_bodies_are_rejected() {
     let world = World::start().await;
     let http = world.http();
-    let mut big = order(1);
+    let mut big = lease_request(1);
     big.command = vec!["x".repeat(300 * 1_024)];
     let client = world.client(Some(&world.operator));
     assert_eq!(
@@ -554,7 +564,7 @@ async fn oversized_bodies_are_rejected() {
     let huge = vec![b' '; world.limits.body_bytes_max + 1];
     let response = http
         .post(world.url("/v1/leases"))
-        .header("authorization", shown(&world.operator))
+        .header("authorization", auth_header(&world.operator))
         .body(huge)
         .send()
         .await
@@ -569,7 +579,7 @@ async fn request_id_is_validated_or_generated() {
     let post = || {
         let body = json!({"subject": "tests", "text": "x"});
         http.post(world.url("/v1/notes"))
-            .header("authorization", shown(&world.operator))
+            .header("authorization", auth_header(&world.operator))
             .json(&body)
     };
     for wrong in ["x", "1", "1-zz", "-", "99999999999999999999-0000000000000001"] {
@@ -579,9 +589,9 @@ async fn request_id_is_validated_or_generated() {
             "{wrong}"
         );
     }
-    let answer = post().send().await.unwrap();
+    let response = post().send().await.unwrap();
     assert!(
-        answer.headers()[REQUEST_ID]
+        response.headers()[REQUEST_ID]
             .to_str()
             .unwrap()
             .parse::<RequestId>()
@@ -595,7 +605,7 @@ async fn request_id_is_validated_or_generated() {
 async fn the_quote_is_what_the_bill_charges() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let mut order = order(4);
+    let mut order = lease_request(4);
     order.cap_micros = Some(5_000_000);
     let quote: Quote = client.query("/v1/quotes", &order).await.unwrap().body;
     let offer = &quote.offers[0];
@@ -605,9 +615,9 @@ async fn the_quote_is_what_the_bill_charges() {
     );
     assert_eq!((quote.most_micros, offer.capped_after_ms), (5_000_000, Some(1_800_000)));
     // An elastic lease is quoted at its maximum size.
-    let mut growing = order.clone();
-    (growing.devices, growing.devices_max, growing.cap_micros) = (1, Some(4), None);
-    let quote: Quote = client.query("/v1/quotes", &growing).await.unwrap().body;
+    let mut elastic = order.clone();
+    (elastic.devices, elastic.devices_max, elastic.cap_micros) = (1, Some(4), None);
+    let quote: Quote = client.query("/v1/quotes", &elastic).await.unwrap().body;
     assert_eq!(
         (quote.offers[0].micros_per_hour, quote.most_micros),
         (10_000_000, 10_000_000)
@@ -667,7 +677,7 @@ async fn each_plan_is_quoted_and_billed_at_its_own_price() {
         .await
         .unwrap();
     for (plan, price) in plans {
-        let mut order = order(2);
+        let mut order = lease_request(2);
         order.plan = plan;
         let quote: Quote = client.query("/v1/quotes", &order).await.unwrap().body;
         let accepted: LeaseAccepted = client.command(Method::POST, "/v1/leases", &order).await.unwrap().body;
@@ -689,8 +699,8 @@ async fn new_token_works_at_once_and_is_listed_without_its_secret() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let order = json!({"kind": "access", "role": "read-only", "note": "dashboard"});
-    let made: TokenMade = client.command(Method::POST, "/v1/tokens", &order).await.unwrap().body;
-    let reader = world.client(Some(&made.token.parse().unwrap()));
+    let created: TokenMade = client.command(Method::POST, "/v1/tokens", &order).await.unwrap().body;
+    let reader = world.client(Some(&created.token.parse().unwrap()));
     assert!(reader.get::<ClusterView>("/v1/cluster").await.is_ok());
     let join: TokenMade = client
         .command(Method::POST, "/v1/tokens", &json!({"kind": "join", "role": "worker"}))
@@ -708,10 +718,10 @@ async fn new_token_works_at_once_and_is_listed_without_its_secret() {
     assert!(
         !serde_json::to_string(&list)
             .unwrap()
-            .contains(made.token.rsplit('.').next().unwrap())
+            .contains(created.token.rsplit('.').next().unwrap())
     );
     client
-        .command::<Applied>(Method::DELETE, &format!("/v1/tokens/{}", made.id), &json!({}))
+        .command::<Applied>(Method::DELETE, &format!("/v1/tokens/{}", created.id), &json!({}))
         .await
         .unwrap();
     assert_eq!(
@@ -757,7 +767,7 @@ async fn metrics_count_the_requests_and_name_no_lease() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let lease = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order(1))
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &lease_request(1))
         .await
         .unwrap()
         .body
@@ -767,7 +777,7 @@ async fn metrics_count_the_requests_and_name_no_lease() {
     let response = world
         .http()
         .get(world.url("/metrics"))
-        .header("authorization", shown(&reader))
+        .header("authorization", auth_header(&reader))
         .send()
         .await
         .unwrap();
@@ -795,7 +805,7 @@ async fn drill_kills_only_the_leader_of_the_given_term() {
     };
     let late = drill(0).await.unwrap_err();
     assert_eq!(code_of(&late), code::NOT_LEADING);
-    let told = drill(1).await.unwrap().body;
-    assert!(told.in_ms > 0, "the kill must leave time for the response");
+    let response = drill(1).await.unwrap().body;
+    assert!(response.in_ms > 0, "the kill must leave time for the response");
     world.killed.notified().await;
 }

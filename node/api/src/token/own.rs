@@ -73,5 +73,5 @@ pub(crate) fn bounded(
 
 fn too_long(life: Option<Span>, allowed: String) -> Failure {
     let (field, given) = ("life".to_owned(), life.map(|life| life.to_string()).unwrap_or_default());
-    Failure::refused(Rejection::OutOfRange { field, given, allowed }, None)
+    Failure::rejected(Rejection::OutOfRange { field, given, allowed }, None)
 }

@@ -19,8 +19,8 @@ use super::Import;
 use crate::admission::require_active;
 use crate::auth::Caller;
 use crate::backend::JobError;
-use crate::body::{Named, Posted};
-use crate::command::rehearse;
+use crate::body::{IdempotencyKey, JsonBody};
+use crate::command::dry_run;
 use crate::problem::Failure;
 use crate::read::fresh;
 use crate::volume::{Defaults, act, find};
@@ -69,9 +69,9 @@ async fn check_unused(api: &Api, caller: &Caller, name: &VolumeName, url: &str) 
 pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
-    Posted(order): Posted<MirrorOrder>,
+    JsonBody(order): JsonBody<MirrorOrder>,
 ) -> Result<Response, Failure> {
     if let Some(url) = &order.url {
         check_unused(&api, &caller, &name, url).await?;
@@ -90,14 +90,14 @@ pub(crate) async fn check(
     State(api): State<Api>,
     caller: Caller,
     Target(name): Target,
-    Posted(order): Posted<MirrorOrder>,
+    JsonBody(order): JsonBody<MirrorOrder>,
 ) -> Result<Json<MirrorOrder>, Failure> {
     // The check uses the owner's credentials.
     if caller.is_member()
         && let state = fresh(&api).await?.state
         && state.volume(&name).is_ok()
     {
-        rehearse(&api, &caller, &state, VolumeAction::SetMirror(None).on(name.clone()))?;
+        dry_run(&api, &caller, &state, VolumeAction::SetMirror(None).on(name.clone()))?;
     }
     if let Some(url) = &order.url {
         require_active(&api, &name.tenant).await?;

@@ -23,13 +23,13 @@ use serde_json::{Value, json};
 use super::{Target, unchanged};
 use crate::admission::require_active;
 use crate::auth::Caller;
-use crate::body::{self, Named, Posted};
-use crate::command::{Done, issue, simulate};
+use crate::body::{self, IdempotencyKey, JsonBody};
+use crate::command::{AppliedCommand, issue, simulate};
 use crate::order::alias::NamesModels;
 use crate::order::claim::billed_plan;
 use crate::order::{self, OfTenant, conditions, resources, shares, tenant_of};
 use crate::problem::Failure;
-use crate::quote::{limited, powered};
+use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::fresh;
 use crate::volume::{Defaults, Step, act, find_for, outcome, sync_mounts};
 use crate::{Api, image, link, upload};
@@ -96,7 +96,7 @@ impl Launch {
         let root = Mount::new(name.kind, name.name.clone(), String::new(), true);
         let user = crate::secret::user_for(api, caller, None);
         let (mut fields, _) = image::admit_in(api, state, &tenant, user, &mut order, Some(root)).await?;
-        powered(state, &resources(order.clone()), &conditions(&order))?;
+        check_rack_power(state, &resources(order.clone()), &conditions(&order))?;
         fields.merge(&link::admit(state, &tenant, &order, &options)?);
         fields.merge(&order::fields(&order));
         fields.merge(&shares(&order, state.cluster.level));
@@ -128,8 +128,8 @@ impl Launch {
             priority: order.priority,
         };
         let fits = |length: &u64| {
-            let asked = (&wanted, &limits[..], &self.fields);
-            explain::new_lease_with_fields(state, &self.tenant, asked, right, Span(*length))
+            let demand = (&wanted, &limits[..], &self.fields);
+            explain::new_lease_with_fields(state, &self.tenant, demand, right, Span(*length))
                 .reason
                 .is_none()
         };
@@ -144,7 +144,7 @@ impl Launch {
     }
 
     fn explain(&self, state: &Machine, failure: Failure) -> Failure {
-        limited(state, &resources(self.order.clone()), &conditions(&self.order), failure)
+        explain_constraints(state, &resources(self.order.clone()), &conditions(&self.order), failure)
     }
 }
 
@@ -156,7 +156,7 @@ async fn launch(
     state: &Machine,
     name: &VolumeName,
     start: &WorkspaceStart,
-) -> Result<Done, Failure> {
+) -> Result<AppliedCommand, Failure> {
     if let Some(earlier) = outcome(state, caller, request) {
         return earlier;
     }
@@ -165,9 +165,9 @@ async fn launch(
     issue(api, caller, request, launch.command()).await
 }
 
-fn accepted(done: &Done) -> Response {
+fn accepted(done: &AppliedCommand) -> Response {
     let (lease, index) = (LeaseId::from_index(done.index), done.index);
-    done.answer(StatusCode::CREATED, &LeaseAccepted { lease, index })
+    done.respond(StatusCode::CREATED, &LeaseAccepted { lease, index })
 }
 
 fn without_image(mut start: WorkspaceStart) -> WorkspaceStart {
@@ -217,9 +217,9 @@ async fn define(
 pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Query(of): Query<OfTenant>,
-    Posted(order): Posted<WorkspaceOrder>,
+    JsonBody(order): JsonBody<WorkspaceOrder>,
 ) -> Result<Response, Failure> {
     let name = VolumeName::new(&tenant_of(&caller, of.tenant)?, VolumeKind::Workspace, &order.name);
     check_members(&order.start)?;
@@ -264,7 +264,7 @@ async fn remember(
     request: RequestId,
     name: VolumeName,
     defaults: String,
-) -> Result<Done, Failure> {
+) -> Result<AppliedCommand, Failure> {
     let (step, action) = (Step::Remember.of(request), VolumeAction::SetRequest(defaults));
     match act(&api, &caller, step, &name, action.clone()).await {
         Err(failure) if failure.problem().status >= 500 => act(&api, &caller, step, &name, action).await,
@@ -280,9 +280,9 @@ async fn remember(
 pub(crate) async fn start(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
-    Posted(members): Posted<WorkspaceStart>,
+    JsonBody(members): JsonBody<WorkspaceStart>,
 ) -> Result<Response, Failure> {
     check_members(&members)?;
     let state = fresh(&api).await?.state;
@@ -304,7 +304,7 @@ pub(crate) async fn start(
         let lease = LeaseId::from_index(done.index);
         // A task of its own outlives a client that disconnects.
         if let Ok(Err(failure)) = tokio::spawn(remember(api, caller, request, name, next)).await {
-            return Err(failure.saying(&format!(
+            return Err(failure.append_detail(&format!(
                 "; the workspace starts as {lease}, but may not remember these options"
             )));
         }
@@ -320,7 +320,7 @@ pub(crate) async fn start(
 pub(crate) async fn stop(
     State(api): State<Api>,
     caller: Caller,
-    Named(request): Named,
+    IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
 ) -> Result<Response, Failure> {
     let state = fresh(&api).await?.state;

@@ -7,7 +7,7 @@ use super::*;
 async fn billing_operator() -> (Arc<World>, Person) {
     let (world, person) = operator().await;
     for level in world.state().cluster.level + 1..=BILLING {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     assert_eq!(person.run("tenant set blue --trusted").await.code, code::DONE);
     (world, person)

@@ -14,7 +14,7 @@ use super::*;
 async fn operator_of_today() -> (Arc<World>, Person) {
     let (world, person) = operator().await;
     for level in 2..=LEVEL_MAX {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     (world, person)
 }
@@ -79,7 +79,7 @@ async fn an_operator_enables_preemption_and_limits_a_tenants_priority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_select_nodes_by_label() {
     let (world, person) = operator_of_today().await;
-    world.say(Command::ReportLabels {
+    world.apply_as_node(Command::ReportLabels {
         node: world.node,
         incarnation: Incarnation(1),
         labels: vec!["cooling=liquid".parse().unwrap()],
@@ -127,7 +127,7 @@ async fn a_missed_start_deadline_is_reported_and_costs_nothing() {
     world.jump(Duration::from_secs(600));
     let id = lease.parse().unwrap();
     let renewal = world.state().leases.get(&id).unwrap().renewal;
-    world.say(Command::EndLease {
+    world.apply_as_node(Command::EndLease {
         lease: id,
         reason: EndReason::NotStarted,
         renewal,
@@ -194,7 +194,7 @@ async fn plan_and_lease_reject_infeasible_requests_identically() {
         compute_capability: 80,
         ..inventory.devices[0].clone()
     });
-    world.say(Command::ReportInventory {
+    world.apply_as_node(Command::ReportInventory {
         node: world.node,
         incarnation: Incarnation(1),
         inventory,

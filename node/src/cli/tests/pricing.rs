@@ -8,7 +8,7 @@ use super::*;
 async fn operator_with_fees() -> (Arc<World>, Person) {
     let (world, person) = operator().await;
     for level in 2..=LEVEL_MAX {
-        world.say(Command::RaiseMachineLevel { level });
+        world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let file = "gpus.h100.spot = 1\ndiscounts.default = '10%'\ntax = { name = 'VAT', rate = '20%' }\nspot.floating = true\n\
                 fees = { storage_per_gb_month = 0.02, transfer_per_gb = 0.01, minimum = '1m' }";

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use holdfast_api::backend::Committed;
+use holdfast_api::backend::CommittedState;
 use holdfast_api::testing::{World, name};
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_consensus::Outcome;
@@ -22,7 +22,7 @@ fn apply_reports(world: &World, hosts: &[Host]) {
             for (speaker, command) in host.says(&state) {
                 match speaker {
                     Speaker::Operator => world.operate(command),
-                    Speaker::Leader => drop(world.say(command)),
+                    Speaker::Leader => drop(world.apply_as_node(command)),
                     Speaker::Host => {
                         let outcome = world.apply(by_node(host.node(), command));
                         assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}");
@@ -43,7 +43,7 @@ fn place(world: &World, devices: u32, program: &str) -> LeaseId {
     world.operate(holdfast_api::order::command(order, name("blue")));
     let state = world.state();
     for command in Scheduler::new().step(0, state.applied.stamp, &state) {
-        world.say(command);
+        world.apply_as_node(command);
     }
     state.leases.iter().map(|(id, _)| *id).max().unwrap()
 }

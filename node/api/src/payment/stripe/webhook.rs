@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::client::Client;
 use super::{ID, is_ours, unit};
 use crate::payment::config::read_secrets;
-use crate::payment::ledger::{self, Received};
+use crate::payment::ledger::{self, ReportedPayment};
 use crate::payment::signature::{self, SECRET_PREFIX};
 use crate::payment::wire::PaymentAcknowledgement;
 use crate::payment::{invalid_amount, off};
@@ -79,7 +79,7 @@ async fn pay(api: &Api, session: &Value) -> Result<bool, Failure> {
             "the amount or currency differs from the top-up's".to_owned(),
         )),
     };
-    let received = Received {
+    let received = ReportedPayment {
         reference: format!("{ID}:{}", text(session, "payment_intent")?),
         tenant: text(&session["metadata"], "holdfast_tenant")?.to_owned(),
         micros,

@@ -75,7 +75,7 @@ impl Charge {
 }
 
 /// A metered line, per GPU or per GB.
-struct Priced {
+struct MeteredLine {
     unit: &'static str,
     nanos: u64,
     contracted_micros: u64,
@@ -83,7 +83,7 @@ struct Priced {
     sku: String,
 }
 
-impl Priced {
+impl MeteredLine {
     fn of(line: &InvoiceLine) -> Option<Self> {
         words::unit(line.kind)?;
         let bytes = |unit| Self {
@@ -193,7 +193,10 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
     let account = account(invoice, style);
     let (mut rows, mut contracted, mut list) = (Vec::new(), 0_i128, 0_i128);
     for line in &invoice.lines {
-        let (priced, billed) = (Priced::of(line), i128::from(line.rounded_micros) * i128::from(NANO));
+        let (priced, billed) = (
+            MeteredLine::of(line),
+            i128::from(line.rounded_micros) * i128::from(NANO),
+        );
         let charge = Charge {
             category: match line.kind {
                 _ if priced.is_some() => "Usage",

@@ -12,7 +12,10 @@ use crate::report::{Format, InvoiceRequest, Period, render_invoice};
 impl Rental {
     async fn send(&self, method: Method, path: &str, body: &Value) -> u16 {
         let request = self.0.http().request(method, self.0.url(path)).json(body);
-        let response = request.header("authorization", shown(&self.0.operator)).send().await;
+        let response = request
+            .header("authorization", auth_header(&self.0.operator))
+            .send()
+            .await;
         response.unwrap().status().as_u16()
     }
 
@@ -171,13 +174,13 @@ async fn a_month_that_closed_before_the_upgrade_never_changes() {
     let rental = Rental::before_billing().await;
     let raise = |to| {
         for level in rental.0.state().cluster.level + 1..=to {
-            rental.0.say(Command::RaiseMachineLevel { level });
+            rental.0.apply_as_node(Command::RaiseMachineLevel { level });
         }
     };
     raise(FLEET_HEALTH);
     rental
         .0
-        .say(Action::Import(Importer::default().finish(&rental.0.state()).unwrap()).into());
+        .apply_as_node(Action::Import(Importer::default().finish(&rental.0.state()).unwrap()).into());
     rental.lease("blue", None, 2);
     (0..9).for_each(|charge| rental.post(Movement::Adjustment, 4_000, &charge.to_string()));
     rental.tariff("USD", |policy| policy.tax_ppm = 190_000);

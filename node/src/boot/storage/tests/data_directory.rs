@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use futures_util::TryStreamExt as _;
 use holdfast_api::backend::Signing as _;
-use holdfast_api::source::Indexed;
+use holdfast_api::source::IndexedSource;
 use holdfast_base::identity::Identity;
 use holdfast_checkpoint::Engine;
 use holdfast_client::credentials::Credentials;
@@ -83,7 +83,7 @@ impl Fixture {
 
     fn api(&self) -> Server {
         let index = Index::new(&self.path("index"), self.adapter.event_log());
-        self.node.api(Indexed::start(self.adapter.source(), index))
+        self.node.api(IndexedSource::start(self.adapter.source(), index))
     }
 
     fn contexts(&self) -> Contexts {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, pending, ready};
-use holdfast_api::backend::{self, Admit, AdmitError, Committed, Footprint, Standing};
-use holdfast_api::delivery::outlet::HttpOutlet;
+use holdfast_api::backend::{self, Admit, AdmitError, CommittedState, ConsensusStatus, Footprint};
+use holdfast_api::delivery::sender::HttpSender;
 use holdfast_api::{Api, Limits, forward, server};
 use holdfast_base::env::{Clock, OsClock, OsEntropy};
 use holdfast_base::identity::Identity;
@@ -81,7 +81,7 @@ impl Offline {
         AuthorityHere::new(&self.data, self.identity.clone())
     }
 
-    pub(super) fn api(self: &Arc<Self>, committed: Arc<dyn Committed>) -> Server {
+    pub(super) fn api(self: &Arc<Self>, committed: Arc<dyn CommittedState>) -> Server {
         let identity = &self.identity;
         let api = Api::new(holdfast_api::Parts {
             node: identity.node,
@@ -94,7 +94,7 @@ impl Offline {
             logs: Arc::new(LogsHere::new(&self.data, identity.node, self.read_state())),
             admit: self.clone(),
             signing: Arc::new(self.authority()),
-            outlet: Arc::new(HttpOutlet::new(EgressPolicy { networks: Vec::new() })),
+            outlet: Arc::new(HttpSender::new(EgressPolicy { networks: Vec::new() })),
             metrics: Vec::new(),
             kill: None,
             peers: forward::peers(https_client(identity.ca_certificate(), identity.cluster).unwrap()).unwrap(),
@@ -151,7 +151,7 @@ impl Clock for Offline {
     }
 }
 
-impl Standing for Offline {
+impl ConsensusStatus for Offline {
     fn leadership(&self) -> backend::Leadership {
         backend::Leadership {
             leader: Some(self.identity.node),

@@ -30,9 +30,9 @@ const REJECTED: u16 = 42;
 const FIELDS_SET: u16 = 90;
 
 /// The result of filtering a batch of stored events.
-pub(super) struct Taken {
+pub(super) struct FilteredBatch {
     /// The matching events as one frame, if there are any.
-    pub(super) piece: Option<Bytes>,
+    pub(super) chunk: Option<Bytes>,
     /// The position of the last scanned event.
     pub(super) last: Option<Cursor>,
     /// Whether the next event revokes the reader's token.
@@ -40,26 +40,26 @@ pub(super) struct Taken {
 }
 
 /// Filters and redacts consecutive stored events. Fails on a frame that is not an event.
-pub(super) fn take(
+pub(super) fn filter_batch(
     events: &[RawEvent],
     wanted: &BTreeSet<u16>,
     reader: &Caller,
     too_new: impl Fn(&Event) -> bool,
-) -> Result<Taken, frame::FrameError> {
+) -> Result<FilteredBatch, frame::FrameError> {
     let bytes = events
         .iter()
         .map(|event| event.frame.len() + deliver::LENGTH_BYTES)
         .sum();
     let mut out = deliver::begin(bytes);
-    let mut taken = Taken {
-        piece: None,
+    let mut batch = FilteredBatch {
+        chunk: None,
         last: None,
         token_ended: false,
     };
     for event in events {
         let tag = frame::peek_kind(&event.frame)?.wrapping_sub(frame::kind::EVENT);
         if tag == REVOKED && EventRecord::decode(&event.frame)?.event == (Event::TokenRevoked { token: reader.token }) {
-            taken.token_ended = true;
+            batch.token_ended = true;
             break;
         }
         if wanted.contains(&tag)
@@ -74,12 +74,12 @@ pub(super) fn take(
                 .map(|record| record.encode());
             deliver::put(redacted.as_ref().unwrap_or(&event.frame), &mut out);
         }
-        taken.last = Some(event.cursor);
+        batch.last = Some(event.cursor);
     }
     if out.len() > frame::HEADER_BYTES {
-        taken.piece = Some(frame::seal(deliver::kind::DELIVERED, out));
+        batch.chunk = Some(frame::seal(deliver::kind::DELIVERED, out));
     }
-    Ok(taken)
+    Ok(batch)
 }
 
 #[cfg(test)]
@@ -116,10 +116,10 @@ mod tests {
         }
     }
 
-    fn told(taken: &Taken) -> Vec<u64> {
-        let Some(piece) = &taken.piece else { return Vec::new() };
-        let (_, payload) = frame::open(piece).unwrap();
-        let mut rest = piece.slice_ref(payload);
+    fn delivered(batch: &FilteredBatch) -> Vec<u64> {
+        let Some(chunk) = &batch.chunk else { return Vec::new() };
+        let (_, payload) = frame::open(chunk).unwrap();
+        let mut rest = chunk.slice_ref(payload);
         std::iter::from_fn(|| deliver::take(&mut rest).unwrap())
             .map(|record| record.cursor.index)
             .collect()
@@ -128,14 +128,14 @@ mod tests {
     #[tokio::test]
     async fn a_stored_frame_is_redacted_too() {
         let world = crate::testing::World::start().await;
-        let mut order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
-        order.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
+        let mut request = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+        request.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
         let client = world.client(Some(&world.operator));
         let accepted = client
-            .command::<LeaseAccepted>(reqwest::Method::POST, "/v1/leases", &order)
+            .command::<LeaseAccepted>(reqwest::Method::POST, "/v1/leases", &request)
             .await;
         let lease = accepted.unwrap().body.lease;
-        let requested = crate::backend::Committed::state(&*world)
+        let requested = crate::backend::CommittedState::state(&*world)
             .leases
             .get(&lease)
             .unwrap()
@@ -145,11 +145,11 @@ mod tests {
             1,
             Event::LeaseRequested(Box::new(LeaseRequested::clone(&requested))),
         )];
-        let piece = take(&events, &BTreeSet::from([REQUESTED]), &reader(9), |_| false)
+        let chunk = filter_batch(&events, &BTreeSet::from([REQUESTED]), &reader(9), |_| false)
             .unwrap()
-            .piece
+            .chunk
             .unwrap();
-        let text = String::from_utf8_lossy(&piece);
+        let text = String::from_utf8_lossy(&chunk);
         assert!(text.contains("[redacted]") && !text.contains("hunter2"), "{text}");
     }
 
@@ -158,7 +158,9 @@ mod tests {
         let set = serde_json::json!({ "entity": { "tenant": "blue" }, "fields": { "sandboxed": true } });
         let events = [raw(1, Event::FieldsSet(serde_json::from_value(set).unwrap()))];
         let wanted = BTreeSet::from([FIELDS_SET]);
-        let at = |version| told(&take(&events, &wanted, &reader(9), |event| event.reader_version() > version).unwrap());
+        let at = |version| {
+            delivered(&filter_batch(&events, &wanted, &reader(9), |event| event.reader_version() > version).unwrap())
+        };
         assert_eq!((at(10), at(11)), (vec![], vec![1]));
     }
 
@@ -175,13 +177,13 @@ mod tests {
             raw(5, level()),
         ];
         let all = BTreeSet::from([REVOKED, level().tag()]);
-        let taken = take(&events, &all, &reader(9), |_| false).unwrap();
-        assert_eq!((told(&taken), taken.token_ended), (vec![1, 2, 3, 4, 5], false));
+        let batch = filter_batch(&events, &all, &reader(9), |_| false).unwrap();
+        assert_eq!((delivered(&batch), batch.token_ended), (vec![1, 2, 3, 4, 5], false));
         let few = BTreeSet::from([level().tag()]);
-        let taken = take(&events, &few, &reader(7), |_| false).unwrap();
-        assert_eq!((told(&taken), taken.token_ended), (vec![1, 3], true));
-        assert_eq!(taken.last, Some(Cursor { index: 3, sub: 0 }));
-        let none = take(&events, &BTreeSet::new(), &reader(9), |_| false).unwrap();
-        assert!(none.piece.is_none() && none.last == Some(events[4].cursor));
+        let batch = filter_batch(&events, &few, &reader(7), |_| false).unwrap();
+        assert_eq!((delivered(&batch), batch.token_ended), (vec![1, 3], true));
+        assert_eq!(batch.last, Some(Cursor { index: 3, sub: 0 }));
+        let none = filter_batch(&events, &BTreeSet::new(), &reader(9), |_| false).unwrap();
+        assert!(none.chunk.is_none() && none.last == Some(events[4].cursor));
     }
 }

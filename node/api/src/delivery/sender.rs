@@ -18,9 +18,9 @@ use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use super::advice;
 
 /// Timeout for a whole request. Slower receivers should acknowledge first and process the event later.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum response size to drain. A longer response closes the connection instead.
-const ANSWER_BYTES_MAX: usize = 16 << 10;
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// A signed webhook request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct Message {
 }
 
 /// Sends webhook requests.
-pub trait Outlet: Send + Sync + 'static {
+pub trait WebhookSender: Send + Sync + 'static {
     /// Checks a URL against the egress policy, as far as possible without connecting.
     ///
     /// # Errors
@@ -48,44 +48,44 @@ pub trait Outlet: Send + Sync + 'static {
 }
 
 /// Posts over HTTP.
-pub struct HttpOutlet {
-    reach: Arc<EgressPolicy>,
+pub struct HttpSender {
+    egress: Arc<EgressPolicy>,
     /// Built lazily: root certificates take memory, and most nodes never deliver webhooks.
-    encrypted: OnceLock<Result<Client, String>>,
-    clear: OnceLock<Result<Client, String>>,
+    https: OnceLock<Result<Client, String>>,
+    http: OnceLock<Result<Client, String>>,
 }
 
-impl HttpOutlet {
+impl HttpSender {
     /// Creates a sender that enforces an egress policy.
-    pub fn new(reach: EgressPolicy) -> Self {
+    pub fn new(egress: EgressPolicy) -> Self {
         Self {
-            reach: Arc::new(reach),
-            encrypted: OnceLock::new(),
-            clear: OnceLock::new(),
+            egress: Arc::new(egress),
+            https: OnceLock::new(),
+            http: OnceLock::new(),
         }
     }
 
     fn client(&self, encrypted: bool) -> Result<&Client, String> {
-        let place = if encrypted { &self.encrypted } else { &self.clear };
-        let made = place.get_or_init(|| {
-            let builder = guarded(self.reach.clone(), Proxy::current(), encrypted)?
-                .timeout(ANSWER_TIMEOUT)
+        let cell = if encrypted { &self.https } else { &self.http };
+        let client = cell.get_or_init(|| {
+            let builder = guarded(self.egress.clone(), Proxy::current(), encrypted)?
+                .timeout(REQUEST_TIMEOUT)
                 .pool_max_idle_per_host(1);
             builder.build().map_err(|error| chain(&error))
         });
-        made.as_ref().map_err(Clone::clone)
+        client.as_ref().map_err(Clone::clone)
     }
 }
 
-impl Outlet for HttpOutlet {
+impl WebhookSender for HttpSender {
     fn check(&self, url: &str) -> Result<(), String> {
-        self.reach.check_url(url).map(drop)
+        self.egress.check_url(url).map(drop)
     }
 
     fn post(&self, url: String, message: Message) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let url = self.reach.check_url(&url)?;
-            permit(&self.reach, Proxy::current(), &url).await?;
+            let url = self.egress.check_url(&url)?;
+            permit(&self.egress, Proxy::current(), &url).await?;
             let request = self
                 .client(url.scheme() == "https")?
                 .post(url)
@@ -94,17 +94,20 @@ impl Outlet for HttpOutlet {
                 .header("webhook-timestamp", message.at_s)
                 .header("webhook-signature", message.signature)
                 .body(message.body);
-            let mut answer = request.send().await.map_err(told)?;
-            let status = answer.status();
-            let mut left = ANSWER_BYTES_MAX;
+            let mut response = request.send().await.map_err(failure_reason)?;
+            let status = response.status();
+            let mut left = RESPONSE_BYTES_MAX;
             // Drain the body so that the connection can be reused.
-            while let Ok(Some(piece)) = answer.chunk().await {
-                let Some(rest) = left.checked_sub(piece.len()) else {
+            while let Ok(Some(chunk)) = response.chunk().await {
+                let Some(rest) = left.checked_sub(chunk.len()) else {
                     break;
                 };
                 left = rest;
             }
-            let retry_after = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+            let retry_after = response
+                .headers()
+                .get(RETRY_AFTER)
+                .and_then(|value| value.to_str().ok());
             match status.is_success() {
                 true => Ok(()),
                 false => Err(advice::reason(status, retry_after, message.at_s)),
@@ -113,9 +116,11 @@ impl Outlet for HttpOutlet {
     }
 }
 
-fn told(error: reqwest::Error) -> String {
+fn failure_reason(error: reqwest::Error) -> String {
     match error.is_timeout() {
-        true => format!("request timed out after {} s", ANSWER_TIMEOUT.as_secs()),
+        true => format!("request timed out after {} s", REQUEST_TIMEOUT.as_secs()),
         false => chain(&error.without_url()),
     }
 }
+
+released_names!(delivery::sender);
