@@ -7,13 +7,13 @@ use std::io::{self, Read};
 const HEADER_BYTES_MAX: u64 = 1 << 20;
 
 /// A reader that fails beyond a position.
-pub(crate) struct Bounded<'a, R> {
+pub(crate) struct BoundedReader<'a, R> {
     inner: R,
     position: u64,
     limit: &'a Cell<u64>,
 }
 
-impl<R: Read> Read for Bounded<'_, R> {
+impl<R: Read> Read for BoundedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.position > self.limit.get() {
             return Err(io::Error::new(
@@ -30,10 +30,10 @@ impl<R: Read> Read for Bounded<'_, R> {
 /// Visits each member, or the error that ends the archive.
 pub(crate) fn members<R: Read>(
     inner: R,
-    mut visit: impl FnMut(io::Result<tar::Entry<'_, Bounded<'_, R>>>) -> io::Result<()>,
+    mut visit: impl FnMut(io::Result<tar::Entry<'_, BoundedReader<'_, R>>>) -> io::Result<()>,
 ) -> io::Result<()> {
     let limit = Cell::new(HEADER_BYTES_MAX);
-    let mut archive = tar::Archive::new(Bounded {
+    let mut archive = tar::Archive::new(BoundedReader {
         inner,
         position: 0,
         limit: &limit,

@@ -187,7 +187,7 @@ impl<S: Source> Download<'_, S> {
     }
 
     /// Sends a request. Returns `None` if it fails, or as soon as the node is marked lost.
-    async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Option<T> {
+    async fn call<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Option<T> {
         let mut call = std::pin::pin!(voter::call(self.parts, node, 0, &request));
         while self.is_alive(node) {
             if let Ok(response) = tokio::time::timeout(POLL, &mut call).await {
@@ -208,7 +208,7 @@ impl<S: Source> Download<'_, S> {
     }
 
     async fn status(&self, node: NodeId) -> Option<Status> {
-        let mut status = self.ask(node, Request::Download(self.key.clone())).await?;
+        let mut status = self.call(node, Request::Download(self.key.clone())).await?;
         if let Status::Cached(shard) = &mut status {
             shard.holders = self.trusts(node).then(|| vec![node])?;
         }
@@ -252,7 +252,7 @@ impl<S: Source> Download<'_, S> {
             false => self
                 .parts
                 .runtime
-                .block_on(self.ask(voter, Request::Elect(self.key.clone(), failed.to_vec()))),
+                .block_on(self.call(voter, Request::Elect(self.key.clone(), failed.to_vec()))),
         });
         elected.filter(|node| *node != own)
     }
@@ -399,14 +399,14 @@ impl<S: Source> Download<'_, S> {
 
 /// Passes the size of each read to `step`, which may end the reading.
 fn metered(content: impl Read, step: impl Fn(u64) -> io::Result<()>) -> impl Read {
-    struct Metered<R, F>(R, F);
+    struct MeteredReader<R, F>(R, F);
 
-    impl<R: Read, F: Fn(u64) -> io::Result<()>> Read for Metered<R, F> {
+    impl<R: Read, F: Fn(u64) -> io::Result<()>> Read for MeteredReader<R, F> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             let count = self.0.read(buffer)?;
             self.1(count as u64).map(|()| count)
         }
     }
 
-    io::BufReader::with_capacity(256 << 10, Metered(content, step))
+    io::BufReader::with_capacity(256 << 10, MeteredReader(content, step))
 }

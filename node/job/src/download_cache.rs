@@ -33,7 +33,7 @@ const UNUSED_MS_MAX: u64 = 7 * 86_400_000;
 /// Elections that a voter remembers. Forgetting one costs at most another download.
 const ELECTIONS_MAX: usize = 4_096;
 
-static COPIES: Mutex<Vec<Arc<Cached>>> = Mutex::new(Vec::new());
+static COPIES: Mutex<Vec<Arc<CachedDownload>>> = Mutex::new(Vec::new());
 /// The progress of each download that a run is working on.
 static ACTIVE: Mutex<BTreeMap<(NodeId, Key), Weak<AtomicU64>>> = Mutex::new(BTreeMap::new());
 static ELECTED: Mutex<VecDeque<(Key, NodeId)>> = Mutex::new(VecDeque::new());
@@ -55,7 +55,7 @@ pub(crate) struct Record {
     pub(crate) shard: Shard,
 }
 
-pub(crate) struct Cached {
+pub(crate) struct CachedDownload {
     directory: PathBuf,
     pub(crate) record: Record,
     pub(crate) chunks: Cache,
@@ -70,7 +70,7 @@ pub(crate) enum Status {
     Cached(Shard),
 }
 
-impl Cached {
+impl CachedDownload {
     fn used_ms(&self) -> u64 {
         let modified = self.directory.metadata().and_then(|found| found.modified());
         let since = modified.ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -84,7 +84,7 @@ impl Cached {
     }
 }
 
-fn copies(parts: &Parts) -> Vec<Arc<Cached>> {
+fn copies(parts: &Parts) -> Vec<Arc<CachedDownload>> {
     let mut all = lock(&COPIES);
     all.retain(|copy| copy.directory.join(RECORD_FILE).exists());
     all.iter()
@@ -103,7 +103,7 @@ fn touch(parts: &Parts, directory: &Path) -> io::Result<()> {
 }
 
 /// Returns a copy, and marks it as recently used.
-pub(crate) fn find(parts: &Parts, key: &Key) -> Option<Arc<Cached>> {
+pub(crate) fn find(parts: &Parts, key: &Key) -> Option<Arc<CachedDownload>> {
     copies(parts)
         .into_iter()
         .find(|copy| copy.record.key == *key && touch(parts, &copy.directory).is_ok())
@@ -139,7 +139,7 @@ pub(crate) fn insert(parts: &Parts, key: &Key, fill: impl FnOnce(Writer) -> io::
     };
     write_atomic(directory.path(), RECORD_FILE, &record)?;
     touch(parts, directory.path())?;
-    lock(&COPIES).push(Arc::new(Cached {
+    lock(&COPIES).push(Arc::new(CachedDownload {
         directory: directory.keep(),
         record,
         chunks,
@@ -182,10 +182,10 @@ pub(crate) fn elect(key: Key, candidate: NodeId, failed: &[NodeId]) -> NodeId {
     node
 }
 
-fn load(parts: &Parts, directory: PathBuf) -> Option<Cached> {
+fn load(parts: &Parts, directory: PathBuf) -> Option<CachedDownload> {
     let record: Record = serde_json::from_slice(&fs::read(directory.join(RECORD_FILE)).ok()?).ok()?;
     let chunks = parts.engine.open_cache(&record.key.tenant, directory.clone()).ok()?;
-    Some(Cached {
+    Some(CachedDownload {
         directory,
         record,
         chunks,
@@ -197,7 +197,7 @@ fn tidy(parts: &Parts) {
     let (state, mut all, mut counts) = ((parts.state)(), copies(parts), BTreeMap::new());
     all.sort_by_cached_key(|copy| std::cmp::Reverse(copy.used_ms()));
     // Every tenant's newest comes before any tenant's second, so that one cannot crowd out the others.
-    let rank = |copy: Arc<Cached>| {
+    let rank = |copy: Arc<CachedDownload>| {
         let count = counts
             .entry(copy.record.key.tenant.clone())
             .and_modify(|count| *count += 1);

@@ -38,7 +38,7 @@ const ROOT_DIR: &str = "rootfs";
 const ARCHIVE_FILE: &str = "image.tar";
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
-pub(crate) struct Unpacked {
+pub(crate) struct UnpackedImage {
     pub(crate) root: PathBuf,
     pub(crate) config: Config,
 }
@@ -50,7 +50,7 @@ pub(crate) fn ensure(
     image: &Image,
     secrets: &Values,
     shift: Option<IdMap>,
-) -> io::Result<Unpacked> {
+) -> io::Result<UnpackedImage> {
     let parts = preparation.parts;
     let source = source_of(tenant, image);
     let mut directory = claim(preparation, image, secrets, &source)?;
@@ -60,7 +60,7 @@ pub(crate) fn ensure(
     fs::create_dir_all(directory.join(TENANTS_DIR))?;
     fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
     storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_final.set(true))?;
-    Ok(Unpacked {
+    Ok(UnpackedImage {
         config: Config::of(serde_json::from_slice(&fs::read(directory.join("config.json"))?)?),
         root: match shift {
             Some(ids) => shifted::ensure(preparation, &directory, ids)?,

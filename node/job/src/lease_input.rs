@@ -17,7 +17,7 @@ use holdfast_proto::gate::LeaseInput;
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::setting::RETRYING;
 
-use self::layout::Selected;
+use self::layout::InputSelection;
 use self::sources::{Source, Sources, Writer};
 use crate::bucket::summary;
 use crate::context::size;
@@ -38,8 +38,8 @@ const PATIENCE_MS: u64 = 10 * 60_000;
 const TICK_MS: u64 = 1_000;
 
 /// The selected outputs of one source lease.
-struct Opened {
-    selected: Selected,
+struct SourceOutputs {
+    selected: InputSelection,
     ranks: Vec<upload::Contents>,
 }
 
@@ -223,7 +223,7 @@ impl<'a> Download<'a> {
     }
 
     /// Opens each source and passes it to `take`, with retries.
-    fn run(&mut self, take: &mut impl FnMut(&mut Self, &Source, Opened) -> io::Result<()>) -> io::Result<()> {
+    fn run(&mut self, take: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>) -> io::Result<()> {
         let (preparation, sources, mut deadline_ms) = (self.preparation, self.sources, None);
         let parts = preparation.parts;
         while let Some(batch) = sources[self.done..].chunks(SOURCES_AT_ONCE).next() {
@@ -252,7 +252,7 @@ impl<'a> Download<'a> {
         &mut self,
         batch: &[Source],
         shards: Vec<Vec<(Writer, Shard)>>,
-        take: &mut impl FnMut(&mut Self, &Source, Opened) -> io::Result<()>,
+        take: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>,
     ) -> io::Result<()> {
         let opening = batch.iter().zip(shards).map(|(source, shards)| {
             let opened = self.open(shards);
@@ -266,7 +266,7 @@ impl<'a> Download<'a> {
         self.tick()
     }
 
-    async fn open(&self, shards: Vec<(Writer, Shard)>) -> Result<Opened, Error> {
+    async fn open(&self, shards: Vec<(Writer, Shard)>) -> Result<SourceOutputs, Error> {
         let Preparation { parts, tenant, run, .. } = self.preparation;
         let mut bundles = Vec::new();
         for (writer, shard) in shards {
@@ -286,7 +286,7 @@ impl<'a> Download<'a> {
             }
             ranks.push((entries, data));
         }
-        Ok(Opened { selected, ranks })
+        Ok(SourceOutputs { selected, ranks })
     }
 
     /// Returns where a source's file or directory goes.
@@ -300,7 +300,7 @@ impl<'a> Download<'a> {
         target
     }
 
-    fn write(&mut self, source: &Source, Opened { selected, ranks }: Opened) -> io::Result<()> {
+    fn write(&mut self, source: &Source, SourceOutputs { selected, ranks }: SourceOutputs) -> io::Result<()> {
         let (preparation, into) = (self.preparation, self.into);
         let entries = ranks.iter().flat_map(|(entries, _)| entries);
         let bytes: u64 = entries.map(|entry| entry.bytes().max(BLOCK_BYTES)).sum();
@@ -318,7 +318,7 @@ impl<'a> Download<'a> {
         for rank in ranks {
             upload::read_data(preparation.parts, rank, |mut entry, content| {
                 entry.path = place(&entry.path);
-                into.write(&entry, &mut Watched(content, self))
+                into.write(&entry, &mut ProgressReader(content, self))
             })?;
         }
         self.used_bytes += bytes;
@@ -345,9 +345,9 @@ impl<'a> Download<'a> {
 }
 
 /// A file's content, whose reading reports progress and stops with the run.
-struct Watched<'a, 'b>(&'a mut dyn Read, &'a mut Download<'b>);
+struct ProgressReader<'a, 'b>(&'a mut dyn Read, &'a mut Download<'b>);
 
-impl Read for Watched<'_, '_> {
+impl Read for ProgressReader<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.1.tick()?;
         self.0.read(buffer).inspect(|count| self.1.read_bytes += *count as u64)

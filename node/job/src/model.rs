@@ -231,7 +231,7 @@ impl Snapshot<'_> {
                     modified_s,
                     ..blob.clone()
                 },
-                &mut Verified::new(blob, content),
+                &mut VerifyingReader::new(blob, content),
             )
         };
         std::thread::scope(|scope| {
@@ -309,19 +309,19 @@ impl Source for Snapshot<'_> {
     /// The tenant's other workloads can write to the cache, and what they damage must not spread.
     fn open(&self, entry: &Entry) -> io::Result<impl Read> {
         let file = self.directory.read(&entry.path)?;
-        Ok(Verified::new(entry, file.take(bytes_of(entry))))
+        Ok(VerifyingReader::new(entry, file.take(bytes_of(entry))))
     }
 }
 
 /// Fails before its last byte unless a blob has the hash that is its name.
-struct Verified<R> {
+struct VerifyingReader<R> {
     content: R,
     hasher: digest::Context,
     expected: String,
     left: u64,
 }
 
-impl<R> Verified<R> {
+impl<R> VerifyingReader<R> {
     fn new(blob: &Entry, content: R) -> Self {
         let (expected, left) = (
             blob.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
@@ -341,7 +341,7 @@ impl<R> Verified<R> {
     }
 }
 
-impl<R: Read> Read for Verified<R> {
+impl<R: Read> Read for VerifyingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.content.read(buffer)?;
         self.hasher.update(&buffer[..count]);

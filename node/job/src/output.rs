@@ -46,7 +46,7 @@ fn stamp(found: &fs::Metadata) -> Stamp {
 }
 
 #[derive(Default)]
-struct Uploaded {
+struct UploadState {
     /// Each file's stamp and its object's version, by URL and path.
     files: Mutex<BTreeMap<(String, PathBuf), (Stamp, String)>>,
     /// By URL.
@@ -57,7 +57,7 @@ struct Uploaded {
     warnings: BTreeMap<String, String>,
 }
 
-impl Uploaded {
+impl UploadState {
     fn writer<'a>(&mut self, url: &str, bucket: &'a Bucket) -> io::Result<Writer<'a>> {
         let dialect = self.dialects.get(url).copied().map_or_else(|| bucket.dialect(), Ok)?;
         self.dialects.insert(url.to_owned(), dialect);
@@ -97,7 +97,7 @@ pub(crate) struct Member {
     requested: Arc<LeaseRequested>,
     job: Job,
     workspace_outputs: Vec<String>,
-    uploaded: Mutex<Uploaded>,
+    uploaded: Mutex<UploadState>,
     /// When the last upload must be done.
     deadline_ms: OnceLock<u64>,
     saved: tokio::sync::OnceCell<bool>,
@@ -320,7 +320,7 @@ impl Member {
                 )));
             }
             let chunks = match entry.kind {
-                Kind::File(_) => writer.add(Permitted(file.open()?, self)),
+                Kind::File(_) => writer.add(FencedReader(file.open()?, self)),
                 _ => Ok(Vec::new()),
             };
             if entry.path.to_str().is_none() {
@@ -416,7 +416,7 @@ impl Member {
     }
 
     /// Warns once of each subject, and again at the end if the details have changed.
-    fn warn(&self, uploaded: &mut Uploaded, subject: String, details: String) {
+    fn warn(&self, uploaded: &mut UploadState, subject: String, details: String) {
         let last = uploaded.warnings.get(&subject);
         if !details.is_empty() && last.is_none_or(|last| *last != details && self.is_finishing()) {
             self.parts.report(self.run, &format!("Warning: {subject}: {details}"));
@@ -424,7 +424,7 @@ impl Member {
         }
     }
 
-    fn warn_of(&self, uploaded: &mut Uploaded, url: &str, exceptions: &Exceptions) {
+    fn warn_of(&self, uploaded: &mut UploadState, url: &str, exceptions: &Exceptions) {
         self.warn(
             uploaded,
             format!("{url} has percent-encoded names"),
@@ -445,9 +445,9 @@ fn base(output: &Output) -> PathBuf {
 }
 
 /// A file whose reading stops with the member's permit, because a sparse one can be of any size.
-struct Permitted<'a>(&'a File, &'a Member);
+struct FencedReader<'a>(&'a File, &'a Member);
 
-impl Read for Permitted<'_> {
+impl Read for FencedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.1.permit().and_then(|()| self.0.read(buffer))
     }

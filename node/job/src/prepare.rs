@@ -41,7 +41,7 @@ const FIRST_TRIES: u32 = 3;
 const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
 
 /// A run's requirements, read once from the replicated state.
-pub(crate) struct Wanted {
+pub(crate) struct RunRequirements {
     order: PrepareRequest,
     job: Job,
     /// Set for a sandbox.
@@ -53,7 +53,7 @@ pub(crate) struct Wanted {
     devices: Arc<Devices>,
 }
 
-impl Wanted {
+impl RunRequirements {
     /// `None` for a plain process, which needs no preparation.
     pub(crate) fn of(state: &State, order: &PrepareRequest, devices: Arc<Devices>) -> io::Result<Option<Self>> {
         let lease = state
@@ -269,7 +269,7 @@ impl Wanted {
     fn prefetch_models(
         &self,
         preparation: &Preparation<'_>,
-        image: Option<&image::Unpacked>,
+        image: Option<&image::UnpackedImage>,
         secrets: &Values,
         cache_path: &Path,
         cache: &Dir,

@@ -66,7 +66,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
                 in_full: true,
                 user,
             };
-            if voter::ask(&parts, &request).is_ok_and(|pinned: PinnedImage| !pinned.is_stale) {
+            if voter::call_any(&parts, &request).is_ok_and(|pinned: PinnedImage| !pinned.is_stale) {
                 failed.remove(&tenant);
                 leases
                     .into_iter()

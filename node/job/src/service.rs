@@ -32,7 +32,7 @@ use crate::access::{self, Commands};
 use crate::context::Parts;
 use crate::devices::Devices;
 use crate::output::Member;
-use crate::prepare::Wanted;
+use crate::prepare::RunRequirements;
 use crate::scratch::{self, storage};
 use crate::standby::Standby;
 use crate::upload::{self, Uploads};
@@ -121,7 +121,7 @@ impl Jobs {
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
     pub async fn prepare(&self, order: &PrepareRequest) -> Result<(), String> {
-        let wanted = Wanted::of(&(self.parts.state)(), order, self.devices.clone());
+        let wanted = RunRequirements::of(&(self.parts.state)(), order, self.devices.clone());
         let order = order.clone();
         let prepare = move |parts: &Parts| {
             fpga::claim(parts, order.run, &order.work.allocation.devices)?;
@@ -208,7 +208,7 @@ impl Jobs {
 impl job_backend::Jobs for Jobs {
     fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed> {
         let request = Request::Seal { tenant, name, value };
-        Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
+        Box::pin(async move { self.parts.blocking(move |parts| voter::call_any(parts, &request)).await })
     }
 
     fn resolve(
@@ -225,19 +225,19 @@ impl job_backend::Jobs for Jobs {
             in_full: true,
             user,
         };
-        Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
+        Box::pin(async move { self.parts.blocking(move |parts| voter::call_any(parts, &request)).await })
     }
 
     fn has_image(self: Arc<Self>, tenant: TenantId, pinned: String) -> FromNodes<bool> {
-        Box::pin(voter::ask_all(self.parts.clone(), Request::HasImage(tenant, pinned)))
+        Box::pin(voter::call_all(self.parts.clone(), Request::HasImage(tenant, pinned)))
     }
 
     fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage> {
-        Box::pin(voter::ask_all(self.parts.clone(), Request::Storage(tenant)))
+        Box::pin(voter::call_all(self.parts.clone(), Request::Storage(tenant)))
     }
 
     fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool> {
-        Box::pin(voter::ask_all(
+        Box::pin(voter::call_all(
             self.parts.clone(),
             Request::Delete(tenant, files, lease),
         ))

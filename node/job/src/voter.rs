@@ -31,7 +31,7 @@ use crate::secret::{self, Keys, Owner, REGISTRY_AUTH, Values};
 /// The frame kind of these requests, in the control class.
 pub const KIND: u16 = frame::kind::NODE + 0xa0;
 /// Timeout of one call, which may include a registry lookup.
-const ANSWER_WITHIN: Duration = Duration::from_secs(14);
+const CALL_TIMEOUT: Duration = Duration::from_secs(14);
 /// How long a voter waits to reach the caller's applied index.
 const CATCH_UP_MS: u64 = 1_000;
 /// Maximum number of concurrent calls in a broadcast.
@@ -99,7 +99,7 @@ impl Service for Server {
                 .and_then(|(_, payload)| serde_json::from_slice(payload).ok());
             let (index, request) = parsed.ok_or_else(|| Refusal("malformed request".to_owned()))?;
             let is_handover = matches!(request, Request::HandOverLogs);
-            let result = match parts.blocking(move |parts| answer(parts, from, index, request)).await {
+            let result = match parts.blocking(move |parts| handle(parts, from, index, request)).await {
                 Err(JobError::Unavailable(why)) => return Err(Refusal(why)),
                 Err(JobError::Busy(why)) => Response::Busy(why),
                 Err(error) => Response::Err(error.to_string()),
@@ -111,7 +111,7 @@ impl Service for Server {
     }
 }
 
-fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<Value, JobError> {
+fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<Value, JobError> {
     let deadline_ms = parts.clock.boot_ms() + CATCH_UP_MS;
     while (parts.state)().applied.index < index {
         if parts.clock.boot_ms() > deadline_ms {
@@ -223,12 +223,12 @@ fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[String]) -> Re
 }
 
 /// Handles a request locally, falling back to each ready voter if this node cannot. Blocks.
-pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Result<T, JobError> {
+pub(crate) fn call_any<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Result<T, JobError> {
     let state = (parts.state)();
     let (index, mut voters) = (state.applied.index, state.cluster.voters.clone());
     voters.retain(|voter| *voter != parts.node && state.status_of(*voter) == NodeStatus::Ready);
     drop(state);
-    let mut result = answer(parts, parts.node, index, request.clone());
+    let mut result = handle(parts, parts.node, index, request.clone());
     for voter in voters {
         let lacks_key = result.as_ref().is_err_and(secret::is_unknown_key);
         if !lacks_key && !matches!(result, Err(JobError::Unavailable(_))) {
@@ -245,7 +245,7 @@ pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Resu
 
 pub(crate) async fn call(parts: &Parts, node: NodeId, index: u64, request: &Request) -> Result<Value, JobError> {
     let message = frame::encode_payload(KIND, json!((index, request)).to_string().as_bytes());
-    match tokio::time::timeout(ANSWER_WITHIN, parts.transport.call(node, Class::Control, message)).await {
+    match tokio::time::timeout(CALL_TIMEOUT, parts.transport.call(node, Class::Control, message)).await {
         Ok(Ok(response)) => match serde_json::from_slice(&response) {
             Ok(Response::Ok(value)) => Ok(value),
             Ok(Response::Err(why)) => Err(JobError::Invalid(why)),
@@ -258,7 +258,7 @@ pub(crate) async fn call(parts: &Parts, node: NodeId, index: u64, request: &Requ
 }
 
 /// Returns every node's response, or `None` for a node that fails or is not ready.
-pub(crate) async fn ask_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Request) -> Vec<(NodeId, Option<T>)> {
+pub(crate) async fn call_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Request) -> Vec<(NodeId, Option<T>)> {
     let state = (parts.state)();
     let (parts, request, index) = (&parts, &request, state.applied.index);
     let nodes: Vec<_> = state
@@ -270,7 +270,7 @@ pub(crate) async fn ask_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Req
         let response = if node == parts.node {
             let request = request.clone();
             parts
-                .blocking(move |parts| answer(parts, node, index, request))
+                .blocking(move |parts| handle(parts, node, index, request))
                 .await
                 .ok()
         } else if status == NodeStatus::Ready {
@@ -289,5 +289,5 @@ pub(crate) async fn ask_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Req
 
 /// Fetches the secrets that a lease on this node needs. Blocks.
 pub(crate) fn reveal(parts: &Parts, lease: LeaseId) -> Result<Values, JobError> {
-    ask(parts, &Request::Reveal(lease))
+    call_any(parts, &Request::Reveal(lease))
 }

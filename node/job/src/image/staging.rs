@@ -106,7 +106,7 @@ impl<'a> Staging<'a> {
 
     /// Wraps a layer's content, which may decompress to any size, so that reading it ends at the limit or with the pull.
     pub(super) fn watch(&self, content: impl Read) -> impl Read {
-        Watched(self, content)
+        StagingReader(self, content)
     }
 
     /// Opens a regular file without following symlinks.
@@ -144,9 +144,9 @@ impl Drop for Staging<'_> {
     }
 }
 
-struct Watched<'a, 'b, R>(&'a Staging<'b>, R);
+struct StagingReader<'a, 'b, R>(&'a Staging<'b>, R);
 
-impl<R: Read> Read for Watched<'_, '_, R> {
+impl<R: Read> Read for StagingReader<'_, '_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         const STEP_BYTES: u64 = 16 << 20;
         let (staging, count) = (self.0, self.1.read(buffer)?);

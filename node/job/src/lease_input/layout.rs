@@ -11,7 +11,7 @@ use crate::files::download::resolve_stored;
 use crate::files::provenance::stored_version;
 
 /// The file or directory that an input's path selects.
-pub(super) struct Selected {
+pub(super) struct InputSelection {
     /// The path with its symlinks resolved.
     pub(super) top: PathBuf,
     pub(super) is_file: bool,
@@ -31,7 +31,7 @@ fn is_directory(entry: &FileEntry) -> bool {
 /// Leaves each rank the entries below `path` that it supplies.
 ///
 /// As in `cp`, the latest attempt wins, then a written file over a restored or given one, then the lowest rank.
-pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) -> Selected {
+pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) -> InputSelection {
     let (mut chosen, mut differing) = (Chosen::new(), BTreeSet::new());
     for (rank, (writer, entries)) in ranks.iter_mut().enumerate() {
         for mut entry in entries.drain(..) {
@@ -71,7 +71,7 @@ pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) 
         last_file = (!is_directory(&entry)).then_some(path);
         ranks[rank].1.push(entry);
     }
-    Selected {
+    InputSelection {
         top,
         is_file,
         differing,

@@ -208,7 +208,7 @@ pub(super) struct Manifest {
 impl Manifest {
     pub(super) fn decode(name: ManifestName, json: &[u8]) -> io::Result<Self> {
         #[derive(Deserialize)]
-        struct Versioned {
+        struct VersionHeader {
             version: u32,
         }
         let too_large = || {
@@ -224,7 +224,7 @@ impl Manifest {
             return Err(damaged(format!("{MANIFESTS}/{name} does not match its digest")));
         }
         let malformed = |error: serde_json::Error| damaged(format!("{MANIFESTS}/{name}: {:.200}", error.to_string()));
-        let Versioned { version } = serde_json::from_slice(json).map_err(malformed)?;
+        let VersionHeader { version } = serde_json::from_slice(json).map_err(malformed)?;
         if version != VERSION {
             return Err(io::Error::other(format!(
                 "the mirror has format {version}, and this release reads only format {VERSION}"

@@ -39,7 +39,7 @@ impl Remote {
             Some(user) => Request::RevealUserBucket(owner.tenant.clone(), user.to_owned()),
             None => Request::RevealBucket(owner.tenant.clone()),
         };
-        let secrets: Values = voter::ask(parts, &request).map_err(io::Error::other)?;
+        let secrets: Values = voter::call_any(parts, &request).map_err(io::Error::other)?;
         if !secrets.contains_key("AWS_ACCESS_KEY_ID") {
             return Err(io::Error::other(
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY with `holdfast secret set`",

@@ -14,7 +14,7 @@ use holdfast_proto::id::Digest;
 use object_store::path::Path as Key;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::{Exceptions, Member, Uploaded};
+use super::{Exceptions, Member, UploadState};
 use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel, key_name};
 use crate::secret::Values;
 use crate::{lock, manifest};
@@ -37,7 +37,7 @@ struct Mirror<'a> {
 }
 
 impl Member {
-    pub(super) fn mirror(&self, url: &str, variables: &Values, uploaded: &mut Uploaded) -> io::Result<()> {
+    pub(super) fn mirror(&self, url: &str, variables: &Values, uploaded: &mut UploadState) -> io::Result<()> {
         let (parts, lease) = (&self.parts, self.run.lease);
         let newest = (parts.state)()
             .checkpoints_of(lease)

@@ -12,7 +12,7 @@ use holdfast_proto::job::Output;
 use object_store::path::Path as Key;
 use serde::{Deserialize, Serialize};
 
-use super::{Exceptions, Member, Stamp, Uploaded, base, stamp};
+use super::{Exceptions, Member, Stamp, UploadState, base, stamp};
 use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel};
 use crate::files::RunFile;
 use crate::files::provenance::{Baseline, version_of};
@@ -101,7 +101,7 @@ impl Member {
         output: &Output,
         url: &str,
         variables: &Values,
-        uploaded: &mut Uploaded,
+        uploaded: &mut UploadState,
     ) -> io::Result<()> {
         let (bucket, base) = (Bucket::open(&self.parts, url, variables)?, base(output));
         let round = &Round {

@@ -11,10 +11,10 @@ use holdfast_proto::job::is_mount_point;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Node;
 
-use super::Wanted;
+use super::RunRequirements;
 use crate::context::Parts;
 use crate::devices::EDITS_FILE;
-use crate::image::Unpacked;
+use crate::image::UnpackedImage;
 use crate::network::{self, Network};
 use crate::oci::{self, Bind, Plan};
 use crate::scratch;
@@ -32,9 +32,9 @@ const INTERFACE_VARIABLES: [&str; 6] = [
     "PRTE_MCA_prte_if_include",
 ];
 
-impl Wanted {
+impl RunRequirements {
     /// The image, if the lease runs it as Docker would: with its entrypoint, as its user, in its directory.
-    fn as_docker<'a>(&self, image: Option<&'a Unpacked>) -> Option<&'a Unpacked> {
+    fn as_docker<'a>(&self, image: Option<&'a UnpackedImage>) -> Option<&'a UnpackedImage> {
         // No program's name begins with a dash, so such a command is arguments.
         let program = self.order.work.requested.workload.command.first();
         let has_command = program.is_some_and(|program| !program.starts_with('-'));
@@ -42,10 +42,10 @@ impl Wanted {
     }
 
     /// Everything but the mounts, which need the run's files, and the devices, which are verified after the downloads.
-    pub(super) fn plan(&self, parts: &Parts, image: Option<&Unpacked>, network: Network) -> io::Result<Plan> {
+    pub(super) fn plan(&self, parts: &Parts, image: Option<&UnpackedImage>, network: Network) -> io::Result<Plan> {
         let (state, work, docker) = ((parts.state)(), &self.order.work, self.as_docker(image));
-        let folder = work.requested.workload.folder.clone();
-        if folder.is_some() && self.ids.is_some() {
+        let cwd = work.requested.workload.folder.clone();
+        if cwd.is_some() && self.ids.is_some() {
             return Err(io::Error::other("a sandboxed tenant cannot use --folder"));
         }
         let mut user = docker
@@ -73,7 +73,7 @@ impl Wanted {
             network,
             name: self.order.run.lease.to_string(),
             attempt: format!("{:?} {}", state.cluster.id, self.order.run),
-            cwd: folder.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
+            cwd: cwd.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
             stop_signal: docker.and_then(|image| image.config.stop_signal()),
             memory_mib: work.allocation.memory_mib,
             ..Plan::default()
@@ -115,7 +115,7 @@ impl Wanted {
         &self,
         parts: &Parts,
         mut plan: Plan,
-        image: Option<&Unpacked>,
+        image: Option<&UnpackedImage>,
         cache: PathBuf,
         setup: &mut Setup,
     ) -> io::Result<()> {

@@ -12,7 +12,7 @@ use holdfast_executor::supervisor::setup::{LAYER_DIR, Setup, UPPER_DIR, WORKSPAC
 use holdfast_proto::volume::Mount;
 use rustix::thread::CapabilitySet;
 
-use super::Wanted;
+use super::RunRequirements;
 use crate::context::{MOUNTS_DIR, Parts, TMP_DIR};
 use crate::oci::{Bind, Plan};
 use crate::preparation::Preparation;
@@ -24,7 +24,7 @@ use crate::{failed, scratch, volume};
 const DRIVER_LIST: &str = "holdfast/driver-files.json";
 const DRIVER_LIST_BYTES_MAX: u64 = 1 << 20;
 
-impl Wanted {
+impl RunRequirements {
     /// Its workspace or saved image.
     pub(super) fn root_mount(&self) -> Option<&Mount> {
         self.fields.mounts.iter().flatten().find(|mount| mount.is_root())

@@ -8,7 +8,7 @@ use holdfast_executor::supervisor::record::EXIT_FILE;
 use holdfast_executor::supervisor::setup::{PROCESS_NETWORK_FILE, Setup};
 use holdfast_proto::service::PORT_VARIABLE;
 
-use super::Wanted;
+use super::RunRequirements;
 use crate::cdi::Edits;
 use crate::context::Parts;
 use crate::lock;
@@ -17,7 +17,7 @@ use crate::oci::Plan;
 use crate::tool::NODE_LACKS;
 use crate::trial::{self, Trial};
 
-impl Wanted {
+impl RunRequirements {
     /// Chooses its network. Blocks.
     pub(super) fn network(&self, parts: &Parts) -> io::Result<Network> {
         let default = self.default_network(&(parts.state)())?;

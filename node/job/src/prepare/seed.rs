@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::WORK_DIR;
 
-use super::Wanted;
+use super::RunRequirements;
 use crate::oci::{Plan, WORKSPACE};
 use crate::preparation::Preparation;
 use crate::scratch;
 use crate::tree::{Dir, normal};
 
-impl Wanted {
+impl RunRequirements {
     /// Returns the directory of the workspace that `--checkpoint-dir` covers, for a workload that starts in `cwd`.
     pub(super) fn covered_by_checkpoints(&self, cwd: &Path) -> Option<PathBuf> {
         let target = normal(&cwd.join(self.fields.checkpoint_dir.as_ref()?));

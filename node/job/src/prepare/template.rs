@@ -11,7 +11,7 @@ use holdfast_executor::enter::{SOCKETS_DIR, socket_marker};
 use holdfast_proto::id::Name;
 use holdfast_proto::link::Template;
 
-use super::Wanted;
+use super::RunRequirements;
 use crate::context::PUBLIC_DIR;
 use crate::oci::{Bind, Plan};
 use crate::preparation::Preparation;
@@ -21,7 +21,7 @@ const SHELL: &str = "/bin/sh";
 const LAUNCH: &str = include_str!("template/launch.sh");
 const SUPERVISE: &str = include_str!("template/supervise.sh");
 
-impl Wanted {
+impl RunRequirements {
     fn templates(&self) -> impl Iterator<Item = (&Name, &Template)> {
         let ports = self
             .fields

@@ -47,14 +47,14 @@ fn parameter<'a>(challenge: &'a str, name: &str) -> Option<&'a str> {
 
 impl Request {
     pub(super) async fn send(&self) -> Head {
-        let asking = async {
+        let lookup = async {
             let secure = self.manifest("https").await;
             match secure {
                 None if !self.verify_tls => self.manifest("http").await,
                 response => response,
             }
         };
-        let Ok(Some(response)) = tokio::time::timeout(TIMEOUT, asking).await else {
+        let Ok(Some(response)) = tokio::time::timeout(TIMEOUT, lookup).await else {
             return Head::Unknown;
         };
         let digest = response
@@ -101,10 +101,10 @@ impl Request {
             .client(realm)
             .await
             .filter(|(_, realm)| realm.scheme() == "https" || !self.verify_tls)?;
-        let asked = ["service", "scope"]
+        let parameters = ["service", "scope"]
             .into_iter()
             .filter_map(|name| Some((name, parameter(challenge, name)?)));
-        realm.query_pairs_mut().extend_pairs(asked);
+        realm.query_pairs_mut().extend_pairs(parameters);
         let request = basic
             .into_iter()
             .fold(tokens.get(realm), |request, basic| request.header(AUTHORIZATION, basic));

@@ -49,7 +49,7 @@ impl Registry<'_> {
             return Ok(known.pinned.clone());
         }
         let known = known.map(|known| known.pinned);
-        let (head, pinned) = self.ask(owner, known.clone())?;
+        let (head, pinned) = self.query(owner, known.clone())?;
         let is_down = matches!(head, Head::Unknown | Head::Failing(_));
         let entry = pinned.as_ref().ok().map(|pinned| tags::Entry {
             key: key.to_string(),
@@ -68,7 +68,7 @@ impl Registry<'_> {
         pinned
     }
 
-    fn ask(
+    fn query(
         &self,
         owner: Owner<'_>,
         known: Option<PinnedImage>,
@@ -135,7 +135,7 @@ impl Registry<'_> {
     /// Falls back to the next source if a mirror lacks the image or is down.
     fn head(&self) -> Head {
         let version = self.version.get(1..).unwrap_or("latest");
-        let asked = self.first(|source| {
+        let result = self.first(|source| {
             let host = if source.host == DEFAULT_HOST {
                 HUB_HOSTS[2]
             } else {
@@ -157,7 +157,7 @@ impl Registry<'_> {
                 other => Err(other),
             }
         });
-        asked.unwrap_or_else(|other| other)
+        result.unwrap_or_else(|other| other)
     }
 
     /// The credentials for a source. Docker writes its hosts with or without a scheme and a path.

@@ -15,7 +15,7 @@ use holdfast_proto::billing::account::Cause;
 use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::State;
 
-use super::volumes::{self, Mounted};
+use super::volumes::{self, MountUsage};
 use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
 use crate::context::{Parts, USED_LINKS, size};
 use crate::lock;
@@ -39,7 +39,7 @@ static STOPPED: Mutex<Option<(TenantId, u64)>> = Mutex::new(None);
 struct Usage {
     /// Each run's own files, with its volumes.
     runs: BTreeMap<RunKey, u64>,
-    volumes: BTreeMap<RunKey, Mounted>,
+    volumes: BTreeMap<RunKey, MountUsage>,
     cache: u64,
     images: u64,
     /// Its part of the node's GPUs, of [`WHOLE`].
@@ -361,8 +361,9 @@ impl Meter {
     /// may be written before the next check.
     fn reserve_snapshots(&mut self, parts: &Arc<Parts>, disk: Disk, tenants: &Tenants) -> u64 {
         let all = tenants.values().flat_map(|usage| &usage.volumes);
-        let least =
-            |(run, now): (&RunKey, &Mounted)| (*run, now.bytes.min(*self.volume_bytes.get(run).unwrap_or(&u64::MAX)));
+        let least = |(run, now): (&RunKey, &MountUsage)| {
+            (*run, now.bytes.min(*self.volume_bytes.get(run).unwrap_or(&u64::MAX)))
+        };
         self.volume_bytes = all.clone().map(least).collect();
         if all.clone().all(|(_, now)| now.bytes == 0) {
             return u64::MAX;
@@ -370,7 +371,7 @@ impl Meter {
         let needed = all.clone().map(|(_, now)| now.unstored).sum::<u64>() + 2 * disk.margin();
         let available = disk.free.saturating_add(super::EVICTABLE.load(Ordering::Relaxed));
         // A run that only deletes files is left alone.
-        let growth = |(run, now): (&RunKey, &Mounted)| (now.unstored.min(now.bytes - self.volume_bytes[run]), *run);
+        let growth = |(run, now): (&RunKey, &MountUsage)| (now.unstored.min(now.bytes - self.volume_bytes[run]), *run);
         if let Some((_, run)) = all
             .map(growth)
             .max()

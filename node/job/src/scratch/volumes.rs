@@ -47,14 +47,14 @@ pub(crate) fn remote_bytes(parts: &Parts, volume: VolumeRef<'_>) -> u64 {
 
 /// The disk usage of a run's volumes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Mounted {
+pub(super) struct MountUsage {
     pub(super) bytes: u64,
     /// Bytes that their next snapshots will add to the store.
     pub(super) unstored: u64,
 }
 
-pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl FnMut(&Path) -> bool) -> Mounted {
-    let (links, mut mounted) = (children(&parts.directory(run).join(MOUNTS_DIR)), Mounted::default());
+pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl FnMut(&Path) -> bool) -> MountUsage {
+    let (links, mut mounted) = (children(&parts.directory(run).join(MOUNTS_DIR)), MountUsage::default());
     for directory in links
         .iter()
         .filter_map(|link| link.read_link().ok())

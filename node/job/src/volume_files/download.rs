@@ -23,13 +23,13 @@ use crate::volume::into_io;
 const READ_AHEAD: usize = 4;
 
 /// A file's content: its extents from `data`, and zeros elsewhere.
-struct Filled<'a> {
+struct SparseReader<'a> {
     extents: &'a [(u64, Chunk)],
     position: u64,
     data: &'a mut dyn Read,
 }
 
-impl Read for Filled<'_> {
+impl Read for SparseReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let (start, bytes) = self
             .extents
@@ -208,7 +208,7 @@ fn append(
             modified_s,
             kind,
         },
-        &mut Filled {
+        &mut SparseReader {
             extents: row.extents(),
             position: 0,
             data,

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::{Request, ask_all, call};
+use super::{Request, call, call_all};
 use crate::context::Parts;
 use crate::lock;
 use crate::scratch::{Disk, discard};
@@ -142,7 +142,7 @@ async fn copy(parts: Arc<Parts>, drain: Timestamp) {
         return;
     }
     // Any node may be queried about the drain after this one is powered off.
-    let announced = ask_all::<Value>(parts, Request::Logs(Message::Copied(drain)));
+    let announced = call_all::<Value>(parts, Request::Logs(Message::Copied(drain)));
     let _ = timeout(BROADCAST_WITHIN, announced).await;
 }
 
