@@ -134,18 +134,18 @@ pub fn compare(assumed: &Assumptions, rates: &[Rate]) -> Option<(Owning, Vec<Ren
         kw(assumed.idle_watts) + kw(assumed.server_watts),
         kw(assumed.gpu_watts) + kw(assumed.server_watts),
     );
-    let electricity = |utilisation: f64| {
-        let mean_kw = idle_kw + (peak_kw - idle_kw) * utilisation;
+    let electricity = |utilization: f64| {
+        let mean_kw = idle_kw + (peak_kw - idle_kw) * utilization;
         mean_kw * assumed.pue * gpu_hours * assumed.electricity_micros_per_kwh as f64
     };
     let purchase = gpus * assumed.purchase_micros as f64;
     let resale = purchase * assumed.resale;
     let hosting = gpus * peak_kw * years * 12.0 * assumed.hosting_micros_per_kw_month as f64;
     let staff = gpus * years * assumed.staff_micros_per_year as f64;
-    let own = |utilisation| purchase - resale + hosting + staff + electricity(utilisation);
+    let own = |utilization| purchase - resale + hosting + staff + electricity(utilization);
     let renting = |rate: &Rate| {
-        let rent = |utilisation: f64| {
-            let billed = rate.months.map_or(gpu_hours * utilisation, |term| {
+        let rent = |utilization: f64| {
+            let billed = rate.months.map_or(gpu_hours * utilization, |term| {
                 gpus * f64::from((assumed.years * 12).next_multiple_of(term)) * HOURS_PER_MONTH
             });
             billed * rate.micros_per_gpu_hour as f64
@@ -254,10 +254,10 @@ mod tests {
                 format!("{expected:.9?}"),
                 "{rate:?}"
             );
-            if let BreakEven::Above(utilisation) | BreakEven::Below(utilisation) = rent.break_even {
+            if let BreakEven::Above(utilization) | BreakEven::Below(utilization) = rent.break_even {
                 let (own, rent) = compare(
                     &Assumptions {
-                        utilisation,
+                        utilisation: utilization,
                         ..assumed()
                     },
                     &[rate],

@@ -88,8 +88,8 @@ fn nothing_is_guessed() {
     ] {
         let mut config = llama();
         config[key] = value;
-        let told = Architecture::parse(&config).unwrap_err().to_string();
-        assert!(told.starts_with(error), "{told}");
+        let message = Architecture::parse(&config).unwrap_err().to_string();
+        assert!(message.starts_with(error), "{message}");
     }
 }
 

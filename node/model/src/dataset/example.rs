@@ -21,16 +21,16 @@ pub(super) fn convert(row: &Value, ignored: &mut Ignored) -> Result<Option<Examp
     let mut record = Record::new(row)?;
     let example = match conversation(&mut record, ignored)? {
         Some(messages) => {
-            let mut answers = messages
+            let mut responses = messages
                 .iter()
                 .skip_while(|message| message.role != "user")
                 .filter(|message| message.role == "assistant")
                 .peekable();
-            answers
+            responses
                 .peek()
                 .ok_or("a conversation needs a user's message and then an assistant's")?;
-            answers
-                .any(|answer| answer.weight.is_none())
+            responses
+                .any(|response| response.weight.is_none())
                 .then_some(Example::Messages(messages))
         }
         None => {

@@ -71,8 +71,8 @@ fn a_mistake_is_located() {
         (b"text\nonly one\n", "line 2: at least 2 examples"),
         (b"PK\x03\x04\xff", "line 1: this is not a text file"),
     ] {
-        let told = Dataset::parse(bytes).unwrap_err().to_string();
-        assert!(told.starts_with(error), "{told}, not {error}");
+        let message = Dataset::parse(bytes).unwrap_err().to_string();
+        assert!(message.starts_with(error), "{message}, not {error}");
     }
 }
 
