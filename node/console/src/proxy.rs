@@ -35,13 +35,13 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 /// A proxy that listens on 127.0.0.1.
 pub struct Proxy {
     listener: TcpListener,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
 }
 
 /// Issues the links of a [`Proxy`].
-pub struct Links(Arc<Shared>);
+pub struct Links(Arc<ProxyState>);
 
-struct Shared {
+struct ProxyState {
     port: u16,
     sessions: Sessions,
     upstream: Upstream,
@@ -62,7 +62,7 @@ impl Proxy {
     pub async fn bind(port: u16, upstream: Upstream) -> io::Result<(Self, Links)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
         let port = listener.local_addr()?.port();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ProxyState {
             port,
             sessions: Sessions::new(port),
             upstream,
@@ -83,7 +83,7 @@ impl Proxy {
     }
 }
 
-async fn respond(State(shared): State<Arc<Shared>>, mut request: Request) -> Result<Response, Failure> {
+async fn respond(State(shared): State<Arc<ProxyState>>, mut request: Request) -> Result<Response, Failure> {
     let upgrade = hyper::upgrade::on(&mut request);
     let (mut head, body) = request.into_parts();
     guard::check_host(&head.headers)?;
